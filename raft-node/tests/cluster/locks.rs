@@ -90,16 +90,21 @@ async fn take_turns(urls: Vec<String>) {
     let third = tokio::spawn(async move { third.wait().await.map(|()| third) });
 
     // Two who do not wait to the end: one goes away, one has a deadline. Neither stands in the way of those behind them.
+    // etcd leaves the key of a client that goes before its own member has applied the key, so that member is asked.
+    let their_member = Client::builder().endpoints([&urls[2]]).connect().await.unwrap();
     let leaver = ask(locks[2].clone(), c);
-    until(&client, &format!("l/{c:x}"), true).await;
+    until(&their_member, &format!("l/{c:x}"), true).await;
     leaver.abort();
     until(&client, &format!("l/{c:x}"), false).await;
     let mut brief = Request::new(LockRequest {
         name: "l".into(),
         lease: d,
     });
-    brief.set_timeout(Duration::from_millis(300));
-    assert!(locks[2].lock(brief).await.is_err());
+    brief.set_timeout(Duration::from_secs(2));
+    let mut lock = locks[2].clone();
+    let brief = tokio::spawn(async move { lock.lock(brief).await });
+    until(&client, &format!("l/{d:x}"), true).await;
+    assert!(soon(brief).await.unwrap().is_err());
     until(&client, &format!("l/{d:x}"), false).await;
     // A lease that ends while its client waits: they hear it when it would be their turn.
     let late = ask(locks[0].clone(), c);
@@ -130,6 +135,26 @@ async fn take_turns(urls: Vec<String>) {
     // Who brings no lease is given one.
     let own = soon(ask(locks[0].clone(), 0)).await.unwrap().unwrap();
     assert_eq!(client.get(own.key).await.unwrap().kvs.len(), 1);
+}
+
+#[test]
+fn whoever_goes_while_their_key_is_made_leaves_none_behind() {
+    let cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    let url = cluster.client_url(1).to_owned();
+    block_on(async move {
+        let client = Client::builder().endpoints([&url]).connect().await.unwrap();
+        let lock = LockClient::new(channel(&url).await);
+        let mut made = 0;
+        for step in 0..100 {
+            let lease = lease(&client).await;
+            let leaver = ask(lock.clone(), lease);
+            sleep(Duration::from_micros(step * 50)).await;
+            leaver.abort();
+            made += client.get(format!("l/{lease:x}")).await.unwrap().kvs.len();
+        }
+        assert!(made > 0, "nobody came so far");
+        soon(ask(lock, lease(&client).await)).await.unwrap().unwrap();
+    });
 }
 
 #[test]

@@ -85,7 +85,27 @@ impl<M: Member> LockQueue<M> {
             }
             lease => lease,
         };
+        // It is made to the end: whoever has gone by then, or whose deadline has passed, would leave it to all behind them.
+        let queue = self.of_its_own();
         let key = Bytes::from([&below(name)[..], hex(lease).as_bytes()].concat());
+        let made = tokio::spawn(async move {
+            let entry = queue.make(key, value, lease).await?;
+            let unheard = entry.held.is_none().then(|| queue.leaving(&entry));
+            Ok((entry, unheard))
+        });
+        let (entry, unheard) = tokio::select! {
+            made = made => made.map_err(|_| Error::Stopped)??,
+            () = sleep_until(self.until.unwrap_or(self.renew_at)), if self.until.is_some() => {
+                return Err(Error::DeadlineExceeded);
+            }
+        };
+        if let Some(unheard) = unheard {
+            unheard.keep();
+        }
+        Ok(entry)
+    }
+
+    async fn make(&self, key: Bytes, value: Bytes, lease: i64) -> Result<Entry, Error> {
         let put = PutRequest {
             key: key.clone(),
             value,
@@ -222,15 +242,18 @@ impl<M: Member> LockQueue<M> {
 
     /// Takes an entry back when this is dropped, unless [`Leaving::keep`] was called: its client has gone, or was told of an error.
     pub fn leaving(&self, entry: &Entry) -> Leaving<M> {
-        let queue = Self {
+        Leaving(Some((self.of_its_own(), entry.key.clone(), entry.made_at)))
+    }
+
+    /// For what is done in the name of the client, even after their call has ended.
+    fn of_its_own(&self) -> Self {
+        Self {
             member: Arc::clone(&self.member),
             caller: self.caller.clone(),
-            // Those of the call have ended by then.
             until: None,
             own_lease: 0,
             renew_at: self.renew_at,
-        };
-        Leaving(Some((queue, entry.key.clone(), entry.made_at)))
+        }
     }
 }
 
