@@ -63,6 +63,8 @@ pub const VALUES_GONE_MIN_WHEN_FULL: f64 = 0.05;
 pub const SPACE_ASK_EVERY: Duration = Duration::from_millis(500);
 /// And where there is little: a look takes a microsecond.
 pub const SPACE_ASK_EVERY_MIN: Duration = Duration::from_millis(20);
+/// How long a disk is full before a member writes what makes room there: whoever fills it is mostly done by then.
+pub const ROOM_IS_MADE_AFTER: Duration = Duration::from_millis(200);
 /// No disk is filled faster: two gigabytes a second.
 pub const DISK_BYTES_PER_MS_MAX: u64 = 2_000_000;
 /// Steps in which a start makes a write-ahead log to be written over, as large as a memtable of the log, so that no

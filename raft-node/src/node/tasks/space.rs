@@ -8,13 +8,14 @@ use std::{
 };
 
 use host::disks::Disks;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::blocking;
 use crate::{limits, node::Node};
 
 /// Ends growing writes while little is free, and keeps or gives up the reserve files.
 pub async fn watch(node: Arc<Node>, mut disks: Disks) {
+    let mut full_since = None;
     loop {
         let owed_bytes = node.published.owed_bytes.load(Ordering::Relaxed);
         let left = disks.left(owed_bytes, pending_bytes(&node));
@@ -28,8 +29,11 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
             })
             .await;
         }
-        // Whoever hears this writes what makes room, and needs the reserve for that.
-        node.published.is_short_of_space.store(left == 0, Ordering::Relaxed);
+        // Whoever hears this writes what makes room. While somebody else fills the disk, that would meet the end of it before
+        // the reserve is given up.
+        full_since = (left == 0).then(|| full_since.unwrap_or_else(Instant::now));
+        let is_short = full_since.is_some_and(|since: Instant| since.elapsed() >= limits::ROOM_IS_MADE_AFTER);
+        node.published.is_short_of_space.store(is_short, Ordering::Relaxed);
         // Sooner than the fastest disk is full.
         let full_in = Duration::from_millis(left / limits::DISK_BYTES_PER_MS_MAX);
         sleep(full_in.clamp(limits::SPACE_ASK_EVERY_MIN, limits::SPACE_ASK_EVERY)).await;
