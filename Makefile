@@ -9,8 +9,8 @@ CARGO := .ci/cargo
 BIN := $(CARGO_TARGET_DIR)/dist
 RELEASE := $(CARGO_TARGET_DIR)/release
 
-.PHONY: help setup build dist run test test-full lint mutants judge judge-full sim bench bench-large bench-backup curve soak \
-	test-etcd test-kubernetes test-large test-clients test-monitoring test-packages test-patroni kubernetes clean
+.PHONY: help setup build dist run test test-full lint mutants judge judge-full sim bench bench-large bench-backup bench-flood curve soak \
+	test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring test-packages test-patroni kubernetes clean
 .DEFAULT_GOAL := help
 
 help: ## this text
@@ -69,7 +69,7 @@ test: ## what proves the product, within 75 minutes on two cores with nothing ca
 	.ci/part "seeded bugs are seen" $(CARGO_TARGET_DIR)/mutants/jepsen mutants --rounds 1 --jobs 2
 	@.ci/part
 
-test-full: test judge test-archive test-etcd test-kubernetes test-packages test-large test-clients test-monitoring test-patroni judge-full ## that, and what takes hours, root and 30 GB of disk
+test-full: test judge test-archive test-move test-etcd test-kubernetes test-packages test-large test-clients test-monitoring test-patroni judge-full ## that, and what takes hours, root and 30 GB of disk
 
 # Release with debug assertions and overflow checks, in a directory of its own: every crate is compiled again, which
 # is why no other target uses it. The traces must be those of the release build, or something is left to chance.
@@ -107,6 +107,11 @@ test-archive: setup ## fifty restores from the bucket of a real S3 server that f
 	$(CARGO) build --release --workspace --bins
 	DIPPER_S3=$$(.ci/s3) DIPPER_RESTORES=50 $(CARGO) test --release --workspace --test commands bucket:: -- --ignored --nocapture
 
+test-move: setup ## a live etcd of 1 GB moves to Dipper and back, and so does a Kubernetes
+	$(CARGO) build --release --workspace --bins
+	DIPPER_ETCD_37=$$(.ci/etcd-3.7) $(CARGO) test --release --workspace --test commands moving:: -- --ignored --nocapture
+	.ci/kubernetes move $(RELEASE)/dipper --nodes 200 --pods 1000
+
 test-etcd: setup ## etcd's own package of tests `e2e`, whole; `make test` runs its package `common`
 	@.ci/setup test
 	$(CARGO) build --release -p dipper-raft-node -p dipperctl --bins
@@ -141,6 +146,9 @@ bench-large: null ## its rows of 20 GB, ten million keys, five million revisions
 
 bench-backup: build ## puts while a snapshot of 2 GB is saved, beside etcd 3.5.1
 	python3 -B .ci/benchmark/backup.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(.ci/etcd-3.5)
+
+bench-flood: build ## writes and renewals beside a flood of lists and one of puts, beside etcd 3.7 (needs h2load)
+	python3 -B .ci/benchmark/flood.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(.ci/etcd-3.7)
 
 MEASURED = --dipper $(BIN)/dipper --load $(BIN)/dipperctl --svg $(CARGO_TARGET_DIR)
 curve: null ## cost per operation over keys, connections and watches, as a table and a picture

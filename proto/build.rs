@@ -2,7 +2,7 @@
 
 use std::{env, fs, io, path::PathBuf};
 
-const PROTOS: [&str; 15] = [
+const PROTOS: [&str; 17] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/lease.proto",
@@ -13,7 +13,9 @@ const PROTOS: [&str; 15] = [
     "node/command.proto",
     "node/journal.proto",
     "node/peer.proto",
+    "node/users.proto",
     "dipper/cluster.proto",
+    "dipper/follow.proto",
     "dipper/history.proto",
     "dipper/operations.proto",
     "dipper/overview.proto",

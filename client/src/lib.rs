@@ -52,6 +52,7 @@ mod awaited;
 mod client;
 mod cluster;
 mod error;
+pub mod follow;
 mod kv;
 mod lease;
 mod login;

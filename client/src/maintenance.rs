@@ -41,6 +41,14 @@ impl Client {
         .await
     }
 
+    /// Raises or ends one alarm.
+    pub async fn alarm_with(&self, request: AlarmRequest) -> Result<AlarmResponse, Error> {
+        self.write(
+            |endpoint, attempt| async move { maintenance(&endpoint).alarm(request_under(request, attempt)).await },
+        )
+        .await
+    }
+
     /// Ends every alarm that is active now. The answer has those that were.
     pub async fn disarm_alarms(&self) -> Result<AlarmResponse, Error> {
         let active = self.alarms().await?;
@@ -54,11 +62,7 @@ impl Client {
                 member_id: alarm.member_id,
                 alarm: alarm.alarm,
             };
-            let answer = self
-                .write(|endpoint, attempt| async move {
-                    maintenance(&endpoint).alarm(request_under(request, attempt)).await
-                })
-                .await?;
+            let answer = self.alarm_with(request).await?;
             disarmed.header = answer.header;
             disarmed.alarms.extend(answer.alarms);
         }

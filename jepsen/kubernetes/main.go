@@ -2,6 +2,7 @@
 //
 //	kubernetes up    starts one that kubectl can use, until Ctrl-C
 //	kubernetes test  lets people use it while the store is hurt, and compares what it says; prints a table
+//	kubernetes move  takes it from etcd to Dipper and back while it is used
 package main
 
 import (
@@ -48,7 +49,7 @@ func main() {
 
 func run(ctx context.Context, arguments []string) error {
 	if len(arguments) == 0 {
-		return errors.New("wanted a command: up or test")
+		return errors.New("wanted a command: up, test or move")
 	}
 	var over stores
 	flags := flag.NewFlagSet(arguments[0], flag.ContinueOnError)
@@ -67,6 +68,8 @@ func run(ctx context.Context, arguments []string) error {
 		return up(ctx, over[0], *binaries, *nodes)
 	case "test":
 		return test(ctx, over, *binaries, *nodes, *pods)
+	case "move":
+		return move(ctx, over, *binaries, *nodes, *pods)
 	default:
 		return fmt.Errorf("there is no command %q", arguments[0])
 	}

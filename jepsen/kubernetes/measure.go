@@ -73,6 +73,15 @@ func startWriter(ctx context.Context, client kubernetes.Interface) (*writer, err
 	return w, nil
 }
 
+// takeLongest gives the longest time without a write so far, and measures anew.
+func (w *writer) takeLongest() time.Duration {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	longest := w.longest
+	w.longest = 0
+	return longest
+}
+
 // end stops it and gives the longest time without a write that succeeded.
 func (w *writer) end() time.Duration {
 	w.stop()

@@ -388,7 +388,8 @@ func (t *trial) restore(ctx context.Context) error {
 	}
 	t.plane.stop()
 	t.store.stop()
-	if err := t.store.restore(ctx, snapshot); err != nil {
+	// Revisions go on far above the snapshot's, so that nobody who has seen later ones takes an old object for a new one.
+	if err := t.store.restore(ctx, snapshot, "--bump-revision="+bumpRevision, "--mark-compacted"); err != nil {
 		return err
 	}
 	if err := t.plane.startAPI(ctx); err != nil {

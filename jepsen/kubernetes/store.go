@@ -59,12 +59,7 @@ func startStore(ctx context.Context, programs programs, directory string) (*stor
 			return nil, err
 		}
 	}
-	for _, m := range s.members {
-		if err := s.start(m, "new"); err != nil {
-			return nil, err
-		}
-	}
-	return s, s.awaitReady(ctx)
+	return s, s.startAll(ctx)
 }
 
 // layOut gives a new member its name, its ports and a certificate.
@@ -93,7 +88,7 @@ func (s *store) start(m *member, state string) error {
 		"--cert-file="+certificate, "--key-file="+key, "--trusted-ca-file="+ca, "--client-cert-auth",
 		"--peer-cert-file="+certificate, "--peer-key-file="+key, "--peer-trusted-ca-file="+ca, "--peer-client-cert-auth",
 		// What kubeadm and the pages on large clusters say.
-		"--quota-backend-bytes=8589934592", "--snapshot-count=10000")
+		"--quota-backend-bytes=8589934592", "--snapshot-count=10000", "--watch-progress-notify-interval=5s")
 	m.process = process
 	return err
 }
@@ -277,20 +272,23 @@ func (s *store) save(ctx context.Context, path string) error {
 	return file.Sync()
 }
 
-// restore replaces the data of all members, which are stopped, by a snapshot's, and starts them. Revisions go on far above
-// the snapshot's, so that nobody who has seen later ones takes an old object for a new one.
-func (s *store) restore(ctx context.Context, path string) error {
+// restore replaces the data of all members, which are stopped, by a snapshot's, and starts them.
+func (s *store) restore(ctx context.Context, path string, flags ...string) error {
 	for _, m := range s.members {
 		if err := os.RemoveAll(s.dataDir(m)); err != nil {
 			return err
 		}
 		restorer := exec.CommandContext(ctx, s.restorer, "snapshot", "restore", path, "--name="+m.name,
-			"--initial-cluster="+s.initialCluster(), "--initial-advertise-peer-urls="+m.peer, "--data-dir="+s.dataDir(m),
-			"--bump-revision="+bumpRevision, "--mark-compacted")
+			"--initial-cluster="+s.initialCluster(), "--initial-advertise-peer-urls="+m.peer, "--data-dir="+s.dataDir(m))
+		restorer.Args = append(restorer.Args, flags...)
 		if said, err := restorer.CombinedOutput(); err != nil {
 			return fmt.Errorf("restoring %s: %w: %s", m.name, err, said)
 		}
 	}
+	return s.startAll(ctx)
+}
+
+func (s *store) startAll(ctx context.Context) error {
 	for _, m := range s.members {
 		if err := s.start(m, "new"); err != nil {
 			return err

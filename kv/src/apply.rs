@@ -8,7 +8,7 @@ use crate::{
     auth::{self, KeyRanges, Principal},
     check,
     engine::{Engine, Family, Rows},
-    history, integrity, layout, members, mutants,
+    follow, history, integrity, layout, members, mutants,
     record::row_hash,
     state::header,
     txn,
@@ -23,7 +23,7 @@ use proto::{
         PutRequest, PutResponse, ResponseHeader, TxnResponse, alarm_request::AlarmAction, compare::CompareTarget,
         request_op::Request,
     },
-    node::{Command, LeaseExpire, command::Op},
+    node::{Command, LeaseExpire, Place, command::Op},
 };
 
 /// Keys of a lease that are looked at before they are deleted.
@@ -56,6 +56,8 @@ pub enum Response {
     ChangeMembers,
     /// To whoever changes users, roles, or whether they count.
     ChangeAuth(Option<ResponseHeader>),
+    /// To whoever tells what the followed cluster did: this one's revision, and its place in an archive.
+    Follow(i64, Place),
 }
 
 /// What whoever watches over the time of leases has to know.
@@ -92,6 +94,9 @@ pub(crate) fn command<E: Engine>(
         let attached = |lease, ranges: &KeyRanges| auth::is_attached_within(&*writer, lease, ranges);
         writer.registry.auth.may(&Principal::of(command), op, &attached)?;
     }
+    if writer.registry.membership.follows && op.row().is_write_of_clients() {
+        return Err(follow::READ_ONLY);
+    }
     let response = match op {
         Op::Put(request) => put(writer, request).map(Response::Put),
         Op::DeleteRange(request) => {
@@ -118,6 +123,7 @@ pub(crate) fn command<E: Engine>(
         Op::UpdateMember(request) => members::update(writer, request),
         Op::DismissMember(request) => members::dismiss(writer, request.id),
         Op::ChangeAuth(request) => auth::change(writer, request),
+        Op::Follow(request) => follow::apply(writer, request, changes),
     };
     writer.end_request();
     response
@@ -139,6 +145,13 @@ pub(crate) fn wanted(command: &Command, keys: &mut Vec<Wanted>) {
                 Some(Request::RequestPut(put)) => Some(wanted_by_put(put)),
                 Some(Request::RequestDeleteRange(delete)) => wanted_by_delete(delete),
                 _ => None,
+            }));
+        }
+        Some(Op::Follow(follow)) => {
+            let events = follow.entries.iter().flat_map(|entry| &entry.events);
+            keys.extend(events.map(|event| Wanted {
+                key: event.key.clone(),
+                value: event.is_delete,
             }));
         }
         _ => {}
@@ -235,7 +248,7 @@ fn lease_revoke<E: Engine>(
 }
 
 /// Ends leases whose time is over, each in a revision of its own, if the leader that says so was leading
-/// when it was agreed upon: a deposed one does not know what its successor renewed.
+/// when it was agreed upon: a deposed one does not know what its successor renewed. None ends in a cluster that follows another one.
 fn lease_expire<E: Engine>(
     writer: &mut Writer<'_, E>,
     term: u64,
@@ -243,7 +256,8 @@ fn lease_expire<E: Engine>(
     changes: &mut Vec<LeaseChange>,
 ) -> Vec<i64> {
     let mut ended = Vec::new();
-    if request.term != term && !mutants::is("stale-leader-revokes") {
+    let is_deposed = request.term != term && !mutants::is("stale-leader-revokes");
+    if is_deposed || writer.registry.membership.follows {
         return ended;
     }
     for id in &request.ids {
@@ -260,6 +274,14 @@ fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<L
     let Some(ttl) = writer.registry.leases.remove(&id) else {
         return false;
     };
+    delete_attached(writer, id);
+    remove_hashed(writer, layout::lease(id), &ttl.to_be_bytes());
+    changes.push(LeaseChange::Revoked { id });
+    true
+}
+
+/// Deletes the keys of a lease, in order.
+pub(crate) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
     let prefix = layout::lease_keys(id);
     let end = layout::prefix_end(&prefix);
     loop {
@@ -282,9 +304,6 @@ fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<L
             break;
         }
     }
-    remove_hashed(writer, layout::lease(id), &ttl.to_be_bytes());
-    changes.push(LeaseChange::Revoked { id });
-    true
 }
 
 fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> AlarmResponse {

@@ -155,6 +155,12 @@ fn puts_cost(op: &Op) -> u64 {
     match op {
         Op::Put(put) => put_cost(put),
         Op::Txn(txn) => txn_cost(txn),
+        Op::Follow(follow) => {
+            let events = follow.entries.iter().flat_map(|entry| &entry.events);
+            let puts = events.filter(|event| !event.is_delete);
+            puts.map(|event| PUT_COST_BYTES + (event.key.len() + event.value.len()) as u64)
+                .sum()
+        }
         other => panic!("nobody knows what this command puts: {other:?}"),
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Entry {
     row: Journal,
     /// The store's before the next command.
     revision: i64,
+    /// What it did was done before, and has rows already.
+    is_done_again: bool,
 }
 
 impl Entry {
@@ -44,6 +46,7 @@ impl Entry {
                 ..Journal::default()
             },
             revision,
+            is_done_again: false,
         }
     }
 
@@ -51,6 +54,10 @@ impl Entry {
     pub(crate) fn note(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
         if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
             self.row.users.push(without_key(change));
+        }
+        if matches!(command.op, Some(Op::Follow(_))) && (result.is_ok() || revision != self.revision) {
+            (self.row.first, self.revision, self.is_done_again) = (revision + 1, revision, true);
+            return;
         }
         if revision == self.revision {
             return;
@@ -71,7 +78,9 @@ impl Entry {
 
     /// The row and its key, if there is anything to tell.
     pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
-        self.row.leases = leases.iter().map(changed).collect();
+        if !self.is_done_again {
+            self.row.leases = leases.iter().map(changed).collect();
+        }
         let Journal {
             authors, leases, users, ..
         } = &self.row;

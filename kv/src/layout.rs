@@ -17,6 +17,7 @@
 //!       e                                    whether authentication is on, and what belongs to it
 //!       u name                               a user
 //!       p name                               a role
+//!       w                                    how far the cluster is that is followed: see follow.rs
 //! ```
 //! Numbers are big endian. By the rows `g`, `v` and `j`, in the order of revisions, a compaction finds what to forget without
 //! reading an event that it drops or a row that it keeps.
@@ -34,6 +35,8 @@ pub const FENCES_REVISION: &[u8] = b"r";
 pub const FAR: &[u8] = b"n";
 /// The row of `meta` about authentication.
 pub const AUTH: &[u8] = b"e";
+/// The row of `meta` with the place up to which another cluster was followed.
+pub const FOLLOWED: &[u8] = b"w";
 /// The first byte of users' rows.
 pub const USER: u8 = b'u';
 /// The first byte of roles' rows.

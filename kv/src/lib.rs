@@ -18,6 +18,7 @@ mod count;
 mod encoded;
 pub mod engine;
 mod events;
+mod follow;
 mod hash;
 mod history;
 mod integrity;
@@ -54,6 +55,7 @@ pub use engine::{
     rocks::{RocksEngine, RocksOptions, Verified},
 };
 pub use events::{Compacted, EventsPage};
+pub use follow::FOLLOWS_NOBODY;
 pub use hash::HashKv;
 pub use integrity::Agreed;
 pub use journal::{AtTime, Origin};

@@ -83,6 +83,11 @@ pub(crate) fn dismiss<E: Engine>(writer: &mut Writer<'_, E>, id: u64) -> Result<
     Ok(Response::ChangeMembers)
 }
 
+/// Clients write from now on.
+pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
+    change(writer, |membership| membership.follows = false);
+}
+
 /// The table with one member, which votes; the ids of the others are gone with them.
 pub(crate) fn only(known: &Membership, id: u64) -> Membership {
     let mut alone = known.clone();

@@ -12,7 +12,7 @@ use crate::{
 use prost::Message;
 use proto::{
     etcdserverpb::{AlarmMember, AlarmType},
-    node::Membership,
+    node::{Membership, Place},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +30,8 @@ pub(crate) struct Registry {
     pub(crate) membership: Arc<Membership>,
     pub(crate) is_bootstrapped: bool,
     pub(crate) auth: Arc<Auth>,
+    /// The last entry of an archive that was followed.
+    pub(crate) followed: Place,
 }
 
 impl Registry {
@@ -44,12 +46,16 @@ impl Registry {
         let is_bootstrapped = membership.is_some();
         let membership = membership
             .map(|row| Membership::decode(row).unwrap_or_else(|error| panic!("corrupt membership row: {error}")));
+        let followed = rows
+            .get(Family::Meta, layout::FOLLOWED)
+            .map(|row| Place::decode(row).unwrap_or_else(|error| panic!("corrupt row of what was followed: {error}")));
         Self {
             leases,
             alarms,
             membership: Arc::new(membership.unwrap_or_default()),
             is_bootstrapped,
             auth: Arc::new(Auth::open(rows)),
+            followed: followed.unwrap_or_default(),
         }
     }
 

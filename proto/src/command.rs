@@ -77,6 +77,13 @@ pub enum Counted {
     Other,
 }
 
+impl CommandRow {
+    /// Whether clients change keys or leases with it.
+    pub fn is_write_of_clients(&self) -> bool {
+        self.subject == Subject::Keys && matches!(self.askers, Askers::Users | Askers::KeyHolders)
+    }
+}
+
 impl Counted {
     /// All of them, in their order.
     pub const ALL: [Self; 8] = [
@@ -146,6 +153,7 @@ commands! {
     UpdateMember   3      Root        Cluster  Nothing  Other        "member";
     DismissMember  3      Root        Cluster  Nothing  Other        "member";
     ChangeAuth     3      Root        Cluster  Nothing  Other        "auth";
+    Follow         5      Root        Keys     Puts     Other        "follow";
 }
 
 /// What whoever applies a batch of these commands must know: no more than they need.

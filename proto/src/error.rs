@@ -31,6 +31,8 @@ macro_rules! error_table {
             Unimplemented(&'static str),
             /// A request beyond a bound that etcd does not have, with the sentence that names the bound.
             InvalidArgument(&'static str),
+            /// The cluster is not in the state that the request needs, and nothing was done.
+            FailedPrecondition(&'static str),
             /// What etcd says in words that have no row in its table.
             Unknown(&'static str),
             /// What passes by itself, in words that no client has a rule for: etcd's Go client goes by the code alone then.
@@ -49,6 +51,7 @@ macro_rules! error_table {
                     $(Error::$name => stringify!($name),)*
                     Error::Unimplemented(_) => "Unimplemented",
                     Error::InvalidArgument(_) => "InvalidArgument",
+                    Error::FailedPrecondition(_) => "FailedPrecondition",
                     Error::Unknown(_) => "Unknown",
                     Error::Unavailable(_) => "Unavailable",
                     Error::ResourceExhausted(_) => "ResourceExhausted",
@@ -61,6 +64,7 @@ macro_rules! error_table {
                     $(Error::$name => Code::$code,)*
                     Error::Unimplemented(_) => Code::Unimplemented,
                     Error::InvalidArgument(_) => Code::InvalidArgument,
+                    Error::FailedPrecondition(_) => Code::FailedPrecondition,
                     Error::Unknown(_) => Code::Unknown,
                     Error::Unavailable(_) => Code::Unavailable,
                     Error::ResourceExhausted(_) => Code::ResourceExhausted,
@@ -73,6 +77,7 @@ macro_rules! error_table {
                     $(Error::$name => $text,)*
                     Error::Unimplemented(text)
                     | Error::InvalidArgument(text)
+                    | Error::FailedPrecondition(text)
                     | Error::Unknown(text)
                     | Error::Unavailable(text) => text,
                     Error::ResourceExhausted(text) => text,

@@ -24,7 +24,9 @@ pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, i
 pub use error::{Code, Error};
 pub use range::KeyRange;
 pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
-pub use version::{AUTH_FROM, CLUSTER_VERSION, COMMAND_VERSION, INTEGRITY_FROM, MEMBERS_CHANGE_FROM};
+pub use version::{
+    AUTH_FROM, CLUSTER_VERSION, COMMAND_VERSION, FOLLOWS_FROM, INTEGRITY_FROM, MEMBERS_CHANGE_FROM, NEWEST_VERSION,
+};
 
 /// Generated from `proto/etcd`, `proto/node` and `proto/dipper`; exists only in OUT_DIR.
 #[allow(clippy::all, clippy::pedantic, missing_docs)]
@@ -50,6 +52,9 @@ mod generated {
     pub mod dipper {
         pub mod cluster {
             include!(concat!(env!("OUT_DIR"), "/dipper.cluster.rs"));
+        }
+        pub mod follow {
+            include!(concat!(env!("OUT_DIR"), "/dipper.follow.rs"));
         }
         pub mod history {
             include!(concat!(env!("OUT_DIR"), "/dipper.history.rs"));
@@ -80,8 +85,8 @@ impl From<node::command::Op> for node::Command {
 }
 
 pub use generated::{
-    authpb, dipper::cluster, dipper::history, dipper::node, dipper::operations, dipper::overview, dipper::usage,
-    etcdserverpb, leasepb, mvccpb, v3electionpb, v3lockpb,
+    authpb, dipper::cluster, dipper::follow, dipper::history, dipper::node, dipper::operations, dipper::overview,
+    dipper::usage, etcdserverpb, leasepb, mvccpb, v3electionpb, v3lockpb,
 };
 
 /// A `google.protobuf.FileDescriptorSet` of all that is compiled here.

@@ -6,6 +6,7 @@ use archive::{Archive, Changes, Error, Snapshot, Until};
 use host::{Cause, StartError, backup::NewFile};
 use indicatif::ProgressBar;
 use kv::{RocksEngine, Store};
+use proto::node::Place;
 use tokio::runtime::Runtime;
 
 use crate::{
@@ -29,42 +30,42 @@ impl From<Error> for Failure {
     }
 }
 
-fn opened(place: &str) -> Result<(Archive, Runtime), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+fn runtime() -> Result<Runtime, Failure> {
+    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
+}
+
+/// The archive that `--from` names.
+pub fn opened(place: &str) -> Result<Archive, Failure> {
     if !place.contains("://") && !Path::new(place).is_dir() {
         return Err(Failure::arguments(format!(
             "--from {place}: there is no such directory"
         )));
     }
-    Ok((Archive::at(place)?, runtime))
+    Ok(Archive::at(place)?)
 }
 
-fn as_id(text: &str) -> Result<u64, Failure> {
-    u64::from_str_radix(text, 16)
-        .map_err(|_| Failure::arguments(format!("--cluster {text}: an id has 16 hexadecimal digits")))
+/// The id that `--cluster` names, which may be left out where there is only one.
+pub async fn chosen(archive: &Archive, place: &str, cluster: Option<&str>) -> Result<u64, Failure> {
+    if let Some(text) = cluster {
+        return u64::from_str_radix(text, 16)
+            .map_err(|_| Failure::arguments(format!("--cluster {text}: an id has 16 hexadecimal digits")));
+    }
+    match archive.clusters().await?[..] {
+        [one] => Ok(one),
+        [] => Err(Failure::new(Exit::Error, format!("there is no archive in {place}"))),
+        ref clusters => Err(Failure::arguments(format!(
+            "{place} has {} clusters, since a restored one is another one: name one with --cluster. `dipperctl snapshot list \
+             --from {place}` shows them",
+            clusters.len()
+        ))),
+    }
 }
 
 impl Reader {
     /// `cluster` may be left out where there is only one.
     pub fn open(place: &str, cluster: Option<&str>) -> Result<Self, Failure> {
-        let (archive, runtime) = opened(place)?;
-        let cluster = if let Some(cluster) = cluster {
-            as_id(cluster)?
-        } else {
-            let clusters = runtime.block_on(archive.clusters())?;
-            match clusters[..] {
-                [one] => one,
-                [] => return Err(Failure::new(Exit::Error, format!("there is no archive in {place}"))),
-                _ => {
-                    let text = format!(
-                        "{place} has {} clusters, since a restored one is another one: name one with --cluster. `dipperctl \
-                         snapshot list --from {place}` shows them",
-                        clusters.len()
-                    );
-                    return Err(Failure::arguments(text));
-                }
-            }
-        };
+        let (archive, runtime) = (opened(place)?, runtime()?);
+        let cluster = runtime.block_on(chosen(&archive, place, cluster))?;
         Ok(Self {
             archive,
             cluster,
@@ -89,8 +90,13 @@ impl Reader {
         Ok((snapshot, file))
     }
 
-    /// Does again what followed a snapshot; when the last change of it was made.
-    pub fn replay(&self, snapshot: &Snapshot, until: Until, store: &mut Store<RocksEngine>) -> Result<u64, StartError> {
+    /// Does again what followed a snapshot; how far that went, and when the last change of it was made.
+    pub fn replay(
+        &self,
+        snapshot: &Snapshot,
+        until: Until,
+        store: &mut Store<RocksEngine>,
+    ) -> Result<(Place, u64), StartError> {
         let unusable = |error: Error| StartError::new(Cause::Unusable, format!("cannot use the archive: {error}"));
         let changes = self.archive.changes(self.cluster, snapshot, until);
         let mut changes: Changes = self.runtime.block_on(changes).map_err(unusable)?;
@@ -108,14 +114,14 @@ impl Reader {
             bar.tick();
         }
         bar.finish_and_clear();
-        Ok(time_ms)
+        Ok((changes.place(), time_ms))
     }
 }
 
 /// `snapshot list`.
 pub fn list(place: &str, global: &Global) -> Result<(), Failure> {
     let output = global.output()?;
-    let (archive, runtime) = opened(place)?;
+    let (archive, runtime) = (opened(place)?, runtime()?);
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
     for cluster in runtime.block_on(archive.clusters())? {
         for span in runtime.block_on(archive.spans(cluster))? {

@@ -133,7 +133,7 @@ pub struct Destination {
 
 impl Global {
     /// The same for another cluster, which trusts nobody because this one does.
-    pub fn at(&self, endpoint: &str, destination: Destination) -> Result<Self, Failure> {
+    pub fn at(&self, endpoints: &str, destination: Destination) -> Result<Self, Failure> {
         let is_missing = |user: &Secret| destination.password.is_none() && user.name_and_password().1.is_none();
         let password = if destination.user.as_ref().is_some_and(is_missing) {
             Some(Secret(secret::ask("Destination Password: ")?))
@@ -141,7 +141,7 @@ impl Global {
             destination.password
         };
         Ok(Self {
-            endpoints: vec![endpoint.to_owned()],
+            endpoints: endpoints.split(',').map(str::to_owned).collect(),
             cacert: destination.cacert,
             cert: destination.cert,
             key: destination.key,

@@ -8,14 +8,12 @@ use std::{
 
 use clap::Args;
 use dipper_client::{Client, Error, Place};
-use tokio::{
-    process::Command,
-    signal::unix::{Signal, SignalKind, signal},
-};
+use tokio::process::Command;
 
 use crate::{
     failure::{Exit, Failure},
     global::Global,
+    interrupts::Interrupts,
     output::Output,
 };
 
@@ -167,27 +165,5 @@ fn told(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit status {code}"),
         (None, signal) => format!("killed by signal {}", signal.unwrap_or_default()),
-    }
-}
-
-/// SIGINT and SIGTERM: from when this is made they end nothing by themselves.
-struct Interrupts {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Interrupts {
-    fn new() -> Result<Self, Failure> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-        })
-    }
-
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
     }
 }

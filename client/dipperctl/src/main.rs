@@ -14,8 +14,11 @@ mod doctor;
 mod downgrade;
 mod everyone;
 mod failure;
+mod follow;
 mod global;
 mod history;
+mod insist;
+mod interrupts;
 mod json;
 mod keys;
 mod lease;
@@ -129,6 +132,10 @@ enum Command {
     Snapshot(snapshot::Snapshot),
     /// Copies keys to another cluster, and every change as it happens
     MakeMirror(mirror::MakeMirror),
+    /// Keeps another cluster equal to this one, revision by revision
+    Follow(follow::Follow),
+    /// Lets another cluster catch up, closes this one, and opens the other for writes
+    Move(follow::Move),
     /// Checks what a cluster bears
     #[command(subcommand)]
     Check(check::Check),
@@ -286,6 +293,8 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
             Command::MoveLeader(move_leader) => move_leader.run(&global).await,
             Command::Snapshot(snapshot) => snapshot.run(&global).await,
             Command::MakeMirror(mirror) => mirror.run(&global).await,
+            Command::Follow(follow) => follow.run(&global).await,
+            Command::Move(moving) => moving.run(&global).await,
             Command::Check(check) => check.run(&global).await,
             Command::Doctor(doctor) => doctor.run(&global).await,
             Command::Top(top) => top.run(&global).await,

@@ -18,14 +18,15 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use dipper_client::{
-    Client, Error,
+    Client,
     etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
     mvccpb::{Event, KeyValue, event::EventType},
 };
 
 use crate::{
-    failure::{Failure, explain},
+    failure::Failure,
     global::{Destination, Global},
+    insist::insist,
     output::print_line,
 };
 
@@ -36,7 +37,6 @@ const TXN_BYTES_MAX: usize = 1 << 20;
 /// Of an operation besides its key and value.
 const OP_BYTES: usize = 32;
 const TELL_EVERY: Duration = Duration::from_secs(30);
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub struct MakeMirror {
@@ -233,22 +233,7 @@ impl Mirror {
             success: changes.into_iter().map(Change::request).collect(),
             ..TxnRequest::default()
         };
-        let mut was_told = false;
-        loop {
-            match self.destination.txn_with(txn.clone()).await {
-                Ok(_) => break,
-                Err(error @ (Error::Unavailable { .. } | Error::Timeout { .. } | Error::UnknownOutcome { .. })) => {
-                    if !mem::replace(&mut was_told, true) {
-                        eprintln!(
-                            "the destination does not answer, and is asked again: {}",
-                            explain(&error)
-                        );
-                    }
-                    tokio::time::sleep(TRY_AGAIN_AFTER).await;
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
+        insist(&self.destination, async |client| client.txn_with(txn.clone()).await).await?;
         self.mirrored.fetch_add(count, Ordering::Relaxed);
         Ok(())
     }

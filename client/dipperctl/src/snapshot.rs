@@ -101,6 +101,9 @@ pub struct Restore {
     /// Mark the latest revision after restore as compacted (required if --bump-revision > 0, disallowed otherwise)
     #[arg(long)]
     mark_compacted: bool,
+    /// Make a cluster that follows the one that the snapshot is of, and takes no writes until `dipperctl move` ends that
+    #[arg(long, conflicts_with_all = ["revision", "bump_revision"])]
+    follow: bool,
     /// Accepted for etcdutl's sake: nothing is mapped
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
@@ -261,6 +264,7 @@ impl Restore {
             wal_dir: wal_dir.as_deref(),
             name: &self.name,
             members: &members,
+            follows: self.follow,
         };
         let (restored, made) = match &self.from {
             Some(place) => self.of_archive(place, until, &member)?,
@@ -325,8 +329,9 @@ impl Restore {
         let bar = bar(file.bytes(), "restoring");
         let mut made = 0;
         let mut replay = |store: &mut Store<RocksEngine>| {
-            made = reader.replay(&snapshot, until, store)?;
-            Ok(())
+            let place;
+            (place, made) = reader.replay(&snapshot, until, store)?;
+            Ok(place)
         };
         let restored = restore(member, &file, (self.import(), Some(&mut replay)), |bytes| {
             bar.inc(bytes as u64);

@@ -9,15 +9,13 @@
 
 use bytes::Bytes;
 use prost::Message;
-use proto::node::{ArchivedEntry, ArchivedEvent, ChangedLease, Membership, Place};
+use proto::node::{ArchivedEntry, ArchivedEvent, Membership, Place};
 
 use super::Imported;
 use crate::{
     Store,
-    apply::{remove_hashed, set_hashed},
-    auth,
     engine::{Batch, Engine, Family, FileError, Rows},
-    hash, history, journal, layout,
+    follow, hash, journal, layout,
     record::{EventRef, Record, Revision},
     view::View,
     writer::Writer,
@@ -103,6 +101,7 @@ fn change(at: Revision, row: &Bytes) -> ArchivedEvent {
         is_delete: event.record.is_none(),
         value,
         lease,
+        range_end: Bytes::new(),
     }
 }
 
@@ -122,8 +121,8 @@ impl<E: Engine> Store<E> {
 
 impl<E: Engine> Store<E> {
     /// Ends the making of a state: it is that of a new cluster, whose members follow from a hash of what is in it. Whoever opens
-    /// the engine next finds it.
-    pub fn found(mut self, bump_revision: i64, members: impl FnOnce(u64) -> Membership) -> Imported {
+    /// the engine next finds it. `place` is how far the archive went, for a cluster that follows it from there on.
+    pub fn found(mut self, bump_revision: i64, place: Place, members: impl FnOnce(u64) -> Membership) -> Imported {
         let mut state = self.state();
         state.revision += bump_revision;
         if bump_revision > 0 {
@@ -131,6 +130,13 @@ impl<E: Engine> Store<E> {
         }
         let membership = members(hash::of_state(&state, &Membership::default()));
         let mut batch = Batch::default();
+        if membership.follows {
+            batch.put(
+                Family::Meta,
+                Bytes::from_static(layout::FOLLOWED),
+                place.encode_to_vec().into(),
+            );
+        }
         batch.put(
             Family::Meta,
             Bytes::from_static(layout::MEMBERSHIP),
@@ -154,71 +160,17 @@ fn damaged(revision: i64) -> FileError {
 }
 
 fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_revision: i64) -> Result<(), FileError> {
-    let (Some(place), Some(journal)) = (&entry.place, &entry.journal) else {
-        return Err(damaged(writer.revision()));
-    };
-    if journal.first > last_revision {
+    let first = entry.journal.as_ref().map_or(0, |journal| journal.first);
+    if first > last_revision {
         return Ok(());
     }
-    if journal.first != writer.revision() + 1 {
-        return Err(damaged(journal.first));
+    if first != writer.revision() + 1 {
+        return Err(damaged(first));
     }
-    let is_whole = place.revision <= last_revision;
-    // First those that keys are attached to.
-    for lease in journal.leases.iter().filter(|lease| lease.ttl > 0) {
-        set_lease(writer, lease);
+    follow::redo(writer, entry, last_revision, &mut Vec::new()).map_err(|_| damaged(first))?;
+    let is_whole = entry.place.is_some_and(|place| place.revision <= last_revision);
+    if is_whole {
+        follow::redo_users(writer, entry).map_err(|_| damaged(first))?;
     }
-    for event in entry.events.iter().take_while(|event| event.revision <= last_revision) {
-        if event.revision > writer.revision() {
-            writer.end_request();
-        }
-        if event.is_delete {
-            let record = history::latest(&*writer, &event.key).ok_or_else(|| damaged(event.revision))?;
-            writer.delete(&event.key, &record);
-        } else {
-            writer.put(&event.key, event.value.clone(), event.lease);
-        }
-        if writer.revision() != event.revision {
-            return Err(damaged(event.revision));
-        }
-    }
-    writer.end_request();
-    if !is_whole {
-        return Ok(());
-    }
-    for lease in &journal.leases {
-        set_lease(writer, lease);
-    }
-    for change in &journal.users {
-        auth::change(writer, change).map_err(|_| damaged(place.revision))?;
-    }
-    if !journal.authors.is_empty() {
-        // Before all entries of the new cluster, whose log begins anew.
-        let at = Revision {
-            main: place.revision,
-            sub: 0,
-        };
-        writer.set_rest(layout::journal(at), Some(journal.encode_to_vec().into()));
-    }
-    if writer.revision() == place.revision {
-        Ok(())
-    } else {
-        Err(damaged(place.revision))
-    }
-}
-
-fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, lease: &ChangedLease) {
-    let row = |ttl: i64| Bytes::copy_from_slice(&ttl.to_be_bytes());
-    let leases = &mut writer.registry.leases;
-    let before = if lease.ttl > 0 {
-        leases.insert(lease.id, lease.ttl)
-    } else {
-        leases.remove(&lease.id)
-    };
-    if let Some(before) = before {
-        remove_hashed(writer, layout::lease(lease.id), &row(before));
-    }
-    if lease.ttl > 0 {
-        set_hashed(writer, layout::lease(lease.id), row(lease.ttl));
-    }
+    Ok(())
 }

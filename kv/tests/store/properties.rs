@@ -15,12 +15,12 @@ use model::{Model, header};
 use proptest::{collection::vec, option, prelude::*, sample::select};
 use prost::Message;
 use proto::{
-    CLUSTER_VERSION, COMMAND_VERSION, Error, KeyRange, ReplicatedTxn,
+    CLUSTER_VERSION, COMMAND_VERSION, Error, FOLLOWS_FROM, KeyRange, ReplicatedTxn,
     etcdserverpb::{
         CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
         RangeRequest, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request,
     },
-    node::{Command, CommandBatch, LeaseExpire, Membership, Place, command::Op},
+    node::{Command, CommandBatch, Follow, LeaseExpire, Membership, Place, command::Op},
 };
 use std::{
     path::Path,
@@ -576,6 +576,43 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    fn a_following_state_becomes_the_same_whatever_is_sent_twice(
+        steps in vec(step(), 1..60),
+        sizes in vec(1..5_usize, 1..4),
+        again in 0..4_usize,
+        piece in select(vec![100, 1 << 20]),
+        large in large(),
+    ) {
+        let (entries, _, _) = script(&steps, &sizes);
+        let open = |engine| Store::open(engine, options(1000, 1000, piece, large));
+        let (mut source, mut follower) = (start(MemoryEngine::new(), StoreOptions::default()), open(MemoryEngine::new()));
+        follower.bootstrap(Membership { cluster_id: 6, version: FOLLOWS_FROM, follows: true, ..Default::default() });
+        let mut sent = Vec::new();
+        for entry in &entries {
+            let place = source.view().place();
+            source.apply(std::slice::from_ref(entry));
+            // An entry that compacts its own revisions cannot be followed.
+            let Ok(changes) = source.view().changes_behind(&place, usize::MAX) else { break };
+            let known = sent.len();
+            sent.extend(changes);
+            // The second request is an earlier one that comes late.
+            let requests = [&sent[known.saturating_sub(again)..], &sent[..known / 2]];
+            let commands = requests.map(|entries| Op::Follow(Follow { entries: entries.to_vec(), ends: false }).into());
+            let batch = CommandBatch { version: COMMAND_VERSION, commands: commands.to_vec(), time_ms: 1 };
+            follower.apply(&[LogEntry { data: batch.encode_to_vec().into(), ..entry.clone() }]);
+            if entry.index % 3 == 0 {
+                follower.flush();
+                follower = open(follower.engine().crash());
+            }
+            let (ours, theirs) = (source.view(), follower.view());
+            let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+            prop_assert_eq!(theirs.range(&all), ours.range(&all));
+            prop_assert_eq!(theirs.leases(), ours.leases());
+            assert!(theirs.are_rows_sound(|| {}));
+        }
+    }
+
+    #[test]
     fn a_state_is_made_again_from_a_backup_and_what_followed(
         steps in vec(step(), 1..60),
         sizes in vec(1..5_usize, 1..4),
@@ -619,7 +656,7 @@ proptest! {
         for page in changes.chunks(3) {
             made.replay(page, if back == 0 { i64::MAX } else { last }).unwrap();
         }
-        made.found(0, members);
+        made.found(0, place, members);
         let made = start(engine.crash(), options(1000, 1000, 300, large)).view();
         prop_assert_eq!(made.revision(), last);
         assert!(made.are_rows_sound(|| {}));

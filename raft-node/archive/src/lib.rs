@@ -19,6 +19,7 @@ mod place;
 mod reading;
 mod snapshots;
 mod spans;
+mod tail;
 #[cfg(test)]
 mod tests;
 
@@ -29,4 +30,5 @@ pub use self::{
     reading::{Changes, Until},
     snapshots::{Snapshot, Upload},
     spans::Span,
+    tail::Tail,
 };

@@ -65,6 +65,14 @@ impl Archive {
         read.await.map_err(|error| self.failed("read", path, &error))
     }
 
+    pub(crate) async fn has(&self, path: &Path) -> Result<bool, Error> {
+        match self.store.head(path).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.failed("read", path, &error)),
+        }
+    }
+
     /// The objects whose paths begin so, and come behind another one, in the order of their names.
     pub(crate) async fn list(&self, prefix: &Path, behind: Option<&Path>) -> Result<Vec<ObjectMeta>, Error> {
         let listed = match behind {

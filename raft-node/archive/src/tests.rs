@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use proto::node::{ArchivedEntry, Journal, Place};
 
-use crate::{Archive, Error, Line, Until};
+use crate::{Archive, Error, Line, Tail, Until};
 
 const CLUSTER: u64 = 0xab;
 const HOUR: u64 = 3_600_000;
@@ -199,4 +199,37 @@ async fn damage_is_found() {
     let found = kept.archive.snapshots(CLUSTER).await.expect("it can be read").remove(0);
     let copied = kept.archive.download(&found, &mut std::io::sink(), |_| {}).await;
     assert!(matches!(copied, Err(Error::Damaged(_))), "{copied:?}");
+}
+
+#[tokio::test]
+async fn a_tail_goes_on_from_any_place_and_stops_at_a_gap() {
+    let kept = Kept::new();
+    let mut line = kept.line().await;
+    line.begin_anew(place(1));
+    for first in [2, 4, 6, 8] {
+        line.append(vec![entry(first, 1), entry(first + 1, 1)])
+            .await
+            .expect("there is room");
+    }
+    let read = async |tail: &mut Tail| {
+        let mut found = Vec::new();
+        for _ in 0..200 {
+            found.extend(tail.next().await?.iter().filter_map(|entry| Some(entry.place?.index)));
+        }
+        Ok::<_, Error>(found)
+    };
+    let behind = |place| Tail::behind(kept.archive.clone(), CLUSTER, place);
+    for from in 1..=9 {
+        assert_eq!(read(&mut behind(place(from))).await, Ok((from + 1..=9).collect()));
+    }
+    let foreign = Place { revision: 70, index: 4 };
+    assert!(matches!(read(&mut behind(foreign)).await, Err(Error::Missing(_))));
+
+    let mut tail = behind(place(9));
+    assert_eq!(read(&mut tail).await, Ok(vec![]));
+    line.append(vec![entry(10, 1)]).await.expect("there is room");
+    assert_eq!(read(&mut tail).await, Ok(vec![10]));
+    line.begin_anew(place(50));
+    line.append(vec![entry(51, 1)]).await.expect("there is room");
+    assert!(matches!(read(&mut tail).await, Err(Error::Missing(_))));
 }

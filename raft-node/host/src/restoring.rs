@@ -10,7 +10,10 @@ use kv::{
     backup::{Import, Imported},
     engine::FileError,
 };
-use proto::{CLUSTER_VERSION, node::Membership};
+use proto::{
+    CLUSTER_VERSION, FOLLOWS_FROM,
+    node::{Membership, Place},
+};
 use replica::{founding, log::rocks::RocksLog};
 
 use crate::{
@@ -31,10 +34,12 @@ pub struct NewMember<'a> {
     pub name: &'a str,
     /// The members of the new cluster.
     pub members: &'a [InitialMember],
+    /// Whether the new cluster goes on following the one that the snapshot is of, and takes no writes of clients meanwhile.
+    pub follows: bool,
 }
 
-/// Does again what followed the snapshot.
-pub type Replay<'a> = &'a mut dyn FnMut(&mut Store<RocksEngine>) -> Result<(), StartError>;
+/// Does again what followed the snapshot, and says how far that went.
+pub type Replay<'a> = &'a mut dyn FnMut(&mut Store<RocksEngine>) -> Result<Place, StartError>;
 
 /// Fills the new member's data directory, which must be new or empty. What was begun and has failed is removed.
 pub fn restore(
@@ -74,34 +79,38 @@ fn fill(
     let options = state_directory::options(own, &ids, state_file_bytes);
     let directory = StateDirectory::open(&places.kv, options, None).map_err(StartError::of_state)?;
     let engine: RocksEngine = directory.open_store().map_err(StartError::of_state)?.engine().clone();
+    let version = if member.follows { FOLLOWS_FROM } else { CLUSTER_VERSION };
     let mut cluster = ClusterId(0);
-    let members = |state: u64| {
+    let mut members = |state: u64, followed: Place| {
+        // Members that disagree on whether they follow, or from where, would apply the same entries differently.
+        let state = if member.follows { state ^ !followed.index } else { state };
         cluster = ClusterId::of_restored(&ids, state);
         Membership {
-            version: CLUSTER_VERSION,
+            version,
+            follows: member.follows,
             ..founding(cluster.0, member.members.iter().map(InitialMember::entry).collect())
         }
     };
     let imported = if let Some(replay) = replay {
         // Whose state it is follows from all of it.
         let nobody = |_| Membership {
-            version: CLUSTER_VERSION,
+            version,
             ..Membership::default()
         };
         let snapshot = Import::default().run(&engine, &file, nobody, progress);
         snapshot.map_err(snapshot_error)?;
         drop(engine);
         let mut store = directory.open_store().map_err(StartError::of_state)?;
-        replay(&mut store)?;
-        store.found(import.bump_revision, members)
+        let place = replay(&mut store)?;
+        store.found(import.bump_revision, place, |state| members(state, place))
     } else {
-        let imported = import.run(&engine, &file, members, progress);
+        let imported = import.run(&engine, &file, |state| members(state, Place::default()), progress);
         drop(engine);
         imported.map_err(snapshot_error)?
     };
     // Opened as a start does it, and closed with all that a start would have to find out.
     directory.open_store().map_err(StartError::of_state)?.flush();
-    restoring.finish(Newcomer { cluster, member: own }, CLUSTER_VERSION)?;
+    restoring.finish(Newcomer { cluster, member: own }, version)?;
     Ok(imported)
 }
 

@@ -119,8 +119,9 @@ impl<W, R: LogReader> Replica<W, R> {
         if kv::mutants::is("stale-leader-revokes") && !self.leads() && self.leader() != 0 {
             self.revoke_though_deposed();
         }
-        // Not before everything of earlier terms is applied: a lease may just have been revoked there.
-        if !self.leads() || !self.raw.raft.apply_to_current_term() {
+        // Not before everything of earlier terms is applied: a lease may just have been revoked there. The cluster that this one
+        // follows ends its leases itself.
+        if !self.leads() || !self.raw.raft.apply_to_current_term() || self.members.table.follows {
             return;
         }
         let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_TURN_MAX);

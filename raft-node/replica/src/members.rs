@@ -234,6 +234,10 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         let Some(table) = self.members.next.take() else { return };
+        if self.members.table.follows && !table.follows {
+            // Their holders come here now.
+            self.lessor.promote(self.now);
+        }
         self.members.table = table;
         self.members.is_news = true;
         if self.members.is_removed(self.id) {

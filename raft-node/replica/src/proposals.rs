@@ -173,7 +173,7 @@ impl<W, R: LogReader> Replica<W, R> {
             let missed = 2 * self.raw.raft.heartbeat_timeout();
             to_election.saturating_sub(1).clamp(1, missed)
         } as u32;
-        let is_due = self.lessor.is_due(self.now + limits::TICK * ticks);
+        let is_due = !self.members.table.follows && self.lessor.is_due(self.now + limits::TICK * ticks);
         if is_due { 1 } else { ticks }
     }
 

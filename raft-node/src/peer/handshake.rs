@@ -166,7 +166,7 @@ pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome 
         incarnation: local.incarnation.to_vec().into(),
         refusal: refusal.into(),
         reason: reason.into(),
-        version: proto::CLUSTER_VERSION,
+        version: proto::NEWEST_VERSION,
     }
 }
 

@@ -144,6 +144,7 @@ fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision
     let file = SnapshotFile::find(snapshot).unwrap();
     file.verify(|_| {}).map_err(|error| error.to_string())?;
     let member = NewMember {
+        follows: false,
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
         name: &config.name,

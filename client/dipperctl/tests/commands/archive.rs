@@ -12,7 +12,7 @@ use std::{
 use dipper_client::Client;
 use serde_json::Value;
 
-use super::members::{DIPPERCTL, Members, dipper};
+use super::members::{Members, dipper, dipperctl};
 
 const ROUNDS: usize = 6;
 /// What a busy machine may need beyond the five seconds that are promised.
@@ -26,13 +26,6 @@ async fn state(client: &Client) -> State {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let keys = all.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value)));
     (all.header.unwrap().revision, keys.collect())
-}
-
-fn dipperctl(args: &[&str]) -> String {
-    let output = Command::new(DIPPERCTL).args(args).output().unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{args:?}: {said}");
-    said
 }
 
 /// A member on a directory that was restored.
@@ -73,7 +66,7 @@ impl Restored {
 }
 
 /// Waits until the archive has all up to a revision, without a gap.
-fn await_revision(archive: &str, revision: i64) {
+pub fn await_revision(archive: &str, revision: i64) {
     let deadline = Instant::now() + ARCHIVED_WITHIN;
     loop {
         let listed = dipperctl(&["-w", "json", "snapshot", "list", "--from", archive]);

@@ -1,5 +1,5 @@
-//! Every command of docs/backup.md is run as it stands there, on three "hosts" with the addresses of docs/deploy.md: a network
-//! namespace has them all. Only paths, and what systemd does, are the test's.
+//! Every command of docs/backup.md and docs/move.md is run as it stands there, on "hosts" with the addresses of docs/deploy.md: a
+//! network namespace has them all. Only paths, and what systemd does, are the test's.
 
 use std::{
     fs,
@@ -8,14 +8,17 @@ use std::{
     process::Command,
 };
 
+use super::members::etcd;
+
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
+const MOVE: &str = include_str!("../../../../docs/move.md");
 const DEPLOY: &str = include_str!("../../../../docs/deploy.md");
 
 /// What stands for the hosts: `on 2 COMMAND` runs a line there.
 const HOSTS: &str = r#"
 set -eu
 ip link set lo up
-for host in 1 2 3; do ip addr add 10.0.0.$host/32 dev lo; done
+for host in 1 2 3 4 5 6; do ip addr add 10.0.0.$host/32 dev lo; done
 cd "$ROOT"
 sudo() { "$@"; }
 chown() { :; }
@@ -27,8 +30,7 @@ systemctl() {
         kill "$(cat "$ROOT/m$HOST.pid")"; wait "$(cat "$ROOT/m$HOST.pid")" || true
     fi
 }
-trap 'status=$?; for host in 1 2 3; do kill -9 "$(cat "$ROOT/m$host.pid")" 2>/dev/null || true
-    [ $status = 0 ] || tail -n 5 "$ROOT/m$host.log"; done' EXIT
+trap 'status=$?; kill -9 $(jobs -p) 2>/dev/null || true; [ $status = 0 ] || tail -n 5 "$ROOT"/m?.log' EXIT
 all() { for HOST in 1 2 3; do "$@"; done; }
 serves() {
     for try in $(seq 300); do dipperctl --endpoints "$ENDPOINTS" endpoint health >/dev/null 2>&1 && return; sleep 0.1; done
@@ -48,7 +50,11 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
 
 /// The commands of a section, with paths below the test's directory.
 fn commands(heading: &str) -> Vec<String> {
-    let lines = section(BACKUP, heading)
+    commands_in(BACKUP, heading)
+}
+
+fn commands_in(page: &str, heading: &str) -> Vec<String> {
+    let lines = section(page, heading)
         .lines()
         .filter_map(|line| line.strip_prefix("$ "));
     let lines: Vec<String> = lines.map(placed).collect();
@@ -77,6 +83,10 @@ fn variables(page: &str, heading: &str) -> String {
 /// The file of a host, made from that of the first as the page says.
 fn environment(root: &Path, host: usize) -> String {
     let own = |line: &str| match line.split_once('=').unwrap() {
+        ("ETCD_INITIAL_CLUSTER", _) if host > 3 => {
+            let members = [4, 5, 6].map(|host| format!("m{host}=http://10.0.0.{host}:2380"));
+            format!("ETCD_INITIAL_CLUSTER={}", members.join(","))
+        }
         ("ETCD_INITIAL_CLUSTER", _) => line.to_owned(),
         // Each host has its own 127.0.0.1; here they share one.
         _ => line
@@ -90,18 +100,7 @@ fn environment(root: &Path, host: usize) -> String {
 }
 
 fn tools(root: &Path) -> Option<PathBuf> {
-    let Some(etcd) = std::env::var_os("DIPPER_ETCD_37")
-        .map(PathBuf::from)
-        .filter(|etcd| etcd.is_file())
-    else {
-        let must = std::env::var("DIPPER_REQUIRE_PEERS").is_ok_and(|value| value == "1");
-        assert!(
-            !must,
-            "DIPPER_ETCD_37 names no etcd, and DIPPER_REQUIRE_PEERS=1 says that it must be there"
-        );
-        println!("skipped: DIPPER_ETCD_37 names no etcd (make test compiles one)");
-        return None;
-    };
+    let etcd = etcd("DIPPER_ETCD_37")?;
     let own = PathBuf::from(env!("CARGO_BIN_EXE_dipperctl"));
     let tools = root.join("bin");
     fs::create_dir(&tools).unwrap();
@@ -153,13 +152,6 @@ fn every_second() -> String {
 
 #[test]
 fn every_command_of_the_page_about_backups_works() {
-    let directory = tempfile::tempdir().unwrap();
-    let root = directory.path();
-    let Some(tools) = tools(root) else { return };
-    for host in 1..=3 {
-        fs::create_dir(root.join(format!("m{host}"))).unwrap();
-        fs::write(root.join(format!("m{host}.env")), environment(root, host)).unwrap();
-    }
     let restore = on_all(&commands("Restore a cluster"));
     let by_itself = placed(&variables(BACKUP, "By itself")).replace("6h", "10s");
     let script = [
@@ -186,10 +178,60 @@ fn every_command_of_the_page_about_backups_works() {
         "holds a etcd\n",
     ]
     .concat();
+    run(&script);
+}
+
+#[test]
+fn every_command_of_the_page_about_moves_works() {
+    let lines = |heading| {
+        commands_in(MOVE, heading)
+            .join("\n")
+            .replace("s3://bucket/prefix", "$ROOT/archive")
+    };
+    let make = commands_in(MOVE, "Make a following cluster");
+    let (save, restore) = (make[..2].join("\n"), make[2..].join("\n"));
+    let of_archive = restore.replace("source.db", "--from $ROOT/archive --at @$THEN");
+    let [follow, switch, follow_archive, end] =
+        ["Follow", "Switch", "Follow an archive", "When the source is lost"].map(lines);
+    run(&format!(
+        "{HOSTS}
+        put() {{ dipperctl --endpoints $1 put a $2; }}
+        gets() {{ for try in $(seq 300); do holds a $1 && return; sleep 0.1; done; return 1; }}
+        SERVER=etcd; all systemctl start; serves; put $ENDPOINTS saved
+        {save}
+        for HOST in 4 5 6; do echo ETCD_BACKUP_TO=$ROOT/archive >>m$HOST.env; done
+        SERVER=dipper; for HOST in 4 5 6; do {restore}; done
+        ENDPOINTS=$DESTINATION; serves; holds a saved
+        {follow} &
+        put $SOURCE followed; gets followed; kill $!; put $SOURCE moved
+        {switch}
+        holds a moved; put $DESTINATION archived; kill -9 $(cat m[123].pid)
+
+        # The first hosts now follow the archive of the others.
+        DESTINATION=$SOURCE SOURCE=$ENDPOINTS; unset ETCD_BACKUP_TO
+        for try in $(seq 300); do dipperctl snapshot list --from archive | grep ' to ' && break; sleep 0.1; done
+        THEN=$(date +%s.%3N); sleep 5; rm -r m[123]/dipper
+        for HOST in 1 2 3; do {of_archive}; done
+        ENDPOINTS=$DESTINATION; serves
+        {follow_archive} &
+        put $SOURCE last; gets last; kill -9 $! $(cat m[456].pid)
+        {end}
+        put $DESTINATION open"
+    ));
+}
+
+fn run(script: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let Some(tools) = tools(root) else { return };
+    for host in 1..=6 {
+        fs::create_dir(root.join(format!("m{host}"))).unwrap();
+        fs::write(root.join(format!("m{host}.env")), environment(root, host)).unwrap();
+    }
     let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
     let is_root = rustix::process::getuid().is_root();
     let done = Command::new("unshare")
-        .args([if is_root { "-n" } else { "-rn" }, "bash", "-c", &script])
+        .args([if is_root { "-n" } else { "-rn" }, "bash", "-c", script])
         .env("ROOT", root)
         .env("PATH", path)
         .output()

@@ -40,7 +40,8 @@ pub fn validity(limits: &Limits, command: &Command) -> Result<(), Error> {
 
 /// Refuses a command that is too large to replicate.
 pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
-    if command.encoded_len() > limits.max_request_bytes {
+    // What another cluster took under the same limit is a little longer when it is followed. gRPC's own limit bounds it.
+    if command.encoded_len() > limits.max_request_bytes && !matches!(command.op, Some(Op::Follow(_))) {
         Err(Error::RequestTooLarge)
     } else {
         Ok(())

@@ -24,6 +24,7 @@ mod election;
 mod ending;
 pub mod events_response;
 mod exact;
+mod follow;
 mod gateway;
 mod header;
 mod held;

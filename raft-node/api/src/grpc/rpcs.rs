@@ -18,7 +18,7 @@
 use super::{
     auth,
     call::Context,
-    cluster, election, history, kv, lease, lock,
+    cluster, election, follow, history, kv, lease, lock,
     lock_queue::LockQueue,
     maintenance,
     member::Member,
@@ -225,6 +225,9 @@ rpcs! {
     }
     "dipper.cluster.Cluster" {
         MemberReplace unary root (async cluster::member_replace);
+    }
+    "dipper.follow.Following" {
+        Follow unary root (async follow::follow);
     }
     "dipper.history.History" {
         RevisionAt unary user (async history::revision_at);

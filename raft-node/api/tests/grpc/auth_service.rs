@@ -150,6 +150,7 @@ fn row_of(rpc: Rpc) -> (For, Vec<u8>) {
             };
             (For::App, history.encode_to_vec())
         }
+        Rpc::Follow => (For::Root, none()),
         // A lease that is in the queue already need not wait.
         Rpc::Lock => {
             let (name, lease) = ("queue".into(), LEASE);

@@ -193,6 +193,11 @@ pub fn alarms(cluster: &Cluster) -> Vec<Finding> {
     let findings = cluster.alarms.iter().map(|alarm| {
         let name = name(alarm.member_id);
         match alarm.alarm() {
+            AlarmType::Corrupt if alarm.member_id == 0 => bad(
+                "alarm",
+                "the cluster serves nobody: `dipperctl move` has closed it, or its members' states differ".to_owned(),
+                ["journalctl -u dipper | grep 'states of members differ'  # if so, restore a backup".to_owned()],
+            ),
             AlarmType::Corrupt => bad(
                 "alarm",
                 format!("the state of {name} is wrong, and it has ended"),

@@ -19,6 +19,7 @@
 //! | 3 | deletes may name what is out of the others' reach, and compactions keep it | version 2 of the cluster |
 //! | 4 | the table of members may change, and is raft's configuration; users and roles | version 3 of the cluster |
 //! | 5 | a corrupt member stops alone; large values may be apart from their rows | version 4 of the cluster |
+//! | 6 | the cluster follows another one, or did | version 5 of the cluster |
 //!
 //! An older directory is read as it is. It says that it is newer before the first row that needs it is written: until then
 //! the release before can be started on it again.
@@ -31,7 +32,7 @@ use super::small_file;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format that this build reads.
-pub const FORMAT_VERSION: u64 = 5;
+pub const FORMAT_VERSION: u64 = 6;
 /// What it writes in any case.
 pub const FIRST_FORMAT: u64 = 2;
 
@@ -41,7 +42,8 @@ fn needed(cluster_version: u32) -> u64 {
         0 | 1 => FIRST_FORMAT,
         2 => 3,
         3 => 4,
-        _ => 5,
+        4 => 5,
+        _ => 6,
     }
 }
 

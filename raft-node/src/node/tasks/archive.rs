@@ -93,6 +93,11 @@ pub async fn write(node: Arc<Node>, archive: Archive, retention: Option<Duration
 
 /// Writes as long as this member leads.
 async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) -> Result<(), Error> {
+    // What it does is in the archive of the cluster that it follows. Its own begins when it takes writes.
+    if node.latest().membership().follows {
+        sleep(limits::ARCHIVE_EVERY).await;
+        return Ok(());
+    }
     let mut line = Line::find(archive, node.identity.cluster_id).await?;
     let mut snapshots = Snapshots::behind(&line);
     // With all that the leader before has committed.

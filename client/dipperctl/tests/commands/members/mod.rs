@@ -19,6 +19,44 @@ pub fn dipper() -> PathBuf {
     Path::new(DIPPERCTL).with_file_name("dipper")
 }
 
+/// The etcd that a variable names. Without it a test is skipped, unless the environment says that it must be there.
+pub fn etcd(variable: &str) -> Option<PathBuf> {
+    let Some(etcd) = std::env::var_os(variable)
+        .map(PathBuf::from)
+        .filter(|etcd| etcd.is_file())
+    else {
+        let must = std::env::var("DIPPER_REQUIRE_PEERS").is_ok_and(|value| value == "1");
+        assert!(
+            !must,
+            "{variable} names no etcd, and DIPPER_REQUIRE_PEERS=1 says that it must be there"
+        );
+        println!("skipped: {variable} names no etcd (make test compiles one)");
+        return None;
+    };
+    Some(etcd)
+}
+
+/// What `dipperctl` says, which has to succeed.
+pub fn dipperctl(args: &[&str]) -> String {
+    said(args, true)
+}
+
+/// What it says when it has to fail.
+pub fn refusal(args: &[&str]) -> String {
+    said(args, false)
+}
+
+fn said(args: &[&str], succeeds: bool) -> String {
+    let output = Command::new("timeout")
+        .args(["--kill-after=5", "240", DIPPERCTL])
+        .args(args)
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.success(), succeeds, "{args:?}: {said}");
+    said
+}
+
 /// Three members, so that each has peers.
 pub struct Members {
     /// Where clients reach them.
@@ -39,6 +77,20 @@ impl Members {
 
     /// The same with more variables in their environment.
     pub fn start_in(flag: impl Fn(usize) -> &'static str, variables: &[(&str, String)]) -> Self {
+        Self::launch(&dipper(), &[], flag, variables)
+    }
+
+    /// Members of any server that takes etcd's flags. `restore` is the command that makes their directories, if any.
+    pub fn of(server: &Path, restore: &[&str]) -> Self {
+        Self::launch(server, restore, |_| "--quota-backend-bytes=8589934592", &[])
+    }
+
+    fn launch(
+        server: &Path,
+        restore: &[&str],
+        flag: impl Fn(usize) -> &'static str,
+        variables: &[(&str, String)],
+    ) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let held: Vec<_> = (0..6)
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
@@ -47,29 +99,37 @@ impl Members {
             .iter()
             .map(|port| format!("http://{}", port.local_addr().unwrap()))
             .collect();
-        drop(held);
         let (clients, peers) = urls.split_at(3);
         let cluster: Vec<_> = peers
             .iter()
             .enumerate()
             .map(|(at, url)| format!("m{at}={url}"))
             .collect();
+        let identity = |at: usize| {
+            [
+                format!("--name=m{at}"),
+                format!("--data-dir={}/m{at}", directory.path().display()),
+                format!("--initial-advertise-peer-urls={}", peers[at]),
+                format!("--initial-cluster={}", cluster.join(",")),
+            ]
+        };
+        if let [program, args @ ..] = restore {
+            for at in 0..3 {
+                let restored = Command::new(program).args(args).args(identity(at)).output().unwrap();
+                assert!(restored.status.success(), "{restored:?}");
+            }
+        }
+        drop(held);
         let member = |at: usize| {
-            let flags = [
-                ("name", format!("m{at}")),
-                (
-                    "data-dir",
-                    directory.path().join(format!("m{at}")).display().to_string(),
-                ),
-                ("listen-client-urls", clients[at].clone()),
-                ("advertise-client-urls", clients[at].clone()),
-                ("listen-peer-urls", peers[at].clone()),
-                ("initial-advertise-peer-urls", peers[at].clone()),
-                ("initial-cluster", cluster.join(",")),
-                ("metrics", "extensive".to_owned()),
-            ];
-            Command::new(dipper())
-                .args(flags.map(|(name, value)| format!("--{name}={value}")))
+            Command::new(server)
+                .args(identity(at))
+                .args([
+                    "--listen-client-urls",
+                    &clients[at],
+                    "--advertise-client-urls",
+                    &clients[at],
+                ])
+                .args(["--listen-peer-urls", &peers[at], "--metrics=extensive"])
                 .arg(flag(at))
                 .envs(variables.iter().cloned())
                 .stderr(Stdio::null())
@@ -84,13 +144,21 @@ impl Members {
         };
         let deadline = Instant::now() + Duration::from_mins(1);
         for url in &members.urls {
-            let is_ready = || http::connects(url) && ask(url, "GET", "/readyz", "", "", 1).status == 200;
+            let is_ready = || http::connects(url) && ask(url, "GET", "/health", "", "", 1).status == 200;
             while !is_ready() {
                 assert!(Instant::now() < deadline, "{url} is not ready");
                 std::thread::sleep(Duration::from_millis(50));
             }
         }
         members
+    }
+
+    pub fn endpoints(&self) -> String {
+        self.urls.join(",")
+    }
+
+    pub fn client(&self) -> Client {
+        Client::builder().endpoints(&self.urls).lazy().unwrap()
     }
 
     pub fn kill(&mut self, at: usize) {

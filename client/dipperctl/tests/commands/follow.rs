@@ -1,0 +1,235 @@
+//! A cluster that follows a live one or an archive, and what is refused on the way.
+
+use std::{
+    process::{Child, Command},
+    time::{Duration, Instant},
+};
+
+use dipper_client::{Client, Code, Error, etcdserverpb::request_op::Request};
+use tokio::time::sleep;
+
+use super::{
+    archive::await_revision,
+    members::{DIPPERCTL, Members, dipper, dipperctl, refusal},
+};
+
+/// `dipperctl follow`, which is killed when this is dropped.
+pub struct Following(Child);
+
+impl Following {
+    pub fn start(args: &[&str]) -> Self {
+        Self(Command::new(DIPPERCTL).arg("follow").args(args).spawn().unwrap())
+    }
+
+    /// Waits until the destination has what the source has now, and returns that revision.
+    pub async fn catches_up(&mut self, source: &Client, destination: &Client) -> i64 {
+        let wanted = revision(source).await;
+        until(async || {
+            assert_eq!(self.0.try_wait().unwrap(), None, "dipperctl follow has ended");
+            revision(destination).await >= wanted
+        })
+        .await;
+        wanted
+    }
+}
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+pub async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_mins(3);
+    while !holds().await {
+        assert!(Instant::now() < deadline, "it takes too long");
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn revision(client: &Client) -> i64 {
+    client.get("any").await.unwrap().header.unwrap().revision
+}
+
+pub async fn assert_same_keys(one: &Client, other: &Client, revision: i64) {
+    let clients = [one, other].map(|client| client.with_deadline(Duration::from_mins(1)));
+    let [mut one, mut other] = clients
+        .each_ref()
+        .map(|client| client.get("").from_key().revision(revision).pages(2000));
+    while let Some(page) = one.next().await {
+        assert!(
+            page.unwrap().kvs == other.next().await.unwrap().unwrap().kvs,
+            "keys differ at revision {revision}"
+        );
+    }
+    assert!(other.next().await.is_none());
+}
+
+/// Revisions that no request can name key by key, and a put as large as a member takes.
+pub async fn write_large_revisions(client: &Client) {
+    let lease = client.lease_grant(600).await.unwrap().id;
+    let key = |number: usize| format!("many/{number:0200}");
+    for first in (0..15_000).step_by(100) {
+        let put = |number: usize| {
+            client
+                .put(key(number), "v")
+                .lease(if number.is_multiple_of(5) { lease } else { 0 })
+        };
+        (first..first + 100)
+            .fold(client.txn(), |txn, number| {
+                txn.then(Request::RequestPut(put(number).into_request()))
+            })
+            .await
+            .unwrap();
+    }
+    client.lease_revoke(lease).await.unwrap();
+    let range = |from, to| client.delete(key(from)).range_end(key(to));
+    let delete = |from, to| Request::RequestDeleteRange(range(from, to).into_request());
+    // The put lies between the first two ranges, and a key that stays between the last two.
+    let mixed = client
+        .txn()
+        .then_put(key(500), "between")
+        .then(delete(0, 500))
+        .then(delete(501, 1001))
+        .then(delete(1002, 2500));
+    mixed.await.unwrap();
+    assert_eq!(range(2500, 15_000).await.unwrap().deleted, 10_000);
+    client.put("large", vec![7; (3 << 19) - 200]).await.unwrap();
+}
+
+/// Three members made of a snapshot by `dipperctl snapshot restore --follow`.
+pub fn follower_of(source: &[&str]) -> Members {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("snapshot").display().to_string();
+    dipperctl(&[source, &["snapshot", "save", &file]].concat());
+    Members::of(&dipper(), &[DIPPERCTL, "snapshot", "restore", &file, "--follow"])
+}
+
+#[tokio::test]
+async fn a_following_cluster_takes_no_write_and_ends_no_lease_until_it_is_opened() {
+    let source = Members::start();
+    let lease = source.client().lease_grant(3).await.unwrap().id;
+    let renewals = source.client().lease_keep_alive(lease);
+    source.client().put("held", "1").lease(lease).await.unwrap();
+    let destination = follower_of(&["--endpoints", &source.endpoints()]);
+    drop((renewals, source));
+    let client = destination.client();
+    let writes = [
+        client.put("a", "1").await.err(),
+        client.delete("held").await.err(),
+        client.txn().then_put("a", "1").await.err(),
+        client.lease_grant(5).await.err(),
+        client.lease_revoke(lease).await.err(),
+    ];
+    for refused in writes {
+        assert!(
+            matches!(
+                refused,
+                Some(Error::Server {
+                    code: Code::FailedPrecondition,
+                    ..
+                })
+            ),
+            "{refused:?}"
+        );
+    }
+    sleep(Duration::from_secs(4)).await;
+    assert_eq!(client.get("held").await.unwrap().count, 1);
+
+    let opened = Instant::now();
+    assert!(dipperctl(&["follow", "--end", &destination.endpoints()]).contains("behind revision 2"));
+    client.put("a", "1").await.unwrap();
+    until(async || client.get("held").await.unwrap().count == 0).await;
+    assert!(
+        opened.elapsed() >= Duration::from_millis(2900),
+        "the lease has its whole time again"
+    );
+}
+
+#[tokio::test]
+async fn an_archive_is_followed_with_its_users_and_authors() {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = directory.path().display().to_string();
+    let flag: &'static str = format!("--backup-to={archive}").leak();
+    let source = Members::start_with(|_| flag);
+    let client = source.client();
+    client.put("first", "1").await.unwrap();
+    await_revision(&archive, 2);
+    let destination = Members::of(
+        &dipper(),
+        &[DIPPERCTL, "snapshot", "restore", "--follow", "--from", &archive],
+    );
+    let to = destination.endpoints();
+    let follow = || Following::start(&["--from", &archive, &to, "--dest-user=root:secret"]);
+    let mut following = follow();
+    client.user_add("root", "secret").await.unwrap();
+    write_large_revisions(&client).await;
+    following.catches_up(&client, &destination.client()).await;
+
+    drop(following);
+    client.user_grant_role("root", "root").await.unwrap();
+    client.auth_enable().await.unwrap();
+    let [root, root_there] = [&source, &destination].map(|members| {
+        Client::builder()
+            .endpoints(&members.urls)
+            .user("root", "secret")
+            .lazy()
+            .unwrap()
+    });
+    let lease = root.lease_grant(600).await.unwrap().id;
+    root.put("last", "1").await.unwrap();
+    let mut following = follow();
+    following.catches_up(&root, &root_there).await;
+    root.put("last", "2").await.unwrap();
+    let revision = following.catches_up(&root, &root_there).await;
+    assert_same_keys(&root, &root_there, revision).await;
+    assert!(
+        destination.client().get("last").await.is_err(),
+        "authentication is on there, too"
+    );
+    let leases = root_there.lease_list().await.unwrap().leases;
+    assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [lease]);
+    for key in ["last", "large"] {
+        let history = |at: &str| dipperctl(&["--endpoints", at, "--user=root:secret", "-w=json", "history", key]);
+        assert!(
+            history(&to) == history(&source.endpoints()),
+            "the history of {key} differs"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_move_that_cannot_be_made_leaves_the_source_as_it_was() {
+    let (source, stranger) = (Members::start(), Members::start());
+    let (client, from) = (source.client(), source.endpoints());
+    client.put("a", "1").await.unwrap();
+    client.user_add("app", "one").await.unwrap();
+    stranger.client().put("a", "2").await.unwrap();
+    let destination = follower_of(&["--endpoints", &from]);
+    let to = destination.endpoints();
+    let is_refused = async |args: &[&str], words: &str| {
+        let said = refusal(&[&["move", "--endpoints"], args].concat());
+        assert!(said.contains(words), "{args:?}: {said}");
+        client.put("b", "1").await.unwrap();
+        assert!(destination.client().put("b", "2").await.is_err());
+    };
+    is_refused(&[&from, &stranger.endpoints()], "does not follow").await;
+    is_refused(
+        &[&stranger.endpoints(), &to],
+        "the clusters differ: the source has \"a\"",
+    )
+    .await;
+    is_refused(&[&to, &to], "the same cluster").await;
+    is_refused(
+        &[&from, &to, "--max-pause=0s"],
+        "Nothing has moved: the source takes writes",
+    )
+    .await;
+    client.user_change_password("app", "two").await.unwrap();
+    is_refused(&[&from, &to], "a password").await;
+    client.role_add("reader").await.unwrap();
+    is_refused(&[&from, &to], "role \"reader\"").await;
+    client.compact(revision(&client).await).await.unwrap();
+    is_refused(&[&from, &to], "the source has compacted").await;
+}

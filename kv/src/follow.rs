@@ -1,0 +1,199 @@
+//! Doing again what entries of another cluster did: of one that is followed, or of an archive from which a state is restored.
+//! Revisions come out the same, so a client that has seen one cluster goes on at the other.
+//!
+//! ```text
+//!   the entry did                       here, at revision 5
+//!   lease 9 begins; 6: a = 1; 7: b = 2  revisions 6 and 7
+//!   the same once more                  nothing: they are there
+//!   10: c = 3                           refused: 8 and 9 are missing
+//! ```
+//! While a cluster follows another one, nobody else changes its keys and leases (`apply`), and no lease ends by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message;
+use proto::{
+    Error,
+    etcdserverpb::DeleteRangeRequest,
+    node::{ArchivedEntry, ArchivedEvent, ChangedLease, Follow, Journal},
+};
+
+use crate::{
+    apply::{LeaseChange, Response, delete_attached, remove_hashed, set_hashed},
+    auth,
+    engine::{Engine, Family, Rows},
+    layout, members,
+    record::Revision,
+    txn,
+    writer::Writer,
+};
+
+/// The refusal of a cluster that was not made for it.
+pub const FOLLOWS_NOBODY: Error = Error::FailedPrecondition(
+    "dipper: this cluster does not follow another one; `dipperctl snapshot restore --follow` makes one that does",
+);
+pub(crate) const READ_ONLY: Error = Error::FailedPrecondition(
+    "dipper: this cluster follows another one, and takes no writes before `dipperctl move` or `dipperctl follow --end`",
+);
+const DOES_NOT_FIT: Error = Error::InvalidArgument(
+    "dipper: these changes do not fit the state of this cluster; restore it from a snapshot of their source",
+);
+
+/// What an entry did cannot be done on this state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DoesNotFit;
+
+/// Follows the other cluster as far as the request goes. An entry that does not fit ends it; those before it are done.
+pub(crate) fn apply<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &Follow,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<Response, Error> {
+    if !writer.registry.membership.follows {
+        return Err(FOLLOWS_NOBODY);
+    }
+    for entry in &request.entries {
+        // Changes of users and leases have no revisions: the index of their entry says whether they are here. What comes from a
+        // watch has no index.
+        let place = entry.place.unwrap_or_default();
+        if (1..=writer.registry.followed.index).contains(&place.index) {
+            continue;
+        }
+        redo(writer, entry, i64::MAX, changes).map_err(|_| DOES_NOT_FIT)?;
+        if place.index > 0 {
+            redo_users(writer, entry).map_err(|_| DOES_NOT_FIT)?;
+            writer.registry.followed = place;
+            writer.set_rest(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
+        }
+    }
+    if request.ends {
+        members::end_following(writer);
+    }
+    Ok(Response::Follow(writer.revision(), writer.registry.followed))
+}
+
+/// Does what an entry did to keys and leases, as far as the state has not got it, up to a revision.
+pub(crate) fn redo<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    entry: &ArchivedEntry,
+    last_revision: i64,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), DoesNotFit> {
+    let (Some(place), Some(journal)) = (&entry.place, &entry.journal) else {
+        return Err(DoesNotFit);
+    };
+    if !(1..=place.revision.saturating_add(1)).contains(&journal.first) {
+        return Err(DoesNotFit);
+    }
+    // First those that keys are attached to.
+    for lease in journal.leases.iter().filter(|lease| lease.ttl > 0) {
+        set_lease(writer, lease.id, lease.ttl, changes);
+    }
+    for events in entry.events.chunk_by(|one, next| one.revision == next.revision) {
+        let revision = events[0].revision;
+        if revision > last_revision {
+            return Ok(());
+        }
+        if revision > writer.revision() {
+            redo_revision(writer, revision, events)?;
+        }
+    }
+    if place.revision > writer.revision() {
+        return Err(DoesNotFit);
+    }
+    // What became of each in the end.
+    let leases: BTreeMap<i64, &ChangedLease> = journal.leases.iter().map(|lease| (lease.id, lease)).collect();
+    for (id, lease) in leases {
+        set_lease(writer, id, lease.ttl, changes);
+    }
+    if !journal.authors.is_empty() {
+        // Before all entries of this cluster that leave it at the same revision.
+        let at = Revision {
+            main: place.revision,
+            sub: 0,
+        };
+        // Only who made the revisions: a change of users may hold the key that signs tokens.
+        let journal = Journal {
+            users: Vec::new(),
+            ..journal.clone()
+        };
+        writer.set_rest(layout::journal(at), Some(journal.encode_to_vec().into()));
+    }
+    Ok(())
+}
+
+/// Does what an entry did to users and roles.
+pub(crate) fn redo_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), DoesNotFit> {
+    let mut changes = entry.journal.iter().flat_map(|journal| &journal.users);
+    changes.try_for_each(|change| auth::change(writer, change).map(drop).map_err(|_| DoesNotFit))
+}
+
+/// All of a revision, or nothing.
+fn redo_revision<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    revision: i64,
+    events: &[ArchivedEvent],
+) -> Result<(), DoesNotFit> {
+    if revision != writer.revision() + 1 || !fit(writer, events) {
+        return Err(DoesNotFit);
+    }
+    for event in events {
+        if !event.is_delete {
+            writer.put(&event.key, event.value.clone(), event.lease);
+        } else if event.lease != 0 {
+            delete_attached(writer, event.lease);
+        } else {
+            let (key, range_end) = (event.key.clone(), event.range_end.clone());
+            txn::run_delete(
+                writer,
+                &DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv: false,
+                },
+            );
+        }
+    }
+    writer.end_request();
+    Ok(())
+}
+
+/// A revision deletes keys that are there or that it has put itself, and attaches keys to leases that exist.
+fn fit<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) -> bool {
+    let mut put = BTreeSet::new();
+    events.iter().all(|event| {
+        if event.is_delete {
+            return put.contains(&event.key) || writer.summary(&event.key).is_some();
+        }
+        put.insert(&event.key);
+        !event.key.is_empty() && (event.lease == 0 || writer.registry.leases.contains_key(&event.lease))
+    })
+}
+
+/// A TTL of 0 ends a lease, unless keys are attached to it.
+fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: &mut Vec<LeaseChange>) {
+    let row = |ttl: i64| Bytes::copy_from_slice(&ttl.to_be_bytes());
+    let before = writer.registry.leases.get(&id).copied();
+    let keys = layout::lease_keys(id);
+    let has_keys = || {
+        writer
+            .scan(Family::Meta, &keys, Some(&layout::prefix_end(&keys)))
+            .next()
+            .is_some()
+    };
+    if before.unwrap_or(0) == ttl.max(0) || ttl <= 0 && has_keys() {
+        return;
+    }
+    if let Some(before) = before {
+        writer.registry.leases.remove(&id);
+        remove_hashed(writer, layout::lease(id), &row(before));
+    }
+    if ttl > 0 {
+        writer.registry.leases.insert(id, ttl);
+        set_hashed(writer, layout::lease(id), row(ttl));
+        changes.push(LeaseChange::Granted { id, ttl });
+    } else {
+        changes.push(LeaseChange::Revoked { id });
+    }
+}

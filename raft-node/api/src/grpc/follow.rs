@@ -1,0 +1,35 @@
+//! What the cluster did that this one follows, as `dipperctl` tells it.
+
+use proto::{
+    Error,
+    follow::{FollowRequest, FollowResponse},
+    node::{Follow, change_auth::Change, command::Op},
+};
+
+use super::{caller::Caller, header::header, kv::write, member::Member};
+use crate::{auth::new_token_key, limits::LEASE_TTL_MAX};
+
+pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Caller) -> Result<FollowResponse, Error> {
+    let FollowRequest { mut entries, ends } = request;
+    for journal in entries.iter_mut().filter_map(|entry| entry.journal.as_mut()) {
+        if journal.leases.iter().any(|lease| lease.ttl > LEASE_TTL_MAX) {
+            return Err(Error::LeaseTTLTooLarge);
+        }
+        for change in &mut journal.users {
+            // An archive has no key that signs tokens, and nobody could log in without one.
+            if let Some(Change::Enable(enable)) = &mut change.change {
+                enable.token_key = new_token_key();
+            }
+        }
+    }
+    match write(member, Op::Follow(Follow { entries, ends }), caller).await {
+        Ok(::kv::Response::Follow(revision, place)) => Ok(FollowResponse {
+            header: Some(header(member, revision)),
+            place: Some(place),
+        }),
+        Ok(other) => panic!("what another cluster did was applied as {other:?}"),
+        // Only a cluster that was made to follow one has the version for it.
+        Err(Error::NotCapable) => Err(::kv::FOLLOWS_NOBODY),
+        Err(error) => Err(error),
+    }
+}
