@@ -123,7 +123,7 @@ async fn last_events(client: &Client, revision: i64) -> Vec<(i32, KeyValue)> {
         .collect()
 }
 
-fn save(client: &Client, to: &Path) {
+pub fn save(client: &Client, to: &Path) {
     block_on(async {
         let mut snapshot = client.snapshot().await.unwrap();
         let mut file = File::create(to).unwrap();
@@ -136,6 +136,17 @@ fn save(client: &Client, to: &Path) {
 
 /// As `dipperctl snapshot restore` does it, with the flags of a member.
 fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision: i64) -> Result<i64, String> {
+    restore_with(cluster, member, snapshot, Import { bump_revision }, false)
+}
+
+/// The same, and with `--follow` if that is asked for.
+pub fn restore_with(
+    cluster: &Cluster,
+    member: usize,
+    snapshot: &Path,
+    import: Import,
+    follows: bool,
+) -> Result<i64, String> {
     let arguments = cluster.member(member).arguments.iter().map(Into::into);
     let Ok(Parsed::Run { config, .. }) = Config::parse(arguments, std::iter::empty()) else {
         panic!("a member's flags are read")
@@ -144,13 +155,13 @@ fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision
     let file = SnapshotFile::find(snapshot).unwrap();
     file.verify(|_| {}).map_err(|error| error.to_string())?;
     let member = NewMember {
-        follows: false,
+        follows,
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
         name: &config.name,
         members: &config.initial_cluster,
     };
-    let restored = restore(&member, &file, (Import { bump_revision }, None), |_| {});
+    let restored = restore(&member, &file, (import, None), |_| {});
     restored
         .map(|restored| restored.revision)
         .map_err(|error| error.to_string())

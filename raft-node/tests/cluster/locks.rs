@@ -144,15 +144,17 @@ fn whoever_goes_while_their_key_is_made_leaves_none_behind() {
     block_on(async move {
         let client = Client::builder().endpoints([&url]).connect().await.unwrap();
         let lock = LockClient::new(channel(&url).await);
-        let mut made = 0;
+        // Somebody holds it: a client that got the lock before it left would rightly keep it.
+        let holder = soon(ask(lock.clone(), lease(&client).await)).await.unwrap().unwrap();
+        let before = holder.header.unwrap().revision;
         for step in 0..100 {
             let lease = lease(&client).await;
             let leaver = ask(lock.clone(), lease);
             sleep(Duration::from_micros(step * 50)).await;
             leaver.abort();
-            made += client.get(format!("l/{lease:x}")).await.unwrap().kvs.len();
         }
-        assert!(made > 0, "nobody came so far");
+        let released = client.delete(holder.key).await.unwrap().header.unwrap().revision;
+        assert!(released > before + 1, "nobody came so far");
         soon(ask(lock, lease(&client).await)).await.unwrap().unwrap();
     });
 }

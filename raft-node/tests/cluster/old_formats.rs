@@ -10,13 +10,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::backup::{restore_with, save};
 use crate::harness::files::{Started, copy_tree, files_below, start};
 use crate::harness::{
     Cluster, Kind,
     rpc::{Rpc, block_on, within},
 };
-use dipper_client::Client;
+use dipper_client::{
+    Client,
+    follow::{ArchivedEntry, ArchivedEvent, FollowRequest, Journal, Place},
+};
 use host::{Cause, data_dir::FORMAT_VERSION};
+use kv::backup::Import;
 use prost::Message as _;
 use proto::{
     COMMAND_VERSION,
@@ -31,6 +36,8 @@ use replica::log::{Log as _, LogWrite, rocks::RocksLog};
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
+/// The format that older directories get. Only those of a cluster that was made to follow another one have the next.
+const RAISED_TO: u64 = 5;
 /// The whole fixture; it is in every clone of the repository.
 const FIXTURE_BYTES_MAX: u64 = 200 << 10;
 /// Ids are made from this URL, so it must be the one that the fixture was made with. Nobody listens there.
@@ -184,7 +191,7 @@ fn directories_of_every_version_are_opened_and_give_the_same_answers() {
             // An older version must not take what is new in it for damage. Alone, a member knows at once that all can read it.
             let format = || fs::read_to_string(cluster.member(0).data_dir.join("FORMAT")).expect("FORMAT");
             let began = Instant::now();
-            while !format().contains(&says(FORMAT_VERSION)) {
+            while !format().contains(&says(version.max(RAISED_TO))) {
                 assert!(began.elapsed() < RAISED_WITHIN, "{}", format());
                 thread::sleep(Duration::from_millis(20));
             }
@@ -273,18 +280,48 @@ fn an_unknown_command_stops_the_member_by_name() {
     }
 }
 
+/// A running member that has got `a = 1` by following, and takes writes now.
+fn member_that_followed() -> Cluster {
+    let (mut source, mut cluster) = (member(), member());
+    let client = |of: &Cluster| block_on(Client::builder().endpoints([of.client_url(0)]).connect()).expect("a client");
+    source.restart_ready(0);
+    let snapshot = source.directory().join("snapshot");
+    save(&client(&source), &snapshot);
+    restore_with(&cluster, 0, &snapshot, Import::default(), true).expect("a restore");
+    cluster.restart_ready(0);
+    let put = ArchivedEvent {
+        revision: 2,
+        key: "a".into(),
+        value: "1".into(),
+        ..ArchivedEvent::default()
+    };
+    let entry = ArchivedEntry {
+        place: Some(Place { revision: 2, index: 9 }),
+        journal: Some(Journal {
+            first: 2,
+            ..Journal::default()
+        }),
+        events: vec![put],
+    };
+    block_on(client(&cluster).follow(&FollowRequest {
+        entries: vec![entry],
+        ends: true,
+    }))
+    .expect("it follows");
+    cluster
+}
+
 /// Writes the fixture. Run by hand, once for each format:
-/// `cargo test --release -p dipper-raft-node --test old_formats -- --ignored make_fixture`
+/// `cargo test --release -p dipper-raft-node --test cluster -- --ignored make_fixture`
 /// with a TMPDIR that has less than a gibibyte free: elsewhere the log begins with megabytes to be written over.
 #[test]
 #[ignore = "writes the fixture that the other tests read"]
 fn make_fixture() {
     let fixture = fixture(FORMAT_VERSION);
     assert!(!fixture.exists(), "a fixture is never written again");
-    let mut cluster = member();
-    cluster.restart_ready(0);
+    let mut cluster = member_that_followed();
     let rpc = Rpc::connect(cluster.client_url(0));
-    for (key, value) in [("a", "1"), ("b", "1"), ("c", "1"), ("a", "2"), ("gone", "1")] {
+    for (key, value) in [("b", "1"), ("c", "1"), ("a", "2"), ("gone", "1")] {
         rpc.put(key.as_bytes(), value.as_bytes()).expect("a put");
     }
     rpc.delete(b"gone").expect("a delete");

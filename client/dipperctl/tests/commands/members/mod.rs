@@ -143,8 +143,10 @@ impl Members {
             _directory: directory,
         };
         let deadline = Instant::now() + Duration::from_mins(1);
+        // Earlier versions of etcd have no /readyz.
+        let page = if server == dipper() { "/readyz" } else { "/health" };
         for url in &members.urls {
-            let is_ready = || http::connects(url) && ask(url, "GET", "/health", "", "", 1).status == 200;
+            let is_ready = || http::connects(url) && ask(url, "GET", page, "", "", 1).status == 200;
             while !is_ready() {
                 assert!(Instant::now() < deadline, "{url} is not ready");
                 std::thread::sleep(Duration::from_millis(50));
