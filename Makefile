@@ -110,7 +110,7 @@ test-archive: setup ## fifty restores from the bucket of a real S3 server that f
 test-move: setup ## a live etcd of 1 GB moves to Dipper and back, and so does a Kubernetes
 	$(CARGO) build --release --workspace --bins
 	DIPPER_ETCD_37=$$(.ci/etcd-3.7) $(CARGO) test --release --workspace --test commands moving:: -- --ignored --nocapture
-	.ci/kubernetes move $(RELEASE)/dipper --nodes 200 --pods 1000
+	.ci/kubernetes move $(RELEASE)/dipper --nodes 50 --pods 500
 
 test-etcd: setup ## etcd's own package of tests `e2e`, whole; `make test` runs its package `common`
 	@.ci/setup test

@@ -110,24 +110,30 @@ pub struct Global {
 /// What another cluster than the one that a command is about is shown.
 #[derive(Debug, Args)]
 pub struct Destination {
+    // Each has an id of its own: under its field's name it would take the place of the source's flag.
     /// Verify the destination's certificates using this CA bundle
-    #[arg(long = "dest-cacert", default_value = "", hide_default_value = true)]
+    #[arg(
+        long = "dest-cacert",
+        id = "dest-cacert",
+        default_value = "",
+        hide_default_value = true
+    )]
     cacert: String,
     /// Identify this client at the destination using this TLS certificate file
-    #[arg(long = "dest-cert", default_value = "", hide_default_value = true)]
+    #[arg(long = "dest-cert", id = "dest-cert", default_value = "", hide_default_value = true)]
     cert: String,
     /// Identify this client at the destination using this TLS key file
-    #[arg(long = "dest-key", default_value = "", hide_default_value = true)]
+    #[arg(long = "dest-key", id = "dest-key", default_value = "", hide_default_value = true)]
     key: String,
     /// Disable transport security for a destination that names no scheme
-    #[arg(long = "dest-insecure-transport", default_value_t = true, default_missing_value = "true", num_args = 0..=1,
+    #[arg(long = "dest-insecure-transport", id = "dest-insecure-transport", default_value_t = true, default_missing_value = "true", num_args = 0..=1,
         require_equals = true, action = ArgAction::Set)]
     insecure_transport: bool,
     /// Username[:password] at the destination (the password is asked for if it is not given)
-    #[arg(long = "dest-user")]
+    #[arg(long = "dest-user", id = "dest-user")]
     user: Option<Secret>,
     /// Password at the destination (if this option is used, --dest-user shouldn't include a password)
-    #[arg(long = "dest-password")]
+    #[arg(long = "dest-password", id = "dest-password")]
     password: Option<Secret>,
 }
 

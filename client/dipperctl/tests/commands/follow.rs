@@ -233,3 +233,22 @@ async fn a_move_that_cannot_be_made_leaves_the_source_as_it_was() {
     client.compact(revision(&client).await).await.unwrap();
     is_refused(&[&from, &to], "the source has compacted").await;
 }
+
+#[tokio::test]
+async fn each_cluster_is_shown_its_own_credentials() {
+    let source = Members::start();
+    let (client, from) = (source.client(), source.endpoints());
+    client.user_add("root", "secret").await.unwrap();
+    client.user_grant_role("root", "root").await.unwrap();
+    client.auth_enable().await.unwrap();
+    let as_root = ["--endpoints", &from, "--user=root:secret"];
+    let destination = follower_of(&as_root);
+    let to = destination.endpoints();
+    for command in ["move", "make-mirror"] {
+        let said = refusal(&[&[command, &to, "--dest-user=root:wrong"], &as_root[..]].concat());
+        assert!(said.contains("authentication failed"), "{command}: {said}");
+    }
+    dipperctl(&[&["put", "a", "1"], &as_root[..]].concat());
+    let said = dipperctl(&[&["move", &to, "--dest-user=root:secret"], &as_root[..]].concat());
+    assert!(said.contains("moved at revision 2"), "{said}");
+}
