@@ -59,8 +59,8 @@ impl Link {
             .iter()
             .any(|alarm| alarm.alarm() == AlarmType::Corrupt)
         {
-            let text = "the source has the alarm CORRUPT. If a move raised it and the destination has taken no write of a client, \
-                `dipperctl alarm disarm` opens the source again";
+            let text = "the source has the alarm CORRUPT. If a move raised it, `dipperctl alarm disarm` opens the source again: \
+                do that only while the destination still refuses writes or is stopped, or the two will part";
             return Err(Failure::new(Exit::Error, text));
         }
         let target = Target::find(destination).await?;
