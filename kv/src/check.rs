@@ -56,8 +56,12 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// Checks a transaction: its operations, their number, and that no key is written twice.
 pub fn check_txn(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> {
     check_ops(request, max_txn_ops)?;
-    written(&request.success)?;
-    written(&request.failure)?;
+    let is_nested = |op: &RequestOp| matches!(op.request, Some(Request::RequestTxn(_)));
+    for ops in [&request.success, &request.failure] {
+        if ops.len() > 1 || ops.iter().any(is_nested) {
+            written(ops)?;
+        }
+    }
     Ok(())
 }
 

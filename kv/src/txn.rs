@@ -250,7 +250,7 @@ fn run<E: Engine>(
     let mut reply = TxnResponse {
         header,
         succeeded,
-        responses: Vec::new(),
+        responses: Vec::with_capacity(branch(request, succeeded).len()),
     };
     for op in branch(request, succeeded) {
         let response = match &op.request {

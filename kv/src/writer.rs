@@ -44,7 +44,7 @@ type Recent = Vec<Change>;
 type Changes = BTreeMap<Bytes, Held>;
 
 /// A key that a command reads for sure.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Wanted {
     pub(crate) key: Bytes,
     /// Whether it needs the value, too.
@@ -164,7 +164,9 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     /// Reads at once what these keys' changes will ask for, as far as it is not known.
-    pub(crate) fn prefetch(&mut self, keys: Vec<Wanted>) {
+    pub(crate) fn prefetch(&mut self, mut keys: Vec<Wanted>) {
+        // A transaction mostly puts the key that it compares.
+        keys.dedup();
         // Of each put a row of `cur` and one of `ev`.
         self.touched[Family::Cur as usize] = Touched::with_room(keys.len());
         self.events = Appended::with_room(keys.len());
@@ -417,7 +419,7 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     fn take_batch(&mut self) -> Batch {
-        let mut batch = Batch::default();
+        let mut batch = Batch::with_room(2 * self.recent.len() + self.rest.len() + 2);
         let mut add = |family, key, row| match row {
             Some(row) if matches!(family, Family::Cur | Family::Ev) => {
                 large::put(&mut batch, family, key, row, self.large_bytes);

@@ -11,7 +11,7 @@
 //! [`ReplicatedTxn`] counts from the transaction on, wherever it lies, so entries of any admitted depth can be read.
 //! Releases up to 0.1 count from the outermost message. [`TXN_DEPTH_MAX`] is what they can read, too.
 
-use std::ops::Deref;
+use std::{ops::Deref, sync::OnceLock};
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::{
@@ -30,8 +30,12 @@ pub const TXN_DEPTH_MAX: usize = 48;
 const TOO_DEEP: Error = Error::InvalidArgument("etcdserver: transactions are nested more than 48 deep in txn request");
 
 /// A transaction in a replicated command; on the wire an `etcdserverpb.TxnRequest`.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ReplicatedTxn(TxnRequest);
+#[derive(Clone, Debug, Default)]
+pub struct ReplicatedTxn {
+    request: TxnRequest,
+    /// Its encoded length, which every queue and every message around it asks for.
+    bytes: OnceLock<usize>,
+}
 
 impl ReplicatedTxn {
     /// Refuses a transaction that some member could not decode.
@@ -39,8 +43,19 @@ impl ReplicatedTxn {
         if is_deeper_than(&request, TXN_DEPTH_MAX) {
             Err(TOO_DEEP)
         } else {
-            Ok(Self(request))
+            Ok(Self::unchecked(request))
         }
+    }
+
+    fn unchecked(request: TxnRequest) -> Self {
+        let bytes = OnceLock::new();
+        Self { request, bytes }
+    }
+}
+
+impl PartialEq for ReplicatedTxn {
+    fn eq(&self, other: &Self) -> bool {
+        self.request == other.request
     }
 }
 
@@ -48,13 +63,13 @@ impl Deref for ReplicatedTxn {
     type Target = TxnRequest;
 
     fn deref(&self) -> &TxnRequest {
-        &self.0
+        &self.request
     }
 }
 
 impl Message for ReplicatedTxn {
     fn encode_raw(&self, buffer: &mut impl BufMut) {
-        self.0.encode_raw(buffer);
+        self.request.encode_raw(buffer);
     }
 
     fn merge_field(
@@ -64,22 +79,31 @@ impl Message for ReplicatedTxn {
         buffer: &mut impl Buf,
         _: DecodeContext,
     ) -> Result<(), DecodeError> {
-        self.0.merge_field(tag, wire_type, buffer, DecodeContext::default())
+        self.bytes.take();
+        // Most have one of each, and a vector would begin with room for four.
+        let request = &mut self.request;
+        match tag {
+            1 if request.compare.is_empty() => request.compare.reserve_exact(1),
+            2 if request.success.is_empty() => request.success.reserve_exact(1),
+            3 if request.failure.is_empty() => request.failure.reserve_exact(1),
+            _ => {}
+        }
+        request.merge_field(tag, wire_type, buffer, DecodeContext::default())
     }
 
     fn encoded_len(&self) -> usize {
-        self.0.encoded_len()
+        *self.bytes.get_or_init(|| self.request.encoded_len())
     }
 
     fn clear(&mut self) {
-        self.0.clear();
+        *self = Self::default();
     }
 }
 
 /// Decodes a client's transaction. `Ok(Err(_))` is the answer to one that is nested too deep for the decoder.
 pub fn decode_txn(message: Bytes) -> Result<Result<TxnRequest, Error>, DecodeError> {
-    match TxnRequest::decode(message) {
-        Ok(request) => Ok(Ok(request)),
+    match ReplicatedTxn::decode(message) {
+        Ok(txn) => Ok(Ok(txn.request)),
         // prost has no other way to tell.
         Err(error) if error.to_string().ends_with("recursion limit reached") => Ok(Err(TOO_DEEP)),
         Err(error) => Err(error),
@@ -115,7 +139,7 @@ mod tests {
     }
 
     fn command(txn: TxnRequest) -> Command {
-        Command::from(Op::Txn(ReplicatedTxn(txn)))
+        Command::from(Op::Txn(ReplicatedTxn::unchecked(txn)))
     }
 
     fn batch(txn: TxnRequest) -> CommandBatch {
@@ -179,8 +203,10 @@ mod tests {
     #[test]
     fn a_replicated_transaction_is_on_the_wire_what_it_was() {
         let txn = nested(3);
-        let replicated = ReplicatedTxn(txn.clone());
+        let mut replicated = ReplicatedTxn::unchecked(txn.clone());
         assert_eq!(replicated.encode_to_vec(), txn.encode_to_vec());
         assert_eq!(replicated.encoded_len(), txn.encoded_len());
+        replicated.merge(&*txn.encode_to_vec()).unwrap();
+        assert_eq!(replicated.encoded_len(), 2 * txn.encoded_len());
     }
 }

@@ -77,6 +77,12 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// With room for so many changes.
+    pub(crate) fn with_room(changes: usize) -> Self {
+        let ops = Vec::with_capacity(changes);
+        Self { ops }
+    }
+
     /// Sets a row.
     pub fn put(&mut self, family: Family, key: Bytes, value: Bytes) {
         self.ops.push(Op::Put(family, key, value));

@@ -41,6 +41,8 @@ use std::sync::Arc;
 
 /// Reads are long and sequential.
 const BLOCK_BYTES: usize = 64 << 10;
+/// More than a row's key and numbers take: a batch that grows is copied.
+const ROW_BYTES: usize = 128;
 
 /// The writer of a log in RocksDB, with its MARK.
 pub struct RocksLog {
@@ -150,7 +152,9 @@ impl Log for RocksLog {
             &self.hard_state,
             self.install_intent.as_ref(),
         );
-        let mut batch = WriteBatch::default();
+        let rows = merged.entries.iter();
+        let bytes = rows.map(|entry| ROW_BYTES + entry.data.len() + entry.context.len());
+        let mut batch = WriteBatch::with_capacity_bytes(ROW_BYTES + bytes.sum::<usize>());
         self.put_entries(&mut batch, &merged.entries);
         if let Some(hard_state) = merged.hard_state {
             batch.put(HARD_STATE_KEY, encode_hard_state(hard_state));
