@@ -70,8 +70,6 @@ pub struct StoreFacts {
     pub live_bytes: u64,
     /// The files of the state machine.
     pub disk_bytes: u64,
-    /// How often all keys were read and found as they were written, since the start.
-    pub row_checks: u64,
     /// Leases that have not ended.
     pub leases: u64,
     /// What all members can read.
@@ -273,11 +271,6 @@ fn store(page: &mut Page, store: &StoreFacts, member_id: u64) {
         "dipper_store_disk_bytes",
         "Files of the state machine in bytes.",
         store.disk_bytes,
-    );
-    page.counter(
-        "dipper_row_checks_total",
-        "Times that all keys were read and found as they were written.",
-        store.row_checks,
     );
     page.gauge("dipper_leases", "Leases that have not ended.", store.leases);
     page.gauge(

@@ -17,6 +17,8 @@ pub struct Work {
     pub flushes: SlowHistogram,
     /// Entries that were written to the log.
     pub log_bytes: u64,
+    /// How often all keys were read and found as they were written.
+    pub row_checks: u64,
 }
 
 impl Work {

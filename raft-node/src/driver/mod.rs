@@ -138,7 +138,7 @@ impl Published {
         self.work.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn note(&self, note: impl FnOnce(&mut Work)) {
+    pub(crate) fn note(&self, note: impl FnOnce(&mut Work)) {
         note(&mut self.work.lock().unwrap_or_else(PoisonError::into_inner));
     }
 

@@ -94,8 +94,6 @@ pub struct Node {
     backups: Backups,
     backup_history: tasks::backups::History,
     archive_progress: tasks::archive::Progress,
-    /// How often all keys were found as they were written.
-    row_checks: AtomicU64,
     /// The directory of the state.
     state_root: PathBuf,
     certificates: Certificates,

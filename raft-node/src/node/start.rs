@@ -297,7 +297,6 @@ impl Core {
             backup_history: tasks::backups::History::new(config.backups.is_some()),
             archive_progress: tasks::archive::Progress::new(config.archive.is_some()),
             state_root: self.state_root.clone(),
-            row_checks: AtomicU64::new(0),
             certificates: self.certificates.clone(),
             logger: logger.clone(),
         })

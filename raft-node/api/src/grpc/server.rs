@@ -164,7 +164,7 @@ async fn work<M: Member>(
             deadline = &mut stop => break deadline,
             Some((accepted, place)) = waiting.recv() => {
                 let Ok(connection) = Connection::new(accepted.stream, place, open.watcher()) else { continue };
-                let services = services.clone().of_guest(connection.client(), accepted.user, accepted.is_plain);
+                let services = services.clone().of_client(connection.client(), accepted.user, accepted.is_plain);
                 let socket = connection.socket();
                 let served = http.serve_connection_with_upgrades(TokioIo::new(connection), services);
                 let served = socket.drive(Turns::new(open.watch(served.into_owned())));

@@ -57,7 +57,7 @@ impl<M: Member> Services<M> {
 
 impl<M: Member> Services<M> {
     /// For a connection, whose client may have proved to be somebody.
-    pub(super) fn of_guest(mut self, client: Option<SocketAddr>, user: Option<Bytes>, is_plain: bool) -> Self {
+    pub(super) fn of_client(mut self, client: Option<SocketAddr>, user: Option<Bytes>, is_plain: bool) -> Self {
         (self.context.client, self.context.certified, self.is_plain) = (client, user, is_plain);
         self.context.client_name = usage::shown(client).into();
         self

@@ -50,6 +50,11 @@ pub(super) fn render(page: &mut Page, work: &Work, ranges: u64) {
     if work.applied.as_flattened().iter().any(|took| took.count() > 0) {
         apply_durations(page, work);
     }
+    page.counter(
+        "dipper_row_checks_total",
+        "Times that all keys were read and found as they were written.",
+        work.row_checks,
+    );
     // A gauge in etcd, in spite of its name.
     page.gauge(
         "etcd_disk_wal_write_bytes_total",

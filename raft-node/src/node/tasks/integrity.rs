@@ -10,7 +10,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -174,7 +174,7 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
             return;
         }
         let took = began.elapsed();
-        node.row_checks.fetch_add(1, Ordering::Relaxed);
+        node.published.note(|work| work.row_checks += 1);
         let next = every.unwrap_or((limits::ROWS_CHECK_RESTS * took).max(limits::ROWS_CHECKED_EVERY_MIN));
         sleep(next.saturating_sub(took)).await;
     }
