@@ -18,17 +18,18 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
-use dipper_client::{
-    Client, ClientBuilder, Compare, ConnectOptions, Error, Get, Pages, Writes, etcdserverpb::response_op::Response,
-};
+use dipper_client::{Client, ClientBuilder, Compare, ConnectOptions, Error, Get, Pages, Writes};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::Settings;
+use super::{
+    Settings,
+    kubernetes::{self, Nodes, Pod},
+};
 use crate::{
     failure::{Exit, Failure},
     global::Global,
@@ -91,6 +92,10 @@ pub enum Kind {
     Mix,
     /// As Kubernetes writes: if nobody has changed the key since, put, else read it. Each client has keys of its own.
     Txn,
+    /// The same of all keys in turn, until it succeeds.
+    Renew,
+    /// A step in the life of a pod.
+    Pods,
 }
 
 /// A run that is about to begin.
@@ -98,6 +103,7 @@ pub enum Kind {
 pub struct Plan {
     settings: Settings,
     kind: Kind,
+    nodes: Nodes,
     endpoints: Vec<String>,
     /// Of every client, which adds its endpoints.
     client: ClientBuilder,
@@ -126,6 +132,11 @@ impl Plan {
         Ok(Self {
             gate: Barrier::new(settings.threads + 1),
             start: OnceLock::new(),
+            nodes: Nodes::new(if kind == Kind::Renew {
+                settings.key_space_size
+            } else {
+                0
+            })?,
             settings,
             kind,
             client: global.credentials(&endpoints)?.options(options),
@@ -213,6 +224,9 @@ impl Plan {
             }
         }
         opening.join_all().await;
+        if self.kind == Kind::Renew && thread == 0 {
+            self.nodes.find(&connections[&0], &self.settings).await?;
+        }
         Ok(connections)
     }
 
@@ -267,6 +281,7 @@ struct Worker {
     number: u64,
     /// Of the keys that it wrote by transactions.
     revisions: BTreeMap<u64, i64>,
+    pod: Pod,
     random: u64,
     value: Bytes,
     seen: Arc<Mutex<Outcome>>,
@@ -279,6 +294,7 @@ impl Worker {
             client,
             number: number as u64,
             revisions: BTreeMap::new(),
+            pod: Pod::default(),
             random: 0,
             value: Bytes::new(),
             seen,
@@ -296,11 +312,16 @@ impl Worker {
         let mut pages = None;
         while let Some(number) = self.plan.take_number() {
             let due = self.wait_for_turn(number, start).await;
+            let sent = Instant::now();
             let done = if self.plan.kind == Kind::Range && self.plan.settings.pages {
                 self.turn_page(number, &client, &mut pages).await
             } else {
                 self.operate(number).await
             };
+            if self.plan.settings.slow.is_some_and(|slow| due.elapsed() > slow) {
+                let [due, sent, answered] = [due, sent, Instant::now()].map(unix_ms);
+                eprintln!("slow: due {due} sent {sent} answered {answered}");
+            }
             let mut seen = self.seen.lock().expect("nothing that holds it panics");
             match done {
                 Ok(()) => seen.latency.saturating_record(due.elapsed().as_micros() as u64),
@@ -320,8 +341,12 @@ impl Worker {
     }
 
     async fn operate(&mut self, number: u64) -> Result<(), Error> {
-        if self.plan.kind == Kind::Txn {
-            return self.swap().await;
+        let Plan { settings, nodes, .. } = &*self.plan;
+        match self.plan.kind {
+            Kind::Txn => return self.swap().await,
+            Kind::Renew => return nodes.renew(&self.client, settings, number, &self.value).await,
+            Kind::Pods => return self.pod.step(&self.client, settings, number, &self.value).await,
+            Kind::Put | Kind::Range | Kind::Mix => {}
         }
         let key = self.key(number);
         let writes = match self.plan.kind {
@@ -351,7 +376,7 @@ impl Worker {
         }
     }
 
-    fn get<'a>(&self, client: &'a Client, key: String) -> Get<'a> {
+    fn get<'a>(&self, client: &'a Client, key: Bytes) -> Get<'a> {
         let settings = &self.plan.settings;
         let mut get = match settings.range.as_slice() {
             [] => client.get(key),
@@ -373,7 +398,6 @@ impl Worker {
 
     async fn swap(&mut self) -> Result<(), Error> {
         let Settings {
-            key_size: width,
             key_space_size: space,
             clients,
             ops,
@@ -381,37 +405,30 @@ impl Worker {
         } = self.plan.settings;
         let clients = clients as u64;
         let index = self.draw() % (space / clients).max(1) * clients + self.number;
-        let key = padded(index, width);
+        let key = self.plan.settings.key(index);
         let known = self.revisions.get(&index).copied().unwrap_or(0);
         let mut txn = self.client.txn().when(Compare::mod_revision(key.clone()).equal(known));
         txn = txn.then_put(key.clone(), self.value.clone());
         for further in 1..ops {
             // Keys that nobody compares, and no other client writes.
-            txn = txn.then_put(format!("{key}/{further}"), self.value.clone());
+            txn = txn.then_put(
+                [&key[..], b"/", further.to_string().as_bytes()].concat(),
+                self.value.clone(),
+            );
         }
         let reply = txn.or_else_get(key).send().await?;
-        let found = match reply.responses.first().and_then(|first| first.response.as_ref()) {
-            // A key of a run before this one: known from now on.
-            Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),
-            _ => reply.header.map_or(0, |header| header.revision),
-        };
-        self.revisions.insert(index, found);
+        // A key of a run before this one is known from now on.
+        self.revisions.insert(index, kubernetes::revision_after(&reply));
         Ok(())
     }
 
-    /// A key of exactly the wanted size, as long as the number fits into it.
-    fn key(&mut self, number: u64) -> String {
-        let settings = &self.plan.settings;
-        let (width, space) = (settings.key_size, settings.key_space_size);
-        let sequential = settings.sequential_keys;
-        let index = if sequential { number } else { self.draw() } % space;
-        let key = padded(index, width);
-        let prefix = &self.plan.settings.key_prefix;
-        if prefix.is_empty() {
-            key
+    fn key(&mut self, number: u64) -> Bytes {
+        let index = if self.plan.settings.sequential_keys {
+            number
         } else {
-            format!("{prefix}{key}")
-        }
+            self.draw()
+        };
+        self.plan.settings.key(index % self.plan.settings.key_space_size)
     }
 
     /// xorshift64*: enough to spread keys, and the same everywhere.
@@ -423,8 +440,10 @@ impl Worker {
     }
 }
 
-/// A number with zeros before it. A formatter would write them one by one, which is a tenth of what an operation costs here.
-fn padded(index: u64, width: usize) -> String {
-    let digits = index.to_string();
-    "0".repeat(width.saturating_sub(digits.len())) + &digits
+fn unix_ms(then: Instant) -> u128 {
+    UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .saturating_sub(then.elapsed())
+        .as_millis()
 }

@@ -1,13 +1,16 @@
-//! `bench put|range|mix|txn|watch|lease|keep-alive`: closed-loop clients, watchers, or leases that end, against a
+//! `bench put|range|mix|txn|renew|pods|list|watch|lease|keep-alive`: closed-loop clients, watchers, or leases that end, against a
 //! cluster; rate, percentiles, and what an operation (of watchers: a delivered event) costs in CPU here and in the
 //! servers.
 //!
-//! `load` makes the requests, `watch` fans events out, `lease` lets leases expire, `keep_alive` renews them,
+//! `load` makes the requests, `kubernetes` those of an API server, `list` reads a prefix,
+//! `watch` fans events out, `lease` lets leases expire, `keep_alive` renews them,
 //! `processes` reads what the kernel counted, `report` prints. Not here: a verdict. Compare two systems in one run on
 //! one machine, alternating.
 
 mod keep_alive;
+mod kubernetes;
 mod lease;
+mod list;
 mod load;
 mod processes;
 mod report;
@@ -15,6 +18,7 @@ mod watch;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
 use tonic::transport::Channel;
 
@@ -44,6 +48,12 @@ pub enum Operation {
     Mix(Settings),
     /// Compares and puts keys, as Kubernetes does
     Txn(Settings),
+    /// Renews all keys in turn, as the nodes of a Kubernetes do with their leases
+    Renew(Settings),
+    /// Creates, binds and deletes keys, as happens to the pods of a Kubernetes; each step is an operation
+    Pods(Settings),
+    /// Reads a prefix by RangeStream, as an API server does when it starts; an operation is one key
+    List(list::Settings),
     /// Grants leases with a key each and waits until they are gone; the latency counts from when the last was due
     Lease(lease::Settings),
     /// Renews leases, each client one of its own over one stream
@@ -88,8 +98,8 @@ pub struct Settings {
     /// Different keys
     #[arg(long, default_value_t = 100_000)]
     pub key_space_size: u64,
-    /// What each key begins with, before those bytes.
-    #[arg(skip)]
+    /// What each key begins with, before those bytes
+    #[arg(long, default_value = "")]
     pub key_prefix: String,
     /// One key after another instead of random ones
     #[arg(long)]
@@ -121,9 +131,22 @@ pub struct Settings {
     /// `txn` only: keys that each transaction puts
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     pub ops: u64,
+    /// Tells of each operation that takes longer on standard error: when it was due, sent and answered, in ms since 1970
+    #[arg(long, value_parser = duration)]
+    pub slow: Option<Duration>,
     /// Processes of the servers, to measure their CPU and writes per operation
     #[arg(long, value_delimiter = ',')]
     pub server_pids: Vec<u32>,
+}
+
+impl Settings {
+    /// The key of a number: behind its prefix of exactly the wanted size, as long as the number fits into it.
+    fn key(&self, index: u64) -> Bytes {
+        // A formatter would write the zeros one by one, which is a tenth of what an operation costs here.
+        let digits = index.to_string();
+        let zeros = "0".repeat(self.key_size.saturating_sub(digits.len()));
+        [&self.key_prefix[..], &zeros, &digits].concat().into()
+    }
 }
 
 /// `10`, or a duration such as `1m`.
@@ -140,7 +163,7 @@ fn connect(endpoints: &[String], connection: usize) -> Result<Channel, Failure> 
         format!("http://{endpoint}")
     };
     if url.starts_with("https://") {
-        let why = "TLS is for bench put, range, mix and txn; use http:// endpoints";
+        let why = "TLS is for bench put, range, mix, txn, renew and pods; use http:// endpoints";
         return Err(Failure::arguments(why));
     }
     let endpoint = Channel::from_shared(url).map_err(|error| Failure::arguments(error.to_string()))?;
@@ -164,6 +187,9 @@ impl Bench {
             Operation::Range(settings) => (settings.clone(), Kind::Range),
             Operation::Mix(settings) => (settings.clone(), Kind::Mix),
             Operation::Txn(settings) => (settings.clone(), Kind::Txn),
+            Operation::Renew(settings) => (settings.clone(), Kind::Renew),
+            Operation::Pods(settings) => (settings.clone(), Kind::Pods),
+            Operation::List(settings) => return report(list::run(settings, global)?, &settings.server_pids),
             Operation::Watch(settings) => return report(watch::run(settings.clone(), global)?, &settings.server_pids),
             Operation::Lease(settings) => return report(lease::run(settings, global)?, &settings.server_pids),
             Operation::KeepAlive(settings) => {

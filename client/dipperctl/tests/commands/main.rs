@@ -3,6 +3,7 @@
 
 mod archive;
 mod backup_page;
+mod bench;
 mod beside_etcdctl;
 mod bucket;
 #[path = "../../../tests/cluster/mod.rs"]
