@@ -1,6 +1,6 @@
 # make run     three members on loopback that etcdctl can use at once; Ctrl-C stops them
 # make test    what proves the product, on every change
-# make bench   side by side with etcd 3.5.1, in one run
+# make bench   side by side with etcd 3.7, in one run
 # make help    the rest
 #
 # Build products live outside of the clone, so that a clean clone need not compile RocksDB again.
@@ -9,7 +9,7 @@ CARGO := .ci/cargo
 BIN := $(CARGO_TARGET_DIR)/dist
 RELEASE := $(CARGO_TARGET_DIR)/release
 
-.PHONY: help setup build dist run test test-full lint mutants judge judge-full sim bench bench-large bench-backup bench-flood curve soak \
+.PHONY: help setup build dist run test test-full lint mutants judge judge-full sim bench bench-large bench-nodes bench-backup bench-flood curve soak \
 	test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring test-packages test-patroni kubernetes clean
 .DEFAULT_GOAL := help
 
@@ -138,11 +138,15 @@ test-patroni: build ## PostgreSQL under Patroni, with failures: no acknowledged 
 null: build
 	$(CARGO) build --profile dist -p dipper-raft-node --example null_service
 
-bench: null ## side by side with etcd 3.5.1, within an hour; BENCH=--quick: five minutes
+bench: null ## side by side with etcd 3.7, within an hour; BENCH=--quick: five minutes
 	.ci/bench $(BIN)
 
 bench-large: null ## its rows of 20 GB, ten million keys, five million revisions; GB=4: less
 	BENCH="--large $(or $(GB),20) $(BENCH)" .ci/bench $(BIN)
+
+bench-nodes: build ## a million nodes, leases and pods on one member in 4 GB, and 300,000 on three (needs root and 40 GB of disk)
+	python3 -B .ci/benchmark/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 1000000 --members 1
+	python3 -B .ci/benchmark/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 300000 --members 3
 
 bench-backup: build ## puts while a snapshot of 2 GB is saved, beside etcd 3.5.1
 	python3 -B .ci/benchmark/backup.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(.ci/etcd-3.5)
@@ -154,7 +158,7 @@ MEASURED = --dipper $(BIN)/dipper --load $(BIN)/dipperctl --svg $(CARGO_TARGET_D
 curve: null ## cost per operation over keys, connections and watches, as a table and a picture
 	python3 -B .ci/benchmark/curve.py $(MEASURED)/curve.svg --null $(BIN)/examples/null_service
 
-soak: build ## an hour at half load: memory as a table and a picture
+soak: build ## an hour at half load: memory as a table and a picture, and why operations were slow
 	python3 -B .ci/benchmark/soak.py $(MEASURED)/soak.svg
 
 clean: ## removes the build products, RocksDB's included

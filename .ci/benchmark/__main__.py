@@ -9,7 +9,8 @@ import argparse, json, pathlib, signal, subprocess, sys, time
 
 from cluster import Cluster, Null, disk_syncs_per_second, wait_idle
 from report import markdown, svg
-from rows import PUT, ROWS, Bench
+from load import PUT, Bench
+from rows import ROWS
 import large
 
 BUSY_MAX = 0.10

@@ -6,7 +6,7 @@ Dipper and etcd one after the other, each in alternating rounds, with the median
 import argparse, statistics, subprocess, time
 
 from cluster import Cluster
-from rows import Bench
+from load import Bench
 
 VALUE = 1024
 PUTS = ["put", "--clients", "100", "--conns", "10", "--val-size", "256"]

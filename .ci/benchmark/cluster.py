@@ -84,7 +84,7 @@ ANYBODY.check_hostname, ANYBODY.verify_mode = False, ssl.CERT_NONE
 class Cluster:
     """Members of one system in a temporary directory; ends only its own processes."""
 
-    def __init__(self, binary, flags=(), members=3, scheme="http"):
+    def __init__(self, binary, flags=(), members=3, scheme="http", memory_bytes=None):
         self.directory = pathlib.Path(tempfile.mkdtemp(prefix="dipper-bench-"))
         ports = free_ports(2 * members)
         url = f"{scheme}://127.0.0.1"
@@ -93,7 +93,7 @@ class Cluster:
         if scheme == "https":
             # Certificates that nobody checks cost as much as others.
             flags = [*flags, "--auto-tls", "--peer-auto-tls"]
-        self.processes, self.commands = [], []
+        self.processes, self.commands, self.groups = [], [], []
         for i in range(members):
             command = [binary, "--name", f"m{i}", "--data-dir", str(self.directory / f"m{i}"),
                        "--listen-peer-urls", f"{url}:{ports[i]}",
@@ -101,6 +101,9 @@ class Cluster:
                        "--listen-client-urls", f"{url}:{ports[i + members]}",
                        "--advertise-client-urls", f"{url}:{ports[i + members]}",
                        "--initial-cluster", peers, *flags]
+            if memory_bytes:
+                self.groups.append(memory_group(f"{self.directory.name}-{i}", memory_bytes))
+                command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', self.groups[-1] / "cgroup.procs", *command]
             self.commands.append(command)
         self.start()
 
@@ -166,9 +169,32 @@ class Cluster:
         for endpoint, process in zip(self.endpoints.split(","), self.processes):
             self.wait_healthy(endpoint, process)
 
+    def restart_cold(self):
+        """Kills all members and takes their files out of the page cache: seconds until all are healthy again."""
+        self.kill()
+        self.forget_pages()
+        began = time.monotonic()
+        self.start()
+        return time.monotonic() - began
+
     def stop(self):
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
+        for group in self.groups:
+            group.rmdir()
+
+
+def memory_group(name, limit):
+    """A cgroup whose processes have so many bytes, the pages of their files included."""
+    root = pathlib.Path("/sys/fs/cgroup")
+    is_v2 = (root / "cgroup.controllers").exists()
+    group = root / name if is_v2 else root / "memory" / name
+    try:
+        group.mkdir()
+        (group / ("memory.max" if is_v2 else "memory.limit_in_bytes")).write_text(str(limit))
+    except OSError as error:
+        raise SystemExit(f"cannot limit the memory of a member, which needs root and cgroups: {error}")
+    return group
 
 
 def disk_bytes_written(directory):

@@ -9,7 +9,7 @@ import argparse, math, pathlib, subprocess, sys, time
 from cluster import Cluster, Null, wait_idle
 from drawing import chart
 from large import FLAGS
-from rows import PUT, Bench
+from load import PUT, Bench
 
 FLAT = 1.5
 

@@ -6,7 +6,7 @@ machine's memory is killed, as the kernel would do a little later."""
 import argparse, concurrent.futures, os, shutil, subprocess, time
 
 from cluster import Cluster
-from rows import Bench
+from load import Bench
 
 MEMORY_MB_MAX = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 21
 # A message of gRPC: the RangeRequest from "0" to "1", where Bench.fill puts its keys.

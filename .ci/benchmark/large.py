@@ -2,7 +2,8 @@
 
 import json, shutil, subprocess, sys, tempfile, time
 
-from rows import LATE, PUT, RATES, filled, row, sized
+from load import PUT, sized
+from rows import LATE, RATES, filled, row
 
 # Both keep the latest value and the history: what is stored takes about so many times its size on the disk while
 # files are being rewritten.
@@ -15,11 +16,7 @@ REVISIONS = 5_000_000
 def restart(keys):
     def run(bench):
         bench.fill(keys, 1024)
-        bench.cluster.kill()
-        bench.cluster.forget_pages()
-        began = time.monotonic()
-        bench.cluster.start()
-        took = time.monotonic() - began
+        took = bench.cluster.restart_cold()
         found = bench.count()
         return {"serving_s": took, "errors": {"keys missing": keys - found} if found != keys else {}}
     return run

@@ -94,7 +94,7 @@ def threads(results, rows):
         rounds = [result["threads"] for result in results.get((row.name, "dipper"), ()) if "threads" in result]
         names = {name for spent in rounds for name in spent}
         spent = {name: statistics.median(one.get(name, 0) for one in rounds) for name in names}
-        single = max((us for name, us in spent.items() if not name.startswith("grpc")), default=0)
+        single = max((us for name, us in spent.items() if not name.startswith(("grpc", "background"))), default=0)
         if single:
             busy = sorted((name for name in spent if spent[name] >= single / 10), key=lambda name: -spent[name])
             told = ", ".join(f"{name} {number(spent[name])}" for name in busy)
@@ -102,12 +102,33 @@ def threads(results, rows):
     return text
 
 
+def memory(results, rows):
+    """Of rows that look at it each second: some moments, and those at which ours is not the smaller."""
+    text = []
+    for row in rows:
+        ours, theirs = (results.get((row.name, name), [{}])[0].get("rss_by_second_mb") for name in ("dipper", "etcd"))
+        if ours and theirs:
+            told = ", ".join(f"{ours[at - 1]:.0f} / {theirs[at - 1]:.0f} after {at} s" for at in (1, 5, 15, 30, 60))
+            above = [str(at) for at, (one, other) in enumerate(zip(ours, theirs), 1) if one >= other]
+            text += [f"RSS of a member in {row.what}, MB: {told}. Seconds not below etcd: {', '.join(above) or 'none'}.", ""]
+    return text
+
+
+def behind(lines):
+    """The rows in whose first measure even our best round is worse than etcd's median."""
+    for _, found in itertools.groupby(lines, lambda line: line.row.name):
+        line = next(found)
+        if line.ratio and line.ratio < 1 and not line.low <= line.theirs <= line.high:
+            yield f"{line.row.name} ({written(line.ratio)})"
+
+
 def markdown(results, rows, version, unsound):
     """The tables of docs/performance.md. `unsound` names the rows whose figures are not to be compared."""
     all_lines = list(lines(results, rows))
     both = lambda line: f"{number(line.ours)} / {number(line.theirs)}"
     text = [f"Dipper / {version}:", "", *table(all_lines, SPEED, both), "", *table(all_lines, COST, both), ""]
-    text += [*threads(results, rows), ""]
+    text += [*threads(results, rows), "", *memory(results, rows)]
+    text += [f"Behind etcd by more than the spread of the rounds: {', '.join(behind(all_lines)) or 'no row'}.", ""]
     text += ["| load | measure | Dipper / etcd |", "|---|---|---|"]
     text += [f"| {line.row.what} | {line.measure} | {both(line)} |" for line in all_lines
              if line.measure not in SPEED + COST]

@@ -3,116 +3,14 @@
 Each row runs a function of (Bench) to a result: what `dipperctl bench` printed, or a dictionary with figures of its own.
 """
 
-import collections, contextlib, json, re, subprocess, time
+import collections, json, subprocess, time
 
-from cluster import disk_bytes_written, thread_seconds
+import kubernetes
+from load import PUT, sized
 
 RESTART_KEYS = 300_000
 # Seconds in which memory that a fill took is given back: by Go's collector, and by our flush.
 SETTLING = 10
-SIZES = {"--key-size": "32", "--val-size": "256", "--key-space-size": "100000"}
-
-
-class Bench:
-    """One round: a fresh cluster of one system, and the load program."""
-
-    def __init__(self, program, system, cluster, seconds):
-        self.program, self.system, self.cluster, self.seconds = program, system, cluster, seconds
-        self.flags = ["--insecure-skip-tls-verify"] if cluster.endpoints.startswith("https") else []
-
-    def command(self, *arguments, at=None, form="json"):
-        return [self.program, "--endpoints", at or self.cluster.endpoints, "--command-timeout", "600s", "-w", form,
-                *self.flags, *arguments]
-
-    def become_user(self):
-        """From now on only users may do anything, and this is one of them."""
-        for arguments in (["user", "add", "root:r"], ["user", "add", "load:l"], ["role", "add", "load"],
-                          ["role", "grant-permission", "load", "readwrite", "--from-key", ""],
-                          ["user", "grant-role", "load", "load"], ["auth", "enable"]):
-            self.run(*arguments)
-        self.flags += ["--user", "load:l"]
-
-    def run(self, *arguments, at=None, form="json"):
-        """What it prints."""
-        done = subprocess.run(self.command(*arguments, at=at, form=form), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        if done.returncode != 0:
-            raise RuntimeError(f"dipperctl {' '.join(arguments)}: {done.stderr.strip()[-400:]}")
-        return done.stdout
-
-    def ctl(self, *arguments, at=None):
-        """What it prints as JSON."""
-        return json.loads(self.run(*arguments, at=at).strip().splitlines()[-1])
-
-    def count(self, endpoint=None):
-        """All keys, as one member or any says."""
-        found = self.run("get", "", "--prefix", "--count-only", at=endpoint, form="fields")
-        return int(re.search(r'"Count" : (\d+)', found)[1])
-
-    def leader(self):
-        """Its endpoint."""
-        if self.system == "limit":
-            return self.cluster.endpoints
-        status = self.ctl("endpoint", "status")
-        leader = status[0]["Status"]["leader"]
-        return next(one["Endpoint"] for one in status if one["Status"]["header"]["member_id"] == leader)
-
-    def load(self, *arguments, seconds=None, at=None):
-        """With what the disk had to do per operation, where the kernel lets us count it."""
-        pids = ",".join(map(str, self.cluster.pids()))
-        length = [] if seconds == 0 else ["--seconds", str(seconds or self.seconds)]
-        directory = self.cluster.directory
-        written = directory and disk_bytes_written(directory)
-        threads = thread_seconds(self.cluster.pids())
-        with self.cluster.syncs() as syncs:
-            result = self.ctl("bench", *arguments, *length, "--server-pids", pids, at=at)
-        if self.system == "dipper":
-            result["threads"] = busiest(thread_seconds(self.cluster.pids()) - threads, result["operations"])
-        if written is not None:
-            written = disk_bytes_written(directory) - written
-            result["disk_bytes_per_op"] = round(written / max(1, result["operations"]))
-        if syncs.count is not None:
-            result["syncs_per_op"] = round(syncs.count / max(1, result["operations"]), 4)
-        return result
-
-    @contextlib.contextmanager
-    def meanwhile(self, *arguments):
-        """While a second `dipperctl bench` runs."""
-        load = subprocess.Popen(self.command("bench", *arguments), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        try:
-            yield load
-            if load.poll() is not None:
-                raise RuntimeError(f"bench {' '.join(arguments)} ended with {load.returncode}")
-        finally:
-            load.kill()
-            load.wait()
-
-    def fill(self, keys, value=256, *more):
-        """So many keys of 32 digits, in order."""
-        if self.system == "limit":
-            return
-        how = ["--clients", "3000", "--conns", "1", "--stream"] if self.system == "dipper" else \
-              ["--clients", "512", "--conns", "32"]
-        result = self.ctl("bench", "put", *how, "--key-size", "32", "--val-size", str(value), "--key-space-size",
-                          str(keys), "--sequential-keys", "--total", str(keys), *more)
-        if result["errors"]:
-            raise RuntimeError(f"filling failed: {result['errors']}")
-
-
-def busiest(seconds, operations):
-    """Microseconds of each thread for an operation, in the member where it has most to do."""
-    most = {}
-    for (_, name), spent in seconds.items():
-        most[name] = max(most.get(name, 0), round(1e6 * spent / max(1, operations), 2))
-    return most
-
-
-def sized(*arguments):
-    """With those of the usual sizes that are not given."""
-    usual = [part for name, value in SIZES.items() if name not in arguments for part in (name, value)]
-    return [*arguments, *usual]
-
-
-PUT = sized()
 
 
 def load(*arguments):
@@ -173,21 +71,6 @@ def list_old(*writes):
     return run
 
 
-def renew(bench):
-    """What nodes do with their leases, as three API servers watch."""
-    with bench.meanwhile("watch", "0", "--prefix", "--watchers", "3", "--streams", "3", "--conns", "3", "--idle") as watches:
-        watches.stdout.readline()
-        return bench.load("txn", "--clients", "1000", "--conns", "100", *sized("--val-size", "400"))
-
-
-def pages(bench):
-    """All of 100,000 pods, as controllers read them: 500 at a time, while 2,000 a second change."""
-    bench.fill(100_000, 1024)
-    with bench.meanwhile("put", "--clients", "50", "--conns", "5", "--rate", "2000", "--seconds", "600", *sized("--val-size", "1024")):
-        time.sleep(1)
-        return bench.load("range", "--clients", "1", "--conns", "1", "--limit", "500", "--pages", "!", "~")
-
-
 def memory(bench):
     bench.fill(1_000_000)
     time.sleep(SETTLING)
@@ -240,13 +123,8 @@ def move_leader(bench):
 
 
 def restart(bench):
-    """Every member killed and its files out of the page cache: until all are healthy again."""
     bench.fill(RESTART_KEYS, 1024)
-    bench.cluster.kill()
-    bench.cluster.forget_pages()
-    began = time.monotonic()
-    bench.cluster.start()
-    took = time.monotonic() - began
+    took = bench.cluster.restart_cold()
     missing = RESTART_KEYS - bench.count()
     return {"serving_s": took, "errors": {"keys missing": missing} if missing else {}}
 
@@ -266,6 +144,7 @@ def row(name, what, run, measures, targets=None, **more):
 
 PUT_100 = {"ops_per_second": (2.5, 5), "server_cpu_us_per_op": (3, 5)}
 PUT_1000 = {"ops_per_second": (2.5, 5), "p99_us": (3, 10)}
+PUT_LARGE = {"ops_per_second": (1.3, 2)}
 
 ROWS = [
     row("put-1", "put, 1 client", put_leader(1, 1), RATES, {"p50_us": (1.6, 2.5)}, quick=True, limit=True),
@@ -281,14 +160,21 @@ ROWS = [
     row("put-rate", "put, open loop of 3,000/s", put(300, 30, "--rate", "3000"), LATE),
     row("put-rate-5k", "put, open loop of 5,000/s", put(300, 30, "--rate", "5000"), LATE),
     row("put-hot", "put of one key, 100 clients", put(100, 10, "--key-space-size", "1"), RATES),
-    row("put-big", "put of 100 KiB, 10 clients", put(10, 10, "--val-size", "102400", "--key-space-size", "1000"), RATES),
-    row("put-huge", "put of 1 MiB, 4 clients", put(4, 4, "--val-size", "1048576", "--key-space-size", "100"), RATES),
+    row("put-big", "put of 100 KiB, 10 clients", put(10, 10, "--val-size", "102400", "--key-space-size", "1000"), RATES,
+        PUT_LARGE),
+    row("put-huge", "put of 1 MiB, 4 clients", put(4, 4, "--val-size", "1048576", "--key-space-size", "100"), RATES,
+        PUT_LARGE),
     row("txn-100", "transaction of 100 puts, 10 clients",
         load("txn", "--clients", "10", "--conns", "10", "--ops", "100", *PUT), RATES),
     row("k8s-txn", "compare and put of 1 KiB, 100 clients",
         load("txn", "--clients", "100", "--conns", "10", "--val-size", "1024", "--key-space-size", "20000"), RATES,
         {"ops_per_second": (2.5, 5)}, limit=True),
-    row("renew", "renewal of a node's lease, 400 B, 1,000 clients and three watches", renew, RATES),
+    row("renew", "renewal of a node's lease, 400 B, 1,000 clients and three watches", kubernetes.renew, RATES,
+        {"ops_per_second": (4, 8), "server_cpu_us_per_op": (6, 8)}),
+    row("pods", "pod of 4 KiB created, bound or deleted, 100 clients and three watches", kubernetes.pods, RATES),
+    row("first-list", "object of a RangeStream over 1 M of 512 B, beside 2,000 renewals/s", kubernetes.first_list,
+        ("ops_per_second", "server_cpu_us_per_op"), rounds=2),
+    row("first-minute", "the first minute of 3,000 renewals/s", kubernetes.first_minute, (), rounds=1),
     row("node-status", "status of a node, 10 KiB, 100 clients",
         load("txn", "--clients", "100", "--conns", "10", *sized("--val-size", "10240", "--key-space-size", "10000")), RATES),
     row("mix-50", "half reads, half writes, 100 clients",
@@ -321,7 +207,7 @@ ROWS = [
         {"p50_us": (2, 5), "rss_extra_mb": (3, 10)}),
     row("list-old-1k", "list of 10,000 of 256 B, 1,000 revisions ago", list_old(1_000), RATES),
     row("list-old", "list of 10,000 of 256 B, 100,000 revisions ago", list_old(*[10_000] * 10), RATES),
-    row("pages", "100,000 of 1 KiB in pages of 500, while 2,000/s change", pages, RATES),
+    row("pages", "100,000 of 1 KiB in pages of 500, while 2,000/s change", kubernetes.pages, RATES),
     row("watch-fanout", "an event for 10,000 watches, 10/s",
         load("watch", "--watchers", "10000", "--streams", "100", "--conns", "10", "--rate", "10"),
         ("p50_us", "p99_us", "server_cpu_us_per_op"), {"server_cpu_us_per_op": (3, 10)}, quick=True),

@@ -1,15 +1,16 @@
 """Half load for an hour: whether memory stays flat; see `make soak`. Dipper alone.
 
 The load writes and reads over calls and over streams, watches, lets leases expire, and compacts every minute, as
-Kubernetes does. Prints each minute's resident memory of each member, and draws it; the members' logs stay beside the
-picture.
+Kubernetes does. Prints each minute's resident memory of each member, and draws it; says why operations were slow. The members' logs
+and the slow operations stay beside the picture.
 """
 
 import argparse, pathlib, shutil, subprocess, sys, time
 
 from cluster import Cluster
 from drawing import chart
-from rows import PUT, Bench
+from load import PUT, Bench
+from stalls import SLOW_MS, Bystander, explain
 
 # What the last quarter may be above the second one: caches are full by then, a leak goes on.
 FLAT = 1.05
@@ -27,20 +28,20 @@ def main():
     parser.add_argument("--minutes", type=int, default=60)
     parser.add_argument("--rate", type=int, default=6000, help="operations a second")
     options = parser.parse_args()
-    cluster = Cluster(options.dipper)
-    running = []
+    cluster = Cluster(options.dipper, ["--warning-unary-request-duration", f"{SLOW_MS // 2}ms"])
+    running, bystander, kept = [], Bystander(cluster.directory), pathlib.Path(options.svg).parent
     try:
         bench = Bench(options.load, "dipper", cluster, 60)
         length = ["--seconds", str(60 * options.minutes)]
 
         def begin(*arguments):
-            running.append((arguments, subprocess.Popen(bench.command("bench", *arguments, *length), text=True,
-                                                        stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)))
-        third = str(options.rate // 3)
-        begin("mix", "--clients", "100", "--conns", "10", "--reads", "50", "--rate", third, *PUT)
-        begin("put", "--clients", "300", "--conns", "3", "--stream", "--rate", third, *PUT)
-        begin("txn", "--clients", "50", "--conns", "5", "--rate", third, "--val-size", "1024", "--key-space-size",
-              "20000")
+            with open(cluster.directory / f"slow-{arguments[0]}.log", "w") as told:
+                command = bench.command("bench", *arguments, *length)
+                running.append((arguments, subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=told)))
+        third = ["--rate", str(options.rate // 3), "--slow", f"{SLOW_MS}ms"]
+        begin("mix", "--clients", "100", "--conns", "10", "--reads", "50", *third, *PUT)
+        begin("put", "--clients", "300", "--conns", "3", "--stream", *third, *PUT)
+        begin("txn", "--clients", "50", "--conns", "5", *third, "--val-size", "1024", "--key-space-size", "20000")
         begin("watch", "--watchers", "200", "--streams", "20", "--rate", "10")
         curves = {f"member {i}": [] for i in range(3)}
         began = time.monotonic()
@@ -66,10 +67,15 @@ def main():
         for _, process in running:
             process.kill()
             process.wait()
+        bystander.stop()
         # Whoever wonders about a figure wants to read what the members said.
-        for log in cluster.directory.glob("m?.log"):
-            shutil.copy(log, pathlib.Path(options.svg).with_name(f"soak-{log.name}"))
+        for log in cluster.directory.glob("*.log"):
+            shutil.copy(log, kept / f"soak-{log.name}")
         cluster.stop()
+    read = lambda names: "".join(path.read_text() for path in kept.glob(names))
+    causes, is_explained = explain(read("soak-slow-*.log"), bystander, read("soak-m?.log"))
+    print(causes)
+    failed |= not is_explained
     pathlib.Path(options.svg).write_text(chart("Resident memory at half load, MB", curves, "minutes"))
     for name, points in curves.items():
         quarter = max(1, len(points) // 4)

@@ -1,0 +1,61 @@
+"""What Kubernetes asks of its store: the objects, and the rows of `make bench` that use them."""
+
+import collections, time
+
+from load import sized
+
+Kind = collections.namedtuple("Kind", "prefix bytes")
+LEASE = Kind("/registry/leases/kube-node-lease/", 400)
+NODE = Kind("/registry/minions/", 10 << 10)
+POD = Kind("/registry/pods/default/", 4 << 10)
+# Of the rows that renew: each comes round again within seconds, with etcd too.
+NODES = 20_000
+
+
+def objects(kind, count):
+    return ["--key-prefix", kind.prefix, "--key-size", "16", "--val-size", str(kind.bytes), "--key-space-size", str(count)]
+
+
+def renewals(nodes, rate=0, conns=100):
+    return ["renew", "--clients", "1000", "--conns", str(conns), "--rate", str(rate), *objects(LEASE, nodes)]
+
+
+def renew(bench):
+    bench.ctl("bench", *renewals(NODES), "--total", str(NODES))
+    with bench.watched(LEASE.prefix):
+        return bench.load(*renewals(NODES))
+
+
+def pods(bench):
+    with bench.watched(POD.prefix):
+        return bench.load("pods", "--clients", "100", "--conns", "10", *objects(POD, 100_000))
+
+
+def first_list(bench):
+    """A million small objects, written a hundred at a time: one by one etcd takes minutes."""
+    small = POD._replace(bytes=512)
+    bench.ctl("bench", "txn", "--ops", "100", "--total", "10000", "--clients", "10", *objects(small, 10**14))
+    with bench.meanwhile(*renewals(NODES, 2000, 3), "--seconds", "600"):
+        time.sleep(1)
+        result = bench.load("list", POD.prefix, seconds=0)
+    if result["operations"] != 1_000_000:
+        raise RuntimeError(f"the list has {result['operations']} objects of a million")
+    return result
+
+
+def pages(bench):
+    """All of 100,000 pods, as controllers read them: 500 at a time, while 2,000 a second change."""
+    bench.fill(100_000, 1024)
+    with bench.meanwhile("put", "--clients", "50", "--conns", "5", "--rate", "2000", "--seconds", "600", *sized("--val-size", "1024")):
+        time.sleep(1)
+        return bench.load("range", "--clients", "1", "--conns", "1", "--limit", "500", "--pages", "!", "~")
+
+
+def first_minute(bench):
+    """The memory of a member in each second, under a load that both systems can bear."""
+    members, course = len(bench.cluster.pids()), []
+    with bench.watched(LEASE.prefix), bench.meanwhile(*renewals(NODES, 3000, 3), "--seconds", "600"):
+        for _ in range(60):
+            time.sleep(1)
+            course.append(bench.cluster.rss_mb("VmRSS") / members)
+    return {"rss_by_second_mb": course, "errors": {}}

@@ -1,0 +1,90 @@
+"""Why operations of `make soak` were slow. Those that overlap are one stall. Each is held against what a bystander saw of the
+machine at that time, and against what the members logged. Times are milliseconds since 1970."""
+
+import collections, datetime, json, os, re, threading, time
+
+SLOW_MS = 100
+Stall = collections.namedtuple("Stall", "begin end operations longest")
+PHASES = {
+    "queue_ms": "a member waited for the batch before",
+    "log_sync_ms": "a member synced its log",
+    "quorum_ms": "a member waited for a majority",
+    "apply_wait_ms": "a member applied earlier entries",
+    "apply_ms": "a member applied the entry",
+    "answer_ms": "a member answered",
+}
+
+
+class Bystander:
+    """Sleeps, and syncs one block of a file beside those of the members, again and again; notes when either takes long."""
+
+    NOTED_MS = 20
+
+    def __init__(self, directory):
+        self.seen, self.over = [], threading.Event()
+        self.file = os.open(directory / "bystander", os.O_CREAT | os.O_WRONLY)
+        tries = {"a bystander got no processor either": (lambda: time.sleep(0.005), 0),
+                 "a bystander waited for the disk, too": (self.sync, 0.02)}
+        self.threads = [threading.Thread(target=self.repeat, args=(cause, *how)) for cause, how in tries.items()]
+        for thread in self.threads:
+            thread.start()
+
+    def sync(self):
+        os.pwrite(self.file, bytes(4096), 0)
+        os.fdatasync(self.file)
+
+    def repeat(self, cause, act, pause):
+        while not self.over.wait(pause):
+            begin = 1000 * time.time()
+            act()
+            if (end := 1000 * time.time()) - begin >= self.NOTED_MS:
+                self.seen.append((cause, begin, end))
+
+    def stop(self):
+        self.over.set()
+        for thread in self.threads:
+            thread.join()
+        os.close(self.file)
+
+
+def stalls(text):
+    """Of what `dipperctl bench --slow` wrote."""
+    found = []
+    for due, end in sorted((int(due), int(end)) for due, end in re.findall(r"slow: due (\d+) sent \d+ answered (\d+)", text)):
+        last = found.pop() if found and due <= found[-1].end else Stall(due, end, 0, 0)
+        found.append(Stall(last.begin, max(last.end, end), last.operations + 1, max(last.longest, end - due)))
+    return found
+
+
+def logged(text):
+    """(longest phase, begin, end) of the writes that members called slow."""
+    for line in (json.loads(line) for line in text.splitlines() if '"request took long"' in line and "queue_ms" in line):
+        end = 1000 * datetime.datetime.fromisoformat(line["ts"].replace("Z", "+00:00")).timestamp()
+        # The wait for a majority begins with the member's own sync.
+        line["quorum_ms"] -= line["log_sync_ms"]
+        yield PHASES[max(PHASES, key=line.get)], end - line["took_ms"], end
+
+
+def cause(stall, *witnesses):
+    """Of the first witness who can account for half of the longest wait, what accounts for most."""
+    for seen in witnesses:
+        covered = collections.defaultdict(set)
+        for name, begin, end in seen:
+            covered[name].update(range(int(max(begin, stall.begin)), int(min(end, stall.end))))
+        if 2 * len(set().union(*covered.values())) >= stall.longest:
+            return max(covered, key=lambda name: len(covered[name]))
+    return None
+
+
+def explain(slow, bystander, logs):
+    """A table of causes, and whether every stall has one."""
+    by_cause, members = collections.defaultdict(list), list(logged(logs))
+    # Who has no processor waits for the disk, too.
+    starved = [seen for seen in bystander.seen if "processor" in seen[0]]
+    for stall in stalls(slow):
+        by_cause[cause(stall, starved, bystander.seen, members)].append(stall)
+    text = [f"| while operations took more than {SLOW_MS} ms | stalls | operations | longest, ms |", "|---|---|---|---|"]
+    for name, found in by_cause.items():
+        text.append(f"| {name or 'NOT EXPLAINED'} | {len(found)} | {sum(one.operations for one in found):,} | "
+                    f"{max(one.longest for one in found):,} |")
+    return "\n".join(text), None not in by_cause
