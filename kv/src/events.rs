@@ -1,28 +1,30 @@
 //! What happened from a revision on: the one source of watches, whether they tail, catch up or come back.
 //!
 //! A page holds whole revisions. It ends when it is large, or when it has looked at much without finding
-//! much; the next begins at `next_revision`. Recent events come from the ring, which shares them; older ones
+//! much; the next begins at `next_revision`. Recent events come from the ring; older ones
 //! are read from `ev`, each page on its own.
 
 use crate::{
     engine::{Cached, Engine, Family, Rows, Snapshot},
-    history::{self, Forgotten},
-    layout, mutants,
+    history, layout, mutants,
     record::{Before, Event, EventRef, PrevKv, Revision},
+    ring::{Change, Segment},
     view::View,
 };
 use bytes::Bytes;
 use proto::KeyRange;
-use std::sync::Arc;
+use std::{borrow::Borrow, convert::Infallible, sync::Arc};
 
-/// Events read from the disk for one page, matching or not, before it ends.
+/// Batches of the ring that one page takes: a watch far behind must not hold its lock for all that follow.
+const PAGE_SEGMENTS_MAX: usize = 1024;
+/// Events read for one page, matching or not, before it ends.
 const PAGE_EVENTS_MAX: usize = 64 * 1024;
 
 /// The events of some revisions.
 #[derive(Clone, Debug, Default)]
 pub struct EventsPage {
     /// In order; whole revisions.
-    pub events: Vec<Arc<Event>>,
+    pub events: Vec<Event>,
     /// The first revision that the page does not speak of.
     pub next_revision: i64,
 }
@@ -65,23 +67,17 @@ impl<E: Engine> View<E> {
         let end = layout::revision_key(self.revision() + 1);
         let rows = self.snapshot.scan(Family::Ev, &from, Some(&end));
         let mut incomplete = None;
-        let events = rows.map(|(key, row)| {
-            let at = layout::revision_of(&key);
-            let without = || Event::decode(at, &row, None);
-            // What an event replaced costs a read, and most pages want few of the events that they look at.
-            let event = if self.is_before_wanted(at, prev_kv) && range.contains(EventRef::read(&row).key) {
-                history::event(&self.snapshot, at, &row)
-            } else {
-                Ok(without())
-            };
-            Arc::new(event.unwrap_or_else(|Forgotten| {
-                incomplete = Some(at.main);
-                without()
-            }))
+        let changes = rows.map(|(key, row)| Change {
+            at: layout::revision_of(&key),
+            row,
         });
-        let page = Filling::new(range, from_revision, bytes_max).fill(events, PAGE_EVENTS_MAX, self.revision());
+        let filling = Filling::new(range, from_revision, bytes_max);
+        let Ok(page) = filling.fill(changes, PAGE_EVENTS_MAX, self.revision(), |change| {
+            let read = |then| Ok::<_, Infallible>(self.snapshot.get(Family::Ev, &layout::event_key(then)));
+            self.event(change, prev_kv, read, &mut incomplete)
+        });
         self.explain(from_revision, incomplete)?;
-        Ok(self.without_forgotten(page))
+        Ok(page)
     }
 
     /// The last events of a key before a revision, the latest first: as many as asked for, or fewer if they are large. Whether
@@ -129,6 +125,22 @@ impl<E: Engine> View<E> {
         self.recent_events(filling, prev_kv, read).ok()
     }
 
+    /// Shows each key that changed from a revision on, and when; false if memory alone cannot tell.
+    pub fn changed_keys(&self, from_revision: i64, mut see: impl FnMut(&[u8], i64)) -> bool {
+        let segments = self.segments(from_revision, usize::MAX);
+        for segment in segments.iter().flatten() {
+            for change in segment.between(from_revision, self.revision()) {
+                see(EventRef::read(&change.row).key, change.at.main);
+            }
+        }
+        segments.is_some()
+    }
+
+    fn segments(&self, from_revision: i64, count_max: usize) -> Option<Vec<Arc<Segment>>> {
+        let recent = self.shared.read();
+        Some(recent.ring.since(from_revision)?.take(count_max).cloned().collect())
+    }
+
     /// From the ring, if they are all there. What one of them only names is read.
     fn recent_events(
         &self,
@@ -136,7 +148,7 @@ impl<E: Engine> View<E> {
         prev_kv: PrevKv,
         read: impl Fn(&[u8]) -> Result<Option<Bytes>, Missed>,
     ) -> Result<Result<EventsPage, Compacted>, Missed> {
-        let (range, from_revision) = (filling.range, filling.revision);
+        let from_revision = filling.revision;
         if from_revision < self.compact_revision() {
             return Ok(Err(Compacted {
                 compact_revision: self.compact_revision(),
@@ -145,42 +157,23 @@ impl<E: Engine> View<E> {
         if from_revision > self.revision() {
             return Ok(Ok(filling.page));
         }
-        let segments = self.shared.read().ring.since(from_revision).ok_or(Missed)?;
-        let events = segments
-            .iter()
-            .flat_map(|segment| segment.changes().iter().zip(segment.events()));
-        let (mut missed, mut incomplete) = (false, None);
-        let events = events.map(|(change, event)| {
-            let is_wanted = self.is_before_wanted(change.at, prev_kv)
-                && change.at.main >= from_revision
-                && range.contains(&event.key);
-            let before = is_wanted.then(|| EventRef::read(&change.row).before());
-            let Some(Before::Named(then)) = before else {
-                return event.clone();
-            };
-            match read(&layout::event_key(then)) {
-                Ok(Some(row)) => {
-                    return Arc::new(Event::decode(
-                        change.at,
-                        &change.row,
-                        Some(history::record_of(then, &row)),
-                    ));
-                }
-                Ok(None) => incomplete = Some(change.at.main),
-                Err(Missed) => missed = true,
-            }
-            event.clone()
-        });
-        let page = filling.fill(events, usize::MAX, self.revision());
-        if missed {
-            return Err(Missed);
-        }
+        let segments = self.segments(from_revision, PAGE_SEGMENTS_MAX).ok_or(Missed)?;
+        let cut = segments.get(PAGE_SEGMENTS_MAX - 1);
+        let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
+        let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
+        let mut incomplete = None;
+        let read = |then| {
+            let kept = self.shared.read().ring.look_back(then);
+            kept.map_or_else(|| read(&layout::event_key(then)), |row| Ok(Some(row)))
+        };
+        let event = |change: &Change| self.event(change, prev_kv, read, &mut incomplete);
+        let page = filling.fill(changes, PAGE_EVENTS_MAX, last, event)?;
         if incomplete.is_some()
             && let Err(compacted) = self.explain(from_revision, incomplete)
         {
             return Ok(Err(compacted));
         }
-        Ok(Ok(self.without_forgotten(page)))
+        Ok(Ok(page))
     }
 
     /// Rows of a compacted revision may be gone even from a snapshot; nothing else explains that the event at `incomplete`
@@ -202,19 +195,29 @@ impl<E: Engine> View<E> {
         prev_kv == PrevKv::With && at.main > self.compact_revision()
     }
 
-    /// The ring remembers what the compaction has forgotten.
-    fn without_forgotten(&self, mut page: EventsPage) -> EventsPage {
-        let compact_revision = self.compact_revision();
-        for event in page
-            .events
-            .iter_mut()
-            .take_while(|event| event.revision <= compact_revision)
+    /// The event of a change. If it only names what it replaced, `read` finds that, or its revision is `incomplete`.
+    fn event<M>(
+        &self,
+        change: &Change,
+        prev_kv: PrevKv,
+        read: impl Fn(Revision) -> Result<Option<Bytes>, M>,
+        incomplete: &mut Option<i64>,
+    ) -> Result<Event, M> {
+        let mut named = None;
+        if self.is_before_wanted(change.at, prev_kv)
+            && let Before::Named(then) = EventRef::read(&change.row).before()
         {
-            if event.prev.is_some() {
-                Arc::make_mut(event).prev = None;
+            named = read(then)?.map(|row| history::record_of(then, &row));
+            if named.is_none() {
+                *incomplete = Some(change.at.main);
             }
         }
-        page
+        let mut event = Event::decode(change.at, &change.row, named);
+        // A row may hold what the compaction has forgotten.
+        if event.revision <= self.compact_revision() {
+            event.prev = None;
+        }
+        Ok(event)
     }
 }
 
@@ -234,33 +237,31 @@ impl<'a> Filling<'a> {
         }
     }
 
-    /// Takes events up to revision `last`, and at least one revision.
-    fn fill(mut self, events: impl Iterator<Item = Arc<Event>>, looked_at_max: usize, last: i64) -> EventsPage {
-        let first = self.revision;
-        for event in events {
-            if event.revision < first {
-                continue;
-            }
-            if event.revision > last {
-                break;
-            }
+    /// Takes changes, which end with revision `last`, and at least one revision. Only those of the range are made events.
+    fn fill<M>(
+        mut self,
+        changes: impl Iterator<Item = impl Borrow<Change>>,
+        looked_at_max: usize,
+        last: i64,
+        mut event: impl FnMut(&Change) -> Result<Event, M>,
+    ) -> Result<EventsPage, M> {
+        for change in changes {
+            let change = change.borrow();
+            let revision = change.at.main;
             let is_full = self.bytes >= self.bytes_max || self.looked_at >= looked_at_max;
-            if event.revision != self.revision && is_full {
-                self.page.next_revision = if mutants::is("watch-drops") {
-                    last + 1
-                } else {
-                    event.revision
-                };
-                return self.page;
+            if revision != self.revision && is_full {
+                self.page.next_revision = if mutants::is("watch-drops") { last + 1 } else { revision };
+                return Ok(self.page);
             }
-            self.revision = event.revision;
+            self.revision = revision;
             self.looked_at += 1;
-            if self.range.contains(&event.key) {
+            if self.range.contains(EventRef::read(&change.row).key) {
+                let event = event(change)?;
                 self.bytes += event.bytes();
                 self.page.events.push(event);
             }
         }
         self.page.next_revision = last + 1;
-        self.page
+        Ok(self.page)
     }
 }

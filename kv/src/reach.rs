@@ -50,6 +50,11 @@ impl Reach {
         self.floor
     }
 
+    /// From now on names reach so far.
+    pub(crate) fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+    }
+
     /// Events of so many bytes were written, of the revisions from `first` to before `next`.
     pub(crate) fn add(&mut self, first: i64, next: i64, bytes: usize) {
         match self.pieces.back_mut() {

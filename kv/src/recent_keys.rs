@@ -3,6 +3,9 @@
 //!
 //! Two generations: a key that changes is noted in the young one; when that is full it becomes the old one, and what the
 //! old one held is forgotten, all at once. Whether a key is known changes no answer, only what it costs.
+//!
+//! Generations grow while keys come back that were forgotten, as the leases of a million nodes do every ten seconds. Keys that
+//! are only loaded take no more room.
 
 use crate::record::{Record, Revision};
 use bytes::Bytes;
@@ -11,12 +14,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// What a live key costs besides its key and value: the numbers of its record and its share of an index.
 const LIVE_ROW_BYTES: i64 = 48;
-/// Bytes of a generation's keys.
+/// Bytes of a generation's keys, before it has grown.
 const KEYS_BYTES_MAX: usize = 16 << 20;
 /// Keys longer than this are not noted.
 const KEY_BYTES_MAX: usize = 1 << 10;
 /// Of the number in a place, those that say which slot it is.
-const POSITION_BITS: u32 = 17;
+const POSITION_BITS: u32 = 21;
+/// The next generation is four times as large if more than one of so many keys in this one had been forgotten.
+const FORGOTTEN_SHARE: usize = 16;
 /// Places that are looked at for a key. Only keys that were made to have one hash need more; they are not noted.
 const STEPS: usize = 64;
 
@@ -95,8 +100,9 @@ struct Generation {
 impl Generation {
     fn new(keys: usize) -> Self {
         Self {
-            keys: Vec::new(),
-            slots: Vec::new(),
+            // Pages that are not written cost nothing, and to move a hundred megabytes would hold up every write.
+            keys: Vec::with_capacity(keys * size_of::<Slot>()),
+            slots: Vec::with_capacity(keys),
             places: vec![0; (2 * keys).next_power_of_two()],
         }
     }
@@ -165,20 +171,33 @@ pub(crate) struct RecentKeys {
     old: Generation,
     /// Of a generation.
     keys_max: usize,
+    /// How many times as large as the first the young one is, and may be.
+    growth: usize,
+    growth_max: usize,
+    /// Keys of the young one that had changed before, and were not known any more.
+    forgotten: usize,
     /// Whether a key that is not noted is not live.
     is_complete: bool,
 }
 
 impl RecentKeys {
-    /// Room for so many keys. Nothing is noted yet, which is all there is to know of an empty state.
-    pub(crate) fn new(keys: usize, is_empty: bool) -> Self {
+    /// Room for so many keys at first. Nothing is noted yet, which is all there is to know of an empty state.
+    pub(crate) fn new(keys: usize, growth_max: usize, is_empty: bool) -> Self {
         let keys_max = (keys / 2).clamp(1, (1 << POSITION_BITS) - 1);
         Self {
             young: Generation::new(keys_max),
             old: Generation::new(keys_max),
             keys_max,
+            growth: 1,
+            growth_max: growth_max.clamp(1, ((1 << POSITION_BITS) - 1) / keys_max),
+            forgotten: 0,
             is_complete: is_empty,
         }
+    }
+
+    /// For how many times as many keys as at first there is room.
+    pub(crate) fn growth(&self) -> usize {
+        self.growth
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Latest {
@@ -218,6 +237,7 @@ impl RecentKeys {
     /// Notes what a change made of a key; `None` is a delete.
     pub(crate) fn set(&mut self, key: &[u8], summary: Option<Summary>) {
         let (hash, summary) = (xxh3_64(key), summary.unwrap_or_default());
+        let noted = self.young.slots.len();
         if !self.young.set(hash, key, summary) {
             self.is_complete = false;
             // What the old one says of it would be wrong from now on.
@@ -225,9 +245,25 @@ impl RecentKeys {
                 self.old.set(hash, key, summary);
             }
         }
-        if self.young.slots.len() >= self.keys_max || self.young.keys.len() >= KEYS_BYTES_MAX {
-            self.is_complete &= self.old.slots.is_empty();
-            mem::swap(&mut self.young, &mut self.old);
+        if self.young.slots.len() > noted && summary.version > 1 && self.old.find(hash, key).is_err() {
+            self.forgotten += 1;
+        }
+        if self.young.slots.len() >= self.keys_max || self.young.keys.len() >= self.growth * KEYS_BYTES_MAX {
+            self.begin_generation();
+        }
+    }
+
+    fn begin_generation(&mut self) {
+        self.is_complete &= self.old.slots.is_empty();
+        let is_too_small = mem::take(&mut self.forgotten) * FORGOTTEN_SHARE > self.young.slots.len();
+        if is_too_small {
+            let growth = (4 * self.growth).min(self.growth_max);
+            (self.growth, self.keys_max) = (growth, self.keys_max / self.growth * growth);
+        }
+        mem::swap(&mut self.young, &mut self.old);
+        if self.young.places.len() < 2 * self.keys_max {
+            self.young = Generation::new(self.keys_max);
+        } else {
             self.young.clear();
         }
     }
@@ -254,7 +290,7 @@ mod tests {
 
     #[test]
     fn what_changed_lately_is_known() {
-        let mut known = RecentKeys::new(8, false);
+        let mut known = RecentKeys::new(8, 1, false);
         assert_eq!(version(&known, "a"), None);
         for (key, made) in [("a", 1), ("b", 2), ("a", 3)] {
             known.set(key.as_bytes(), Some(summary(made)));
@@ -275,7 +311,7 @@ mod tests {
 
     #[test]
     fn of_a_state_that_began_empty_everything_is_known_until_something_is_forgotten() {
-        let mut known = RecentKeys::new(4, true);
+        let mut known = RecentKeys::new(4, 1, true);
         assert_eq!(version(&known, "z"), Some(0));
         for key in ["a", "b", "c"] {
             known.set(key.as_bytes(), Some(summary(1)));
@@ -289,8 +325,23 @@ mod tests {
     }
 
     #[test]
+    fn room_grows_for_keys_that_come_back_and_not_for_new_ones() {
+        for (growth_max, grown, known_keys) in [(64, 16, 100..=100), (2, 2, 16..=32)] {
+            let mut known = RecentKeys::new(16, growth_max, true);
+            let keys = || (0..100).map(|key| key.to_string());
+            for round in 1..=5 {
+                keys().for_each(|key| known.set(key.as_bytes(), Some(summary(round))));
+                assert!(keys().all(|key| version(&known, &key).is_none_or(|version| version == round)));
+                assert!(round > 1 || known.growth() == 1);
+            }
+            assert_eq!(known.growth(), grown);
+            assert!(known_keys.contains(&keys().filter_map(|key| version(&known, &key)).count()));
+        }
+    }
+
+    #[test]
     fn a_key_that_has_no_place_is_not_remembered_as_it_was() {
-        let mut known = RecentKeys::new(1 << 10, true);
+        let mut known = RecentKeys::new(1 << 10, 1, true);
         let (hash, key) = (xxh3_64(b"k"), b"k");
         known.set(key, Some(summary(1)));
         mem::swap(&mut known.young, &mut known.old);

@@ -25,9 +25,8 @@ const NAMES_REPLACED: u8 = 8;
 const HAS_FLOOR: u8 = 16;
 /// Room for the numbers of a record and its format, so that encoding allocates once.
 const RECORD_NUMBERS_BYTES: usize = 51;
-/// What an event costs in memory beside its row, once somebody has read it: itself, its count of references, and its
-/// places in a segment.
-pub(crate) const EVENT_BYTES: usize = size_of::<Event>() + 96;
+/// What an event costs in memory beside its row: itself, and what is made to send it.
+const EVENT_BYTES: usize = size_of::<Event>() + 96;
 
 /// When a change happened: the store's revision, and the position among the changes of that revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,13 +3,22 @@
 //!
 //! Events come and go in the segments in which they were applied, so that a reader takes what it needs with
 //! one reference per segment, and holds the lock no longer than that.
+//!
+//! An API server wants with each event what it replaced, which for the lease of a node is ten seconds older. To read that from
+//! the engine costs more than the write did, so the ring stretches as far back as readers look, and shrinks when they stop.
 
-use crate::{
-    record::{EVENT_BYTES, Event, Revision},
-    shared::MadeOnce,
-};
+use crate::record::Revision;
 use bytes::Bytes;
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+/// A stretch that nobody uses loses one revision for so many new ones.
+const SHRINKS_EVERY: i64 = 8;
 
 /// One change, as it is stored.
 #[derive(Clone, Debug)]
@@ -20,9 +29,9 @@ pub struct Change {
 }
 
 impl Change {
-    /// What it holds in memory, once somebody has read it.
+    /// What it holds in memory.
     pub fn bytes(&self) -> usize {
-        EVENT_BYTES + self.row.len()
+        size_of::<Self>() + self.row.len()
     }
 }
 
@@ -30,9 +39,8 @@ impl Change {
 #[derive(Debug)]
 pub struct Segment {
     changes: Vec<Change>,
-    /// Read from their rows when somebody first wants them: most events are never looked at.
-    events: MadeOnce<Vec<Arc<Event>>>,
-    last: i64,
+    /// The revision of the last one.
+    pub last: i64,
     bytes: usize,
 }
 
@@ -42,10 +50,10 @@ impl Segment {
         &self.changes
     }
 
-    /// Its events, without what those replaced that only name it.
-    pub fn events(&self) -> &[Arc<Event>] {
-        let read = |change: &Change| Arc::new(Event::decode(change.at, &change.row, None));
-        self.events.get(|| self.changes.iter().map(read).collect())
+    /// Those of some revisions.
+    pub fn between(&self, first: i64, last: i64) -> &[Change] {
+        let from_first = &self.changes[self.changes.partition_point(|change| change.at.main < first)..];
+        &from_first[..from_first.partition_point(|change| change.at.main <= last)]
     }
 }
 
@@ -56,6 +64,9 @@ pub struct Ring {
     start: i64,
     bytes: usize,
     bytes_max: usize,
+    /// How many revisions back readers have looked since the last batch, and lately.
+    looked_back: AtomicI64,
+    stretch: i64,
 }
 
 impl Ring {
@@ -66,28 +77,48 @@ impl Ring {
             start,
             bytes: 0,
             bytes_max,
+            looked_back: AtomicI64::new(0),
+            stretch: 0,
         }
     }
 
-    /// Adds what one batch did; the oldest batches go when there is no room.
-    pub fn push(&mut self, changes: Vec<Change>) {
+    /// Adds what one batch did; the oldest batches go when there is no room, or when so many revisions have followed them. Those that
+    /// readers look back to may take `stretch_max` times the room.
+    pub fn push(&mut self, mut changes: Vec<Change>, revisions_max: i64, stretch_max: usize) {
         let Some(last) = changes.last().map(|change| change.at.main) else {
             return;
         };
+        let shrunk = self.stretch - (last / SHRINKS_EVERY - self.last() / SHRINKS_EVERY);
+        let looked_back = std::mem::take(self.looked_back.get_mut());
+        // They come a moment after the next batch, or after some.
+        self.stretch = shrunk.max(looked_back + looked_back / SHRINKS_EVERY);
+        changes.shrink_to_fit();
         let bytes = changes.iter().map(Change::bytes).sum();
         self.bytes += bytes;
-        let segment = Segment {
-            changes,
-            events: MadeOnce::default(),
-            last,
-            bytes,
-        };
+        let segment = Segment { changes, last, bytes };
         self.segments.push_back(Arc::new(segment));
-        while self.bytes > self.bytes_max {
-            let oldest = self.segments.pop_front().expect("bytes are only held by segments");
+        while let Some(oldest) = self.segments.front() {
+            let age = last - oldest.last;
+            let is_recent = age < revisions_max && self.bytes <= self.bytes_max;
+            if is_recent || (age < self.stretch && self.bytes <= self.bytes_max.saturating_mul(stretch_max)) {
+                break;
+            }
             self.bytes -= oldest.bytes;
             self.start = oldest.last + 1;
+            self.segments.pop_front();
         }
+    }
+
+    fn last(&self) -> i64 {
+        self.segments.back().map_or(self.start - 1, |segment| segment.last)
+    }
+
+    /// The row of an event that a later one names, if it is here. From now on those as old will be.
+    pub fn look_back(&self, at: Revision) -> Option<Bytes> {
+        self.looked_back.fetch_max(self.last() - at.main, Ordering::Relaxed);
+        let changes = &self.since(at.main)?.next()?.changes;
+        let position = changes.binary_search_by_key(&at, |change| change.at).ok()?;
+        Some(changes[position].row.clone())
     }
 
     /// Forgets everything: what happened before `start` was more than there is room for.
@@ -97,9 +128,9 @@ impl Ring {
 
     /// The segments with the events from `revision` on (the first may begin earlier), or `None` if they are
     /// not all here.
-    pub fn since(&self, revision: i64) -> Option<Vec<Arc<Segment>>> {
+    pub fn since(&self, revision: i64) -> Option<impl Iterator<Item = &Arc<Segment>>> {
         let first = self.segments.partition_point(|segment| segment.last < revision);
-        (revision >= self.start).then(|| self.segments.range(first..).cloned().collect())
+        (revision >= self.start).then(|| self.segments.range(first..))
     }
 }
 
@@ -122,27 +153,52 @@ mod tests {
     }
 
     #[test]
-    fn events_are_read_from_their_rows() {
+    fn a_segment_gives_whole_revisions() {
         let mut ring = Ring::new(2, 64 << 10);
-        ring.push(vec![change("a", 2, 0), change("b", 2, 1)]);
-        let segments = ring.since(2).expect("it is kept");
-        let events = segments[0].events().iter();
-        let seen: Vec<_> = events
-            .map(|event| (event.revision, event.sub, &event.key[..]))
-            .collect();
-        assert_eq!(seen, [(2, 0, &b"a"[..]), (2, 1, &b"b"[..])]);
+        ring.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
+        let segments: Vec<_> = ring.since(2).expect("the last batch is kept").collect();
+        let changes = segments[0].between(3, 3).iter();
+        let seen: Vec<_> = changes.map(|change| (change.at.main, change.at.sub)).collect();
+        assert_eq!(seen, [(3, 0), (3, 1)]);
+        assert!(segments[0].between(4, 2).is_empty());
+    }
+
+    #[test]
+    fn what_many_revisions_have_followed_goes_although_there_is_room() {
+        let mut ring = Ring::new(2, 64 << 10);
+        for revision in 2..=5 {
+            ring.push(vec![any(revision)], 2, 1);
+        }
+        assert!(ring.since(3).is_none() && ring.since(4).is_some());
+    }
+
+    #[test]
+    fn it_stretches_within_its_bound_as_long_as_readers_look_back() {
+        for (stretch_max, is_found) in [(20, true), (5, false)] {
+            let mut ring = Ring::new(100, 10 * any(0).bytes());
+            for revision in 100..400 {
+                ring.push(vec![any(revision)], 4, stretch_max);
+                let found = ring.look_back(any(revision - 80).at);
+                assert_eq!(found.is_some(), is_found && revision >= 180, "{revision}");
+                assert!(ring.segments.len() <= 90.min(10 * stretch_max));
+            }
+            for revision in 400..1200 {
+                ring.push(vec![any(revision)], 4, stretch_max);
+            }
+            assert_eq!(ring.segments.len(), 4);
+        }
     }
 
     #[test]
     fn the_oldest_goes_and_is_missed() {
         let mut ring = Ring::new(2, 3 * any(0).bytes());
         assert!(ring.since(1).is_none());
-        assert!(ring.since(2).is_some_and(|segments| segments.is_empty()));
+        assert!(ring.since(2).is_some_and(|segments| segments.count() == 0));
         for revision in 2..=5 {
-            ring.push(vec![any(revision)]);
+            ring.push(vec![any(revision)], i64::MAX, 1);
         }
         assert!(ring.since(2).is_none());
-        assert_eq!(ring.since(3).expect("it is kept").len(), 3);
-        assert_eq!(ring.since(6).expect("nothing happened since").len(), 0);
+        assert_eq!(ring.since(3).expect("it is kept").count(), 3);
+        assert_eq!(ring.since(6).expect("nothing happened since").count(), 0);
     }
 }

@@ -11,7 +11,7 @@
 )]
 
 use crate::{count::Fences, integrity::Hashes, notes::Notebook, ring::Ring};
-use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The recent past and the counts, as of the last publication.
 #[derive(Debug)]
@@ -59,22 +59,5 @@ impl Shared {
         self.recent
             .write()
             .expect("nothing that holds this lock panics: a panic ends the process")
-    }
-}
-
-/// What the first reader makes, for all that come after.
-#[derive(Debug)]
-pub(crate) struct MadeOnce<T>(OnceLock<T>);
-
-impl<T> Default for MadeOnce<T> {
-    fn default() -> Self {
-        Self(OnceLock::new())
-    }
-}
-
-impl<T> MadeOnce<T> {
-    /// It, as `make` makes it if nobody has yet. Whoever comes meanwhile waits.
-    pub(crate) fn get(&self, make: impl FnOnce() -> T) -> &T {
-        self.0.get_or_init(make)
     }
 }

@@ -7,7 +7,10 @@
 //! Nothing here is durable before [`Store::flush`]: after a crash the engine reopens at its last flush and the
 //! entries since are applied again, with the same results. No clock, no randomness, no thread.
 
+mod options;
 mod sweep;
+
+pub use self::options::StoreOptions;
 
 use crate::{
     apply::{self, LeaseChange, Response},
@@ -26,7 +29,7 @@ use crate::{
     state::{Applied, State},
     tally::Tally,
     view::View,
-    writer::{PIECE_BYTES_MAX, Writer, Written},
+    writer::{Writer, Written},
 };
 use bytes::Bytes;
 use prost::Message;
@@ -35,34 +38,6 @@ use proto::{
     node::{CommandBatch, Membership},
 };
 use std::sync::Arc;
-
-/// What a member decides about its store. Nothing here changes what a command does.
-#[derive(Clone, Copy, Debug)]
-pub struct StoreOptions {
-    /// Memory for recent events.
-    pub ring_bytes: usize,
-    /// Compacted events that may be kept because later ones name them.
-    pub reach_bytes: usize,
-    /// Keys that need not be read before they are changed.
-    pub known_keys: usize,
-    /// Rows that are written at once; only tests choose another size.
-    pub piece_bytes_max: usize,
-    /// Values of so many bytes are written once, apart from their rows. Never more than in an earlier release: what is smaller
-    /// is not looked for when it is replaced.
-    pub large_bytes: usize,
-}
-
-impl Default for StoreOptions {
-    fn default() -> Self {
-        Self {
-            ring_bytes: 32 << 20,
-            reach_bytes: 64 << 20,
-            known_keys: 224 << 10,
-            piece_bytes_max: PIECE_BYTES_MAX,
-            large_bytes: 8 << 10,
-        }
-    }
-}
 
 /// An entry of the log, as the state machine needs it.
 #[derive(Clone, Debug, Default)]
@@ -166,7 +141,7 @@ impl<E: Engine> Store<E> {
             shared,
             view,
             arena: Arena::default(),
-            known: RecentKeys::new(options.known_keys, state.keys_total == 0),
+            known: RecentKeys::new(options.known_keys, options.growth_max, state.keys_total == 0),
             reach: Reach::new(state.revision + 1, options.reach_bytes),
             names,
             stores_apart: false,
@@ -238,6 +213,11 @@ impl<E: Engine> Store<E> {
     /// Whether a compaction has made files void since the last flush, which gives them back.
     pub fn has_void(&self) -> bool {
         self.state.compact_revision > self.reclaimed.max(1)
+    }
+
+    /// A flush is due after so many revisions, however small they are.
+    pub fn buffered_revisions(&self) -> i64 {
+        options::buffered_revisions(&self.state)
     }
 
     /// Makes everything applied so far durable.
@@ -381,6 +361,8 @@ impl<E: Engine> Store<E> {
 
     fn publish(&mut self, written: Written<E::Snapshot>, hashes: Vec<Agreed>) {
         let (first, next) = (self.state.revision + 1, written.state.revision + 1);
+        self.reach
+            .resize(self.options.reach_bytes.saturating_mul(self.known.growth()));
         self.reach.add(first, next, written.events_bytes);
         self.state = written.state;
         self.names = written.names;
@@ -394,7 +376,7 @@ impl<E: Engine> Store<E> {
             ..
         } = &mut *recent;
         match written.recent {
-            Some(changes) => ring.push(changes),
+            Some(changes) => ring.push(changes, self.buffered_revisions(), 2 * self.known.growth()),
             None => ring.restart(self.state.revision + 1),
         }
         (*revision, *compact_revision) = (self.state.revision, self.state.compact_revision);
@@ -522,6 +504,27 @@ mod tests {
             revision,
             physical: false,
         })
+    }
+
+    #[test]
+    fn pages_of_a_long_ring_have_each_event_once_with_what_it_replaced() {
+        let mut store = store();
+        for bytes in 0..3000 {
+            apply(&mut store, put("k", bytes));
+        }
+        let (view, range) = (store.view(), KeyRange::new("k".into(), Bytes::new()));
+        let (mut next, mut pages, mut replaced) = (3, 0, Vec::new());
+        while next <= view.revision() {
+            let page = view.events_in_memory(&range, next, usize::MAX, PrevKv::With);
+            let page = page.expect("the ring has it").expect("it is kept");
+            replaced.extend(
+                page.events
+                    .into_iter()
+                    .map(|event| event.prev.map(|prev| prev.value.len())),
+            );
+            (next, pages) = (page.next_revision, pages + 1);
+        }
+        assert_eq!((pages, replaced), (3, (0..2999).map(Some).collect()));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 use crate::{
     auth::{self, Auth, KeyRanges},
     check,
+    count::Whole,
     engine::{Cached, Engine, Family, Rows, Snapshot},
     hash::{self, HashKv},
     history::Forgotten,
@@ -27,6 +28,9 @@ use proto::{
     node::Membership,
 };
 use std::sync::Arc;
+
+/// Events in memory that are looked at in the time that it takes to count a key of the past.
+const EVENTS_PER_KEY: i64 = 32;
 
 /// The state as of one applied entry.
 pub struct View<E: Engine> {
@@ -281,7 +285,11 @@ impl<E: Engine> View<E> {
         let (from, end) = widened(&rows, range, at, around)?;
         let recent = self.shared.read();
         let whole = recent.fences.whole(&from, end.as_deref());
-        let since = recent.ring.since(revision + 1);
+        // Who would look at many more events than there are keys counts these.
+        let is_near = |whole: &Whole| recent.revision - revision <= EVENTS_PER_KEY * whole.keys;
+        let whole = whole.filter(is_near);
+        let since = whole.as_ref().and_then(|_| recent.ring.since(revision + 1));
+        let since = since.map(|segments| segments.cloned().collect::<Vec<_>>());
         drop(recent);
         let (Some(whole), Some(since)) = (whole, since) else {
             return range::walk(&rows, &from, end.as_deref(), at);

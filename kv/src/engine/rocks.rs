@@ -438,5 +438,5 @@ fn filtered(table: &mut BlockBasedOptions, options: &mut Options) {
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_block_size(16 << 10);
     options.set_memtable_whole_key_filtering(true);
-    options.set_memtable_prefix_bloom_ratio(0.05);
+    options.set_memtable_prefix_bloom_ratio(0.01);
 }

@@ -420,7 +420,8 @@ fn options(ring_bytes: usize, reach_bytes: usize, piece_bytes_max: usize, large_
         ring_bytes,
         reach_bytes,
         // Few enough that some are forgotten.
-        known_keys: 8,
+        known_keys: 4,
+        growth_max: 2,
         piece_bytes_max,
         large_bytes,
     }

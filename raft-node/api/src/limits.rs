@@ -35,9 +35,7 @@ pub const WATCH_COPIED_BYTES: usize = 32 << 20;
 /// Encoded events that are kept for the next stream that is told of them, beyond those that streams still hold. Many
 /// pages, because streams that tail, or catch up together, are within some pages of each other.
 pub const WATCH_RECENT_BYTES: usize = 4 << 20;
-pub const WATCH_RECENT_EVENTS: usize = 8 << 10;
-/// Bytes of events that one apply's matching reads from the ring at a time.
-pub const WATCH_MATCH_BYTES: usize = 1 << 20;
+pub const WATCH_RECENT_EVENTS: usize = 2 << 10;
 /// Connections at a time on each listener that serves only pages: scrapers and probes are few.
 pub const PAGE_CONNECTIONS_MAX: usize = 64;
 /// Connections that wait for a runtime to take them. Full: closed at once.

@@ -39,3 +39,5 @@ pub const BLOCK_CACHE_SHARE: usize = 8;
 pub const BLOCK_CACHE_BYTES_MIN: usize = 64 << 20;
 /// Sizes of memtables among the members of a cluster.
 pub const MEMTABLE_SIZES: usize = 3;
+/// Recent keys and events take up to 100 MB, and may take that again for each so much of a member's memory.
+pub const MEMORY_PER_GROWTH: usize = 224 << 20;

@@ -99,6 +99,13 @@ impl StateDirectory {
         let options = StoreOptions {
             // Compacted events stay while later ones may name them; a small disk has less room for them.
             reach_bytes: default.reach_bytes.min(self.options.file_bytes as usize),
+            growth_max: if self.options.file_bytes < RocksOptions::default().file_bytes {
+                1
+            } else {
+                default
+                    .growth_max
+                    .min(memory::usable_bytes() as usize / limits::MEMORY_PER_GROWTH)
+            },
             ..default
         };
         Ok(Store::open(engine, options))

@@ -81,6 +81,8 @@ pub struct ApplyThread {
     /// What a crash would leave, as far as is known here.
     flushed: u64,
     unflushed_bytes: usize,
+    /// The revision when the last flush was noticed.
+    flushed_revision: i64,
     /// What the flush under way took along.
     flushing_bytes: usize,
     asked_at: Instant,
@@ -139,6 +141,7 @@ impl ApplyThread {
         let is_short_of_space = move || watched.is_short_of_space.load(Ordering::Relaxed);
         Ok(Self {
             members: Arc::clone(store.membership()),
+            flushed_revision: store.view().revision(),
             store,
             state_directory,
             format,
@@ -383,7 +386,8 @@ impl ApplyThread {
         let is_much = unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
         // Deletes give their space back once they are flushed, and they are few bytes.
         let is_wanted = unflushed > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let is_due = is_much || is_wanted || self.store.has_void();
+        let is_many = self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
+        let is_due = is_many || is_much || is_wanted || self.store.has_void();
         let is_over = self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
         if is_due || is_over {
             self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
@@ -406,6 +410,7 @@ impl ApplyThread {
     fn flushed(&mut self, applied: Applied) {
         if applied.index > self.flushed {
             self.flushed = applied.index;
+            self.flushed_revision = self.store.view().revision();
             self.published.flushed.store(applied.index, Ordering::Relaxed);
             self.unreported.flushed = Some(id_of(applied));
         }
@@ -448,6 +453,7 @@ impl ApplyThread {
             "a snapshot's state is not at the entry that it was sent for"
         );
         self.flushed = at.index;
+        self.flushed_revision = self.store.view().revision();
         self.unflushed_bytes = 0;
         let view = self.store.view();
         let leases = view.lease_rows().iter().map(|lease| (lease.id, lease.ttl)).collect();

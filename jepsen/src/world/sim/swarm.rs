@@ -123,6 +123,7 @@ impl Swarm {
                 ring_bytes: rng.pick(&[0, 1 << 10, 64 << 10, 64 << 20]),
                 reach_bytes: rng.pick(&[0, 1 << 10, 64 << 20]),
                 known_keys: rng.pick(&[2, 16, 1 << 10]),
+                growth_max: 2,
                 piece_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
                 large_bytes: rng.pick(&[1, 1 << 20]),
             },

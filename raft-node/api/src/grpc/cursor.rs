@@ -71,7 +71,7 @@ impl Form {
 
     /// The events of a page pulled from a View of `revision`.
     pub fn encode(self, page: &EventsPage, revision: i64, encodings: &Encodings) -> EncodedPage {
-        let wanted = |event: &&Arc<Event>| {
+        let wanted = |event: &&Event| {
             if event.record.is_some() {
                 self.puts
             } else {

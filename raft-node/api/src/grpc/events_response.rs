@@ -237,24 +237,22 @@ mod tests {
     use proto::etcdserverpb::ResponseHeader;
 
     fn events(value_sizes: &[usize]) -> SharedEvents {
-        let event = |(sub, size): (usize, &usize)| {
-            Arc::new(Event {
-                revision: 9,
-                sub: sub as i64,
-                key: "k".into(),
-                record: Some(Record {
-                    create_revision: 9,
-                    modified: Revision {
-                        main: 9,
-                        sub: sub as i64,
-                    },
-                    version: 1,
-                    lease: 0,
-                    value: vec![7; *size].into(),
-                }),
-                prev: None,
-                before: None,
-            })
+        let event = |(sub, size): (usize, &usize)| Event {
+            revision: 9,
+            sub: sub as i64,
+            key: "k".into(),
+            record: Some(Record {
+                create_revision: 9,
+                modified: Revision {
+                    main: 9,
+                    sub: sub as i64,
+                },
+                version: 1,
+                lease: 0,
+                value: vec![7; *size].into(),
+            }),
+            prev: None,
+            before: None,
         };
         let events: Vec<_> = value_sizes.iter().enumerate().map(event).collect();
         Encodings::default().of(events.iter(), PrevKv::Without)

@@ -20,7 +20,7 @@ use prost::{
     encoding::{WireType, encode_key},
 };
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicUsize, Ordering},
@@ -52,9 +52,9 @@ type Key = (i64, i64, bool);
 
 #[derive(Default)]
 struct EncodingCache {
-    alive: HashMap<Key, Weak<Encoded>>,
+    alive: BTreeMap<Key, Weak<Encoded>>,
     sweep_at: usize,
-    recent: VecDeque<Arc<Encoded>>,
+    recent: VecDeque<(Key, Arc<Encoded>)>,
     recent_bytes: usize,
 }
 
@@ -89,7 +89,7 @@ impl Encoded {
 
 impl Encodings {
     /// The encodings of events, each made if nobody holds it.
-    pub fn of<'a>(&self, events: impl Iterator<Item = &'a Arc<Event>>, prev_kv: PrevKv) -> SharedEvents {
+    pub fn of<'a>(&self, events: impl Iterator<Item = &'a Event>, prev_kv: PrevKv) -> SharedEvents {
         let mut known = self.known.lock().expect("no panic is survived, so no lock is poisoned");
         events.map(|event| known.encoding(event, prev_kv)).collect()
     }
@@ -134,16 +134,20 @@ impl EncodingCache {
             self.sweep_at = SWEEP_FROM.max(2 * self.alive.len());
         }
         self.alive.insert(key, Arc::downgrade(&encoded));
-        self.keep(Arc::clone(&encoded));
+        self.keep(key, Arc::clone(&encoded));
         encoded
     }
 
-    fn keep(&mut self, encoded: Arc<Encoded>) {
+    fn keep(&mut self, key: Key, encoded: Arc<Encoded>) {
         self.recent_bytes += encoded.0.len();
-        self.recent.push_back(encoded);
+        self.recent.push_back((key, encoded));
         while self.recent_bytes > WATCH_RECENT_BYTES || self.recent.len() > WATCH_RECENT_EVENTS {
-            let oldest = self.recent.pop_front().expect("bytes are only held by encodings");
+            let (key, oldest) = self.recent.pop_front().expect("bytes are only held by encodings");
             self.recent_bytes -= oldest.0.len();
+            // Mostly it is sent by now, and no sweep has to find it.
+            if Arc::into_inner(oldest).is_some() {
+                self.alive.remove(&key);
+            }
         }
     }
 }
@@ -154,7 +158,7 @@ mod tests {
     use kv::{Record, Revision};
     use proto::etcdserverpb::WatchResponse;
 
-    fn event(revision: i64, value_bytes: usize, prev: bool) -> Arc<Event> {
+    fn event(revision: i64, value_bytes: usize, prev: bool) -> Event {
         let record = |main| Record {
             create_revision: 1,
             modified: Revision { main, sub: 0 },
@@ -162,20 +166,20 @@ mod tests {
             lease: 0,
             value: vec![7; value_bytes].into(),
         };
-        Arc::new(Event {
+        Event {
             revision,
             sub: 0,
             key: "k".into(),
             record: Some(record(revision)),
             prev: prev.then(|| record(revision - 1)),
             before: None,
-        })
+        }
     }
 
     #[test]
     fn an_event_is_encoded_once_for_each_form() {
         let encodings = Encodings::default();
-        let one = |event: &Arc<Event>, prev_kv| Arc::clone(&encodings.of([event].into_iter(), prev_kv)[0]);
+        let one = |event: &Event, prev_kv| Arc::clone(&encodings.of([event].into_iter(), prev_kv)[0]);
         let (first, again) = (event(5, 10, true), event(5, 10, true));
         let without = one(&first, PrevKv::Without);
         assert!(Arc::ptr_eq(&without, &one(&again, PrevKv::Without)));

@@ -20,10 +20,10 @@ mod runtime_waker;
 
 pub use encoded::{Encoded, Encodings, SharedEvents};
 
-use crate::limits::{WATCH_MATCH_BYTES, WATCHES_MAX};
+use crate::limits::WATCHES_MAX;
 use bytes::Bytes;
 use intervals::Intervals;
-use kv::{Auth, PrevKv, View, engine::Engine};
+use kv::{Auth, View, engine::Engine};
 use proto::{Error, KeyRange};
 use runtime_waker::{Listed, RuntimeWaker};
 use std::{
@@ -307,19 +307,14 @@ impl Index {
     }
 
     fn mark_since<E: Engine>(&self, view: &View<E>, woken: &mut Vec<Arc<Stream>>) {
-        let everything = KeyRange::From(Bytes::new());
-        let mut from = self.notified + 1;
-        while from <= view.revision() {
-            // The events are not in memory when the state jumped (a snapshot was installed). Everybody looks for
-            // themselves, off this thread; a stream that finds nothing has lost a moment, not an event.
-            let page = view.events_in_memory(&everything, from, WATCH_MATCH_BYTES, PrevKv::Without);
-            let Some(Ok(page)) = page else {
-                return self.mark_all(from, woken);
-            };
-            for event in &page.events {
-                self.mark_key(&event.key, event.revision, woken);
-            }
-            from = page.next_revision;
+        let from = self.notified + 1;
+        if from > view.revision() {
+            return;
+        }
+        // The events are not in memory when the state jumped (a snapshot was installed). Everybody looks for
+        // themselves, off this thread; a stream that finds nothing has lost a moment, not an event.
+        if from < view.compact_revision() || !view.changed_keys(from, |key, at| self.mark_key(key, at, woken)) {
+            self.mark_all(from, woken);
         }
     }
 
