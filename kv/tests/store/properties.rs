@@ -760,7 +760,14 @@ fn a_view_behind_a_compaction_answers_or_says_compacted() {
 fn what_recent_events_replaced_may_be_on_the_disk() {
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(&directory.path().join("kv"), &RocksOptions::default()).unwrap();
-    let mut store = start(engine, StoreOptions::default());
+    let mut store = start(
+        engine,
+        StoreOptions {
+            // For one event.
+            ring_bytes: 100,
+            ..StoreOptions::default()
+        },
+    );
     for (index, value) in [(1, "old"), (2, "new")] {
         let put = PutRequest {
             key: "k".into(),
