@@ -212,6 +212,10 @@ async fn elect(urls: Vec<String>) {
         leader: Some(leader.clone()),
         value: value.into(),
     };
+    // More of others' changes than several pages of events look at.
+    for _ in 0..3500 {
+        client.put("other", "").await.unwrap();
+    }
     one.proclaim(proclaim("a2")).await.unwrap();
     assert_eq!(three.leader(who()).await.unwrap().into_inner().kv.unwrap().value, "a2");
     // Who leads may stand again, with another value.

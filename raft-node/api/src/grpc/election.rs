@@ -168,7 +168,10 @@ impl<M: Member> Observer<M> {
                 self.leader = Some((key, next));
                 return Ok(());
             }
-            self.queue.wait(&watched).await?;
+            // A page ends when it has looked at much: what woke this observer may lie behind it.
+            if next > view.revision() {
+                self.queue.wait(&watched).await?;
+            }
         }
     }
 
