@@ -138,7 +138,7 @@ test-patroni: build ## PostgreSQL under Patroni, with failures: no acknowledged 
 null: build
 	$(CARGO) build --profile dist -p dipper-raft-node --example null_service
 
-bench: null ## side by side with etcd 3.7, within an hour; BENCH=--quick: five minutes
+bench: null ## side by side with etcd 3.7; BENCH=--quick: five minutes
 	.ci/bench $(BIN)
 
 bench-large: null ## its rows of 20 GB, ten million keys, five million revisions; GB=4: less
