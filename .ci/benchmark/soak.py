@@ -1,11 +1,11 @@
 """Half load for an hour: whether memory stays flat; see `make soak`. Dipper alone.
 
 The load writes and reads over calls and over streams, watches, lets leases expire, and compacts every minute, as
-Kubernetes does. Prints each minute's resident memory of each member, and draws it; says why operations were slow. The members' logs
-and the slow operations stay beside the picture.
+Kubernetes does. Prints each minute's resident memory of each member, and draws it; says why operations were slow. The members' logs,
+the slow operations and what a bystander saw stay beside the picture.
 """
 
-import argparse, pathlib, shutil, subprocess, sys, time
+import argparse, json, pathlib, shutil, subprocess, sys, time
 
 from cluster import Cluster
 from drawing import chart
@@ -71,9 +71,10 @@ def main():
         # Whoever wonders about a figure wants to read what the members said.
         for log in cluster.directory.glob("*.log"):
             shutil.copy(log, kept / f"soak-{log.name}")
+        (kept / "soak-bystander.json").write_text(json.dumps(bystander.seen))
         cluster.stop()
     read = lambda names: "".join(path.read_text() for path in kept.glob(names))
-    causes, is_explained = explain(read("soak-slow-*.log"), bystander, read("soak-m?.log"))
+    causes, is_explained = explain(read("soak-slow-*.log"), bystander.seen, read("soak-m?.log"))
     print(causes)
     failed |= not is_explained
     pathlib.Path(options.svg).write_text(chart("Resident memory at half load, MB", curves, "minutes"))

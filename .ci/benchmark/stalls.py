@@ -4,7 +4,9 @@ machine at that time, and against what the members logged. Times are millisecond
 import collections, datetime, json, os, re, threading, time
 
 SLOW_MS = 100
-Stall = collections.namedtuple("Stall", "begin end operations longest")
+# `longest` counts from when an operation was due, `longest_sent` from when its client was free to send it.
+Stall = collections.namedtuple("Stall", "begin end operations longest longest_sent")
+BACKLOG = f"the load was behind, though each answer came within {SLOW_MS} ms"
 PHASES = {
     "queue_ms": "a member waited for the batch before",
     "log_sync_ms": "a member synced its log",
@@ -50,9 +52,11 @@ class Bystander:
 def stalls(text):
     """Of what `dipperctl bench --slow` wrote."""
     found = []
-    for due, end in sorted((int(due), int(end)) for due, end in re.findall(r"slow: due (\d+) sent \d+ answered (\d+)", text)):
-        last = found.pop() if found and due <= found[-1].end else Stall(due, end, 0, 0)
-        found.append(Stall(last.begin, max(last.end, end), last.operations + 1, max(last.longest, end - due)))
+    told = re.findall(r"slow: due (\d+) sent (\d+) answered (\d+)", text)
+    for due, sent, end in sorted(tuple(map(int, times)) for times in told):
+        last = found.pop() if found and due <= found[-1].end else Stall(due, end, 0, 0, 0)
+        found.append(Stall(last.begin, max(last.end, end), last.operations + 1, max(last.longest, end - due),
+                           max(last.longest_sent, end - sent)))
     return found
 
 
@@ -70,21 +74,23 @@ def cause(stall, *witnesses):
     for seen in witnesses:
         covered = collections.defaultdict(set)
         for name, begin, end in seen:
-            covered[name].update(range(int(max(begin, stall.begin)), int(min(end, stall.end))))
+            if begin < stall.end and stall.begin < end:
+                covered[name].update(range(int(max(begin, stall.begin)), int(min(end, stall.end))))
         if 2 * len(set().union(*covered.values())) >= stall.longest:
             return max(covered, key=lambda name: len(covered[name]))
-    return None
+    return BACKLOG if stall.longest_sent <= SLOW_MS else None
 
 
-def explain(slow, bystander, logs):
+def explain(slow, seen, logs):
     """A table of causes, and whether every stall has one."""
     by_cause, members = collections.defaultdict(list), list(logged(logs))
     # Who has no processor waits for the disk, too.
-    starved = [seen for seen in bystander.seen if "processor" in seen[0]]
+    starved = [one for one in seen if "processor" in one[0]]
     for stall in stalls(slow):
-        by_cause[cause(stall, starved, bystander.seen, members)].append(stall)
+        by_cause[cause(stall, starved, seen, members)].append(stall)
     text = [f"| while operations took more than {SLOW_MS} ms | stalls | operations | longest, ms |", "|---|---|---|---|"]
     for name, found in by_cause.items():
         text.append(f"| {name or 'NOT EXPLAINED'} | {len(found)} | {sum(one.operations for one in found):,} | "
                     f"{max(one.longest for one in found):,} |")
+    text += [f"not explained: {stall}" for stall in by_cause.get(None, ())]
     return "\n".join(text), None not in by_cause
