@@ -41,3 +41,6 @@ pub const BLOCK_CACHE_BYTES_MIN: usize = 64 << 20;
 pub const MEMTABLE_SIZES: usize = 3;
 /// Recent keys and events take up to 100 MB, and may take that again for each so much of a member's memory.
 pub const MEMORY_PER_GROWTH: usize = 224 << 20;
+/// Compactions of the state at once. The renewals of a million nodes keep one thread busy with them; the others are for what
+/// else is written.
+pub const COMPACTIONS_MAX: u64 = 4;

@@ -71,12 +71,12 @@ fn fill(
     let file = snapshot.open().map_err(snapshot_error)?;
     let disks = Disks::find(&places.kv, &places.raft)
         .map_err(|error| StartError::refused(&FileError::refused(&places.kv, "looking at its disk", &error)))?;
-    let (state_file_bytes, log_file_bytes) = disks.file_bytes();
-    drop(RocksLog::open_sized(&places.raft, log_file_bytes).map_err(StartError::of_log)?);
+    let (state_disk, log_disk) = disks.shares();
+    drop(RocksLog::open_sized(&places.raft, log_disk.file_bytes).map_err(StartError::of_log)?);
     let ids: Vec<MemberId> = member.members.iter().map(|member| member.id).collect();
     let own = member.members.iter().find(|listed| listed.name == member.name);
     let own = own.expect("the initial cluster has this member").id;
-    let options = state_directory::options(own, &ids, state_file_bytes);
+    let options = state_directory::options(own, &ids, state_disk);
     let directory = StateDirectory::open(&places.kv, options, None).map_err(StartError::of_state)?;
     let engine: RocksEngine = directory.open_store().map_err(StartError::of_state)?.engine().clone();
     let version = if member.follows { FOLLOWS_FROM } else { CLUSTER_VERSION };

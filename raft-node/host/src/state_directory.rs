@@ -24,7 +24,7 @@ use kv::{
 };
 use replica::log::EntryId;
 
-use crate::{MemberId, limits, memory, open_files::Shares};
+use crate::{MemberId, disks, limits, memory, open_files::Shares};
 
 const ACTIVE: &str = "ACTIVE";
 const FIRST: &str = "state-0";
@@ -252,18 +252,18 @@ impl StateDirectory {
 
 /// Members write the same rows at the same time. With memtables of one size all of them would flush and compact at
 /// once, and none would be left to answer quickly.
-pub fn options(own: MemberId, members: &[MemberId], file_bytes: u64) -> RocksOptions {
-    let default = RocksOptions::default();
+pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> RocksOptions {
     let before = members.iter().filter(|other| **other < own);
-    let memtable_bytes = default.memtable_bytes.min(file_bytes as usize);
+    let memtable_bytes = RocksOptions::default().memtable_bytes.min(disk.file_bytes as usize);
     let smaller = memtable_bytes / 8 * (before.count() % limits::MEMTABLE_SIZES);
     RocksOptions {
         block_cache_bytes: (memory::usable_bytes() as usize / limits::BLOCK_CACHE_SHARE)
             .max(limits::BLOCK_CACHE_BYTES_MIN),
         memtable_bytes: memtable_bytes - smaller,
-        file_bytes,
+        file_bytes: disk.file_bytes,
         open_files_max: Shares::of_this_process().state_files,
-        ..default
+        // Of fewer than eight, RocksDB takes one for flushes.
+        background_jobs: 1 + disk.compactions as i32,
     }
 }
 

@@ -10,7 +10,7 @@ use api::tls::Tls;
 use host::{
     Cause, InitialMember, MemberId, StartError,
     data_dir::DataDir,
-    disks::Disks,
+    disks::{Disks, Shares},
     state_directory::{self, StateDirectory},
 };
 use kv::{RocksEngine, Store, engine::FileError};
@@ -47,7 +47,7 @@ pub(super) fn open(
     logger: &Logger,
 ) -> Result<Opened, StartError> {
     let disks = make_room(&data_dir)?;
-    let (log, state_directory) = open_files(config, &data_dir, disks.file_bytes(), logger)?;
+    let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
     let mut store = state_directory.open_store().map_err(StartError::of_state)?;
     let has_founded = store.is_empty() && joined.is_none() && data_dir.is_new;
     if has_founded {
@@ -123,10 +123,10 @@ fn check_state(config: &Config, data_dir: &DataDir, store: &Store<RocksEngine>) 
 fn open_files(
     config: &Config,
     data_dir: &DataDir,
-    (state_file_bytes, log_file_bytes): (u64, u64),
+    (state_disk, log_disk): (Shares, Shares),
     logger: &Logger,
 ) -> Result<(RocksLog, StateDirectory), StartError> {
-    let open_log = || RocksLog::open_sized(&data_dir.raft, log_file_bytes).map_err(StartError::of_log);
+    let open_log = || RocksLog::open_sized(&data_dir.raft, log_disk.file_bytes).map_err(StartError::of_log);
     let mut log = open_log()?;
     let arriving = log
         .recovered()
@@ -140,7 +140,7 @@ fn open_files(
     let others = if known.is_empty() { &founders } else { &known };
     let state_directory = StateDirectory::open(
         &data_dir.kv,
-        state_directory::options(data_dir.member, others, state_file_bytes),
+        state_directory::options(data_dir.member, others, state_disk),
         arriving.as_deref(),
     )
     .map_err(StartError::of_state)?;

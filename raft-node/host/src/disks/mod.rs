@@ -15,8 +15,8 @@ use std::{
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use slog::{Logger, info, warn};
 
-pub use self::shares::owed_bytes;
-use self::shares::{Holds, Shares};
+use self::shares::Holds;
+pub use self::shares::{Shares, owed_bytes};
 
 /// Its name, beside the files of the state or the log.
 const RESERVE: &str = "RESERVE";
@@ -39,10 +39,9 @@ impl Disks {
         })
     }
 
-    /// The size of the state's table files, and of the log's.
-    pub fn file_bytes(&self) -> (u64, u64) {
-        let state = self.state.shares.file_bytes;
-        (state, self.log.as_ref().map_or(state, |log| log.shares.file_bytes))
+    /// The shares of the state's disk, and of the log's.
+    pub fn shares(&self) -> (Shares, Shares) {
+        (self.state.shares, self.log.as_ref().unwrap_or(&self.state).shares)
     }
 
     /// Whether little enough is free on the disk of the state to do without what could be made again.
@@ -99,7 +98,7 @@ impl Disk {
         }
         Ok(Self {
             directory: directory.to_owned(),
-            shares: Shares::of(room, holds),
+            shares: Shares::of(room, cores(), holds),
             is_short: false,
             has_reserve: false,
         })
@@ -164,8 +163,12 @@ pub fn room_beside(directory: &Path, state: &Path) -> Option<u64> {
         return Some(free);
     }
     let size = statvfs(directory).ok()?;
-    let shares = Shares::of(size.f_blocks * size.f_frsize, Holds::State);
+    let shares = Shares::of(size.f_blocks * size.f_frsize, cores(), Holds::State);
     Some(free.saturating_sub(shares.free_bytes_min / 4 * 5 + shares.reserve_bytes))
+}
+
+fn cores() -> u64 {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
 /// Free bytes for this process on the file system of `path`.

@@ -19,13 +19,17 @@
 //! | *free space that is kept* | *16* | *4* |
 //! | the reserve file: for who else fills the disk, and for a start on a full one | 4 | 4 |
 //!
+//! With many cores and much room several compactions run at once, and the room of each is kept.
+//!
 //! Growing writes end earlier by what is already owed: what was admitted and is not in a file yet, and what a delete of
 //! everything would write before anything is given back. That is little for each key, and the whole value where a compaction
 //! has dropped the event that made it.
 //!
 //! Not here: measuring disks (`disks`).
 
-use kv::RocksOptions;
+use kv::{RocksOptions, engine::rocks::COMPACTION_FILES_MAX};
+
+use crate::limits::COMPACTIONS_MAX;
 
 /// So many table files are the whole room, where they are smaller than usual.
 const ROOM_FILES: u64 = 256;
@@ -64,6 +68,8 @@ pub enum Holds {
 pub struct Shares {
     /// The size of a table file.
     pub file_bytes: u64,
+    /// Compactions of the state that may run at once.
+    pub compactions: u64,
     /// Growing writes end when less than this is free.
     pub free_bytes_min: u64,
     /// The size of the reserve file.
@@ -72,14 +78,17 @@ pub struct Shares {
 
 impl Shares {
     /// Of a disk on which a member has so much room: its own files, and what is free.
-    pub fn of(room_bytes: u64, holds: Holds) -> Self {
+    pub(super) fn of(room_bytes: u64, cores: u64, holds: Holds) -> Self {
         let file_bytes = (room_bytes / ROOM_FILES).clamp(FILE_BYTES_MIN, RocksOptions::default().file_bytes);
+        let with_room = room_bytes / (ROOM_FILES * file_bytes);
+        let compactions = (cores / 2).min(with_room).clamp(1, COMPACTIONS_MAX);
         let free_files_min = match holds {
-            Holds::State => FREE_FILES_MIN,
+            Holds::State => FREE_FILES_MIN + (compactions - 1) * COMPACTION_FILES_MAX,
             Holds::Log => LOG_FREE_FILES_MIN,
         };
         Self {
             file_bytes,
+            compactions,
             free_bytes_min: free_files_min * file_bytes,
             reserve_bytes: RESERVE_FILES * file_bytes,
         }
@@ -97,9 +106,24 @@ mod tests {
                 free_bytes_min,
                 reserve_bytes,
                 ..
-            } = Shares::of(room, Holds::State);
+            } = Shares::of(room, 2, Holds::State);
             let kept = free_bytes_min + reserve_bytes;
             assert!(kept <= kept_max && kept >= kept_max / 10 * 9, "{kept} of {room}");
         }
+    }
+
+    #[test]
+    fn compactions_run_at_once_where_there_are_cores_and_room_for_each() {
+        let of = |gibibytes: u64, cores| {
+            let shares = Shares::of(gibibytes << 30, cores, Holds::State);
+            (shares.compactions, shares.free_bytes_min >> 20)
+        };
+        assert_eq!(of(1000, 1), (1, 1024));
+        assert_eq!(of(1000, 3), (1, 1024));
+        assert_eq!(of(1000, 4), (2, 1792));
+        assert_eq!(of(1000, 64), (4, 3328));
+        assert_eq!(of(32, 64), (2, 1792));
+        assert_eq!(of(31, 64), (1, 1024));
+        assert_eq!(of(1, 64), (1, 64));
     }
 }
