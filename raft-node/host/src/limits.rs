@@ -39,6 +39,9 @@ pub const BLOCK_CACHE_SHARE: usize = 8;
 pub const BLOCK_CACHE_BYTES_MIN: usize = 64 << 20;
 /// Sizes of memtables among the members of a cluster.
 pub const MEMTABLE_SIZES: usize = 3;
+/// Between flushes that only save memory. Under a heavy load memtables fill meanwhile: two flushes a second double the bytes that
+/// go to the disk, and show in the p99 of writes.
+pub const FLUSH_PAUSE: Duration = Duration::from_secs(6);
 /// Recent keys and events take up to 100 MB, and may take that again for each so much of a member's memory.
 pub const MEMORY_PER_GROWTH: usize = 224 << 20;
 /// Compactions of the state at once. The renewals of a million nodes keep one thread busy with them; the others are for what

@@ -16,6 +16,7 @@ use std::{
     fs::{self, File},
     io::{self, Write as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use kv::{
@@ -109,6 +110,12 @@ impl StateDirectory {
             ..default
         };
         Ok(Store::open(engine, options))
+    }
+
+    /// How long after a flush the next one waits that would only save memory. It differs among members as their memtables do.
+    pub fn flush_pause(&self) -> Duration {
+        let share = self.options.memtable_bytes as f64 / RocksOptions::default().memtable_bytes as f64;
+        limits::FLUSH_PAUSE.mul_f64(share)
     }
 
     /// Applied bytes between two flushes of the state: what a restart replays at most, about.

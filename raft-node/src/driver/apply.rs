@@ -81,7 +81,8 @@ pub struct ApplyThread {
     /// What a crash would leave, as far as is known here.
     flushed: u64,
     unflushed_bytes: usize,
-    /// The revision when the last flush was noticed.
+    /// When the last flush was noticed, and the revision then.
+    flushed_at: Instant,
     flushed_revision: i64,
     /// What the flush under way took along.
     flushing_bytes: usize,
@@ -141,6 +142,7 @@ impl ApplyThread {
         let is_short_of_space = move || watched.is_short_of_space.load(Ordering::Relaxed);
         Ok(Self {
             members: Arc::clone(store.membership()),
+            flushed_at: asked_at,
             flushed_revision: store.view().revision(),
             store,
             state_directory,
@@ -386,7 +388,8 @@ impl ApplyThread {
         let is_much = unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
         // Deletes give their space back once they are flushed, and they are few bytes.
         let is_wanted = unflushed > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let is_many = self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
+        let is_many = self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions()
+            && self.flushed_at.elapsed() >= self.state_directory.flush_pause();
         let is_due = is_many || is_much || is_wanted || self.store.has_void();
         let is_over = self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
         if is_due || is_over {
@@ -410,7 +413,7 @@ impl ApplyThread {
     fn flushed(&mut self, applied: Applied) {
         if applied.index > self.flushed {
             self.flushed = applied.index;
-            self.flushed_revision = self.store.view().revision();
+            (self.flushed_at, self.flushed_revision) = (Instant::now(), self.store.view().revision());
             self.published.flushed.store(applied.index, Ordering::Relaxed);
             self.unreported.flushed = Some(id_of(applied));
         }
