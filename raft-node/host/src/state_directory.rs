@@ -114,7 +114,7 @@ impl StateDirectory {
 
     /// How long after a flush the next one waits that would only save memory. It differs among members as their memtables do.
     pub fn flush_pause(&self) -> Duration {
-        let share = self.options.memtable_bytes as f64 / RocksOptions::default().memtable_bytes as f64;
+        let share = self.options.memtable_bytes as f64 / memtable_bytes_max(self.options.file_bytes) as f64;
         limits::FLUSH_PAUSE.mul_f64(share)
     }
 
@@ -257,11 +257,15 @@ impl StateDirectory {
     }
 }
 
+fn memtable_bytes_max(file_bytes: u64) -> usize {
+    RocksOptions::default().memtable_bytes.min(file_bytes as usize)
+}
+
 /// Members write the same rows at the same time. With memtables of one size all of them would flush and compact at
 /// once, and none would be left to answer quickly.
 pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> RocksOptions {
     let before = members.iter().filter(|other| **other < own);
-    let memtable_bytes = RocksOptions::default().memtable_bytes.min(disk.file_bytes as usize);
+    let memtable_bytes = memtable_bytes_max(disk.file_bytes);
     let smaller = memtable_bytes / 8 * (before.count() % limits::MEMTABLE_SIZES);
     RocksOptions {
         block_cache_bytes: (memory::usable_bytes() as usize / limits::BLOCK_CACHE_SHARE)

@@ -54,3 +54,31 @@ fn silence_after_a_burst_flushes_the_state_and_gives_memory_back() {
         thread::sleep(Duration::from_millis(100));
     }
 }
+
+#[test]
+fn many_small_writes_are_flushed_after_a_pause() {
+    /// Together more revisions than a small state buffers, and too few bytes for any other flush.
+    const WRITERS: usize = 50;
+    const PUTS_OF_EACH: usize = 170;
+    let began = Instant::now();
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    cluster.await_leader(WITHIN);
+    let read = |name| metric(&cluster.http(0, "/metrics").unwrap().1, name).unwrap();
+    thread::scope(|scope| {
+        for _ in 0..WRITERS {
+            let rpc = Rpc::connect(cluster.client_url(0));
+            scope.spawn(move || {
+                for _ in 0..PUTS_OF_EACH {
+                    rpc.put(b"key", b"value").unwrap();
+                }
+            });
+        }
+    });
+    let (applied, end) = (read("etcd_server_proposals_applied_total"), Instant::now() + WITHIN);
+    while read("dipper_flushed_index") < applied / 2.0 {
+        assert!(Instant::now() < end, "the writes are not flushed");
+        thread::sleep(Duration::from_millis(100));
+    }
+    let after = began.elapsed();
+    assert!(after >= host::limits::FLUSH_PAUSE, "they were flushed after {after:?}");
+}
