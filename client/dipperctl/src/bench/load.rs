@@ -38,8 +38,8 @@ use crate::{
 /// Different error texts that are counted apart; the rest is counted together.
 const ERROR_TEXTS_MAX: usize = 8;
 
-/// The longest latency that the histogram tells apart, in microseconds: a minute.
-const LATENCY_MAX_MICROS: u64 = 60_000_000;
+/// The longest latency that the histogram tells apart, in microseconds: a day. Lists and the ends of leases take minutes.
+const LATENCY_MAX_MICROS: u64 = 86_400_000_000;
 
 const SCREEN_EVERY: Duration = Duration::from_millis(100);
 
@@ -53,7 +53,7 @@ pub struct Outcome {
 
 impl Outcome {
     pub fn new() -> Self {
-        let latency = Histogram::new_with_max(LATENCY_MAX_MICROS, 3).expect("three digits of a minute are valid");
+        let latency = Histogram::new_with_max(LATENCY_MAX_MICROS, 3).expect("three digits of a day are valid");
         Self {
             latency,
             errors: BTreeMap::new(),

@@ -101,7 +101,7 @@ pub struct Settings {
     /// What each key begins with, before those bytes
     #[arg(long, default_value = "")]
     pub key_prefix: String,
-    /// One key after another instead of random ones
+    /// One key after another instead of random ones; `renew` and `pods` have an order of their own
     #[arg(long)]
     pub sequential_keys: bool,
     /// `range` only: at most so many keys per reply
