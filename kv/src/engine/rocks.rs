@@ -409,8 +409,8 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
 /// (writes remember that place by a prefix, and all keys share the empty one).
 ///
 /// `cur` is rewritten every few seconds under load. Its old blocks would stay in the cache until it is full of them, which
-/// is a quarter of a member's memory, and each of its pages costs a fault: they go with their file, unless looking for
-/// them finds few (100: below a third).
+/// is an eighth of a member's memory, and each of its pages costs a fault: they go with their file. All are looked for (10000),
+/// however few are found: what rarely read files leave behind adds up to hundreds of megabytes in an hour.
 fn unnamed_options(family: Family, file_bytes: u64) -> Options {
     let seconds = if family == Family::Ev {
         u64::from(u32::MAX)
@@ -421,7 +421,7 @@ fn unnamed_options(family: Family, file_bytes: u64) -> Options {
         &format!("bottommost_file_compaction_delay={seconds}"),
         "memtable_batch_lookup_optimization=true",
         "memtable_insert_with_hint_prefix_extractor=capped:0",
-        "uncache_aggressiveness=100",
+        "uncache_aggressiveness=10000",
     ];
     Options::default()
         .get_options_from_string(named.join(";"))
