@@ -101,7 +101,7 @@ test-packages: dist ## installs and runs the packages in a clean Debian, with an
 	.ci/package-test $(CARGO_TARGET_DIR)/packages
 
 test-large: build ## one member in 1 GiB of memory with 8 GB of data (needs root and 30 GB of disk)
-	.ci/test-large $(BIN)
+	python3 -B .ci/benchmark/beyond_memory.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl
 
 test-archive: setup ## fifty restores from the bucket of a real S3 server that fails meanwhile (needs root)
 	$(CARGO) build --release --workspace --bins

@@ -100,6 +100,13 @@ class Bench:
             raise RuntimeError(f"filling failed: {result['errors']}")
 
 
+def sound(result):
+    """The result of a load in which no request may fail."""
+    if result["errors"]:
+        raise RuntimeError(f"requests failed: {result['errors']}")
+    return result
+
+
 def busiest(seconds, operations):
     """Microseconds of each thread for an operation, in the member where it has most to do."""
     most = {}

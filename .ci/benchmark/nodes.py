@@ -8,7 +8,9 @@ import argparse, concurrent.futures, contextlib, sys, threading
 
 from cluster import Cluster
 from kubernetes import LEASE, NODE, POD, objects, renewals
-from load import Bench
+from load import Bench, sound
+from report import tell
+from stalls import Bystander
 
 MEMORY_BYTES = 4 * 10**9
 P99_MAX_US = 50_000
@@ -16,16 +18,6 @@ P99_MAX_US = 50_000
 SHARES = (0.7, 0.55, 0.4, 0.3, 0.2, 0.1)
 TRIAL_SECONDS = 30
 KINDS = {"nodes": NODE, "pods": POD, "leases": LEASE}
-
-
-def tell(what, result):
-    print(f"| {what} | {result} |", flush=True)
-
-
-def sound(result):
-    if result["errors"]:
-        raise RuntimeError(f"requests failed: {result['errors']}")
-    return result
 
 
 @contextlib.contextmanager
@@ -63,10 +55,17 @@ def list_all(bench, nodes):
 
 
 def renew(bench, nodes, rate, seconds):
-    done = sound(bench.load(*renewals(nodes, rate, 3), seconds=seconds))
+    bystander = Bystander(bench.cluster.directory)
+    try:
+        done = sound(bench.load(*renewals(nodes, rate, 3), seconds=seconds))
+    finally:
+        bystander.stop()
+    # From 1 % on, the disk alone is too slow for the p99 that is wanted.
+    disk = f"a bystander's sync was late {bystander.late_ms(P99_MAX_US / 1000) / (1000 * seconds):.1%} of the time"
     late = ", ".join(f"{name} {done[f'{name}_us'] / 1000:,.1f}" for name in ("p50", "p99", "max"))
     threads = ", ".join(f"{name} {us:.1f}" for name, us in sorted(done["threads"].items()) if us >= 0.5)
-    tell(f"renewals for {seconds} s", f"{done['ops_per_second']:,.0f}/s, {late} ms, {done['server_cpu_us_per_op']:.1f} us ({threads})")
+    cost = f"{done['server_cpu_us_per_op']:.1f} us ({threads})"
+    tell(f"renewals for {seconds} s", f"{done['ops_per_second']:,.0f}/s, {late} ms, {cost}; {disk}")
     return done
 
 

@@ -75,6 +75,11 @@ def number(value):
     return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
 
 
+def tell(what, result):
+    """A line of a table, as soon as it is measured."""
+    print(f"| {what} | {result} |", flush=True)
+
+
 def table(lines, titles, cell):
     """A row for each load that has one of the measures."""
     text = [f"| load | {' | '.join(titles)} |", f"|---|{'---|' * len(titles)}"]
@@ -88,13 +93,13 @@ def table(lines, titles, cell):
 
 def threads(results, rows):
     """What an operation takes of each thread, and how many the busiest could do alone on a core. More cores help only those
-    that serve clients."""
+    that serve clients, read or compact."""
     text = ["| load | threads of the member where each has most to do, us/op | op/s at most, calculated |", "|---|---|---|"]
     for row in rows:
         rounds = [result["threads"] for result in results.get((row.name, "dipper"), ()) if "threads" in result]
         names = {name for spent in rounds for name in spent}
         spent = {name: statistics.median(one.get(name, 0) for one in rounds) for name in names}
-        single = max((us for name, us in spent.items() if not name.startswith(("grpc", "background"))), default=0)
+        single = max((us for name, us in spent.items() if not name.startswith(("grpc", "background", "rocksdb:low"))), default=0)
         if single:
             busy = sorted((name for name in spent if spent[name] >= single / 10), key=lambda name: -spent[name])
             told = ", ".join(f"{name} {number(spent[name])}" for name in busy)
@@ -103,14 +108,14 @@ def threads(results, rows):
 
 
 def memory(results, rows):
-    """Of rows that look at it each second: some moments, and those at which ours is not the smaller."""
+    """Of rows that look at it each second: some moments, and at how many ours is not the smaller."""
     text = []
     for row in rows:
         ours, theirs = (results.get((row.name, name), [{}])[0].get("rss_by_second_mb") for name in ("dipper", "etcd"))
         if ours and theirs:
             told = ", ".join(f"{ours[at - 1]:.0f} / {theirs[at - 1]:.0f} after {at} s" for at in (1, 5, 15, 30, 60))
-            above = [str(at) for at, (one, other) in enumerate(zip(ours, theirs), 1) if one >= other]
-            text += [f"RSS of a member in {row.what}, MB: {told}. Seconds not below etcd: {', '.join(above) or 'none'}.", ""]
+            above = sum(one >= other for one, other in zip(ours, theirs))
+            text += [f"RSS of a member in {row.what}, MB: {told}. Seconds not below etcd: {above}.", ""]
     return text
 
 
@@ -129,6 +134,8 @@ def markdown(results, rows, version, unsound):
     text = [f"Dipper / {version}:", "", *table(all_lines, SPEED, both), "", *table(all_lines, COST, both), ""]
     text += [*threads(results, rows), "", *memory(results, rows)]
     text += [f"Behind etcd by more than the spread of the rounds: {', '.join(behind(all_lines)) or 'no row'}.", ""]
+    if lacking := [row.name for row in rows if not all((row.name, name) in results for name in ("dipper", "etcd"))]:
+        text += [f"NOT COMPARED, because every round of one system failed: {', '.join(lacking)}.", ""]
     text += ["| load | measure | Dipper / etcd |", "|---|---|---|"]
     text += [f"| {line.row.what} | {line.measure} | {both(line)} |" for line in all_lines
              if line.measure not in SPEED + COST]

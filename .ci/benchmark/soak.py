@@ -41,7 +41,7 @@ def main():
         third = ["--rate", str(options.rate // 3), "--slow", f"{SLOW_MS}ms"]
         begin("mix", "--clients", "100", "--conns", "10", "--reads", "50", *third, *PUT)
         begin("put", "--clients", "300", "--conns", "3", "--stream", *third, *PUT)
-        begin("txn", "--clients", "50", "--conns", "5", *third, "--val-size", "1024", "--key-space-size", "20000")
+        begin("txn", "--clients", "300", "--conns", "5", *third, "--val-size", "1024", "--key-space-size", "20000")
         begin("watch", "--watchers", "200", "--streams", "20", "--rate", "10")
         curves = {f"member {i}": [] for i in range(3)}
         began = time.monotonic()

@@ -4,9 +4,8 @@ machine at that time, and against what the members logged. Times are millisecond
 import collections, datetime, json, os, re, threading, time
 
 SLOW_MS = 100
-# `longest` counts from when an operation was due, `longest_sent` from when its client was free to send it.
-Stall = collections.namedtuple("Stall", "begin end operations longest longest_sent")
-BACKLOG = f"the load was behind, though each answer came within {SLOW_MS} ms"
+Stall = collections.namedtuple("Stall", "begin end operations longest")
+NO_PROCESSOR, NO_DISK = "a bystander got no processor either", "a bystander waited for the disk, too"
 PHASES = {
     "queue_ms": "a member waited for the batch before",
     "log_sync_ms": "a member synced its log",
@@ -25,8 +24,7 @@ class Bystander:
     def __init__(self, directory):
         self.seen, self.over = [], threading.Event()
         self.file = os.open(directory / "bystander", os.O_CREAT | os.O_WRONLY)
-        tries = {"a bystander got no processor either": (lambda: time.sleep(0.005), 0),
-                 "a bystander waited for the disk, too": (self.sync, 0.02)}
+        tries = {NO_PROCESSOR: (lambda: time.sleep(0.005), 0), NO_DISK: (self.sync, 0.02)}
         self.threads = [threading.Thread(target=self.repeat, args=(cause, *how)) for cause, how in tries.items()]
         for thread in self.threads:
             thread.start()
@@ -42,6 +40,10 @@ class Bystander:
             if (end := 1000 * time.time()) - begin >= self.NOTED_MS:
                 self.seen.append((cause, begin, end))
 
+    def late_ms(self, bound_ms):
+        """For how long in all the end of its sync was further away than this."""
+        return sum(max(0, end - begin - bound_ms) for cause, begin, end in self.seen if cause == NO_DISK)
+
     def stop(self):
         self.over.set()
         for thread in self.threads:
@@ -49,14 +51,12 @@ class Bystander:
         os.close(self.file)
 
 
-def stalls(text):
-    """Of what `dipperctl bench --slow` wrote."""
+def stalls(operations):
+    """Of (sent, answered). From when they were due, a load that is behind for minutes would be one stall, which anything explains."""
     found = []
-    told = re.findall(r"slow: due (\d+) sent (\d+) answered (\d+)", text)
-    for due, sent, end in sorted(tuple(map(int, times)) for times in told):
-        last = found.pop() if found and due <= found[-1].end else Stall(due, end, 0, 0, 0)
-        found.append(Stall(last.begin, max(last.end, end), last.operations + 1, max(last.longest, end - due),
-                           max(last.longest_sent, end - sent)))
+    for sent, end in sorted(operations):
+        last = found.pop() if found and sent <= found[-1].end else Stall(sent, end, 0, 0)
+        found.append(Stall(last.begin, max(last.end, end), last.operations + 1, max(last.longest, end - sent)))
     return found
 
 
@@ -78,19 +78,22 @@ def cause(stall, *witnesses):
                 covered[name].update(range(int(max(begin, stall.begin)), int(min(end, stall.end))))
         if 2 * len(set().union(*covered.values())) >= stall.longest:
             return max(covered, key=lambda name: len(covered[name]))
-    return BACKLOG if stall.longest_sent <= SLOW_MS else None
+    return None
 
 
 def explain(slow, seen, logs):
-    """A table of causes, and whether every stall has one."""
+    """A table of causes for what `dipperctl bench --slow` wrote, and whether every stall has one."""
+    late = [(int(sent), int(end)) for sent, end in re.findall(r"slow: due \d+ sent (\d+) answered (\d+)", slow)]
+    held_up = [(sent, end) for sent, end in late if end - sent > SLOW_MS]
     by_cause, members = collections.defaultdict(list), list(logged(logs))
     # Who has no processor waits for the disk, too.
-    starved = [one for one in seen if "processor" in one[0]]
-    for stall in stalls(slow):
+    starved = [one for one in seen if one[0] == NO_PROCESSOR]
+    for stall in stalls(held_up):
         by_cause[cause(stall, starved, seen, members)].append(stall)
     text = [f"| while operations took more than {SLOW_MS} ms | stalls | operations | longest, ms |", "|---|---|---|---|"]
     for name, found in by_cause.items():
         text.append(f"| {name or 'NOT EXPLAINED'} | {len(found)} | {sum(one.operations for one in found):,} | "
                     f"{max(one.longest for one in found):,} |")
+    text += ["", f"{len(late) - len(held_up):,} more were answered in time, but sent late: their clients still waited for others."]
     text += [f"not explained: {stall}" for stall in by_cause.get(None, ())]
     return "\n".join(text), None not in by_cause
