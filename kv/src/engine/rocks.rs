@@ -440,3 +440,36 @@ fn filtered(table: &mut BlockBasedOptions, options: &mut Options) {
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.01);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_of_a_file_that_was_rarely_read_leave_the_cache_with_it() {
+        const BLOCK_BYTES: u64 = 16 << 10;
+        let directory = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
+        let cur = column(&engine.db, Family::Cur);
+        let cached = || engine.db.property_int_value_cf(&cur, "rocksdb.block-cache-usage");
+        let blocks = || cached().unwrap().unwrap() / BLOCK_BYTES;
+        // A block for each key.
+        let write_file = || {
+            for key in 0..1_500_u32 {
+                let row = [0; BLOCK_BYTES as usize];
+                engine.db.put_cf(&cur, key.to_be_bytes(), row).unwrap();
+            }
+            engine.flush();
+        };
+        write_file();
+        // RocksDB looks for them from the start of the file.
+        for key in 1_400..1_500_u32 {
+            assert!(engine.db.get_cf(&cur, key.to_be_bytes()).unwrap().is_some());
+        }
+        assert!(blocks() >= 100, "{} blocks", blocks());
+        write_file();
+        engine.db.compact_range_cf(&cur, None::<&[u8]>, None::<&[u8]>);
+        engine.db.cancel_all_background_work(true);
+        assert!(blocks() < 10, "{} blocks", blocks());
+    }
+}
