@@ -20,6 +20,7 @@ MEASURES = {
     "late_s": ("s", False, 1),
     "serving_s": ("s", False, 1),
     "compacted_s": ("compaction, s", False, 1),
+    "first_ms": ("the first, ms", False, 1),
     "max_ms": ("ms", False, 1),
 }
 # What every row has that loads the members, beside its own measures.

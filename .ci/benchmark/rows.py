@@ -6,7 +6,7 @@ Each row runs a function of (Bench) to a result: what `dipperctl bench` printed,
 import collections, json, subprocess, time
 
 import kubernetes
-from load import PUT, sized
+from load import PUT, sized, sound
 
 RESTART_KEYS = 300_000
 # Seconds in which memory that a fill took is given back: by Go's collector, and by our flush.
@@ -60,14 +60,15 @@ def list_all(bench):
     return result
 
 
-def list_old(*writes):
-    """A list of 10,000 as it was before the first so many keys of them were written once more, each time."""
+def list_old(revisions):
+    """A list of 10,000 as it was before so many of them were written again, in no order. Later lists profit from the first."""
     def run(bench):
         bench.fill(10_000, 256)
         revision = bench.ctl("get", "!")["header"]["revision"]
-        for keys in writes:
-            bench.fill(keys, 256)
-        return bench.load("range", "--clients", "1", "--conns", "1", "--revision", str(revision), "!", "~")
+        sound(bench.ctl("bench", "put", "--clients", "512", "--total", str(revisions), *sized("--key-space-size", "10000")))
+        listing = ("range", "--clients", "1", "--conns", "1", "--revision", str(revision), "!", "~")
+        first = sound(bench.ctl("bench", *listing, "--total", "1"))
+        return {**bench.load(*listing), "first_ms": first["max_us"] / 1000}
     return run
 
 
@@ -205,8 +206,8 @@ ROWS = [
         filled(10_000, 1024, "range", "--clients", "1", "--conns", "1", "--keys-only", "!", "~"), RATES),
     row("list-10k", "list of 10,000 of 1 KiB", list_all, RATES + ("rss_extra_mb",),
         {"p50_us": (2, 5), "rss_extra_mb": (3, 10)}),
-    row("list-old-1k", "list of 10,000 of 256 B, 1,000 revisions ago", list_old(1_000), RATES),
-    row("list-old", "list of 10,000 of 256 B, 100,000 revisions ago", list_old(*[10_000] * 10), RATES),
+    row("list-old-1k", "list of 10,000 of 256 B, 1,000 revisions ago", list_old(1_000), RATES + ("first_ms",)),
+    row("list-old", "list of 10,000 of 256 B, 100,000 revisions ago", list_old(100_000), RATES + ("first_ms",)),
     row("pages", "100,000 of 1 KiB in pages of 500, while 2,000/s change", kubernetes.pages, RATES),
     row("watch-fanout", "an event for 10,000 watches, 10/s",
         load("watch", "--watchers", "10000", "--streams", "100", "--conns", "10", "--rate", "10"),

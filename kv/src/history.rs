@@ -8,8 +8,9 @@
 //! A deleted key starts from its row in `gone` instead. Rows are only ever followed while they are younger than the
 //! revision asked for, and what those name is kept for them: nothing that a compaction below it drops is missed.
 //!
-//! A key that changed a thousand times since is a thousand look-ups away. Who has made many of them reads the events since
-//! that revision in order instead, once, for all keys of the range and all who read it (`notes`).
+//! A key that changed a thousand times since is a thousand look-ups away. So a reader spends as much time on reading the
+//! events behind that revision in order, once, for all keys of the range and all who read it (`notes`): whichever way finds a key
+//! first ends the search.
 
 use crate::{
     engine::{Family, Rows},
@@ -259,22 +260,55 @@ mod tests {
     use crate::{
         arena::Arena,
         engine::{Batch, Engine, Row, memory::MemoryEngine},
-        notes::{self, Notebook, Noted},
+        notes::{EVENTS_PER_LOOKUP, Notebook, Noted, STEP_EVENTS},
         record::seal,
     };
-    use std::cell::Cell;
+    use std::{cell::Cell, collections::BTreeMap};
+    use xxhash_rust::xxh3::xxh3_64;
 
-    /// Counts look-ups.
-    struct Counted<R>(R, Cell<usize>);
+    /// Counts look-ups, and events that are read in order.
+    struct Counted<R> {
+        rows: R,
+        lookups: Cell<i64>,
+        events: Cell<i64>,
+    }
 
     impl<R: Rows> Rows for Counted<R> {
         fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-            self.1.set(self.1.get() + 1);
-            self.0.get(family, key)
+            self.lookups.set(self.lookups.get() + 1);
+            self.rows.get(family, key)
         }
 
         fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
-            self.0.scan(family, from, to)
+            let count = move |_: &Row| self.events.set(self.events.get() + i64::from(family == Family::Ev));
+            self.rows.scan(family, from, to).inspect(count)
+        }
+    }
+
+    /// The rows behind puts of keys by their numbers. Each value is its revision, written out.
+    fn after(puts: impl Iterator<Item = (Revision, i64)>) -> Counted<impl Rows> {
+        let (engine, mut batch) = (MemoryEngine::default(), Batch::default());
+        let mut latest: BTreeMap<i64, Record> = BTreeMap::new();
+        for (at, number) in puts {
+            let (key, was) = (Bytes::from(format!("k{number:04}")), latest.get(&number));
+            let record = Record {
+                create_revision: was.map_or(at.main, |was| was.create_revision),
+                modified: at,
+                version: was.map_or(1, |was| was.version + 1),
+                lease: 0,
+                value: at.main.to_string().into(),
+            };
+            let before = was.map_or(Before::Nothing, |was| Before::Named(was.modified));
+            let (event, row) = seal(&key, Some(&record), before, 0, &mut Arena::default());
+            batch.put(Family::Ev, layout::event_key(at), event);
+            batch.put(Family::Cur, key, row.expect("it made a record"));
+            latest.insert(number, record);
+        }
+        engine.write(&batch);
+        Counted {
+            rows: engine.snapshot(),
+            lookups: Cell::default(),
+            events: Cell::default(),
         }
     }
 
@@ -282,29 +316,7 @@ mod tests {
     fn keys_that_changed_often_are_not_followed_change_by_change() {
         const KEYS: i64 = 10;
         const CHANGES: i64 = 1_000;
-        let engine = MemoryEngine::default();
-        let mut batch = Batch::default();
-        for main in 1..=KEYS * CHANGES {
-            let key = Bytes::from(format!("k{}", main % KEYS));
-            let at = |main| Revision { main, sub: 0 };
-            let record = Record {
-                create_revision: 1 + (main - 1) % KEYS,
-                modified: at(main),
-                version: 1 + (main - 1) / KEYS,
-                lease: 0,
-                value: main.to_string().into(),
-            };
-            let before = if main <= KEYS {
-                Before::Nothing
-            } else {
-                Before::Named(at(main - KEYS))
-            };
-            let (event, row) = seal(&key, Some(&record), before, 0, &mut Arena::default());
-            batch.put(Family::Ev, layout::event_key(at(main)), event);
-            batch.put(Family::Cur, key, row.expect("it made a record"));
-        }
-        engine.write(&batch);
-        let counted = Counted(engine.snapshot(), Cell::default());
+        let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let rows = Noted {
             rows: &counted,
             notebook: &Notebook::default(),
@@ -315,15 +327,39 @@ mod tests {
             live.map(|live| live.map(|(_, record)| (record.version, record.modified.main)))
                 .collect()
         };
-        // k0 is the last of its round.
+        // The first key is the last of its round.
         let expected: Vec<_> = [2 * KEYS].into_iter().chain(KEYS + 1..2 * KEYS).collect();
         let expected: Vec<_> = expected.into_iter().map(|main| Ok((2, main))).collect();
         assert_eq!(then(b"k"), expected);
-        let whole = (KEYS * CHANGES / notes::EVENTS_PER_LOOKUP) as usize;
-        let lookups = counted.1.take();
-        assert!(lookups <= whole + 2 * KEYS as usize, "{lookups} look-ups");
+        let (lookups, events) = (counted.lookups.take(), counted.events.take());
+        assert!(
+            lookups <= STEP_EVENTS / EVENTS_PER_LOOKUP + 2 * KEYS,
+            "{lookups} look-ups"
+        );
+        assert!(events <= STEP_EVENTS + 1, "{events} events");
         // Who comes back finds the way noted.
-        assert_eq!(then(b"k5"), expected[5..]);
-        assert_eq!(counted.1.get(), 5, "one look-up for each key");
+        assert_eq!(then(b"k0005"), expected[5..]);
+        assert_eq!(counted.lookups.get(), 5, "one look-up for each key");
+    }
+
+    #[test]
+    fn a_list_of_the_past_costs_little_more_when_ten_times_as_much_was_written_since() {
+        const KEYS: i64 = 1_000;
+        const REVISION: i64 = 500;
+        // Three keys in no order for each revision, so that steps end within revisions. Some keys are younger than the list.
+        let put = |change: i64| {
+            let (main, sub) = (1 + change / 3, change % 3);
+            let number = xxh3_64(&main.to_be_bytes()) % KEYS as u64;
+            (Revision { main, sub }, (number as i64 + 7 * sub) % KEYS)
+        };
+        let then = (0..3 * REVISION).map(put);
+        let expected: BTreeMap<_, _> = then.map(|(at, number)| (number, at)).collect();
+        let costs = [10 * KEYS, 100 * KEYS].map(|since| {
+            let counted = after((0..3 * REVISION + since).map(put));
+            let found = scan_at(&counted, b"k", None, REVISION).map(|live| live.map(|(_, record)| record.modified));
+            assert!(found.eq(expected.values().copied().map(Ok)));
+            counted.lookups.get() + counted.events.get() / EVENTS_PER_LOOKUP
+        });
+        assert!(costs[1] < 2 * costs[0], "{costs:?} look-ups, or the time of as many");
     }
 }

@@ -5,8 +5,8 @@
 //! | notes | where the record of then is, for keys that changed since | following each of them change by change |
 //! | rests | how many keys are behind a page | counting them again for the next one |
 //!
-//! Nothing of it goes stale, and no answer needs it: the first change after a revision stays the first, and who finds nothing
-//! here looks for himself.
+//! Nothing of it goes stale, and no answer needs it: the first change after a revision stays the first, and a reader that finds
+//! nothing here follows the events itself.
 
 #![allow(
     clippy::disallowed_types,
@@ -30,8 +30,10 @@ use std::{
 
 /// Events that are read in order in the time that a look-up takes.
 pub(crate) const EVENTS_PER_LOOKUP: i64 = 8;
-/// Events that are read in order at once: a tenth of a second. As many notes are kept of all ranges, some 30 MB.
-const EVENTS_MAX: usize = 1 << 18;
+/// Events that are read in order at once. Keys that change often change soon, so their notes are in the first few steps.
+pub(crate) const STEP_EVENTS: i64 = 1 << 10;
+/// Notes that are kept of all ranges, some 30 MB.
+const NOTES_MAX: usize = 1 << 18;
 /// Ranges whose notes are kept, and pages that are.
 const KEPT_MAX: usize = 64;
 /// Ends of pages that are longer are not kept.
@@ -68,7 +70,7 @@ impl Notebook {
         let notes = known.and_then(|known| kept.notes.remove(known));
         let notes = notes.unwrap_or_else(|| Arc::new(Notes::new(revision, from, to)));
         let mut held: usize = kept.notes.iter().map(|notes| notes.held()).sum();
-        while kept.notes.len() >= KEPT_MAX || held + notes.held() > EVENTS_MAX {
+        while kept.notes.len() >= KEPT_MAX || held + notes.held() > NOTES_MAX {
             let Some(oldest) = kept.notes.pop_front() else { break };
             held -= oldest.held();
         }
@@ -142,7 +144,7 @@ impl Notes {
     }
 
     /// Where to begin with a key whose last change, at `newest`, is younger than the revision: nowhere better than there, if
-    /// it has no note. Once that was so often that it took as long as to read every event since, these are read.
+    /// it has no note. Once that was so often that it took as long as to read the next step of events, that is read.
     pub(crate) fn place<R: Rows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
         let noted = self.noted(key);
         if noted.is_some() {
@@ -150,7 +152,7 @@ impl Notes {
         }
         let unread = newest - self.read.load(Ordering::Relaxed);
         let lookups = self.lookups.fetch_add(1, Ordering::Relaxed);
-        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(EVENTS_MAX as i64) {
+        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.held() == NOTES_MAX {
             return None;
         }
         self.read_on(rows);
@@ -166,7 +168,7 @@ impl Notes {
     fn read_on<R: Rows>(&self, rows: &R) {
         let places = self.places.write();
         let mut places = places.expect("nothing that holds this lock panics: a panic ends the process");
-        let (mut last, mut left) = (self.read.load(Ordering::Relaxed), EVENTS_MAX);
+        let (mut last, mut left) = (self.read.load(Ordering::Relaxed), STEP_EVENTS as usize);
         rows.measure(Family::Ev, &layout::revision_key(last + 1), None, |at, row| {
             let at = layout::revision_of(at);
             // A revision is read whole, or again.
@@ -177,7 +179,7 @@ impl Notes {
             left = left.saturating_sub(1);
             let event = EventRef::read(row);
             let is_asked_for = event.key >= &self.from[..] && self.to.as_ref().is_none_or(|to| event.key < &to[..]);
-            if is_asked_for && places.len() < EVENTS_MAX && !places.contains_key(event.key) {
+            if is_asked_for && places.len() < NOTES_MAX && !places.contains_key(event.key) {
                 let place = match event.before() {
                     Before::Named(then) if then.main <= self.revision => then,
                     _ => at,
