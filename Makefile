@@ -8,8 +8,11 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/dipper-target
 CARGO := .ci/cargo
 BIN := $(CARGO_TARGET_DIR)/dist
 RELEASE := $(CARGO_TARGET_DIR)/release
+# The binaries for tests. Examples bring the features of the tests' dependencies with them: without, all is compiled twice.
+BUILD_TESTED := $(CARGO) build --release --workspace --bins --examples
+TEST := $(CARGO) test --release --workspace
 
-.PHONY: help setup build dist run test test-full lint mutants judge judge-full sim bench bench-large bench-nodes bench-backup bench-flood curve soak \
+.PHONY: help setup build dist run test test-builds test-simulated test-full lint judge judge-full sim bench bench-large bench-nodes bench-backup bench-flood curve soak \
 	test-archive test-move test-etcd test-kubernetes test-large test-clients test-monitoring test-packages test-patroni kubernetes clean
 .DEFAULT_GOAL := help
 
@@ -39,61 +42,51 @@ lint: setup ## formatting and clippy
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --release --workspace --all-targets -- -D warnings
 
-# Deliberately broken builds, kept apart from the product: tests must notice each.
-mutants: setup
-	$(CARGO) build --release -p dipper-raft-node -p dipper-jepsen --bins --features dipper-jepsen/mutants
-	mkdir -p $(CARGO_TARGET_DIR)/mutants && cp $(RELEASE)/dipper $(RELEASE)/jepsen $(CARGO_TARGET_DIR)/mutants/
-
-# A thousand simulated clusters take all the processor that they get.
-SEEDS = every_seed_keeps_every_promise
-# The releases that a cluster can be upgraded from.
-FIRST = e18dddc
-LAST = bfc582f
-
+# Tests of members mostly wait, so other work runs beside them on what they leave of the processors. Compilers write much, which
+# holds up syncs: they run beside etcd's tests, whose time limits are wide, and only what writes little runs beside our own.
 test: ## what proves the product, within 75 minutes on two cores with nothing cached
 	@mkdir -p $(CARGO_TARGET_DIR) && rm -f $(CARGO_TARGET_DIR)/minutes $(CARGO_TARGET_DIR)/failures
 	@.ci/part "system packages" .ci/setup test
 	@.ci/part "RocksDB" $(CARGO) --version
-	@.ci/part "etcd 3.5 and 3.7" sh -c '.ci/etcd-3.5 && .ci/etcd-3.7'
-	.ci/part "build with seeded bugs" $(MAKE) mutants
-	@.ci/part "earlier releases" sh -c '.ci/release $(FIRST) && .ci/release $(LAST)'
-	.ci/part "formatting and clippy" $(MAKE) lint
-	.ci/part "build of the tests" $(CARGO) test --release --workspace --no-run
-	DIPPER_REQUIRE_PEERS=1 DIPPER_MUTANTS_BIN=$(CARGO_TARGET_DIR)/mutants/dipper \
-		DIPPER_ETCD_35=$$(.ci/etcd-3.5) DIPPER_ETCD_37=$$(.ci/etcd-3.7) \
-		DIPPER_FIRST=$$(.ci/release $(FIRST)) DIPPER_LAST=$$(.ci/release $(LAST)) .ci/part "tests" \
-		.ci/beside $(CARGO) test --release --workspace --test sim $(SEEDS) -- --nocapture ::: \
-		.ci/tests $(CARGO) test --release --workspace --no-fail-fast -- --nocapture --test-threads=1 --skip $(SEEDS)
-	.ci/part "etcd's own tests" .ci/etcd-tests $(RELEASE)/dipper
+	.ci/part "dipper, dipperctl and jepsen" $(BUILD_TESTED)
+	.ci/part "etcd's own tests; beside them all other builds" .ci/beside $(MAKE) test-builds ::: .ci/etcd-tests $(RELEASE)/dipper
+	.ci/part "tests; beside them simulations and clippy" .ci/beside $(MAKE) test-simulated lint ::: \
+		.ci/tests $(TEST) --no-fail-fast -- --nocapture --test-threads=1 --skip sim:: --skip package::
 	.ci/part "clients in Python and Go, and a browser" .ci/clients $(RELEASE)/dipper python grpcio go browser
-	.ci/part "seeded bugs are seen" $(CARGO_TARGET_DIR)/mutants/jepsen mutants --rounds 1 --jobs 2
 	@.ci/part
+
+test-builds:
+	$(TEST) --no-run
+	.ci/etcd-3.5 && .ci/etcd-3.7 && .ci/release first && .ci/release last
+	$(TEST) --test library package::
+
+test-simulated:
+	$(TEST) --tests sim:: -- --nocapture --test-threads=1
+	$(RELEASE)/jepsen mutants --rounds 1 --jobs 2
 
 test-full: test judge test-archive test-move test-etcd test-kubernetes test-packages test-large test-clients test-monitoring test-patroni judge-full ## that, and what takes hours, root and 30 GB of disk
 
 # Release with debug assertions and overflow checks, in a directory of its own: every crate is compiled again, which
 # is why no other target uses it. The traces must be those of the release build, or something is left to chance.
 judge: setup ## simulated seeds with debug assertions, traces compared with the release build
-	$(CARGO) build --release -p dipper-jepsen
+	$(BUILD_TESTED)
 	$(CARGO) build --profile judge -p dipper-jepsen
 	$(CARGO_TARGET_DIR)/judge/jepsen sim --seeds 0..200 --jobs 2
 	for seed in 1 2 3 4 5; do for profile in release judge; do \
 		$(CARGO_TARGET_DIR)/$$profile/jepsen sim --seed $$seed | tail -n 1 > $(CARGO_TARGET_DIR)/trace-$$profile; done; \
 		cmp $(CARGO_TARGET_DIR)/trace-release $(CARGO_TARGET_DIR)/trace-judge || exit 1; done
 
-# The members are those of the tests' build; mutants are built first, because both use the same directory. Results stay
-# outside of the clone, a directory for each commit: `make judge-full FULL=--resume` goes on, FULL="--part sim" runs a
-# part. The report is written whatever they are.
+# The members are those of the tests' build. Results stay outside of the clone, a directory for each commit: `make judge-full
+# FULL=--resume` goes on, FULL="--part sim" runs a part. The report is written whatever they are.
 RESULTS = $(CARGO_TARGET_DIR)/judge-results/$$(git rev-parse --short=12 HEAD)
 judge-full: ## the whole judge and its report, within an hour on a quiet machine (needs root)
 	@.ci/setup test
-	$(MAKE) mutants
-	$(CARGO) build --release -p dipper-raft-node -p dipper-jepsen --bins
-	well=0; $(RELEASE)/jepsen full --dir $(RESULTS) --mutants $(CARGO_TARGET_DIR)/mutants/jepsen $(FULL) || well=$$?; \
+	$(BUILD_TESTED)
+	well=0; $(RELEASE)/jepsen full --dir $(RESULTS) $(FULL) || well=$$?; \
 		$(RELEASE)/jepsen report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
 
 sim: setup ## a thousand simulated seeds, and how many cluster-hours a CPU-hour gives
-	$(CARGO) build --release -p dipper-jepsen
+	$(BUILD_TESTED)
 	$(RELEASE)/jepsen sim --seeds 0..1000 --jobs 2
 
 test-packages: dist ## installs and runs the packages in a clean Debian, with and without systemd (needs root)
@@ -104,27 +97,27 @@ test-large: build ## one member in 1 GiB of memory with 8 GB of data (needs root
 	python3 -B .ci/benchmark/beyond_memory.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl
 
 test-archive: setup ## fifty restores from the bucket of a real S3 server that fails meanwhile (needs root)
-	$(CARGO) build --release --workspace --bins
-	DIPPER_S3=$$(.ci/s3) DIPPER_RESTORES=50 $(CARGO) test --release --workspace --test commands bucket:: -- --ignored --nocapture
+	$(BUILD_TESTED)
+	DIPPER_S3=$$(.ci/s3) DIPPER_RESTORES=50 $(TEST) --test commands bucket:: -- --ignored --nocapture
 
 test-move: setup ## a live etcd of 1 GB moves to Dipper and back, and so does a Kubernetes
-	$(CARGO) build --release --workspace --bins
-	DIPPER_ETCD_37=$$(.ci/etcd-3.7) $(CARGO) test --release --workspace --test commands moving:: -- --ignored --nocapture
+	$(BUILD_TESTED)
+	$(TEST) --test commands moving:: -- --ignored --nocapture
 	.ci/kubernetes move $(RELEASE)/dipper --nodes 50 --pods 500
 
 test-etcd: setup ## etcd's own package of tests `e2e`, whole; `make test` runs its package `common`
 	@.ci/setup test
-	$(CARGO) build --release -p dipper-raft-node -p dipperctl --bins
+	$(BUILD_TESTED)
 	.ci/etcd-tests $(RELEASE)/dipper --e2e
 
 test-kubernetes: setup ## its own tests; 1,000 nodes and 5,000 pods while the store is hurt, beside the same over etcd
-	$(CARGO) build --release -p dipper-raft-node -p dipperctl --bins
+	$(BUILD_TESTED)
 	.ci/kubernetes-tests $(RELEASE)/dipper
 	.ci/kubernetes test $(RELEASE)/dipper --nodes 1000 --pods 5000
 
 test-clients: setup ## client libraries of five languages, each against three members
 	@.ci/setup clients
-	$(CARGO) build --release -p dipper-raft-node --bin dipper
+	$(BUILD_TESTED)
 	.ci/clients $(RELEASE)/dipper
 
 test-monitoring: build ## alerts and dashboard, with a Prometheus that scrapes three members

@@ -15,7 +15,7 @@ pub enum Command {
     Scenarios(scenarios::Scenarios),
     /// Judges a recorded history, and draws what is wrong with it.
     Check(judge_file::Check),
-    /// Shows that bugs which were put in on purpose are seen (needs the feature `mutants`).
+    /// Shows that bugs which were put in on purpose are seen.
     Mutants(seeded::Mutants),
     /// Runs all of the above within an hour, and writes down what was found.
     Full(full::Full),

@@ -1,8 +1,8 @@
 //! Seeded breaks: bugs that this field has had, switched on by name so that tests can be shown to notice them.
 //!
-//! Only a build with the feature `mutants` contains them, and even there only the one that the environment
-//! variable DIPPER_MUTANT names, or that a simulation chose for its own thread. Without the feature [`is`] is
-//! `false` at compile time.
+//! Only a build with the feature `mutants` contains them, and even there they sleep until a program chooses one: a simulation
+//! for its thread, or `dipper-mutant` for its process. `dipper` never does, so one build serves all tests. Without the feature, as in
+//! every release, [`is`] is `false` at compile time.
 //!
 //! | name | what breaks |
 //! |---|---|
@@ -33,7 +33,7 @@
 
 #![allow(
     clippy::disallowed_types,
-    reason = "reads the name of a seeded bug once, in builds for tests"
+    reason = "keeps the name of a seeded bug, in builds for tests"
 )]
 
 #[cfg(feature = "mutants")]
@@ -42,7 +42,17 @@ thread_local! {
     static HERE: std::cell::Cell<(Option<&'static str>, u64)> = const { std::cell::Cell::new((None, 0)) };
 }
 
-/// From here on this thread has the break called `name`, whatever the environment says.
+/// What a process chose for all its threads.
+#[cfg(feature = "mutants")]
+static EVERYWHERE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// From here on this process has the break called `name`.
+#[cfg(feature = "mutants")]
+pub fn choose_for_process(name: String) {
+    EVERYWHERE.set(name).expect("a process chooses once");
+}
+
+/// From here on this thread has the break called `name`.
 #[cfg(feature = "mutants")]
 pub fn choose(name: &'static str) {
     HERE.set((Some(name), 0));
@@ -65,10 +75,7 @@ pub const fn draw() -> usize {
 /// Whether this thread or process has the break called `name`.
 #[cfg(feature = "mutants")]
 pub fn is(name: &str) -> bool {
-    use std::sync::OnceLock;
-    static CHOSEN: OnceLock<String> = OnceLock::new();
-    let chosen = || CHOSEN.get_or_init(|| std::env::var("DIPPER_MUTANT").unwrap_or_default());
-    HERE.get().0.map_or_else(|| chosen() == name, |here| here == name)
+    HERE.get().0.or_else(|| EVERYWHERE.get().map(String::as_str)) == Some(name)
 }
 
 /// Whether this process has the break called `name`: never, in this build.

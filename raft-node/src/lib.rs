@@ -4,7 +4,7 @@
 //!   driver/   the threads          api      (crate) wait and translate       replica  (crate) a member as a value, and its log
 //!   peer/     member to member     host     (crate) directories, disks       kv       (crate) the state machine
 //! ```
-//! `node/` puts them together, as `config/` says.
+//! `node/` puts them together, as `config/` says, and `process` runs that from the flags to the exit code.
 
 pub mod allocator;
 pub mod config;
@@ -14,3 +14,4 @@ pub mod limits;
 pub mod log_output;
 pub mod node;
 pub mod peer;
+pub mod process;

@@ -46,9 +46,6 @@ pub struct Full {
     /// The member's binary [default: dipper beside this program]
     #[arg(long)]
     dipper: Option<PathBuf>,
-    /// This program built with the feature `mutants` [default: mutants/jepsen beside this program's directory]
-    #[arg(long)]
-    mutants: Option<PathBuf>,
     /// Which commit this is [default: git's answer in this directory]
     #[arg(long)]
     commit: Option<String>,
@@ -102,10 +99,6 @@ struct Session<'a> {
 impl Full {
     /// Runs the parts and prints what was missed.
     pub fn run(&self) -> ExitCode {
-        if cfg!(feature = "mutants") {
-            eprintln!("jepsen full: this build contains seeded bugs; a build without them takes it as --mutants");
-            return ExitCode::from(2);
-        }
         match self.play() {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,

@@ -167,21 +167,9 @@ impl Session<'_> {
         })
     }
 
-    /// They are another build, so another process, which says a line for each.
+    /// Runs `jepsen mutants`, which prints a line for each seeded bug.
     pub(super) fn mutants(&mut self) -> Result<(), String> {
-        let beside = || {
-            Some(
-                std::env::current_exe()
-                    .ok()?
-                    .parent()?
-                    .with_file_name("mutants")
-                    .join("jepsen"),
-            )
-        };
-        let Some(path) = self.full.mutants.clone().or_else(beside).filter(|path| path.exists()) else {
-            println!("mutants: NOT RUN: there is no build with them; `make mutants` makes one, --mutants takes it");
-            return Ok(());
-        };
+        let path = std::env::current_exe().map_err(|error| error.to_string())?;
         let done: Vec<String> = self.book.lines.iter().filter_map(number).collect();
         let mut left = crate::world::sim::mutant::SEEDED
             .iter()

@@ -49,7 +49,7 @@ pub struct ReplicaConfig {
     pub logger: Logger,
 }
 
-/// One member. See the module's essay.
+/// One member as a value: raft-rs, and which requests wait for what.
 #[allow(clippy::struct_excessive_bools)] // Each is true or not whatever the others are.
 pub struct Replica<W, R: LogReader> {
     pub(super) id: u64,

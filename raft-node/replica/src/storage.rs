@@ -13,7 +13,7 @@ use raft::{
 
 use crate::log::{EntryId, LogReader, Recovered};
 
-/// The log of one member: see the file's essay.
+/// The log of one member: recent entries in memory, older ones behind a reader.
 pub struct LogView<R> {
     reader: R,
     start: RaftState,

@@ -183,7 +183,7 @@ fn raise_alarm(cluster: &Cluster) {
 
 #[test]
 fn etcd_serves_what_dipper_saved() {
-    let Some(etcd) = peers::etcd_37() else { return };
+    let etcd = peers::etcd_37();
     let dipper = Cluster::start(Kind::Dipper, 3, &[QUOTA]);
     let from = client(&dipper, 1);
     block_on(fill(&from, keys()));
@@ -292,17 +292,17 @@ fn dipper_serves_what_etcd_saved(etcd: PathBuf) {
 
 #[test]
 fn dipper_serves_what_etcd_37_saved() {
-    peers::etcd_37().into_iter().for_each(dipper_serves_what_etcd_saved);
+    dipper_serves_what_etcd_saved(peers::etcd_37());
 }
 
 #[test]
 fn dipper_serves_what_etcd_35_saved() {
-    peers::etcd_35().into_iter().for_each(dipper_serves_what_etcd_saved);
+    dipper_serves_what_etcd_saved(peers::etcd_35());
 }
 
 #[test]
 fn dipper_serves_what_etcd_34_saved() {
-    peers::etcd().into_iter().for_each(dipper_serves_what_etcd_saved);
+    dipper_serves_what_etcd_saved(peers::etcd());
 }
 
 /// A cluster that is the past of another one: nobody may think that it is the same.

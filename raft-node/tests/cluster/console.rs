@@ -23,12 +23,8 @@ fn members(url: &str) -> Vec<(String, Value)> {
 
 #[test]
 fn a_member_tells_of_all_others_but_those_of_earlier_releases() {
-    let Some(last) = peers::last_release() else { return };
-    let build = Kind::DipperBuild {
-        binary: last,
-        variables: Vec::new(),
-    };
-    let mut cluster = Cluster::start(build, 3, &[]);
+    let binary = peers::last_release();
+    let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
     let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     for member in [0, 1] {
         assert!(cluster.stop(member, STOPS_WITHIN).success());

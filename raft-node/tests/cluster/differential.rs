@@ -29,7 +29,7 @@ const DIPPER_CONTRACT: (u32, u32) = (3, 7);
 const OPS: usize = 20_000;
 /// The next differences are mostly echoes of the first.
 const DIFFERENCES_MAX: usize = 10;
-/// The seeded breaks of the `mutants` build, each of which must be seen.
+/// Seeded bugs, each of which must be seen.
 const BREAKS: [&str; 5] = [
     "count-after-filter",
     "noop-delete-bumps",
@@ -42,7 +42,7 @@ const BREAKS: [&str; 5] = [
 #[test]
 fn dipper_answers_like_etcd_37() {
     let _alone = alone();
-    let Some(etcd) = peers::etcd_37() else { return };
+    let etcd = peers::etcd_37();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
     assert_same(oracle(&etcd), subject, OPS);
 }
@@ -51,7 +51,7 @@ fn dipper_answers_like_etcd_37() {
 fn users_may_do_what_they_may_with_etcd_37() {
     const STEPS: usize = 3_000;
     let _alone = alone();
-    let Some(binary) = peers::etcd_37() else { return };
+    let binary = peers::etcd_37();
     // Passwords are to cost little here.
     let flags = ["--bcrypt-cost=4"];
     let oracle = Cluster::start(Kind::Etcd { binary }, 1, &flags);
@@ -76,7 +76,7 @@ fn users_may_do_what_they_may_with_etcd_37() {
 #[test]
 fn dipper_answers_like_debians_etcd() {
     let _alone = alone();
-    let Some(etcd) = peers::etcd() else { return };
+    let etcd = peers::etcd();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
     assert_same(oracle(&etcd), subject, OPS);
 }
@@ -84,7 +84,7 @@ fn dipper_answers_like_debians_etcd() {
 #[test]
 fn dipper_answers_like_etcd_35() {
     let _alone = alone();
-    let Some(etcd) = peers::etcd_35() else { return };
+    let etcd = peers::etcd_35();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
     assert_same(oracle(&etcd), subject, OPS / 4);
 }
@@ -93,7 +93,7 @@ fn dipper_answers_like_etcd_35() {
 #[test]
 fn etcd_answers_like_etcd() {
     let _alone = alone();
-    let Some(etcd) = peers::etcd() else { return };
+    let etcd = peers::etcd();
     let subject = Side::new(
         Cluster::start(Kind::Etcd { binary: etcd.clone() }, 3, &[]),
         peers::version(&etcd),
@@ -105,9 +105,7 @@ fn etcd_answers_like_etcd() {
 #[test]
 fn etcd_35_answers_like_debians_etcd() {
     let _alone = alone();
-    let (Some(etcd), Some(newer)) = (peers::etcd(), peers::etcd_35()) else {
-        return;
-    };
+    let (etcd, newer) = (peers::etcd(), peers::etcd_35());
     let subject = Side::new(
         Cluster::start(Kind::Etcd { binary: newer.clone() }, 1, &[]),
         peers::version(&newer),
@@ -118,18 +116,9 @@ fn etcd_35_answers_like_debians_etcd() {
 #[test]
 fn differential_catches_breaks() {
     let _alone = alone();
-    let Some(etcd) = peers::etcd() else { return };
-    let Some(binary) = std::env::var_os("DIPPER_MUTANTS_BIN") else {
-        println!("skipped: DIPPER_MUTANTS_BIN is not set (make test sets it)");
-        return;
-    };
-    let run = |name: &str| {
-        let variables = vec![("DIPPER_MUTANT".to_owned(), name.to_owned())];
-        let broken = Kind::DipperBuild {
-            binary: binary.clone().into(),
-            variables,
-        };
-        let subject = Side::new(Cluster::start(broken, 1, &[]), DIPPER_CONTRACT);
+    let etcd = peers::etcd();
+    let run = |bug| {
+        let subject = Side::new(Cluster::start(Kind::Mutant(bug), 1, &[]), DIPPER_CONTRACT);
         differences(oracle(&etcd), subject, OPS / 5, 1)
     };
     // Without a break the same build and sequence must be clean, or any difference would pass for the break.

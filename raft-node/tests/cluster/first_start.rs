@@ -21,7 +21,7 @@ const WHOLE_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
 fn every_directory_on_the_way_to_the_data_and_to_the_log_is_synced() {
-    let Some(strace) = peers::strace() else { return };
+    let strace = peers::strace();
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let root = cluster.directory().canonicalize().unwrap();
     let report = root.join("strace");

@@ -202,13 +202,11 @@ fn clients_of_this_machine_may_use_a_socket() {
     };
     put(&mut cluster);
     put(&mut cluster);
-    if let Some(etcdctl) = harness::peers::etcdctl() {
-        let socket = format!("unix://{}", path.display());
-        let got = Command::new(etcdctl)
-            .env("ETCDCTL_API", "3")
-            .args(["--endpoints", &socket, "get", "a", "--keys-only"])
-            .output()
-            .unwrap();
-        assert_eq!(String::from_utf8_lossy(&got.stdout).trim(), "a", "{got:?}");
-    }
+    let socket = format!("unix://{}", path.display());
+    let got = Command::new(harness::peers::etcdctl())
+        .env("ETCDCTL_API", "3")
+        .args(["--endpoints", &socket, "get", "a", "--keys-only"])
+        .output()
+        .unwrap();
+    assert_eq!(String::from_utf8_lossy(&got.stdout).trim(), "a", "{got:?}");
 }

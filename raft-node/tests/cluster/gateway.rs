@@ -71,11 +71,10 @@ fn common(mut value: Value) -> Value {
     value
 }
 
-fn clusters(flags: &[&str]) -> Vec<(&'static str, Cluster)> {
-    let etcd = peers::etcd_37().map(|binary| ("etcd", Cluster::start(Kind::Etcd { binary }, 1, flags)));
-    std::iter::once(("dipper", Cluster::start(Kind::Dipper, 1, flags)))
-        .chain(etcd)
-        .collect()
+fn clusters(flags: &[&str]) -> [(&'static str, Cluster); 2] {
+    let binary = peers::etcd_37();
+    [("dipper", Kind::Dipper), ("etcd", Kind::Etcd { binary })]
+        .map(|(name, kind)| (name, Cluster::start(kind, 1, flags)))
 }
 
 /// Path, body, status, and how many lines come.

@@ -1,10 +1,7 @@
-//! A member whose state is wrong is found, named and ended within a minute, and the others go on. The wrong states come from the
-//! build with seeded bugs, which `make mutants` makes.
+//! A member whose state is wrong is found, named and ended within a minute, and the others go on. The wrong states come from
+//! seeded bugs.
 
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use crate::harness::{
     Cluster, Kind,
@@ -14,24 +11,11 @@ use dipper_client::{Client, ConnectOptions, etcdserverpb::AlarmType};
 
 const FOUND_WITHIN: Duration = Duration::from_mins(1);
 
-fn mutants() -> Option<PathBuf> {
-    let binary = std::env::var_os("DIPPER_MUTANTS_BIN")
-        .map(PathBuf::from)
-        .filter(|path| path.is_file());
-    let must = std::env::var("DIPPER_REQUIRE_PEERS").is_ok_and(|value| value == "1");
-    assert!(
-        binary.is_some() || !must,
-        "DIPPER_MUTANTS_BIN names no binary (make mutants makes it)"
-    );
-    binary
-}
-
 /// Three members of which the last has a seeded bug.
-fn with_bug(binary: PathBuf, bug: &str, flags: &[&str]) -> Cluster {
+fn with_bug(bug: &'static str, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, flags);
-    let last = cluster.member_mut(2);
-    last.binary = binary;
-    last.variables.push(("DIPPER_MUTANT".to_owned(), bug.to_owned()));
+    let (last, mutant) = (cluster.member_mut(2), Kind::Mutant(bug));
+    (last.binary, last.variables) = (mutant.binary(), mutant.variables());
     for member in 0..3 {
         cluster.restart(member);
     }
@@ -93,7 +77,7 @@ fn is_found(mut cluster: Cluster) {
     }
     // Not even the sound program may serve this state.
     let last = cluster.member_mut(2);
-    (last.binary, last.variables) = (PathBuf::from(env!("CARGO_BIN_EXE_dipper")), Vec::new());
+    (last.binary, last.variables) = (Kind::Dipper.binary(), Vec::new());
     last.spawn();
     let exit = last.await_exit(Duration::from_secs(20));
     assert_eq!(exit.code(), Some(1), "{}", last.log_tail());
@@ -101,8 +85,7 @@ fn is_found(mut cluster: Cluster) {
 
 #[test]
 fn a_flipped_bit_is_found_and_the_others_go_on() {
-    let Some(binary) = mutants() else { return };
-    let cluster = with_bug(binary, "rotten-row", &[]);
+    let cluster = with_bug("rotten-row", &[]);
     let sound = client(&cluster, &[0, 1]);
     for key in 0..150 {
         block_on(sound.put(format!("rot/{key}"), "value").send()).unwrap();
@@ -112,8 +95,7 @@ fn a_flipped_bit_is_found_and_the_others_go_on() {
 
 #[test]
 fn a_member_that_makes_another_state_of_the_same_entries_is_found() {
-    let Some(binary) = mutants() else { return };
-    let cluster = with_bug(binary, "unordered-apply", &[]);
+    let cluster = with_bug("unordered-apply", &[]);
     let sound = client(&cluster, &[0, 1]);
     for _ in 0..3 {
         let lease = block_on(sound.lease_grant(60)).unwrap().id;
@@ -127,20 +109,14 @@ fn a_member_that_makes_another_state_of_the_same_entries_is_found() {
 
 #[test]
 fn a_member_looks_at_its_keys_before_it_serves_if_it_is_told_to() {
-    let Some(binary) = mutants() else { return };
-    let bug = ("DIPPER_MUTANT".to_owned(), "rotten-row".to_owned());
-    let kind = Kind::DipperBuild {
-        binary,
-        variables: vec![bug],
-    };
-    let mut cluster = Cluster::start(kind, 1, &[]);
+    let mut cluster = Cluster::start(Kind::Mutant("rotten-row"), 1, &[]);
     let all = client(&cluster, &[0]);
     for key in 0..150 {
         block_on(all.put(format!("rot/{key}"), "value").send()).unwrap();
     }
     assert!(cluster.stop(0, Duration::from_secs(10)).success());
     let member = cluster.member_mut(0);
-    (member.binary, member.variables) = (PathBuf::from(env!("CARGO_BIN_EXE_dipper")), Vec::new());
+    (member.binary, member.variables) = (Kind::Dipper.binary(), Vec::new());
     member
         .arguments
         .push("--feature-gates=InitialCorruptCheck=true".to_owned());

@@ -19,8 +19,8 @@ const WITHIN: Duration = Duration::from_secs(20);
 const TTL_S: i64 = 60;
 
 fn on_each(steps: fn(Vec<String>) -> std::pin::Pin<Box<dyn Future<Output = ()>>>) {
-    let kinds = std::iter::once(Kind::Dipper).chain(peers::etcd_37().map(|binary| Kind::Etcd { binary }));
-    for kind in kinds {
+    let binary = peers::etcd_37();
+    for kind in [Kind::Dipper, Kind::Etcd { binary }] {
         println!("{kind:?}");
         let cluster = Cluster::start(kind, 3, &[]);
         let urls = (0..3).map(|member| cluster.client_url(member).to_owned()).collect();

@@ -146,10 +146,7 @@ fn connections_leave_a_member_the_files_that_it_needs() {
     )
     .unwrap();
     fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
-    let kind = Kind::DipperBuild {
-        binary,
-        variables: Vec::new(),
-    };
+    let kind = Kind::Other { binary };
     let pages = TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()

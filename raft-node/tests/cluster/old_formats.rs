@@ -312,7 +312,7 @@ fn member_that_followed() -> Cluster {
 }
 
 /// Writes the fixture. Run by hand, once for each format:
-/// `cargo test --release -p dipper-raft-node --test cluster -- --ignored make_fixture`
+/// `.ci/cargo test --release --workspace --test cluster -- --ignored make_fixture`
 /// with a TMPDIR that has less than a gibibyte free: elsewhere the log begins with megabytes to be written over.
 #[test]
 #[ignore = "writes the fixture that the other tests read"]

@@ -240,7 +240,7 @@ fn a_wrong_socket_is_a_line_in_the_log() {
 
 #[test]
 fn the_watchdog_hears_of_a_member_without_a_leader_and_not_of_one_that_hangs() {
-    let Some(strace) = peers::strace() else { return };
+    let strace = peers::strace();
     let dir = tempfile::tempdir().unwrap();
     for thread in ["raft", "apply"] {
         let path = dir.path().join(thread);

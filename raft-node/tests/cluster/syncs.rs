@@ -15,7 +15,7 @@ const PUTS: usize = 400;
 
 #[test]
 fn two_members_sync_at_least_once_for_each_acknowledged_put() {
-    let Some(strace) = peers::strace() else { return };
+    let strace = peers::strace();
     let syncs = syncs_of_members(&strace, Kind::Dipper);
     println!("{PUTS} puts by one client, syncs of the members: {syncs:?}");
     if let Err(why) = check(&syncs) {
@@ -25,13 +25,8 @@ fn two_members_sync_at_least_once_for_each_acknowledged_put() {
 
 #[test]
 fn a_build_without_syncs_fails_the_same_check() {
-    let Some(strace) = peers::strace() else { return };
-    let Some(binary) = std::env::var_os("DIPPER_MUTANTS_BIN").map(PathBuf::from) else {
-        println!("skipped: DIPPER_MUTANTS_BIN is not set (make test sets it)");
-        return;
-    };
-    let variables = vec![("DIPPER_MUTANT".to_owned(), "no-sync".to_owned())];
-    let syncs = syncs_of_members(&strace, Kind::DipperBuild { binary, variables });
+    let strace = peers::strace();
+    let syncs = syncs_of_members(&strace, Kind::Mutant("no-sync"));
     println!("{PUTS} puts by one client, syncs of members that do not sync: {syncs:?}");
     let why = check(&syncs).expect_err("a build without syncs passed the check");
     println!("as it must: {why}");

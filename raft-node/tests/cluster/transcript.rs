@@ -47,18 +47,14 @@ const MASKED_AFTER: &[&str] = &[
 
 #[test]
 fn etcdctl_cannot_tell_dipper_from_etcd() {
-    let (Some(etcd), Some(etcdctl)) = (peers::etcd(), peers::etcdctl()) else {
-        return;
-    };
+    let (etcd, etcdctl) = (peers::etcd(), peers::etcdctl());
     assert_same(&etcdctl, Kind::Etcd { binary: etcd }, Kind::Dipper);
 }
 
 /// The masks must cover what differs between two clusters of the same program.
 #[test]
 fn etcdctl_cannot_tell_etcd_from_etcd() {
-    let (Some(etcd), Some(etcdctl)) = (peers::etcd(), peers::etcdctl()) else {
-        return;
-    };
+    let (etcd, etcdctl) = (peers::etcd(), peers::etcdctl());
     assert_same(
         &etcdctl,
         Kind::Etcd { binary: etcd.clone() },

@@ -55,27 +55,18 @@ fn add_member(url: &str) -> Result<(), String> {
 
 #[test]
 fn members_go_from_the_first_release_to_this_one_and_back() {
-    if let Some(first) = peers::first_release() {
-        upgrade_from(&first, 2);
-    }
+    upgrade_from(&peers::first_release(), 2);
 }
 
 #[test]
 fn members_go_from_the_last_release_to_this_one_and_back() {
-    if let Some(last) = peers::last_release() {
-        upgrade_from(&last, FORMAT);
-    }
+    upgrade_from(&peers::last_release(), FORMAT);
 }
 
 /// `format` is that of its directories.
 fn upgrade_from(previous: &PathBuf, format: u64) {
-    let build = |binary| Kind::DipperBuild {
-        binary,
-        variables: Vec::new(),
-    };
-    let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
-    let new = new.member(0).binary.clone();
-    let mut cluster = Cluster::start(build(previous.clone()), 3, &[SNAPSHOT_COUNT]);
+    let (binary, new) = (previous.clone(), Kind::Dipper.binary());
+    let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[SNAPSHOT_COUNT]);
     await_format(&cluster, format);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
     let writers = Writers::start(&urls, WRITERS);

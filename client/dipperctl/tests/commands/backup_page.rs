@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use super::members::etcd;
+use super::peers;
 
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const MOVE: &str = include_str!("../../../../docs/move.md");
@@ -99,8 +99,8 @@ fn environment(root: &Path, host: usize) -> String {
     lines.join("\n").replace("/var/lib/", &place) + "\n"
 }
 
-fn tools(root: &Path) -> Option<PathBuf> {
-    let etcd = etcd("DIPPER_ETCD_37")?;
+fn tools(root: &Path) -> PathBuf {
+    let etcd = peers::etcd_37();
     let own = PathBuf::from(env!("CARGO_BIN_EXE_dipperctl"));
     let tools = root.join("bin");
     fs::create_dir(&tools).unwrap();
@@ -115,7 +115,7 @@ fn tools(root: &Path) -> Option<PathBuf> {
         assert!(tool.is_file(), "{} is not built", tool.display());
         symlink(tool, tools.join(name)).unwrap();
     }
-    Some(tools)
+    tools
 }
 
 /// Lines that are run on one host before the next one, but the first and the last, which stop and start members: all hosts do that
@@ -223,7 +223,7 @@ fn every_command_of_the_page_about_moves_works() {
 fn run(script: &str) {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    let Some(tools) = tools(root) else { return };
+    let tools = tools(root);
     for host in 1..=6 {
         fs::create_dir(root.join(format!("m{host}"))).unwrap();
         fs::write(root.join(format!("m{host}.env")), environment(root, host)).unwrap();

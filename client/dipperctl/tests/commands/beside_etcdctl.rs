@@ -4,7 +4,7 @@
 //! Known differences of etcdctl 3.4 (masked below, each with its reason): names in the JSON of a
 //! transaction's oneof, the columns that 3.6 added to `endpoint status` and `hashkv`.
 
-use super::cluster::{Cluster, installed, run};
+use super::cluster::{Cluster, run};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
@@ -216,15 +216,15 @@ struct Side {
 }
 
 impl Side {
-    async fn start(program: &'static str) -> Option<Self> {
-        let cluster = Cluster::start(1).await?;
+    async fn start(program: &'static str) -> Self {
+        let cluster = Cluster::start(1).await;
         let endpoint = cluster.endpoints().remove(0);
-        Some(Self {
+        Self {
             program,
             endpoint,
             cluster,
             lease: String::new(),
-        })
+        }
     }
 
     /// What the step printed and its exit code, masked.
@@ -328,12 +328,7 @@ fn blur(args: &[&str], text: &str) -> String {
 
 #[tokio::test]
 async fn prints_what_etcdctl_prints() {
-    if !installed("etcdctl") {
-        return;
-    }
-    let (Some(mut theirs), Some(mut ours)) = (Side::start("etcdctl").await, Side::start(DIPPERCTL).await) else {
-        return;
-    };
+    let (mut theirs, mut ours) = (Side::start("etcdctl").await, Side::start(DIPPERCTL).await);
     let mut different = Vec::new();
     for step in SCRIPT {
         let (expected, found) = (blur(step.0, &theirs.step(step)), blur(step.0, &ours.step(step)));
@@ -371,10 +366,7 @@ fn without_moving_sizes(json: &str) -> String {
 
 #[tokio::test]
 async fn both_read_the_same_state_alike() {
-    if !installed("etcdctl") {
-        return;
-    }
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints().remove(0);
     for value in ["1", "2", "three"] {
         assert!(run(DIPPERCTL, &endpoint, &["put", "key", value], "").status.success());
@@ -412,10 +404,7 @@ async fn watches_print_alike() {
         io::{BufRead, BufReader},
         process::{Command, Stdio},
     };
-    if !installed("etcdctl") {
-        return;
-    }
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints().remove(0);
     for value in ["1", "2"] {
         assert!(run(DIPPERCTL, &endpoint, &["put", "key", value], "").status.success());
@@ -453,7 +442,7 @@ async fn watches_print_alike() {
 
 #[tokio::test]
 async fn bench_counts_and_reports() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints().remove(0);
     let pid = std::process::id().to_string();
     let args = [
@@ -497,7 +486,7 @@ async fn bench_counts_and_reports() {
 
 #[tokio::test]
 async fn leadership_moves_when_the_leader_is_among_the_endpoints() {
-    let Some(cluster) = Cluster::start(3).await else { return };
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
     let endpoints = cluster.endpoints();

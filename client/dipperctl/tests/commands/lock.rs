@@ -5,7 +5,7 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 
-use super::cluster::{Cluster, installed, run};
+use super::cluster::{Cluster, run};
 use rustix::process::{Pid, Signal, kill_process};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
@@ -82,10 +82,7 @@ fn await_queue(endpoint: &str, name: &str, length: usize) {
 
 #[tokio::test]
 async fn a_lock_is_held_against_etcdctl_and_by_it() {
-    if !installed("etcdctl") {
-        return;
-    }
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints().remove(0);
     let command = ["lock", "l", "--", "sh", "-c", "env | grep ^ETCD_LOCK | sort; exit 7"];
     for (holder, waiter) in [("etcdctl", DIPPERCTL), (DIPPERCTL, "etcdctl"), (DIPPERCTL, DIPPERCTL)] {
@@ -111,7 +108,7 @@ async fn a_lock_is_held_against_etcdctl_and_by_it() {
 
 #[tokio::test]
 async fn an_election_is_shown_and_a_lost_session_said() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints().remove(0);
     let mut listens = Running::start(DIPPERCTL, &endpoint, &["elect", "-l", "e"]);
     let mut leads = Running::start(DIPPERCTL, &endpoint, &["elect", "e", "first"]);

@@ -6,7 +6,7 @@ mod backup_page;
 mod bench;
 mod beside_etcdctl;
 mod bucket;
-#[path = "../../../tests/cluster/mod.rs"]
+#[path = "../../../tests/library/cluster.rs"]
 mod cluster;
 mod completion;
 mod contract;
@@ -19,5 +19,8 @@ mod members;
 mod mirror;
 mod moving;
 mod offline;
+#[allow(dead_code, reason = "the tests of members use all of it")]
+#[path = "../../../../raft-node/tests/cluster/harness/peers.rs"]
+mod peers;
 mod replace;
 mod top;

@@ -46,10 +46,8 @@ fn await_equal(source: &str, destination: &str) {
 
 #[tokio::test]
 async fn a_mirror_misses_nothing_while_its_destination_is_away() {
-    let Some(source) = Cluster::start(1).await else { return };
-    let Some(mut destination) = Cluster::start(1).await else {
-        return;
-    };
+    let source = Cluster::start(1).await;
+    let mut destination = Cluster::start(1).await;
     let (from, to) = (source.members[0].endpoint(), destination.members[0].endpoint());
     // More than a page, and than a transaction takes.
     let load = "bench put --total 2500 --key-space-size 2500 --sequential-keys --val-size 16";

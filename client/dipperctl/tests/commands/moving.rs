@@ -18,9 +18,9 @@ use tokio::{
 };
 
 use super::{
-    cluster::installed,
     follow::{Following, assert_same_keys, follower_of, until, write_large_revisions},
-    members::{Members, dipperctl, etcd, refusal},
+    members::{Members, dipperctl, refusal},
+    peers,
 };
 
 /// Each writer puts so many keys a second.
@@ -189,16 +189,13 @@ async fn there_and_back(etcd: &Path, megabytes: usize, rate: u32, rate_back: u32
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_live_etcd_moves_to_dipper_and_back() {
-    let Some(etcd) = etcd("DIPPER_ETCD_37") else { return };
+    let etcd = peers::etcd_37();
     there_and_back(&etcd, 2, 200, 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn earlier_versions_of_etcd_move_to_dipper() {
-    for etcd in [etcd("DIPPER_ETCD_35"), installed("etcd").then(|| "etcd".into())]
-        .iter()
-        .flatten()
-    {
+    for etcd in &[peers::etcd_35(), peers::etcd()] {
         move_under(100, &Members::of(etcd, &[]), to_dipper).await;
     }
 }
@@ -206,12 +203,12 @@ async fn earlier_versions_of_etcd_move_to_dipper() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-move runs it: it takes minutes, and 15 GB of disk"]
 async fn a_gigabyte_moves_under_a_thousand_writes_a_second() {
-    there_and_back(&etcd("DIPPER_ETCD_37").unwrap(), 1000, 1000, 100).await;
+    there_and_back(&peers::etcd_37(), 1000, 1000, 100).await;
 }
 
 #[tokio::test]
 async fn a_write_at_an_etcd_that_follows_ends_the_move() {
-    let Some(etcd) = etcd("DIPPER_ETCD_37") else { return };
+    let etcd = peers::etcd_37();
     let source = Members::start();
     let (client, from) = (source.client(), source.endpoints());
     // More keys than are compared before the first change is sent.

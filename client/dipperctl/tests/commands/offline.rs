@@ -2,11 +2,11 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Output},
 };
 
-use super::cluster::Cluster;
+use super::{cluster::Cluster, peers};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
@@ -16,16 +16,8 @@ fn run(program: &Path, arguments: &[&str]) -> Output {
 
 #[tokio::test]
 async fn the_hash_of_a_history_is_that_of_etcdutl() {
-    let etcdutl = std::env::var_os("DIPPER_ETCD_37").map(|etcd| PathBuf::from(etcd).with_file_name("etcdutl"));
-    let (Some(etcdutl), Some(etcd)) = (etcdutl, Cluster::start(1).await) else {
-        let must = std::env::var("DIPPER_REQUIRE_PEERS").is_ok_and(|value| value == "1");
-        assert!(
-            !must,
-            "DIPPER_ETCD_37 names no etcd, and DIPPER_REQUIRE_PEERS=1 says that it must be there"
-        );
-        println!("skipped: DIPPER_ETCD_37 names no etcd (make test compiles one)");
-        return;
-    };
+    let etcdutl = peers::etcd_37().with_file_name("etcdutl");
+    let etcd = Cluster::start(1).await;
     let client = etcd.client().await;
     let endpoint = etcd.endpoints().remove(0);
     let directory = tempfile::tempdir().unwrap();

@@ -18,7 +18,7 @@ const TIME_MAX: Duration = Duration::from_secs(20);
 /// Why a world, a fault or a scenario could not go on.
 #[derive(Debug)]
 pub enum Error {
-    /// This machine lacks something: the scenario is not run, and says so.
+    /// This machine lacks something: the scenario is not run, which is no success either.
     Skipped(String),
     /// It was run and did not hold, or the harness itself is broken: never a success.
     Failed(String),

@@ -154,10 +154,7 @@ mod tests {
     #[test]
     fn both_directions_are_late_and_then_no_more() {
         let footprint = Footprint::begin().unwrap();
-        let network = match Network::new(&footprint, 2) {
-            Err(Error::Skipped(why)) => return println!("skipped: {why}"),
-            network => network.unwrap(),
-        };
+        let network = Network::new(&footprint, 2).unwrap();
         let time = Duration::from_millis(20);
         let namespaces = (0..2).map(|member| network.namespace(Node::Member(member)));
         let delays: Vec<Delay> = namespaces.map(|each| Delay::begin(each, time, time).unwrap()).collect();

@@ -112,10 +112,6 @@ pub fn main(asked: &Process) -> ExitCode {
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Error::Skipped(why)) => {
-            println!("skipped: {why}");
-            ExitCode::SUCCESS
-        }
         Err(error) => {
             eprintln!("{error}");
             ExitCode::FAILURE
@@ -142,9 +138,8 @@ fn run(asked: &Process, set: Set, only: &str, seed: u64, list: bool) -> Result<(
     for scenario in chosen {
         match play(&scenario, &system, asked, seed) {
             Ok(line) => println!("{:24} {line}", scenario.name),
-            Err(Error::Skipped(why)) => println!("{:24} skipped: {why}", scenario.name),
-            Err(Error::Failed(why)) => {
-                println!("{:24} FAILED: {why}", scenario.name);
+            Err(error) => {
+                println!("{:24} {error}", scenario.name);
                 bad.push(scenario.name);
             }
         }

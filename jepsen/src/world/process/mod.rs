@@ -8,8 +8,8 @@
 //!   footprint  all that must be gone afterwards            faultfs/   a disk that breaks
 //!   finale     the end, and what everybody holds then
 //! ```
-//! Needs root and Linux; where something is missing, a scenario says `skipped: why`. Not here: right and wrong
-//! (`checkers`), and what is asked (`workload`).
+//! Needs root and Linux; where something is missing, a scenario says `skipped: why` and the run fails. Not here: right and
+//! wrong (`checkers`), and what is asked (`workload`).
 
 pub mod client;
 pub mod clock;

@@ -144,7 +144,7 @@ pub fn run(plan: &Plan) -> Ran {
         world(&mut swarm);
     }
     if let Mutant::Core(name) = plan.mutant {
-        choose(name);
+        kv::mutants::choose(name);
     }
     let expectations = expectations(&swarm, plan.faulty);
     let mut world = World::new(plan.seed, swarm, rng, plan.mutant, plan.is_told);
@@ -196,14 +196,4 @@ fn ran(world: World) -> Ran {
         counts,
         history: world.judge.history,
     }
-}
-
-#[cfg(feature = "mutants")]
-fn choose(name: &'static str) {
-    kv::mutants::choose(name);
-}
-
-#[cfg(not(feature = "mutants"))]
-fn choose(name: &'static str) {
-    panic!("{name} is in builds with the feature `mutants` only");
 }

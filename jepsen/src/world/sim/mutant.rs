@@ -1,6 +1,6 @@
 //! Seeded bugs: what a test that cannot see them would be worth nothing against.
 //!
-//! Those of the core are compiled in by the feature `mutants` and chosen by name for the thread that runs the
+//! Those of the core are in `kv::mutants`, and chosen by name for the thread that runs the
 //! simulation. Those of a layer that the simulator models itself (the disk, the network, the driver's loop, the
 //! client) are bugs of that model: they show that the judge sees such a bug, and the layer's own tests must show
 //! that the real code has none.

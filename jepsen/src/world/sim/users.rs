@@ -1,5 +1,5 @@
 //! Users in the world: operators make them count, step by step through whatever goes wrong. From then on a guest tries to write
-//! a key that is not his, in transactions within transactions, and every member must refuse. Everybody else is root.
+//! a key of somebody else, in transactions within transactions, and every member must refuse. Everybody else is root.
 
 use super::{
     swarm::{MS, S},
@@ -30,7 +30,7 @@ pub fn by_root(op: Op) -> Command {
     }
 }
 
-/// The changes after which the guest may read and write the key of his name, and nothing else.
+/// The changes after which the guest may read and write the key of its name, and nothing else.
 fn steps() -> Vec<Change> {
     let mut steps = Vec::new();
     for name in ["root", GUEST] {
@@ -99,7 +99,7 @@ impl World {
             })
         } else {
             Request::RequestPut(PutRequest {
-                key: "not his".into(),
+                key: "not own".into(),
                 ..PutRequest::default()
             })
         };

@@ -33,27 +33,27 @@ const START_ATTEMPTS: usize = 3;
 pub enum Kind {
     /// The `dipper` of this build.
     Dipper,
-    /// Another build of `dipper`, with extra environment variables.
-    DipperBuild {
-        binary: PathBuf,
-        variables: Vec<(String, String)>,
-    },
+    /// The same with the seeded bug of this name.
+    Mutant(&'static str),
+    /// Another `dipper`: that of an earlier release, or a script that starts this one.
+    Other { binary: PathBuf },
     /// A real etcd.
     Etcd { binary: PathBuf },
 }
 
 impl Kind {
-    fn binary(&self) -> PathBuf {
+    pub fn binary(&self) -> PathBuf {
         match self {
             Self::Dipper => PathBuf::from(env!("CARGO_BIN_EXE_dipper")),
-            Self::DipperBuild { binary, .. } | Self::Etcd { binary } => binary.clone(),
+            Self::Mutant(_) => PathBuf::from(env!("CARGO_BIN_EXE_dipper-mutant")),
+            Self::Other { binary } | Self::Etcd { binary } => binary.clone(),
         }
     }
 
-    fn variables(&self) -> &[(String, String)] {
+    pub fn variables(&self) -> Vec<(String, String)> {
         match self {
-            Self::DipperBuild { variables, .. } => variables,
-            Self::Dipper | Self::Etcd { .. } => &[],
+            Self::Mutant(bug) => vec![("DIPPER_MUTANT".to_owned(), (*bug).to_owned())],
+            Self::Dipper | Self::Other { .. } | Self::Etcd { .. } => Vec::new(),
         }
     }
 
@@ -61,7 +61,7 @@ impl Kind {
     fn flags(&self) -> &'static [&'static str] {
         match self {
             Self::Etcd { .. } => &["--logger=zap", "--log-level=warn"],
-            Self::Dipper | Self::DipperBuild { .. } => &[],
+            Self::Dipper | Self::Mutant(_) | Self::Other { .. } => &[],
         }
     }
 }
@@ -130,7 +130,7 @@ impl Cluster {
                 Member {
                     binary: kind.binary(),
                     arguments,
-                    variables: kind.variables().to_vec(),
+                    variables: kind.variables(),
                     data_dir,
                     log: directory.path().join(format!("m{i}.log")),
                     client_url,

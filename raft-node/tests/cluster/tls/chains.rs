@@ -238,7 +238,7 @@ fn member(kind: &Kind, openssl: &Openssl, trusted: &str) -> (Cluster, String) {
 
 #[test]
 fn dipper_and_etcd_take_the_same_clients() {
-    let Some(binary) = peers::etcd_37() else { return };
+    let binary = peers::etcd_37();
     let openssl = make();
     for kind in [Kind::Dipper, Kind::Etcd { binary }] {
         for trusted in ["ca", "one", "old", "pins"] {
@@ -317,11 +317,7 @@ fn a_cluster_and_its_clients_do_with_what_openssl_makes() {
         dipperctl.is_file(),
         "dipperctl is built with the tests of the workspace"
     );
-    let newest = peers::etcd_37().map(|etcd| etcd.with_file_name("etcdctl"));
-    let programs: Vec<_> = [Some(dipperctl), peers::etcdctl(), newest]
-        .into_iter()
-        .flatten()
-        .collect();
+    let programs = [dipperctl, peers::etcdctl(), peers::etcd_37().with_file_name("etcdctl")];
     for files in [ONE_FOR_EVERYTHING, OF_VERSION_1] {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
         for i in 0..3 {

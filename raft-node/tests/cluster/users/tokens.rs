@@ -95,7 +95,7 @@ fn takes(cluster: &Cluster, token: &str) -> bool {
 
 #[test]
 fn tokens_of_every_sign_method_are_those_of_etcd() {
-    let Some(etcd) = peers::etcd_37() else { return };
+    let etcd = peers::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     for (method, made_by) in METHODS {
         let (private, public) = key(directory.path(), method, made_by);
@@ -124,7 +124,7 @@ fn signed(claims: &Value, directory: &Path) -> String {
 
 #[test]
 fn tokens_of_others_count_when_they_do_with_etcd() {
-    let Some(etcd) = peers::etcd_37() else { return };
+    let etcd = peers::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "RS256", "genrsa 2048");
     let members = pair(

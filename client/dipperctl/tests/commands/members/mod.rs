@@ -19,23 +19,6 @@ pub fn dipper() -> PathBuf {
     Path::new(DIPPERCTL).with_file_name("dipper")
 }
 
-/// The etcd that a variable names. Without it a test is skipped, unless the environment says that it must be there.
-pub fn etcd(variable: &str) -> Option<PathBuf> {
-    let Some(etcd) = std::env::var_os(variable)
-        .map(PathBuf::from)
-        .filter(|etcd| etcd.is_file())
-    else {
-        let must = std::env::var("DIPPER_REQUIRE_PEERS").is_ok_and(|value| value == "1");
-        assert!(
-            !must,
-            "{variable} names no etcd, and DIPPER_REQUIRE_PEERS=1 says that it must be there"
-        );
-        println!("skipped: {variable} names no etcd (make test compiles one)");
-        return None;
-    };
-    Some(etcd)
-}
-
 /// What `dipperctl` says, which has to succeed.
 pub fn dipperctl(args: &[&str]) -> String {
     said(args, true)

@@ -122,15 +122,10 @@ fn file_of(directory: &Path, number: u64) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::process::command::Error;
 
     #[test]
     fn small_logs_with_known_bugs_are_caught() {
         let footprint = Footprint::begin().unwrap();
-        match prove(&footprint) {
-            Ok(()) => {}
-            Err(Error::Skipped(why)) => println!("skipped: {why}"),
-            Err(error) => panic!("{error}"),
-        }
+        prove(&footprint).unwrap();
     }
 }

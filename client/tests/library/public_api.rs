@@ -1,8 +1,7 @@
 //! A program written against version 0.1.0 of this crate. It names every public item with its full type, so a change
 //! that would break such a program is a compile error here. What is here is never edited, only added to.
 //!
-//! Not here: what the calls do (`library`). Only the requests that the builders describe are looked at.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
+//! Not here: what the calls do (`calls`). Only the requests that the builders describe are looked at.
 
 use std::time::Duration;
 

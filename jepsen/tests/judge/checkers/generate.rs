@@ -8,7 +8,7 @@
 //! Some outcomes are lost: of those some happen, some do so late, some never. What comes out is right by
 //! construction: a checker that finds something in it is wrong.
 
-use crate::random::Random;
+use super::random::Random;
 use jepsen::expectations::Expectations;
 use jepsen::history::{
     Compare, CompareResult, CompareTarget, DeleteRange, Event, NEVER, Operation, Outcome, Put, Range, Record, Request,

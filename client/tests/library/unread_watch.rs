@@ -1,7 +1,6 @@
 //! Watches that the program does not read, beside calls and watches on the same connection. The server is one of this
 //! file: its history is a function of the revision, so gigabytes of it cost nothing to make and every byte can be
 //! checked; and it counts what it sends, which is the most that can wait in the client's memory.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::{
     pin::Pin,

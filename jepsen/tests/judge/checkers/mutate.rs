@@ -2,7 +2,7 @@
 //!
 //! An operator picks a place at random and changes it. Whether that can be seen at all, brute force decides.
 
-use crate::random::Random;
+use super::random::Random;
 use jepsen::history::{Event, KeyValue, NEVER, Operation, Outcome, RangeReply, Record, Reply, Request, WatchStep};
 
 type History = Vec<Record>;

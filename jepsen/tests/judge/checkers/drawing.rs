@@ -1,6 +1,6 @@
 //! `jepsen check`: what is wrong is shrunk, drawn and said by the exit code.
 
-use crate::generate::{self, Mix, Plan, expectations};
+use super::generate::{self, Mix, Plan, expectations};
 use jepsen::checkers::check_all;
 use jepsen::history::{Outcome, Record, Reply};
 use jepsen::report::{shrink::shrink, timeline::draw};

@@ -1,6 +1,6 @@
 //! A real etcd of one or three members on loopback, for the tests of this folder. Ports come from the
 //! kernel; each member lives in a temporary directory and is ended by its own handle.
-#![allow(dead_code, reason = "each test binary uses its own part")]
+#![allow(dead_code, reason = "each test program uses its own part")]
 
 use std::{
     net::TcpListener,
@@ -33,30 +33,9 @@ fn free_ports(count: usize) -> Vec<u16> {
         .collect()
 }
 
-/// Whether `program` can be started. Without it a test is skipped, unless the environment says that it must be there.
-pub fn installed(program: &str) -> bool {
-    let found = Command::new(program)
-        .env("ETCDCTL_API", "3")
-        .arg("--help")
-        .output()
-        .is_ok();
-    if !found {
-        let must = std::env::var("DIPPER_REQUIRE_PEERS").is_ok_and(|value| value == "1");
-        assert!(
-            !must,
-            "{program} is not installed, and DIPPER_REQUIRE_PEERS=1 says that it must be"
-        );
-        println!("skipped: {program} is not installed (make test installs it)");
-    }
-    found
-}
-
 impl Cluster {
-    /// Starts etcd and waits until it answers; `None` when it is not installed.
-    pub async fn start(size: usize) -> Option<Self> {
-        if !installed("etcd") {
-            return None;
-        }
+    /// Starts etcd and waits until it answers.
+    pub async fn start(size: usize) -> Self {
         let ports = free_ports(size * 2);
         let (clients, peers) = ports.split_at(size);
         let initial: Vec<_> = peers
@@ -77,7 +56,7 @@ impl Cluster {
         members.iter_mut().for_each(Member::start);
         let cluster = Self { members };
         cluster.wait_until_ready().await;
-        Some(cluster)
+        cluster
     }
 
     pub fn endpoints(&self) -> Vec<String> {
@@ -137,7 +116,7 @@ impl Member {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        self.child = Some(child.unwrap());
+        self.child = Some(child.expect("etcd is installed: `.ci/setup test` does that"));
     }
 
     /// kill -9.
@@ -171,7 +150,7 @@ pub fn run(program: &str, endpoint: &str, args: &[&str], input: &str) -> Output 
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .unwrap();
+        .unwrap_or_else(|error| panic!("{program}: {error}: `.ci/setup test` installs what tests need"));
     // A program that does not read its input closes the pipe; that is its right.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()

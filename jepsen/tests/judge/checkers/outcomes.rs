@@ -8,7 +8,7 @@
 //! ```
 //! Only the search is asked here. Times are as if in nanoseconds.
 
-use crate::generate::expectations;
+use super::generate::expectations;
 use jepsen::checkers::{canonical, linearizable, revision};
 use jepsen::expectations::{Expectations, SearchLimits};
 use jepsen::history::{

@@ -2,9 +2,6 @@
 //!
 //! Not here: clusters. What a killed leader means is a scenario's business.
 
-// A test that meets what it does not expect ends right there.
-#![allow(clippy::unwrap_used)]
-
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -120,10 +117,10 @@ fn a_flipped_bit_is_one_bit_and_comes_back() {
 fn a_partition_drops_and_heals() {
     let name = format!("jepsen-scripts-{}", std::process::id());
     let made = Command::new("ip").args(["netns", "add", &name]).status();
-    if !made.is_ok_and(|status| status.success()) {
-        println!("skipped: no network namespaces here");
-        return;
-    }
+    assert!(
+        made.unwrap().success(),
+        "no network namespace can be made: this test needs root"
+    );
     let inside = |line: &str| {
         let mut command = Command::new("ip");
         command
@@ -161,10 +158,7 @@ fn a_clock_jumps_for_those_who_asked_for_it() {
     let directory = directory("clock");
     let file = directory.join("clock");
     let variables = script("clock").arg("--file").arg(&file).arg("--env").output().unwrap();
-    if text(&variables).contains("not installed") {
-        println!("skipped: {}", text(&variables));
-        return;
-    }
+    assert!(variables.status.success(), "{}", text(&variables));
     let jumped = script("clock")
         .arg("--file")
         .arg(&file)
@@ -195,11 +189,7 @@ fn a_small_disk_is_full_for_a_while() {
         .args(["--size", "32M"])
         .output()
         .unwrap();
-    if !made.status.success() {
-        println!("skipped: {}", text(&made));
-        fs::remove_dir_all(directory).unwrap();
-        return;
-    }
+    assert!(made.status.success(), "{}", text(&made));
     let mut filling = script("disk")
         .arg("--directory")
         .arg(&disk)

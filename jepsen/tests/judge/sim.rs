@@ -1,7 +1,7 @@
 //! The simulated world as a test: a thousand seeds, the regressions before them, every named scenario, and that
 //! a seed is a run.
 //!
-//! `JEPSEN_SEEDS=10000 cargo test --release -p dipper-jepsen --test sim` runs more of them.
+//! `JEPSEN_SEEDS=10000 .ci/cargo test --release --workspace --test judge sim::` runs more of them.
 
 use jepsen::{
     campaign::{judged, progress, regressions, run_all},

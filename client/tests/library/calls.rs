@@ -1,7 +1,4 @@
 //! The library against a real etcd: what it returns, what it retries, and what it refuses to retry.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod cluster;
 
 use std::{
     io::{Read, Write},
@@ -10,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::Cluster;
+use crate::cluster::Cluster;
 use dipper_client::{
     Client, Compare, ConnectOptions, Error, KeepAliveState, ServerError, Writes,
     etcdserverpb::{LeaseTimeToLiveRequest, response_op::Response},
@@ -19,7 +16,7 @@ use tokio::time::timeout;
 
 #[tokio::test]
 async fn put_get_delete_and_pages() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     for number in 0..25 {
         client
@@ -55,7 +52,7 @@ async fn put_get_delete_and_pages() {
 
 #[tokio::test]
 async fn a_request_is_sent_when_it_is_awaited() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let builder = Client::builder()
         .endpoints(["127.0.0.1:1"])
         .endpoints(cluster.endpoints());
@@ -77,7 +74,7 @@ async fn a_request_is_sent_when_it_is_awaited() {
 /// 48 MB in values of a megabyte, through a real server's flow control and history.
 #[tokio::test]
 async fn a_watch_that_is_not_read_holds_up_nothing_else_and_loses_nothing() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let mut unread = Vec::new();
     for _ in 0..5 {
@@ -107,7 +104,7 @@ async fn a_watch_that_is_not_read_holds_up_nothing_else_and_loses_nothing() {
 
 #[tokio::test]
 async fn a_server_without_streams_is_called() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let options = ConnectOptions {
         streams: true,
         ..ConnectOptions::default()
@@ -123,7 +120,7 @@ async fn a_server_without_streams_is_called() {
 
 #[tokio::test]
 async fn transactions_take_one_branch() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let lock = || {
         client
@@ -151,9 +148,7 @@ async fn transactions_take_one_branch() {
 
 #[tokio::test]
 async fn a_watch_resumes_on_another_member_without_gap_or_duplicate() {
-    let Some(mut cluster) = Cluster::start(3).await else {
-        return;
-    };
+    let mut cluster = Cluster::start(3).await;
     let client = cluster.client().await;
     // The watch begins at the first endpoint, which dies twice in its course.
     let watched = Client::lazy(cluster.endpoints(), ConnectOptions::default()).unwrap();
@@ -205,7 +200,7 @@ async fn a_watch_resumes_on_another_member_without_gap_or_duplicate() {
 
 #[tokio::test]
 async fn a_watch_below_the_compacted_revision_ends_with_that_revision() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     for value in ["1", "2", "3"] {
         client.put("k", value).send().await.unwrap();
@@ -228,7 +223,7 @@ async fn a_watch_below_the_compacted_revision_ends_with_that_revision() {
 
 #[tokio::test]
 async fn fragments_are_joined() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let start = client.get("x").send().await.unwrap().header.unwrap().revision + 1;
     let value = vec![7_u8; 500_000];
@@ -259,7 +254,7 @@ async fn fragments_are_joined() {
 
 #[tokio::test]
 async fn a_lease_lives_as_long_as_it_is_kept() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let lease = client.lease_grant(2).await.unwrap();
     client.put("held", "x").lease(lease.id).send().await.unwrap();
@@ -296,7 +291,7 @@ async fn a_lease_lives_as_long_as_it_is_kept() {
 
 #[tokio::test]
 async fn a_dead_first_endpoint_costs_nothing_but_time() {
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let endpoints = ["127.0.0.1:1".to_owned(), cluster.endpoints().remove(0)];
     for writes in [Writes::ToEndpoints, Writes::ToLeader] {
         let options = ConnectOptions {
@@ -312,7 +307,7 @@ async fn a_dead_first_endpoint_costs_nothing_but_time() {
 /// Given one follower, a client that follows the leader keeps writing when that follower hangs.
 #[tokio::test]
 async fn writes_follow_a_leader_that_was_not_given() {
-    let Some(cluster) = Cluster::start(3).await else { return };
+    let cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     let endpoint = cluster.members[follower].endpoint();
     let follows = Client::connect([&endpoint], ConnectOptions::default()).await.unwrap();
@@ -336,7 +331,7 @@ async fn writes_follow_a_leader_that_was_not_given() {
 
 #[tokio::test]
 async fn a_read_is_raced_against_a_member_that_hangs() {
-    let Some(cluster) = Cluster::start(3).await else { return };
+    let cluster = Cluster::start(3).await;
     let client = Client::lazy(cluster.endpoints(), ConnectOptions::default()).unwrap();
     let leader = cluster.leader().await;
     let follower = (0..3).find(|at| *at != leader).unwrap();
@@ -360,9 +355,7 @@ async fn a_read_is_raced_against_a_member_that_hangs() {
 
 #[tokio::test]
 async fn writes_go_on_after_the_leader_dies() {
-    let Some(mut cluster) = Cluster::start(3).await else {
-        return;
-    };
+    let mut cluster = Cluster::start(3).await;
     let client = cluster.client().await;
     client.put("a", "0").send().await.unwrap();
     let leader = cluster.leader().await;
@@ -380,9 +373,7 @@ async fn writes_go_on_after_the_leader_dies() {
 /// A place in a queue is a key: the member that made it, and was watched for its turn, may die.
 #[tokio::test]
 async fn a_place_in_a_queue_outlives_a_member() {
-    let Some(mut cluster) = Cluster::start(3).await else {
-        return;
-    };
+    let mut cluster = Cluster::start(3).await;
     let client = cluster.client().await;
     let mut first = client.queue("name", "", 30).await.unwrap();
     first.wait().await.unwrap();

@@ -2,13 +2,10 @@
 //! nothing else of this workspace.
 //!
 //! Not here: the upload. Cargo is kept off the network, so the program gets the versions that the workspace has.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod cluster;
 
 use std::{fs, path::Path, process::Command};
 
-use cluster::Cluster;
+use crate::cluster::Cluster;
 
 const PROGRAM: &str = r#"
 #[tokio::main(flavor = "current_thread")]
@@ -97,7 +94,7 @@ async fn a_program_builds_with_the_packaged_crate_and_runs() {
     cargo(&program, &["build", "--release"]);
     fs::remove_dir_all(outside).unwrap();
 
-    let Some(cluster) = Cluster::start(1).await else { return };
+    let cluster = Cluster::start(1).await;
     let printed = run(Command::new(target.join("release/program")).args(cluster.endpoints()));
     assert_eq!(printed, "b\"v\"\n");
 }

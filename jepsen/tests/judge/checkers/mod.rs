@@ -2,9 +2,6 @@
 //!
 //! Not here: whether the product is right; nothing of it runs.
 
-// A test that meets what it does not expect ends right there.
-#![allow(clippy::unwrap_used)]
-
 mod brute;
 mod corpus;
 mod cycles;

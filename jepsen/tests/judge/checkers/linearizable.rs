@@ -1,7 +1,7 @@
 //! The search for linearizations against brute force, against `todc-utils`, and against its own limits.
 
-use crate::brute;
-use crate::random::Random;
+use super::brute;
+use super::random::Random;
 use jepsen::checkers::linearizable::{Interval, Register, RegisterOperation, Verdict, check_partitions};
 use jepsen::expectations::SearchLimits;
 use jepsen::history::NEVER;

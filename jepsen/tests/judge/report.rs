@@ -1,9 +1,6 @@
 //! A report says what its results say, and no more: anomalies appear, what is missing is `not run`, a limit that
 //! was broken is missed.
 
-// A test that meets what it does not expect ends right there.
-#![allow(clippy::unwrap_used)]
-
 use jepsen::{
     report::{
         entry::{Written, render},

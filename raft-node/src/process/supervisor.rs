@@ -35,12 +35,13 @@ use std::{
 };
 
 use api::status::Status;
-use raft_node::{
+use slog::{Logger, error, warn};
+use tokio::time::{Interval, interval};
+
+use crate::{
     driver::Published,
     node::{Progress, Running},
 };
-use slog::{Logger, error, warn};
-use tokio::time::{Interval, interval};
 
 /// How long a message may wait for a supervisor that does not read.
 const SEND_MAX: Duration = Duration::from_millis(100);

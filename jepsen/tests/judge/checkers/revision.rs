@@ -1,6 +1,6 @@
 //! The revision and watch checkers on histories of which the truth is known.
 
-use crate::generate::{self, Mix, Plan, expectations};
+use super::generate::{self, Mix, Plan, expectations};
 use jepsen::checkers::check_all;
 use jepsen::expectations::{Expectations, Promise};
 use jepsen::history::{Record, Request};

@@ -3,8 +3,8 @@
 //! Transactions are written `0-10 ok: r x 1,2; a x 3` (lists) or `0-10 ok: r x 1; w x 2` (registers, `_` for nothing);
 //! instead of `ok`: `no` (aborted) or `?` (unknown).
 
-use crate::brute;
-use crate::random::Random;
+use super::brute;
+use super::random::Random;
 use jepsen::checkers::Anomaly;
 use jepsen::checkers::cycles::{
     ListOperation, RegisterOperation, Status, Transaction, check_lists, check_registers, elements, list_transactions,

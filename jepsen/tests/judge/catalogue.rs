@@ -3,7 +3,7 @@
 use jepsen::{scenarios::ALL, world::sim::mutant::SEEDED};
 use std::path::Path;
 
-const CATALOGUE: &str = include_str!("../CATALOGUE.md");
+const CATALOGUE: &str = include_str!("../../CATALOGUE.md");
 
 fn words() -> impl Iterator<Item = &'static str> {
     let is_part = |letter: char| letter.is_ascii_alphanumeric() || "-_./".contains(letter);

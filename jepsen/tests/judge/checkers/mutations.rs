@@ -1,9 +1,9 @@
 //! Whatever brute force can see in a broken history, the checkers see; and what it cannot, they do not claim.
 
-use crate::brute;
-use crate::generate::{self, Plan, expectations};
-use crate::mutate::OPERATORS;
-use crate::random::Random;
+use super::brute;
+use super::generate::{self, Plan, expectations};
+use super::mutate::OPERATORS;
+use super::random::Random;
 use jepsen::checkers::check_all;
 use std::collections::BTreeMap;
 

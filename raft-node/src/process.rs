@@ -1,0 +1,234 @@
+//! The process of one member: reads flags and `ETCD_*` variables, starts, and stops on a signal.
+
+mod end;
+mod supervisor;
+
+use std::{process::ExitCode, time::Duration};
+
+use host::{
+    StartError,
+    data_dir::{holds_member, oddities},
+    dns::NameServers,
+    open_files::{check_open_files, raise_open_files},
+};
+use slog::{Logger, error, info, warn};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use self::{end::end_process, supervisor::Supervisor};
+use crate::{
+    allocator,
+    config::{Config, LogFormat, LogNote, Parsed, look_up},
+    log_output::{start_log, start_log_to},
+    node::{self, Ending},
+};
+
+/// All that `dipper` does; to be called before there are threads.
+pub fn main() -> ExitCode {
+    allocator::keep_freed_memory();
+    // A thread that broke an invariant must not leave the others answering. Not in the profile: see Cargo.toml.
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        std::process::abort();
+    }));
+    let variables =
+        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    match Config::parse(std::env::args_os().skip(1), variables) {
+        Ok(Parsed::Help(text) | Parsed::Version(text)) => {
+            print!("{text}");
+            ExitCode::SUCCESS
+        }
+        Ok(Parsed::Check { config, notes }) => check(&config, &notes),
+        Ok(Parsed::Run { config, notes }) => {
+            let (logger, lines) = match start_log(&config.log) {
+                Ok(started) => started,
+                Err(refusal) => return refuse(&refusal),
+            };
+            for note in &notes {
+                note.log(&logger);
+            }
+            let code = run(&config, &logger);
+            lines.flush(Duration::from_secs(1));
+            end_process(code)
+        }
+        Err(refusal) => refuse(&refusal),
+    }
+}
+
+fn refuse(refusal: &StartError) -> ExitCode {
+    eprintln!("dipper: {refusal}");
+    ExitCode::from(refusal.exit_code() as u8)
+}
+
+/// Prints a line for each part of a start; the first refusal decides on the exit code.
+fn check(config: &Config, notes: &[LogNote]) -> ExitCode {
+    let (logger, lines) = match start_log_to(std::io::stderr(), slog::Level::Warning, LogFormat::Console) {
+        Ok(started) => started,
+        Err(refusal) => return refuse(&refusal),
+    };
+    for note in notes {
+        note.log(&logger);
+    }
+    let mut code = ExitCode::SUCCESS;
+    for (part, found) in node::check::check(config, &logger) {
+        lines.flush(Duration::from_secs(1));
+        match found {
+            Ok(words) => println!("ok: {part}: {words}"),
+            Err(refusal) if code == ExitCode::SUCCESS => code = refuse(&refusal),
+            Err(refusal) => drop(refuse(&refusal)),
+        }
+    }
+    code
+}
+
+fn run(config: &Config, logger: &Logger) -> ExitCode {
+    let supervisor = Supervisor::from_variables(|name| std::env::var_os(name), logger);
+    match start(config, supervisor, logger) {
+        Ok(running) => running,
+        Err(refusal) => {
+            if refusal.exit_code() == 0 {
+                info!(logger, "nothing to start"; "reason" => %refusal);
+            } else {
+                error!(logger, "cannot start"; "error" => %refusal);
+            }
+            refuse(&refusal)
+        }
+    }
+}
+
+fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result<ExitCode, StartError> {
+    info!(logger, "starting"; "version" => env!("CARGO_PKG_VERSION"), "etcd_api" => proto::ETCD_VERSION,
+        "name" => &config.name, "data_dir" => %config.data_dir.display());
+    check_open_files(raise_open_files()?)?;
+    for directory in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
+        for oddity in oddities(directory) {
+            warn!(logger, "a directory is not as recommended"; "directory" => %directory.display(), "why" => oddity);
+        }
+    }
+    let mut config = config.clone();
+    // Only at the first start, as with etcd: addresses may change later.
+    if !holds_member(&config.data_dir) {
+        config.discover(|name| NameServers::of_system().srv(name), |host| look_up(host, logger))?;
+        config.check_places(|host| look_up(host, logger))?;
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| StartError::unusable("main".as_ref(), "starting its runtime", &error))?;
+    let prepared = supervisor.attend(|| node::prepare(&config, logger))?;
+    // Until here a signal ends the process at once. From here on the member may lead, and hands over first.
+    let stops = {
+        let _entered = runtime.enter();
+        StopSignals::listen()
+    };
+    let running = prepared.start(&config, logger)?;
+    let code = runtime.block_on(serve_until_stopped(
+        running,
+        &config,
+        (supervisor, stops),
+        logger.clone(),
+    ));
+    // What was not waited for still uses it, and a drop would wait for that, or panic. The process ends next.
+    std::mem::forget(runtime);
+    Ok(code)
+}
+
+async fn serve_until_stopped(
+    running: node::Running,
+    config: &Config,
+    (mut supervisor, mut stops): (Supervisor, StopSignals),
+    logger: Logger,
+) -> ExitCode {
+    let ending = tokio::select! {
+        () = stops.next() => None,
+        ending = running.ending() => Some(ending),
+        never = supervisor.follow(&running, config.election_timeout) => match never {},
+    };
+    match ending {
+        Some(Ending::Dismissed | Ending::Removed(_)) => supervisor.leaving(),
+        _ => supervisor.stopping(),
+    }
+    let (code, reason) = match ending {
+        None => return stop(running, stops, logger).await,
+        Some(Ending::Dismissed) => return leave(running, supervisor, stops, logger).await,
+        Some(Ending::GivenUp(reason)) => {
+            // Its clients find the others without a failed request.
+            stop(running, stops, logger).await;
+            eprintln!("dipper: {reason}");
+            return ExitCode::FAILURE;
+        }
+        Some(Ending::Removed(says)) => {
+            let removed = StartError::removed(running.member(), &says);
+            info!(&logger, "this member ends"; "reason" => %removed);
+            (ExitCode::SUCCESS, removed.to_string())
+        }
+        Some(Ending::Broken(reason)) => {
+            error!(&logger, "this member cannot go on"; "error" => &reason);
+            (ExitCode::FAILURE, reason)
+        }
+    };
+    eprintln!("dipper: {reason}");
+    // It has a runtime of its own, which must not be dropped on this one: the end of the process ends it.
+    std::mem::forget(running);
+    code
+}
+
+/// A member that is to leave goes when the others let it, or when it is told to stop.
+async fn leave(running: node::Running, mut supervisor: Supervisor, mut stops: StopSignals, logger: Logger) -> ExitCode {
+    let member = running.member();
+    let told = logger.clone();
+    let left = tokio::spawn(async move { running.leave(&told).await });
+    tokio::select! {
+        left = left => {
+            left.expect("a panic ends the process, so it cannot be met here");
+            eprintln!("dipper: {}", StartError::removed(member, "it was dismissed, and has left"));
+        }
+        () = stops.next() => info!(logger, "told to stop before the others have let this member go"),
+        never = supervisor.wait_for_leave() => match never {},
+    }
+    ExitCode::SUCCESS
+}
+
+async fn stop(running: node::Running, mut stops: StopSignals, logger: Logger) -> ExitCode {
+    let told = logger.clone();
+    let stopped = tokio::spawn(async move { running.stop(&told).await });
+    tokio::select! {
+        stopped = stopped => {
+            stopped.expect("a panic ends the process, so it cannot be met here");
+            ExitCode::SUCCESS
+        }
+        () = tokio::time::sleep(crate::limits::STOP_MAX) => {
+            // Whatever hangs: what was acknowledged is on disk in any case.
+            error!(logger, "not stopped in time: stopping at once");
+            ExitCode::FAILURE
+        }
+        () = stops.next() => {
+            info!(logger, "told to stop a second time: stopping at once");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// SIGTERM and SIGINT, each of which ends the process by itself until this listens.
+struct StopSignals(Option<(Signal, Signal)>);
+
+impl StopSignals {
+    /// Needs a runtime around it.
+    fn listen() -> Self {
+        let (terminate, interrupt) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
+        Self(terminate.ok().zip(interrupt.ok()))
+    }
+
+    /// The next of either.
+    async fn next(&mut self) {
+        match &mut self.0 {
+            Some((terminate, interrupt)) => {
+                tokio::select! {
+                    _ = terminate.recv() => {}
+                    _ = interrupt.recv() => {}
+                }
+            }
+            None => std::future::pending().await,
+        }
+    }
+}
