@@ -23,7 +23,7 @@ use replica::{
 };
 
 use super::{ApplyTask, Published, RaftInbox, apply::Installed, scheduler::Writer};
-use crate::{inbox::Inbox, limits};
+use crate::{allocator, inbox::Inbox, limits};
 
 /// MARK follows the synced log by no more than this under load.
 const MARK_EVERY: Duration = Duration::from_millis(100);
@@ -85,6 +85,9 @@ impl<L: Log> Writer for LogWriter<L> {
         let is_short = self.written_bytes > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
         let is_over =
             self.written_bytes >= limits::SETTLE_BYTES && self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER;
+        if is_over {
+            allocator::stop_keeping();
+        }
         if is_short || is_over {
             self.written_bytes = 0;
             self.log.settle();
@@ -103,6 +106,7 @@ impl<L: Log> LogWriter<L> {
             .iter()
             .all(|group| group.entries.is_empty() && group.hard_state.is_none());
         if !is_empty {
+            allocator::keep_for_writes();
             let began = Instant::now();
             self.log.write(groups);
             self.published.time(|timings| timings.log_sync.observe(began.elapsed()));

@@ -14,6 +14,8 @@ const VALUE_BYTES: usize = 256 << 10;
 const PUTS: usize = 192;
 /// The least of the burst's memory that comes back: the ring and the caches stay, a state's memtables do not.
 const GIVEN_BACK_MIN: u64 = 24 << 20;
+/// The most that stays. The ring and the caches are about 60 MiB, and the log's memtables would be 32 more.
+const KEPT_MAX: u64 = 80 << 20;
 /// Two silences, a flush, and a second until it is noticed.
 const WITHIN: Duration = Duration::from_secs(20);
 
@@ -36,20 +38,22 @@ fn silence_after_a_burst_flushes_the_state_and_gives_memory_back() {
     assert!(unflushed(&page()) > 0.0, "it was flushed before it had a reason to be");
     let end = Instant::now() + WITHIN;
     loop {
-        let (left, given) = (unflushed(&page()), during.saturating_sub(resident()));
-        if left == 0.0 && given >= GIVEN_BACK_MIN {
+        let (left, now) = (unflushed(&page()), resident());
+        let (given, kept) = (during.saturating_sub(now), now.saturating_sub(before));
+        if left == 0.0 && given >= GIVEN_BACK_MIN && kept <= KEPT_MAX {
             println!(
                 "resident: {} MiB before, {} at the end of the burst, {} settled",
                 before >> 20,
                 during >> 20,
-                resident() >> 20
+                now >> 20
             );
             return;
         }
         assert!(
             Instant::now() < end,
-            "{left} entries are not flushed, {} MiB were given back",
-            given >> 20
+            "{left} entries are not flushed, {} MiB were given back and {} kept",
+            given >> 20,
+            kept >> 20
         );
         thread::sleep(Duration::from_millis(100));
     }
