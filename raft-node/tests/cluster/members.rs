@@ -186,12 +186,17 @@ impl Changes {
         }
         let asked = *self.here.iter().find(|member| **member != old).unwrap();
         let asked = self.cluster.client_url(asked).to_owned();
+        let rpc = Rpc::connect(&asked);
+        // A change of members that is forwarded to a dead leader has an unknown outcome. One asked for in an election waits.
+        let until = Instant::now() + Duration::from_secs(5);
+        while is_killed && rpc.status().unwrap().leader == id {
+            assert!(Instant::now() < until, "the dead member still counts as the leader");
+        }
         let new = self.cluster.lay_out_newcomer();
         let url = self.cluster.member(new).peer_url.clone();
         let added = replace(&asked, id, &url).unwrap();
         assert_eq!(replace(&asked, id, &url).unwrap().id, added.id, "asked again, the same");
         self.cluster.member_mut(new).spawn();
-        let rpc = Rpc::connect(&asked);
         await_members(&rpc, "the new member has not taken its place", |all| {
             let is_voter = |member: &Member| member.id == added.id && !member.is_learner;
             assert!(
