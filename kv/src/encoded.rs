@@ -9,11 +9,14 @@
 //! A message begins with its length, so a long answer is walked twice: the first time what is beyond the pieces is only
 //! measured. It takes no more memory than a short one.
 //!
-//! What is sorted or of the past goes the long way (`range`) and is encoded then; the answer is the same.
+//! An answer of the past has no tail: a compaction could drop its rows between the two walks. What is sorted goes the long way
+//! (`range`) and is encoded then; the answer is the same.
 
 use crate::{
     engine::{Engine, Family, Rows},
+    history::{self, Forgotten},
     range::{self, ANSWER_ROW_BYTES, At, REPLY_BYTES_MAX},
+    record::RecordRef,
     state::header,
     view::View,
     wire_row::WireRow,
@@ -66,8 +69,8 @@ impl<E: Engine> View<E> {
         let at = self.admit(request)?;
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let is_many = !matches!(range, KeyRange::Key(_)) && !range.is_empty() && !request.count_only;
-        if is_many && at == At::Latest && range::is_in_order_of_keys(request) {
-            return self.encode_latest(request, &range);
+        if is_many && range::is_in_order_of_keys(request) {
+            return self.encode_in_order(request, &range, at);
         }
         let mut rest = self.range_at(request, at)?;
         let kvs = std::mem::take(&mut rest.kvs);
@@ -82,45 +85,26 @@ impl<E: Engine> View<E> {
         Ok(EncodedRange { rest, pieces, tail })
     }
 
-    fn encode_latest(&self, request: &RangeRequest, range: &KeyRange) -> Result<EncodedRange<E>, Error> {
-        let mut walk = Walk::new(request);
-        let (mut pieces, mut from, mut tail_bytes) = (Pieces::default(), None, 0);
-        let end = range.to();
-        let bytes_max = self.share(PIECES_BYTES_MAX);
-        let add = |key: &[u8], row: &[u8]| {
-            if pieces.bytes >= bytes_max {
-                from = Some(Bytes::copy_from_slice(key));
-                return ControlFlow::Break(());
+    fn encode_in_order(&self, request: &RangeRequest, range: &KeyRange, at: At) -> Result<EncodedRange<E>, Error> {
+        let (mut walk, mut pieces) = (Walk::new(request), Pieces::default());
+        let tail = match at {
+            At::Latest => self.walk_latest(range, &mut walk, &mut pieces),
+            At::Revision(revision) => {
+                self.unless_forgotten(at, self.walk_past(range, revision, &mut walk, &mut pieces))?;
+                None
             }
-            walk.take(key, row)
-                .map_continue(|row| row.iter().for_each(|row| pieces.add(row)))
         };
-        self.visit(request, range.from(), end.as_deref(), add);
-        if let Some(from) = &from {
-            let measure = |key: &[u8], row: &[u8]| {
-                walk.take(key, row)
-                    .map_continue(|row| tail_bytes += row.map_or(0, |row| row.bytes()))
-            };
-            self.snapshot.measure(Family::Cur, from, end.as_deref(), measure);
-        }
-        let Walk {
-            rows,
-            bytes,
-            walked,
-            next,
-            ..
-        } = walk;
-        if bytes > REPLY_BYTES_MAX {
+        if walk.bytes > REPLY_BYTES_MAX {
             return Err(range::too_large(REPLY_BYTES_MAX));
         }
-        let more = next.is_some();
-        let count = match next {
+        let more = walk.next.is_some();
+        let count = match walk.next {
             Some(next) => {
-                let count = self.unless_forgotten(At::Latest, self.count(range, At::Latest))?;
-                self.keep_rest(request, At::Latest, next, count - rows as i64);
+                let count = self.unless_forgotten(at, self.count(range, at))?;
+                self.keep_rest(request, at, next, count - walk.rows as i64);
                 count
             }
-            None => walked,
+            None => walk.walked,
         };
         let rest = RangeResponse {
             header: header(self.revision()),
@@ -128,15 +112,51 @@ impl<E: Engine> View<E> {
             count,
             ..RangeResponse::default()
         };
-        let tail = from.filter(|_| tail_bytes > 0).map(|from| RangeTail {
+        let pieces = pieces.finish();
+        Ok(EncodedRange { rest, pieces, tail })
+    }
+
+    /// Encodes the first rows, and measures the others.
+    fn walk_latest(&self, range: &KeyRange, walk: &mut Walk<'_>, pieces: &mut Pieces) -> Option<RangeTail<E>> {
+        let (request, end) = (walk.request, range.to());
+        let (mut from, mut bytes) = (None, 0);
+        let bytes_max = self.share(PIECES_BYTES_MAX);
+        self.visit(request, range.from(), end.as_deref(), |key, row| {
+            if pieces.bytes >= bytes_max {
+                from = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            walk.take(key, RecordRef::read(row), |row| pieces.add(row))
+        });
+        let from = from?;
+        self.snapshot.measure(Family::Cur, &from, end.as_deref(), |key, row| {
+            walk.take(key, RecordRef::read(row), |row| bytes += row.bytes())
+        });
+        (bytes > 0).then(|| RangeTail {
             view: self.clone(),
             request: request.clone(),
             from,
-            bytes: tail_bytes,
+            bytes,
             _counts: Arc::clone(&self.shared.answering),
-        });
-        let pieces = pieces.finish();
-        Ok(EncodedRange { rest, pieces, tail })
+        })
+    }
+
+    /// Encodes all rows as they were at a revision.
+    fn walk_past(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        walk: &mut Walk<'_>,
+        pieces: &mut Pieces,
+    ) -> Result<(), Forgotten> {
+        let (rows, end) = (self.rows(), range.to());
+        for live in history::scan_at(&rows, range.from(), end.as_deref(), revision) {
+            let (key, record) = live?;
+            if walk.take(&key, record.borrowed(), |row| pieces.add(row)).is_break() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Shows the latest rows, with their values if the answer has them.
@@ -179,11 +199,11 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// A row, if it is asked for, until the answer is full.
-    fn take<'r>(&mut self, key: &'r [u8], row: &'r [u8]) -> ControlFlow<(), Option<WireRow<'r>>> {
+    /// Gives a row to `add` if it is asked for, until the answer is full.
+    fn take(&mut self, key: &[u8], record: RecordRef<'_>, add: impl FnOnce(&WireRow<'_>)) -> ControlFlow<()> {
         self.walked += 1;
-        let Some(row) = WireRow::of(self.request, key, row) else {
-            return ControlFlow::Continue(None);
+        let Some(row) = WireRow::of(self.request, key, record) else {
+            return ControlFlow::Continue(());
         };
         if self.limit.is_some_and(|limit| self.rows == limit) {
             self.next = Some(Bytes::copy_from_slice(key));
@@ -194,7 +214,8 @@ impl<'a> Walk<'a> {
         if self.bytes > REPLY_BYTES_MAX {
             return ControlFlow::Break(());
         }
-        ControlFlow::Continue(Some(row))
+        add(&row);
+        ControlFlow::Continue(())
     }
 }
 
@@ -218,7 +239,7 @@ impl<E: Engine> RangeTail<E> {
         let (request, left) = (&self.request, self.bytes);
         let bytes_max = self.view.share(TURN_BYTES);
         let see = |key: &[u8], row: &[u8]| {
-            let Some(row) = WireRow::of(request, key, row) else {
+            let Some(row) = WireRow::of(request, key, RecordRef::read(row)) else {
                 return ControlFlow::Continue(());
             };
             // What is beyond the limit was not promised.

@@ -97,6 +97,17 @@ impl Record {
         }
     }
 
+    /// The same with its value borrowed.
+    pub(crate) fn borrowed(&self) -> RecordRef<'_> {
+        RecordRef {
+            create_revision: self.create_revision,
+            modified: self.modified,
+            version: self.version,
+            lease: self.lease,
+            value: &self.value,
+        }
+    }
+
     /// The key and its record as clients see them.
     pub fn to_proto(&self, key: Bytes) -> mvccpb::KeyValue {
         mvccpb::KeyValue {

@@ -27,8 +27,7 @@ pub(crate) struct WireRow<'a> {
 
 impl<'a> WireRow<'a> {
     /// `None` if the request has a filter that the row does not pass.
-    pub(crate) fn of(request: &RangeRequest, key: &'a [u8], row: &'a [u8]) -> Option<Self> {
-        let mut record = RecordRef::read(row);
+    pub(crate) fn of(request: &RangeRequest, key: &'a [u8], mut record: RecordRef<'a>) -> Option<Self> {
         if !range::passes(request, record.create_revision, record.modified.main) {
             return None;
         }
