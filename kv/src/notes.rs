@@ -10,7 +10,8 @@
 
 #![allow(
     clippy::disallowed_types,
-    reason = "short locks that readers share; the one for a range's notes is held while they are read, which all who wait need"
+    reason = "short locks that readers share; the one for a range's notes is held while they are read, which all who wait need. \
+              Notes are found by their key and never listed, so their order does not matter"
 )]
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
 };
 use bytes::Bytes;
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{HashMap, VecDeque},
     ops::ControlFlow,
     sync::{
         Arc, Mutex, MutexGuard, RwLock,
@@ -28,8 +29,8 @@ use std::{
     },
 };
 
-/// Events that are read in order in the time that a look-up takes.
-pub(crate) const EVENTS_PER_LOOKUP: i64 = 8;
+/// Events that are read in order in the time that a look-up takes, which often reads a whole block for one of them.
+pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
 /// Events that are read in order at once. Keys that change often change soon, so their notes are in the first few steps.
 pub(crate) const STEP_EVENTS: i64 = 1 << 10;
 /// Notes that are kept of all ranges, some 30 MB.
@@ -120,7 +121,7 @@ pub(crate) struct Notes {
     from: Bytes,
     to: Option<Bytes>,
     /// The event that made the record of then, else the first one since.
-    places: RwLock<BTreeMap<Bytes, Revision>>,
+    places: RwLock<HashMap<Bytes, Revision>>,
     /// How many places there are.
     held: AtomicUsize,
     /// Up to here all events were read.

@@ -102,7 +102,10 @@ impl Rows for RocksSnapshot {
         to: Option<&[u8]>,
         mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) {
-        let (mut stored, mut room) = (self.stored(family, from, to, ReadOptions::default()), Vec::new());
+        let mut options = ReadOptions::default();
+        // Events are looked through once. Their blocks would take fresh memory in the cache, or the place of blocks with keys.
+        options.fill_cache(family != Family::Ev);
+        let (mut stored, mut room) = (self.stored(family, from, to, options), Vec::new());
         while let Some((key, row)) = stored.next() {
             let row = if is_apart(family, row) {
                 measured(row, &mut room)
