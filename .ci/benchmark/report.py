@@ -121,11 +121,12 @@ def memory(results, rows):
 
 
 def behind(lines):
-    """The rows in whose first measure even our best round is worse than etcd's median."""
+    """Where even our best round is worse than etcd's median: in the first measure of a row, or in the time of a first list."""
     for _, found in itertools.groupby(lines, lambda line: line.row.name):
-        line = next(found)
-        if line.ratio and line.ratio < 1 and not line.low <= line.theirs <= line.high:
-            yield f"{line.row.name} ({written(line.ratio)})"
+        first, *others = found
+        for line in (first, *(line for line in others if line.measure in named("first_ms"))):
+            if line.ratio and line.ratio < 1 and not line.low <= line.theirs <= line.high:
+                yield f"{line.row.name} ({line.measure}: {written(line.ratio)})"
 
 
 def markdown(results, rows, version, unsound):
