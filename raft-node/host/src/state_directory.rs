@@ -112,7 +112,8 @@ impl StateDirectory {
         Ok(Store::open(engine, options))
     }
 
-    /// How long after a flush the next one waits that would only save memory. It differs among members as their memtables do.
+    /// How long after a flush the next one waits that would only save memory or disk space. It differs among members as their
+    /// memtables do.
     pub fn flush_pause(&self) -> Duration {
         let share = self.options.memtable_bytes as f64 / memtable_bytes_max(self.options.file_bytes) as f64;
         limits::FLUSH_PAUSE.mul_f64(share)

@@ -386,11 +386,13 @@ impl ApplyThread {
         }
         let unflushed = self.store.applied().index.saturating_sub(self.flushed);
         let is_much = unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
+        let has_void = self.store.has_void();
         // Deletes give their space back once they are flushed, and they are few bytes.
-        let is_wanted = unflushed > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let is_many = self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions()
-            && self.flushed_at.elapsed() >= self.state_directory.flush_pause();
-        let is_due = is_many || is_much || is_wanted || self.store.has_void();
+        let is_wanted = (unflushed > 0 || has_void) && self.published.is_short_of_space.load(Ordering::Relaxed);
+        let is_many = self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
+        // All members apply a compaction at the same moment. If they all flushed then, no majority would be quick.
+        let has_paused = self.flushed_at.elapsed() >= self.state_directory.flush_pause();
+        let is_due = is_much || is_wanted || (has_paused && (is_many || has_void));
         let is_over = self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
         if is_due || is_over {
             self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
