@@ -10,7 +10,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    io,
+    sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant},
 };
@@ -24,7 +25,7 @@ use proto::{
 };
 use serde_json::{Value, json};
 use slog::{error, warn};
-use tokio::time::sleep;
+use tokio::{sync::oneshot, time::sleep};
 
 use super::serves;
 use crate::{driver::View, limits, node::Node};
@@ -158,10 +159,17 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     if !serves(&node).await {
         return;
     }
+    let reader = loop {
+        match RowReader::start() {
+            Ok(reader) => break reader,
+            Err(error) => warn!(node.logger, "cannot start a thread to read all keys"; "error" => %error),
+        }
+        sleep(limits::ROWS_CHECKED_EVERY_MIN).await;
+    };
     loop {
         let began = Instant::now();
         // What is wrong stays wrong: a second look tells a state from a slip of the machine.
-        if !are_rows_sound(&node).await && !are_rows_sound(&node).await {
+        if !reader.are_sound(node.latest()).await && !reader.are_sound(node.latest()).await {
             error!(
                 node.logger,
                 "the keys of this member are not what was written: its disk or its memory has changed them, or \
@@ -180,23 +188,41 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     }
 }
 
-async fn are_rows_sound(node: &Node) -> bool {
-    let view = node.latest();
-    let read = priority::run_behind("integrity", move || {
-        let mut began = Instant::now();
-        view.are_rows_sound(|| {
-            // The disk and the processor are for clients.
-            thread::sleep(began.elapsed());
-            began = Instant::now();
-        })
-    });
-    match read {
-        Ok(read) => read.await.unwrap_or(true),
-        Err(error) => {
-            warn!(node.logger, "cannot start a thread to read all keys"; "error" => %error);
-            true
-        }
+/// The thread that reads all keys; it ends when this is dropped.
+///
+/// One thread does all checks. The C library gives new threads its heaps in turn, and a heap keeps what was freed in it: with a
+/// thread for each check, every heap would come to keep the megabytes that a check reads ahead.
+struct RowReader(mpsc::SyncSender<(Arc<View>, oneshot::Sender<bool>)>);
+
+impl RowReader {
+    fn start() -> io::Result<Self> {
+        // One check at a time.
+        let (checks, wanted) = mpsc::sync_channel(1);
+        let reader = Self(checks);
+        priority::run_behind("integrity", move || {
+            for (view, verdict) in wanted {
+                // The member may have stopped meanwhile.
+                let _ = verdict.send(read_rows(&view));
+            }
+        })?;
+        Ok(reader)
     }
+
+    async fn are_sound(&self, view: Arc<View>) -> bool {
+        let (verdict, is_sound) = oneshot::channel();
+        let asked = self.0.try_send((view, verdict));
+        assert!(asked.is_ok(), "the thread has taken the last check, and waits for more");
+        is_sound.await.expect("the thread answers: a panic ends the process")
+    }
+}
+
+fn read_rows(view: &View) -> bool {
+    let mut began = Instant::now();
+    view.are_rows_sound(|| {
+        // The disk and the processor are for clients.
+        thread::sleep(began.elapsed());
+        began = Instant::now();
+    })
 }
 
 /// Resolves when the others go on without this member's state.
