@@ -76,7 +76,8 @@ impl Client {
         .await
     }
 
-    /// As [`Client::compact`], with every field: `physical` waits until the space is really free.
+    /// As [`Client::compact`], with every field: with `physical`, etcd answers only when the old versions are gone from its
+    /// file. Dipper does not wait: it frees the space in the background.
     pub async fn compact_with(&self, request: CompactionRequest) -> Result<CompactionResponse, Error> {
         self.write(|endpoint, attempt| async move { kv(&endpoint).compact(request_under(request, attempt)).await })
             .await

@@ -397,7 +397,7 @@ impl Del {
 pub struct Compaction {
     /// Revision
     args: Vec<String>,
-    /// Wait until the space is free
+    /// Let etcd answer only when the old versions are gone; Dipper frees their space in the background
     #[arg(long)]
     physical: bool,
 }
