@@ -128,6 +128,9 @@ pub const LOG_LINES_QUEUED_MAX: usize = 4096;
 // Peers.
 /// How long a dial may take: members are near each other, and an unanswered SYN tells nothing for seconds.
 pub const PEER_DIAL: Duration = Duration::from_millis(300);
+/// Dials without a pause after a stream has ended: a refusal says that the peer's process has. The kernel closes its port after its
+/// streams, so the first dial is often taken and reset, and only the second refused.
+pub const PEER_DIALS_AT_ONCE: u32 = 2;
 /// The pause after the first failed dial: a peer that refuses at once must not make us spin.
 pub const PEER_REDIAL_MIN: Duration = Duration::from_millis(50);
 /// The longest pause between dials: a member that comes back is heard within one election.

@@ -5,6 +5,7 @@ use proto::{
     Error,
     node::{Command, Forward, Lane, LeaseExpire, command::Op, peer_request::Body as RequestBody},
 };
+use raft::eraftpb::Message;
 
 use super::{
     Answer, Time,
@@ -28,6 +29,8 @@ pub(super) struct Leaders<W> {
     /// The term whose entries name the forwarded writes that they hold, as its leader has said.
     pub(super) names_origins_in: u64,
     pub(super) vacancy: Option<Vacancy>,
+    /// The last request for a pre-vote that came while this member had a leader.
+    pub(super) early_pre_vote: Option<Message>,
     /// Who resigned last, and in which term.
     pub(super) resigned: (u64, u64),
     /// Why this member is about to lead no more, and since when.
@@ -47,6 +50,7 @@ impl<W> Default for Leaders<W> {
             heard_at: Time::ZERO,
             names_origins_in: 0,
             vacancy: None,
+            early_pre_vote: None,
             resigned: (0, 0),
             leaving: None,
             handed_over_at: None,

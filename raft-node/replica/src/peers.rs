@@ -70,6 +70,11 @@ impl<W, R: LogReader> Replica<W, R> {
             | MessageType::MsgSnapshot => {}
             // On its way since before a leader resigned: it would be followed again.
             MessageType::MsgAppend | MessageType::MsgHeartbeat if self.leaders.resigned == (from, message.term) => {}
+            // It gets no answer now, and one as soon as that leader is known to be lost.
+            MessageType::MsgRequestPreVote if self.leader() != 0 => {
+                self.leaders.early_pre_vote = Some(message.clone());
+                self.step_raft(now, message);
+            }
             _ => self.step_raft(now, message),
         }
     }

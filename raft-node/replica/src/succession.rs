@@ -92,6 +92,10 @@ impl<W, R: LogReader> Replica<W, R> {
         left.retain(|voter| *voter != leader);
         let turn = Stagger::turn(self.id, &left, term);
         self.raw.raft.become_follower(term, INVALID_ID);
+        // Who knew it a moment sooner has asked already. To raft this is a message that took long, and a pre-vote binds nobody.
+        if let Some(asked) = self.leaders.early_pre_vote.take() {
+            self.step_raft(self.now, asked);
+        }
         self.leaders.vacancy = Some(Vacancy::new(term, self.now, turn, left.len()));
         self.stand_in_turn();
     }

@@ -50,6 +50,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
     let queue = link.queue(lane).expect("only lanes with a queue are kept open");
     let mut pause = limits::PEER_REDIAL_MIN;
     let mut last_failure = String::new();
+    let mut dials_at_once = 0;
     loop {
         let began = Instant::now();
         let mut was_open = false;
@@ -70,7 +71,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                     local.sink.removed(reason.clone());
                 }
                 if !matches!(error, DialError::Unreachable(_) | DialError::Closed(_)) {
-                    pause = limits::PEER_REFUSED;
+                    (pause, dials_at_once) = (limits::PEER_REFUSED, 0);
                 }
                 error.to_string()
             }
@@ -91,7 +92,10 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
             pause = limits::PEER_REDIAL_MIN;
         }
         if was_open && !link.is_finishing() && began.elapsed() > limits::PEER_REDIAL_MIN {
-            // If the peer's process has ended, the next dial says so.
+            dials_at_once = limits::PEER_DIALS_AT_ONCE;
+        }
+        if dials_at_once > 0 {
+            dials_at_once -= 1;
             continue;
         }
         wait(queue, pause).await;

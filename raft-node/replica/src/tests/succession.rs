@@ -55,6 +55,19 @@ fn a_leader_whose_process_ended_is_replaced_at_once() {
 }
 
 #[test]
+fn no_time_is_lost_because_one_member_learns_of_the_end_later() {
+    for order in [[2, 3], [3, 2]] {
+        let mut trio = Trio::led();
+        for id in order {
+            trio.ask(id, Input::Gone { member: 1 });
+            trio.settle_if(|sent| sent.from != 1 && sent.to != 1);
+        }
+        let roles = order.map(|id| trio.status(id).role);
+        assert!(roles.contains(&Role::Leader), "{order:?} are {roles:?}");
+    }
+}
+
+#[test]
 fn one_broken_link_deposes_nobody() {
     for witness in [2, 3] {
         let mut trio = Trio::led();
