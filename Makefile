@@ -76,13 +76,13 @@ judge: setup ## simulated seeds with debug assertions, traces compared with the 
 		$(CARGO_TARGET_DIR)/$$profile/jepsen sim --seed $$seed | tail -n 1 > $(CARGO_TARGET_DIR)/trace-$$profile; done; \
 		cmp $(CARGO_TARGET_DIR)/trace-release $(CARGO_TARGET_DIR)/trace-judge || exit 1; done
 
-# The members are those of the tests' build. Results stay outside of the clone, a directory for each commit: `make judge-full
-# FULL=--resume` goes on, FULL="--part sim" runs a part. The report is written whatever they are.
-RESULTS = $(CARGO_TARGET_DIR)/judge-results/$$(git rev-parse --short=12 HEAD)
-judge-full: ## the whole judge and its report, within an hour on a quiet machine (needs root)
+# The members are those that are shipped: the tests' build does too few operations in the time. Results stay outside of the clone, a
+# directory for each commit: `make judge-full FULL=--resume` goes on, FULL="--part sim" runs a part. The report is written whatever they are.
+RESULTS = $(CARGO_TARGET_DIR)/judge-results/$(shell git rev-parse --short=12 HEAD)
+judge-full: build ## the whole judge and its report, within an hour on a quiet machine (needs root)
 	@.ci/setup test
 	$(BUILD_TESTED)
-	well=0; $(RELEASE)/jepsen full --dir $(RESULTS) $(FULL) || well=$$?; \
+	well=0; $(RELEASE)/jepsen full --dipper $(BIN)/dipper --dir $(RESULTS) $(FULL) || well=$$?; \
 		$(RELEASE)/jepsen report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
 
 sim: setup ## a thousand simulated seeds, and how many cluster-hours a CPU-hour gives
