@@ -93,7 +93,9 @@ impl<W, R: LogReader> Replica<W, R> {
         let turn = Stagger::turn(self.id, &left, term);
         self.raw.raft.become_follower(term, INVALID_ID);
         // Who knew it a moment sooner has asked already. To raft this is a message that took long, and a pre-vote binds nobody.
-        if let Some(asked) = self.leaders.early_pre_vote.take() {
+        if let Some(asked) = self.leaders.early_pre_vote.take()
+            && !self.members.is_removed(asked.from)
+        {
             self.step_raft(self.now, asked);
         }
         self.leaders.vacancy = Some(Vacancy::new(term, self.now, turn, left.len()));
