@@ -156,7 +156,9 @@ impl World {
         for id in now.iter().filter(|id| !before.contains(id)) {
             let newcomer = index_of(*id);
             self.nodes[newcomer].place = Place::Newcomer;
-            let delay = self.rng.between(MS, 2 * S);
+            // A voter whose machine comes late is a fault, too: one of two leaves the other without a majority.
+            let late = if self.is_faulty { 2 * S } else { 10 * MS };
+            let delay = self.rng.between(MS, late);
             self.after(delay, Event::Start(newcomer));
         }
         for id in before.iter().filter(|id| !now.contains(id)) {
