@@ -78,6 +78,9 @@ struct Sizes {
     /// Seconds of each real scenario.
     #[arg(long, default_value_t = 20)]
     scenario_seconds: u64,
+    /// Real scenarios with faults run a second time while they have fewer operations.
+    #[arg(long, default_value_t = targets::REAL_OPERATIONS)]
+    real_operations: u64,
     /// Only real scenarios whose name contains this.
     #[arg(long, default_value = "")]
     only: String,

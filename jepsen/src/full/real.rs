@@ -3,6 +3,7 @@
 use super::{Session, Sizes, bar, keep};
 use crate::{
     checkers::Anomaly,
+    report::targets::Results,
     results::{Failover, Line, Part, Real, Steady},
     tally,
     world::process::{
@@ -26,6 +27,9 @@ pub const SECONDS_PER_FAILOVER: f64 = 4.0;
 pub const SECONDS_AROUND: f64 = 4.0;
 /// Anomalies of different names that a line tells; all are counted.
 const FIRST_MAX: usize = 5;
+/// Of each scenario, and of those that run a second time.
+const SEED: u64 = 1;
+const SEED_AGAIN: u64 = 2;
 
 /// The full set, and the one that must be seen to fail.
 pub fn chosen(sizes: &Sizes) -> Vec<Scenario> {
@@ -107,9 +111,19 @@ impl Session<'_> {
         let system = self.system()?;
         let scenarios = chosen(&self.full.sizes);
         let bar = bar(Part::Process, scenarios.len() as u64);
-        for scenario in scenarios {
-            let is_done = |line: &Line| matches!(line, Line::Real(real) if real.name == scenario.name);
-            if self.book.lines.iter().any(is_done) {
+        // How many operations a scenario has depends on the disk. While they are too few, those with faults run once more.
+        let has_faults = |scenario: &&Scenario| scenario.fault != Fault::None && !scenario.must_fail;
+        let again = scenarios
+            .iter()
+            .filter(has_faults)
+            .map(|scenario| (scenario, SEED_AGAIN));
+        for (scenario, seed) in scenarios.iter().map(|scenario| (scenario, SEED)).chain(again) {
+            let results = Results::of(&self.book.lines);
+            if seed == SEED_AGAIN && results.operations_under_faults() >= self.full.sizes.real_operations {
+                break;
+            }
+            let is_it = |real: &&Real| real.name == scenario.name && real.seed == seed;
+            if results.real.iter().any(is_it) {
                 bar.inc(1);
                 continue;
             }
@@ -117,7 +131,7 @@ impl Session<'_> {
                 break;
             }
             bar.set_message(scenario.name);
-            let real = self.scenario(&scenario, &system)?;
+            let real = self.scenario(scenario, &system, seed)?;
             bar.suspend(|| println!("{:28} {}", real.name, told(&real)));
             self.book.append(Line::Real(Box::new(real)))?;
             bar.inc(1);
@@ -126,8 +140,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn scenario(&self, scenario: &Scenario, system: &System) -> Result<Real, String> {
-        const SEED: u64 = 1;
+    fn scenario(&self, scenario: &Scenario, system: &System, seed: u64) -> Result<Real, String> {
         let began = Instant::now();
         let real = Real {
             name: scenario.name.to_owned(),
@@ -135,11 +148,11 @@ impl Session<'_> {
             fault: format!("{:?}", scenario.fault),
             members: scenario.members as u64,
             seconds: scenario.seconds,
-            seed: SEED,
+            seed,
             must_fail: scenario.must_fail,
             ..Real::default()
         };
-        let real = match scenario.run(system, SEED) {
+        let real = match scenario.run(system, seed) {
             Ok(run) => {
                 let is_calm = run.faults == 0 && scenario.fault != Fault::None;
                 Real {
@@ -165,7 +178,8 @@ impl Session<'_> {
     fn ran(&self, real: Real, run: &Run) -> Result<Real, String> {
         let kept = match run.anomalies.first() {
             Some(first) if !real.must_fail => {
-                let kept = keep::real(self.book.directory(), &real.name, &run.history, first);
+                let name = format!("{}-seed-{}", real.name, real.seed);
+                let kept = keep::real(self.book.directory(), &name, &run.history, first);
                 Some(kept.map_err(|error| error.to_string())?)
             }
             _ => None,

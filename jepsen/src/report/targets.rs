@@ -9,6 +9,7 @@ use crate::{
     world::{process::failover::Case, sim::mutant::SEEDED},
 };
 use clap::ValueEnum as _;
+use std::collections::BTreeSet;
 
 /// Simulated seeds of [`LONG_SECONDS`].
 pub const SEEDS: u64 = 10_000;
@@ -98,6 +99,12 @@ impl<'a> Results<'a> {
     /// Those that are no test of the checkers.
     pub fn judged(&self) -> impl Iterator<Item = &'a Real> {
         self.real.iter().copied().filter(|real| !real.must_fail)
+    }
+
+    /// Of real scenarios; those of calm ones do not count.
+    pub fn operations_under_faults(&self) -> u64 {
+        let under_faults = self.judged().filter(|real| real.faults > 0);
+        under_faults.map(|real| real.total.operations).sum()
     }
 
     /// Anomalies of both worlds; a failing seed or simulated scenario counts as one.
@@ -232,10 +239,10 @@ fn real(results: &Results) -> Vec<Target> {
     let ended = judged
         .iter()
         .filter(|real| real.error.is_none() && real.skipped.is_none());
-    let ended = ended.count() as u64;
-    let without = judged.len() as u64 - ended;
-    let under_faults = judged.iter().filter(|real| real.faults > 0);
-    let operations: u64 = under_faults.map(|real| real.total.operations).sum();
+    let without = judged.len() - ended.clone().count();
+    // One that ran twice counts once.
+    let ended = ended.map(|real| &real.name).collect::<BTreeSet<_>>().len() as u64;
+    let operations = results.operations_under_faults();
     let anomalies: u64 = judged.iter().map(|real| real.anomalies).sum();
     let broken: Vec<&&Real> = results.real.iter().filter(|real| real.must_fail).collect();
     let seen = broken.iter().filter(|real| real.anomalies > 0).count();

@@ -317,6 +317,20 @@ fn calm_operations_are_no_operations_under_faults() {
     assert_eq!(missed(&calm), ["real operations in scenarios with faults: missed"]);
 }
 
+#[test]
+fn a_scenario_that_ran_twice_counts_once_and_its_operations_twice() {
+    let twice = changed(|line| match line {
+        Line::Real(real) if real.name.as_str() > "kill-2" && !real.must_fail => {
+            (real.name, real.seed) = ("kill-0".to_owned(), 2);
+        }
+        _ => {}
+    });
+    assert_eq!(
+        missed(&twice),
+        ["scenarios with real processes that came to a verdict: missed"]
+    );
+}
+
 /// Every tag that is opened is closed, in order; attributes are quoted.
 fn assert_well_formed(text: &str) {
     let mut open: Vec<&str> = Vec::new();
