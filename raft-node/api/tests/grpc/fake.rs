@@ -393,6 +393,15 @@ pub struct Served {
     pub handle: Option<ServerHandle>,
 }
 
+fn channel_to(address: std::net::SocketAddr) -> Channel {
+    Endpoint::from_shared(format!("http://{address}"))
+        .unwrap()
+        // h2 forgets most streams that it gave up, takes the frames that were on their way to them for the server's
+        // errors, and closes the connection after 1,024. Tests drop thousands of streams at once.
+        .http2_max_local_error_reset_streams(None)
+        .connect_lazy()
+}
+
 impl Served {
     pub fn start() -> Self {
         Self::with(limits(), 64 << 20)
@@ -423,22 +432,17 @@ impl Served {
             2,
         )
         .unwrap();
-        let channel = Endpoint::from_shared(format!("http://{address}"))
-            .unwrap()
-            .connect_lazy();
         Self {
             fake,
             counters,
-            channel,
+            channel: channel_to(address),
             address,
             handle: Some(handle),
         }
     }
 
     pub fn another_channel(&self) -> Channel {
-        Endpoint::from_shared(format!("http://{}", self.address))
-            .unwrap()
-            .connect_lazy()
+        channel_to(self.address)
     }
 
     /// The same server; whoever holds the handle stops it.
