@@ -8,8 +8,10 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/dipper-target
 CARGO := .ci/cargo
 BIN := $(CARGO_TARGET_DIR)/dist
 RELEASE := $(CARGO_TARGET_DIR)/release
+JEPSEN := $(CARGO_TARGET_DIR)/sim/jepsen
 # The binaries for tests. Examples bring the features of the tests' dependencies with them: without, all is compiled twice.
 BUILD_TESTED := $(CARGO) build --release --workspace --bins --examples
+BUILD_JEPSEN := $(CARGO) build --profile sim -p dipper-jepsen
 TEST := $(CARGO) test --release --workspace
 
 .PHONY: help setup build dist run test test-builds test-simulated test-full lint judge judge-full sim bench bench-large bench-nodes bench-backup bench-flood curve soak \
@@ -81,13 +83,13 @@ judge: setup ## simulated seeds with debug assertions, traces compared with the 
 RESULTS = $(CARGO_TARGET_DIR)/judge-results/$(shell git rev-parse --short=12 HEAD)
 judge-full: build ## the whole judge for an hour on a quiet machine, and its report (needs root)
 	@.ci/setup test
-	$(BUILD_TESTED)
-	well=0; $(RELEASE)/jepsen full --dipper $(BIN)/dipper --dir $(RESULTS) $(FULL) || well=$$?; \
-		$(RELEASE)/jepsen report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
+	$(BUILD_JEPSEN)
+	well=0; $(JEPSEN) full --dipper $(BIN)/dipper --dir $(RESULTS) $(FULL) || well=$$?; \
+		$(JEPSEN) report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
 
 sim: setup ## a thousand simulated seeds, and how many cluster-hours a CPU-hour gives
-	$(BUILD_TESTED)
-	$(RELEASE)/jepsen sim --seeds 0..1000 --jobs 2
+	$(BUILD_JEPSEN)
+	$(JEPSEN) sim --seeds 0..1000 --jobs 2
 
 test-packages: dist ## installs and runs the packages in a clean Debian, with and without systemd (needs root)
 	@.ci/setup packages

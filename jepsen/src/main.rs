@@ -4,6 +4,10 @@ use clap::Parser;
 use jepsen::commands::Command;
 use std::process::ExitCode;
 
+/// The C library's takes a fifth of a simulation.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The judge: runs workloads and faults against a cluster, and says whether anything was lost.
 #[derive(Parser)]
 #[command(name = "jepsen", version)]

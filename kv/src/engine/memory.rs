@@ -22,8 +22,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-/// Rows that a scan copies out per turn, so that it does not hold the lock while its caller works.
-const SCAN_PAGE_ROWS: usize = 128;
+/// Rows that a scan copies out per turn, so that it does not hold the lock while its caller works. Most callers stop after a
+/// few, so pages begin small and double.
+const FIRST_PAGE_ROWS: usize = 2;
+const PAGE_ROWS_MAX: usize = 128;
 
 type Versions = Vec<(u64, Option<Bytes>)>;
 
@@ -178,10 +180,12 @@ impl Rows for MemorySnapshot {
 
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
         let mut from = Some(Bytes::copy_from_slice(from));
+        let mut most = FIRST_PAGE_ROWS;
         let pages = std::iter::from_fn(move || {
             let start = from.take()?;
-            let (page, next) = lock(&self.tables).page(family, &start, to, self.sequence);
+            let (page, next) = lock(&self.tables).page(family, (&start, to), most, self.sequence);
             from = next;
+            most = PAGE_ROWS_MAX.min(2 * most);
             Some(page)
         });
         pages.flatten()
@@ -228,14 +232,20 @@ impl Tables {
         }
     }
 
-    /// Some rows from `from` on, and where to go on.
-    fn page(&self, family: Family, from: &Bytes, to: Option<&[u8]>, sequence: u64) -> (Vec<Row>, Option<Bytes>) {
+    /// At most so many rows from `from` on, and where to go on.
+    fn page(
+        &self,
+        family: Family,
+        (from, to): (&Bytes, Option<&[u8]>),
+        most: usize,
+        sequence: u64,
+    ) -> (Vec<Row>, Option<Bytes>) {
         let mut rows = Vec::new();
         for (key, versions) in self.rows[family as usize].range(from.clone()..) {
             if to.is_some_and(|to| key.as_ref() >= to) {
                 break;
             }
-            if rows.len() == SCAN_PAGE_ROWS {
+            if rows.len() == most {
                 return (rows, Some(key.clone()));
             }
             if let Some(value) = visible(versions, sequence) {
