@@ -17,7 +17,7 @@ pub enum Command {
     Check(judge_file::Check),
     /// Shows that bugs which were put in on purpose are seen.
     Mutants(seeded::Mutants),
-    /// Runs all of the above within an hour, and writes down what was found.
+    /// Runs all of the above within two hours, and writes down what was found.
     Full(full::Full),
     /// Makes a page and a table from what `full` has written.
     Report(report::entry::Write),

@@ -1,4 +1,4 @@
-//! `jepsen full`: the whole judge, planned to end within an hour on two cores.
+//! `jepsen full`: the whole judge, planned to end within two hours on two cores.
 //!
 //! ```text
 //!   steady  ->  failover  ->  process  ->  mutants  ->  sim        each result: a line on the terminal,
@@ -41,7 +41,7 @@ pub struct Full {
     #[arg(long)]
     resume: bool,
     /// When this is over nothing new begins; what is missing then is missed.
-    #[arg(long, default_value_t = 60.0)]
+    #[arg(long, default_value_t = 120.0)]
     minutes_cap: f64,
     /// The member's binary [default: dipper beside this program]
     #[arg(long)]

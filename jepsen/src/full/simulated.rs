@@ -19,8 +19,8 @@ use std::{
 /// Seeds of one line of the results.
 const BATCH: u64 = 250;
 /// As measured; for the plan only.
-const OPERATIONS_PER_SEED: u64 = 3_100;
-const CPU_SECONDS_PER_SEED: f64 = 0.16;
+const OPERATIONS_PER_SEED: u64 = 3_600;
+const CPU_SECONDS_PER_SEED: f64 = 0.42;
 
 /// How long it will take.
 pub fn seconds(sizes: &Sizes, jobs: usize) -> f64 {
