@@ -5,7 +5,7 @@ Kubernetes does. Prints each minute's resident memory of each member, and draws 
 the slow operations and what a bystander saw stay beside the picture.
 """
 
-import argparse, json, pathlib, shutil, subprocess, sys, time
+import argparse, json, os, pathlib, shutil, subprocess, sys, time
 
 from cluster import Cluster
 from drawing import chart
@@ -35,14 +35,18 @@ def main():
         length = ["--seconds", str(60 * options.minutes)]
 
         def begin(*arguments):
-            with open(cluster.directory / f"slow-{arguments[0]}.log", "w") as told:
-                command = bench.command("bench", *arguments, *length)
-                running.append((arguments, subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=told)))
+            # In memory: a load that waits for the members' disk to tell of a slow operation makes its next ones slow.
+            told = open(os.memfd_create("slow"), "w+")
+            command = bench.command("bench", *arguments, *length)
+            running.append((arguments[0], subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=told), told))
         third = ["--rate", str(options.rate // 3), "--slow", f"{SLOW_MS}ms"]
         begin("mix", "--clients", "100", "--conns", "10", "--reads", "50", *third, *PUT)
         begin("put", "--clients", "300", "--conns", "3", "--stream", *third, *PUT)
         begin("txn", "--clients", "300", "--conns", "5", *third, "--val-size", "1024", "--key-space-size", "20000")
         begin("watch", "--watchers", "200", "--streams", "20", "--rate", "10")
+        # They have their threads by then.
+        time.sleep(1)
+        bystander.look_at([process.pid for _, process, _ in running], cluster.pids())
         curves = {f"member {i}": [] for i in range(3)}
         began = time.monotonic()
         revision = 0
@@ -58,15 +62,18 @@ def main():
                     bench.run("compaction", str(revision))
                 revision = bench.ctl("get", "!")["header"]["revision"]
         failed = False
-        for arguments, process in running:
+        for name, process, _ in running:
             text, _ = process.communicate(timeout=120)
             line = text.strip().splitlines()[-1] if text.strip() else "no result"
-            print(f"{arguments[0]}: {line}")
+            print(f"{name}: {line}")
             failed |= process.returncode != 0 or '"errors":{}' not in line.replace(" ", "")
     finally:
-        for _, process in running:
+        for name, process, told in running:
             process.kill()
             process.wait()
+            with told:
+                told.seek(0)
+                (kept / f"soak-slow-{name}.log").write_text(told.read())
         bystander.stop()
         # Whoever wonders about a figure wants to read what the members said.
         for log in cluster.directory.glob("*.log"):

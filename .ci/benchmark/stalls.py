@@ -1,11 +1,12 @@
 """Why operations of `make soak` were slow. Those that overlap are one stall. Each is held against what a bystander saw of the
 machine at that time, and against what the members logged. Times are milliseconds since 1970."""
 
-import collections, datetime, json, os, re, threading, time
+import collections, datetime, json, os, pathlib, re, threading, time
 
 SLOW_MS = 100
 Stall = collections.namedtuple("Stall", "begin end operations longest")
 NO_PROCESSOR, NO_DISK = "a bystander got no processor either", "a bystander waited for the disk, too"
+NOT_RUN = "a thread that sends or serves requests waited for a processor"
 PHASES = {
     "queue_ms": "a member waited for the batch before",
     "log_sync_ms": "a member synced its log",
@@ -17,17 +18,49 @@ PHASES = {
 
 
 class Bystander:
-    """Sleeps, and syncs one block of a file beside those of the members, again and again; notes when either takes long."""
+    """Sleeps, and syncs one block of a file beside those of the members, again and again; notes when either takes long.
+
+    It sleeps on each core: the host of a virtual machine takes them away one by one."""
 
     NOTED_MS = 20
 
     def __init__(self, directory):
         self.seen, self.over = [], threading.Event()
         self.file = os.open(directory / "bystander", os.O_CREAT | os.O_WRONLY)
-        tries = {NO_PROCESSOR: (lambda: time.sleep(0.005), 0), NO_DISK: (self.sync, 0.02)}
-        self.threads = [threading.Thread(target=self.repeat, args=(cause, *how)) for cause, how in tries.items()]
-        for thread in self.threads:
-            thread.start()
+        self.threads = []
+        self.begin(self.repeat, NO_DISK, self.sync, 0.02)
+        for core in os.sched_getaffinity(0):
+            self.begin(self.sleep_on, core)
+
+    def begin(self, work, *arguments):
+        self.threads.append(threading.Thread(target=work, args=arguments))
+        self.threads[-1].start()
+
+    def sleep_on(self, core):
+        os.sched_setaffinity(0, {core})
+        self.repeat(NO_PROCESSOR, lambda: time.sleep(0.01), 0)
+
+    def look_at(self, loads, members):
+        """Notes from now on when the kernel keeps a thread of these processes waiting, outside of the phases that members log."""
+        threads = lambda pids: [thread for pid in pids for thread in pathlib.Path(f"/proc/{pid}/task").iterdir()]
+        serving = [thread for thread in threads(members) if (thread / "comm").read_text().startswith("grpc")]
+        self.begin(self.note_waits, [os.open(thread / "schedstat", os.O_RDONLY) for thread in threads(loads) + serving])
+
+    def note_waits(self, files):
+        waited = {}
+        while not self.over.wait(self.NOTED_MS / 1000):
+            end = 1000 * time.time()
+            for file in files:
+                try:
+                    in_all = int(os.pread(file, 100, 0).split()[1]) / 1e6
+                except ProcessLookupError:
+                    continue
+                # The kernel adds a wait when it is over.
+                since, waited[file] = in_all - waited.get(file, in_all), in_all
+                if since >= self.NOTED_MS:
+                    self.seen.append((NOT_RUN, end - since, end))
+        for file in files:
+            os.close(file)
 
     def sync(self):
         os.pwrite(self.file, bytes(4096), 0)
@@ -86,10 +119,11 @@ def explain(slow, seen, logs):
     late = [(int(sent), int(end)) for sent, end in re.findall(r"slow: due \d+ sent (\d+) answered (\d+)", slow)]
     held_up = [(sent, end) for sent, end in late if end - sent > SLOW_MS]
     by_cause, members = collections.defaultdict(list), list(logged(logs))
-    # Who has no processor waits for the disk, too.
-    starved = [one for one in seen if one[0] == NO_PROCESSOR]
+    of = lambda *causes: [one for one in seen if one[0] in causes]
+    # Who has no processor waits for the disk, too. Threads wait for one in most stalls, so that comes last.
+    witnesses = of(NO_PROCESSOR), of(NO_PROCESSOR, NO_DISK), members, of(NOT_RUN)
     for stall in stalls(held_up):
-        by_cause[cause(stall, starved, seen, members)].append(stall)
+        by_cause[cause(stall, *witnesses)].append(stall)
     text = [f"| while operations took more than {SLOW_MS} ms | stalls | operations | longest, ms |", "|---|---|---|---|"]
     for name, found in by_cause.items():
         text.append(f"| {name or 'NOT EXPLAINED'} | {len(found)} | {sum(one.operations for one in found):,} | "

@@ -320,7 +320,9 @@ impl Worker {
             };
             if self.plan.settings.slow.is_some_and(|slow| due.elapsed() > slow) {
                 let [due, sent, answered] = [due, sent, Instant::now()].map(unix_ms);
-                eprintln!("slow: due {due} sent {sent} answered {answered}");
+                // Standard error has no buffer: each piece of a format would be a system call, while the other clients wait.
+                let line = format!("slow: due {due} sent {sent} answered {answered}\n");
+                eprint!("{line}");
             }
             let mut seen = self.seen.lock().expect("nothing that holds it panics");
             match done {
