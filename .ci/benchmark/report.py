@@ -25,6 +25,8 @@ MEASURES = {
 }
 # What every row has that loads the members, beside its own measures.
 COSTS = ("client_cpu_us_per_op", "disk_bytes_per_op", "syncs_per_op", "rss_mb")
+# No write takes less of the apply thread.
+WRITE_APPLY_US_MIN = 1
 
 Line = collections.namedtuple("Line", "row measure limit ours low high theirs ratio target holds")
 
@@ -101,7 +103,8 @@ def threads(results, rows):
         names = {name for spent in rounds for name in spent}
         spent = {name: statistics.median(one.get(name, 0) for one in rounds) for name in names}
         single = max((us for name, us in spent.items() if not name.startswith(("grpc", "background", "rocksdb:low"))), default=0)
-        if single:
+        # Reads and events hardly pass these threads: a limit calculated from them would mean nothing.
+        if spent.get("apply", 0) >= WRITE_APPLY_US_MIN:
             busy = sorted((name for name in spent if spent[name] >= single / 10), key=lambda name: -spent[name])
             told = ", ".join(f"{name} {number(spent[name])}" for name in busy)
             text.append(f"| {row.what} | {told} | {number(1e6 / single)} |")
