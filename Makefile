@@ -84,7 +84,7 @@ RESULTS = $(CARGO_TARGET_DIR)/judge-results/$(shell git rev-parse --short=12 HEA
 judge-full: build ## the whole judge for 90 minutes on a quiet machine, and its report (needs root)
 	@.ci/setup test
 	$(BUILD_JEPSEN)
-	well=0; $(JEPSEN) full --dipper $(BIN)/dipper --dir $(RESULTS) $(FULL) || well=$$?; \
+	well=0; $(JEPSEN) full $(if $(filter --dipper%,$(FULL)),,--dipper $(BIN)/dipper) --dir $(RESULTS) $(FULL) || well=$$?; \
 		$(JEPSEN) report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
 
 sim: setup ## a thousand simulated seeds, and how many cluster-hours a CPU-hour gives

@@ -122,6 +122,7 @@ impl Session<'_> {
             if seed == SEED_AGAIN && results.operations_under_faults() >= self.full.sizes.real_operations {
                 break;
             }
+            bar.inc_length(u64::from(seed == SEED_AGAIN));
             let is_it = |real: &&Real| real.name == scenario.name && real.seed == seed;
             if results.real.iter().any(is_it) {
                 bar.inc(1);
