@@ -1,6 +1,9 @@
 //! What raft-rs 0.7.0 must not be given as it comes: see each guard for what it would do.
 
-use raft::eraftpb::{Message, MessageType};
+use raft::{
+    ProgressState,
+    eraftpb::{Message, MessageType},
+};
 
 use super::{Replica, Time};
 use crate::{limits, log::LogReader};
@@ -58,6 +61,9 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         let from = message.from;
+        if message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.leads() {
+            self.end_probe_if_caught_up(from);
+        }
         // Err means that the message is of no use here (an unknown sender, a dropped proposal).
         let _ = self.raw.step(message);
         if let Some(progress) = self.raw.raft.prs().get(from)
@@ -69,6 +75,19 @@ impl<W, R: LogReader> Replica<W, R> {
                 progress.next_idx,
                 progress.matched
             );
+        }
+    }
+
+    /// raft-rs probes a member that was unreachable until it acknowledges a new entry. In an idle cluster there is none, so the next
+    /// burst of writes would reach that member a round trip late, when a short log may have lost them.
+    fn end_probe_if_caught_up(&mut self, member: u64) {
+        let last = self.raw.raft.raft_log.last_index();
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(member)
+            && progress.state == ProgressState::Probe
+            && progress.matched == last
+            && progress.pending_request_snapshot == 0
+        {
+            progress.become_replicate();
         }
     }
 }

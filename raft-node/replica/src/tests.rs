@@ -550,6 +550,31 @@ fn an_append_with_a_gap_is_not_acknowledged() {
 }
 
 #[test]
+fn a_member_that_is_back_and_lacks_nothing_gets_entries_without_a_wait() {
+    // Of three writes that member 3 does not acknowledge, how many are sent to it.
+    let sent_after = |away_for: &[&str]| {
+        let mut trio = Trio::led();
+        trio.ask(1, Input::Unreachable { member: 3 });
+        for value in away_for {
+            trio.propose(1, put(value), 0);
+        }
+        for _ in 0..6 {
+            trio.tick(1);
+            trio.settle_if(|sent| sent.to != 3 || sent.is(MessageType::MsgHeartbeat));
+        }
+        let before = trio.status(1).last_index;
+        for value in ["a", "b", "c"] {
+            trio.propose(1, put(value), 0);
+        }
+        let appends = trio.hold(|sent| sent.to == 3);
+        let entries = appends.iter().filter_map(Sent::raft).flat_map(|append| append.entries);
+        entries.filter(|entry| entry.index > before).count()
+    };
+    assert_eq!(sent_after(&[]), 3);
+    assert_eq!(sent_after(&["missed"]), 0, "one that lacks an entry is still probed");
+}
+
+#[test]
 fn reads_before_first_commit_of_the_term_wait() {
     let mut trio = Trio::led();
     // Member 2 wins, but nobody hears of its first entry.
