@@ -120,7 +120,7 @@ def explain(slow, seen, logs):
     held_up = [(sent, end) for sent, end in late if end - sent > SLOW_MS]
     by_cause, members = collections.defaultdict(list), list(logged(logs))
     of = lambda *causes: [one for one in seen if one[0] in causes]
-    # Who has no processor waits for the disk, too. Threads wait for one in most stalls, so that comes last.
+    # Who has no processor waits for the disk, too. On a busy machine some thread often waits for one, so that comes last.
     witnesses = of(NO_PROCESSOR), of(NO_PROCESSOR, NO_DISK), members, of(NOT_RUN)
     for stall in stalls(held_up):
         by_cause[cause(stall, *witnesses)].append(stall)
