@@ -8,9 +8,9 @@
 //! A deleted key starts from its row in `gone` instead. Rows are only ever followed while they are younger than the
 //! revision asked for, and what those name is kept for them: nothing that a compaction below it drops is missed.
 //!
-//! A key that changed a thousand times since is a thousand look-ups away. So a reader spends as much time on reading the
-//! events behind that revision in order, once, for all keys of the range and all who read it (`notes`): whichever way finds a key
-//! first ends the search.
+//! For recent revisions that way is also in memory (`links`). Without it, a key that changed a thousand times since is a thousand
+//! look-ups away. So a reader spends as much time on reading the events behind that revision in order, once, for all keys of the
+//! range and all who read it (`notes`): whichever way finds a key first ends the search.
 
 use crate::{
     engine::{Family, Rows},
@@ -19,7 +19,7 @@ use crate::{
     record::{Before, Event, EventRef, Record, Revision},
 };
 use bytes::Bytes;
-use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, sync::Arc};
+use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
 
 /// Keys that a scan of the past looks at together, once it has found that somebody wants so many.
 const AHEAD_MAX: usize = 128;
@@ -156,7 +156,7 @@ struct Past<'a, R> {
     to: Option<&'a [u8]>,
     /// The last change that was met.
     newest: i64,
-    /// Once a key was met that changed since.
+    /// Once a key was met for which links were not enough.
     notes: Option<Arc<Notes>>,
 }
 
@@ -206,14 +206,9 @@ impl<'a, R: Rows> Past<'a, R> {
     fn follow(&mut self, key: &[u8], mut record: Option<Record>, mut at: Revision) -> Result<Then, Forgotten> {
         self.newest = self.newest.max(at.main);
         while at.main > self.revision {
-            let notes = self.notes.get_or_insert_with(|| match self.rows.notebook() {
-                Some(notebook) => notebook.notes(self.revision, self.from, self.to),
-                None => Arc::new(Notes::new(self.revision, self.from, self.to)),
-            });
-            match notes.place(self.rows, key, self.newest) {
-                Some(noted) if noted.main <= self.revision => return Ok(Then::Made(noted)),
-                Some(noted) => at = at.min(noted),
-                None => {}
+            at = self.skip_back(key, at);
+            if at.main <= self.revision {
+                return Ok(Then::Made(at));
             }
             let row = self.rows.get(Family::Ev, &layout::event_key(at)).ok_or(Forgotten)?;
             let previous = match EventRef::read(&row).before() {
@@ -230,6 +225,22 @@ impl<'a, R: Rows> Past<'a, R> {
             at = previous;
         }
         Ok(Then::Known(record))
+    }
+
+    /// The earliest change of a key that links or notes know of, from `at` back to the one that made the record of then.
+    fn skip_back(&mut self, key: &[u8], mut at: Revision) -> Revision {
+        let notebook = self.rows.notebook();
+        match notebook.map(|notebook| notebook.links.follow(at, self.revision)) {
+            Some(ControlFlow::Break(place)) => return place,
+            Some(ControlFlow::Continue(earlier)) => at = earlier,
+            None => {}
+        }
+        let notes = self.notes.get_or_insert_with(|| match notebook {
+            Some(notebook) => notebook.notes(self.revision, self.from, self.to),
+            None => Arc::new(Notes::new(self.revision, self.from, self.to)),
+        });
+        let noted = notes.place(self.rows, key, self.newest);
+        noted.map_or(at, |noted| at.min(noted))
     }
 }
 
@@ -262,6 +273,7 @@ mod tests {
         engine::{Batch, Engine, Row, memory::MemoryEngine},
         notes::{EVENTS_PER_LOOKUP, Notebook, Noted, STEP_EVENTS},
         record::seal,
+        ring::Change,
     };
     use std::{cell::Cell, collections::BTreeMap};
     use xxhash_rust::xxh3::xxh3_64;
@@ -340,6 +352,26 @@ mod tests {
         // Who comes back finds the way noted.
         assert_eq!(then(b"k0005"), expected[5..]);
         assert_eq!(counted.lookups.get(), 5, "one look-up for each key");
+    }
+
+    #[test]
+    fn with_links_a_first_list_of_the_past_reads_one_event_for_each_key() {
+        const KEYS: i64 = 100;
+        let counted = after((1..=20 * KEYS).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
+        let events = counted.rows.scan(Family::Ev, &[], None);
+        let changes = events.map(|(key, row)| Change {
+            at: layout::revision_of(&key),
+            row,
+        });
+        let notebook = Notebook::default();
+        notebook.links.push(&changes.collect::<Vec<_>>(), 1 << 20);
+        let rows = Noted {
+            rows: &counted,
+            notebook: &notebook,
+        };
+        let found = scan_at(&rows, b"k", None, 2 * KEYS - 1).map(|live| live.map(|(_, record)| record.modified.main));
+        assert!(found.eq((KEYS..2 * KEYS).map(Ok)));
+        assert_eq!((counted.lookups.get(), counted.events.get()), (KEYS, 0));
     }
 
     #[test]

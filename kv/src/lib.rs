@@ -25,6 +25,7 @@ mod integrity;
 mod journal;
 mod large;
 mod layout;
+mod links;
 mod members;
 pub mod mutants;
 mod notes;

@@ -17,6 +17,7 @@
 use crate::{
     engine::{Family, Rows},
     layout,
+    links::Links,
     record::{Before, EventRef, Revision},
 };
 use bytes::Bytes;
@@ -40,9 +41,13 @@ const KEPT_MAX: usize = 64;
 /// Ends of pages that are longer are not kept.
 const KEY_BYTES_MAX: usize = 4 << 10;
 
-/// The notes that all readers of a store share.
+/// What all readers of a store's past share.
 #[derive(Debug, Default)]
-pub struct Notebook(Mutex<Kept>);
+pub struct Notebook {
+    kept: Mutex<Kept>,
+    /// These are the writer's to add.
+    pub(crate) links: Links,
+}
 
 /// The last used are the last in each.
 #[derive(Debug, Default)]
@@ -102,13 +107,14 @@ impl Notebook {
 
     /// Forgets what nobody can ask for any more.
     pub(crate) fn compact(&self, revision: i64) {
+        self.links.compact(revision);
         let mut kept = self.lock();
         kept.notes.retain(|notes| notes.revision >= revision);
         kept.rests.retain(|rest| rest.revision >= revision);
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.0
+        self.kept
             .lock()
             .expect("nothing that holds this lock panics: a panic ends the process")
     }

@@ -366,6 +366,9 @@ impl<E: Engine> Store<E> {
         self.reach.add(first, next, written.events_bytes);
         self.state = written.state;
         self.names = written.names;
+        if let Some(changes) = &written.recent {
+            self.shared.notebook.links.push(changes, self.options.ring_bytes / 2);
+        }
         let mut recent = self.shared.write();
         recent.hashes.extend(hashes);
         written.counted.add_to(&mut recent.fences);

@@ -10,7 +10,7 @@ const BUFFERED_REVISIONS_MIN: i64 = 8 << 10;
 /// What a member decides about its store. Nothing here changes what a command does.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
-    /// Memory for recent events; twice as much while watches want what they replaced.
+    /// Memory for recent events; twice as much while watches want what they replaced. Links take half as much again at most.
     pub ring_bytes: usize,
     /// Compacted events that may be kept because later ones name them.
     pub reach_bytes: usize,
