@@ -457,7 +457,7 @@ fn apply_entry<E: Engine>(writer: &mut Writer<'_, E>, entry: &LogEntry, batch: &
 mod tests {
     use proto::{
         KeyRange,
-        etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest},
+        etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
         node::{Command, command::Op},
     };
 
@@ -541,6 +541,39 @@ mod tests {
         ] {
             apply(&mut store, op);
             assert_eq!(store.view().snapshot.count(Family::Gone, &[], None), kept);
+        }
+    }
+
+    #[test]
+    fn a_large_value_that_the_compacted_revision_set_and_deleted_is_still_watched() {
+        let nested = |request| RequestOp {
+            request: Some(Request::RequestTxn(TxnRequest {
+                success: vec![RequestOp { request: Some(request) }],
+                ..TxnRequest::default()
+            })),
+        };
+        let (Op::Put(set), Op::DeleteRange(deleted)) = (put("k", 10_000), delete("k")) else {
+            unreachable!("they are what their names say");
+        };
+        let both = TxnRequest {
+            success: vec![
+                nested(Request::RequestPut(set)),
+                nested(Request::RequestDeleteRange(deleted)),
+            ],
+            ..TxnRequest::default()
+        };
+        let mut store = store();
+        for (op, kept) in [
+            (Op::Txn(proto::ReplicatedTxn::new(both).unwrap()), 1),
+            (compact(2), 1),
+            (put("later", 0), 1),
+            (compact(3), 0),
+        ] {
+            apply(&mut store, op);
+            let rows = &store.view().snapshot;
+            assert_eq!(rows.count(Family::Val, &[], None), kept);
+            let set = layout::revision_key(2);
+            assert_eq!(rows.get(Family::Ev, &set).is_some(), kept == 1);
         }
     }
 

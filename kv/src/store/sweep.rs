@@ -2,7 +2,7 @@
 
 use super::Store;
 use crate::{
-    engine::{Batch, Engine, Family, Rows},
+    engine::{Batch, Engine, Family, Row, Rows},
     layout,
 };
 use bytes::Bytes;
@@ -29,7 +29,10 @@ impl<E: Engine> Store<E> {
         for (swept, (family, end)) in self.swept.iter_mut().zip(kinds) {
             let end = [&swept[..1], &layout::revision_key(end)].concat();
             let mut last = None;
-            for (row, key) in self.view.snapshot.scan(Family::Meta, swept, Some(&end)).take(left) {
+            // Nested transactions can replace a value in the revision that set it. A watch from there still gets both events.
+            let is_forgotten = |(_, key): &Row| family != Some(Family::Val) || layout::number_at(key, 0) < compacted;
+            let rows = self.view.snapshot.scan(Family::Meta, swept, Some(&end));
+            for (row, key) in rows.take_while(is_forgotten).take(left) {
                 left -= 1;
                 if family == Some(Family::Val) {
                     // An earlier release may still follow the event that set the value.

@@ -427,6 +427,17 @@ fn options(ring_bytes: usize, reach_bytes: usize, piece_bytes_max: usize, large_
     }
 }
 
+/// The same cases in every run; `PROPTEST_RNG_SEED` chooses others.
+fn seeded(cases: u32) -> ProptestConfig {
+    ProptestConfig {
+        cases,
+        failure_persistence: None,
+        // It has a value that one revision sets and deletes, and a compaction at that revision.
+        rng_seed: proptest::test_runner::RngSeed::Fixed(109),
+        ..ProptestConfig::default()
+    }
+}
+
 /// Nothing can be named, a few events, all of them.
 fn reach() -> impl Strategy<Value = usize> {
     select(vec![0, 150, 1 << 20])
@@ -438,7 +449,7 @@ fn large() -> impl Strategy<Value = usize> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(seeded(300))]
 
     #[test]
     fn commands_answer_like_the_model(
@@ -574,7 +585,7 @@ fn export<E: Engine>(store: &Store<E>, to: &Path) -> Place {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(seeded(300))]
 
     #[test]
     fn a_following_state_becomes_the_same_whatever_is_sent_twice(
@@ -674,7 +685,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 20, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(seeded(20))]
 
     #[test]
     fn the_disk_answers_like_the_model(steps in vec(step(), 1..80), ranges in vec(range(), 30), piece in select(vec![100, 1 << 20]), reach in reach(), large in large()) {
