@@ -80,11 +80,12 @@ judge: setup ## simulated seeds with debug assertions, traces compared with the 
 
 # The members are those that are shipped: the tests' build does too few operations in the time. Results stay outside of the clone, a
 # directory for each commit: `make judge-full FULL=--resume` goes on, FULL="--part sim" runs a part. The report is written whatever they are.
+JUDGED = $(BIN)/dipper
 RESULTS = $(CARGO_TARGET_DIR)/judge-results/$(shell git rev-parse --short=12 HEAD)
 judge-full: build ## the whole judge for 90 minutes on a quiet machine, and its report (needs root)
 	@.ci/setup test
 	$(BUILD_JEPSEN)
-	well=0; $(JEPSEN) full $(if $(filter --dipper%,$(FULL)),,--dipper $(BIN)/dipper) --dir $(RESULTS) $(FULL) || well=$$?; \
+	well=0; $(JEPSEN) full --dipper $(JUDGED) --dir $(RESULTS) $(FULL) || well=$$?; \
 		$(JEPSEN) report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
 
 sim: setup ## a thousand simulated seeds, and how many cluster-hours a CPU-hour gives
