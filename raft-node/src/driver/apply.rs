@@ -38,6 +38,7 @@ use super::{
     outcomes::Outcomes,
 };
 use crate::{
+    allocator,
     inbox::{Inbox, WakePolicy},
     limits,
 };
@@ -240,6 +241,7 @@ impl ApplyThread {
         bytes: usize,
         committed_at: Instant,
     ) {
+        allocator::keep_for_writes();
         let began = Instant::now();
         let applied = self.store.apply(entries);
         self.format.keep_up_with(self.store.membership().version);

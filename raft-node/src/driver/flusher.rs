@@ -49,6 +49,8 @@ pub enum After {
 const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 /// How often the thread looks whether a superseded state has had its time.
 const SUPERSEDED_ASK_EVERY: Duration = Duration::from_secs(1);
+/// RocksDB says that a flush is over before it frees the memtables, on a thread of its own.
+const GIVE_BACK_AFTER: Duration = Duration::from_secs(1);
 /// With nothing to do it sleeps until it is called.
 const IDLE: Duration = Duration::from_hours(1);
 
@@ -97,6 +99,7 @@ impl<E: Engine> Flusher<E> {
             is_short_of_space: Box::new(is_short_of_space),
             voids: Vec::new(),
             superseded: Vec::new(),
+            gives_back_at: None,
             logger,
         };
         let thread = thread::Builder::new().name("flush".to_owned());
@@ -178,6 +181,8 @@ struct Worker<E> {
     voids: Vec<Void>,
     /// Since when.
     superseded: Vec<(Instant, PathBuf)>,
+    /// When the memory of a burst goes back to the kernel.
+    gives_back_at: Option<Instant>,
     logger: Logger,
 }
 
@@ -200,6 +205,9 @@ impl<E: Engine> Worker<E> {
                     Order::End => return,
                 }
             }
+            if self.gives_back_at.take_if(|at| *at <= Instant::now()).is_some() {
+                allocator::give_back_freed_memory();
+            }
             self.forget_superseded();
             self.make_room_if_short();
             self.voids.retain(|void| !void.is_empty());
@@ -216,19 +224,20 @@ impl<E: Engine> Worker<E> {
     }
 
     fn pause(&self) -> Duration {
-        match (self.voids.is_empty(), self.superseded.is_empty()) {
+        let pause = match (self.voids.is_empty(), self.superseded.is_empty()) {
             (false, _) => REMOVE_PAUSE,
             (true, false) => SUPERSEDED_ASK_EVERY,
             (true, true) => IDLE,
-        }
+        };
+        let until = |at: Instant| at.saturating_duration_since(Instant::now());
+        self.gives_back_at.map_or(IDLE, until).min(pause)
     }
 
     fn flush(&mut self, flush: Flush<E>, engine: &E, after: After) {
-        let void = match after {
-            After::Writes => flush.run(),
-            After::Silence => allocator::give_back_freed_memory(|| flush.run()),
-        };
-        self.voids.push(void);
+        self.voids.push(flush.run());
+        if after == After::Silence {
+            self.gives_back_at = Some(Instant::now() + GIVE_BACK_AFTER);
+        }
         self.say(Done::Flushed(engine::flushed(engine)));
     }
 

@@ -85,9 +85,6 @@ impl<L: Log> Writer for LogWriter<L> {
         let is_short = self.written_bytes > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
         let is_over =
             self.written_bytes >= limits::SETTLE_BYTES && self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER;
-        if is_over {
-            allocator::stop_keeping();
-        }
         if is_short || is_over {
             self.written_bytes = 0;
             self.log.settle();

@@ -16,7 +16,7 @@ const PUTS: usize = 192;
 const GIVEN_BACK_MIN: u64 = 24 << 20;
 /// The most that stays. The ring and the caches are about 60 MiB, and the log's memtables would be 32 more.
 const KEPT_MAX: u64 = 80 << 20;
-/// Two silences, a flush, and a second until it is noticed.
+/// Two silences, a flush, a second until it is noticed, and one until memory is given back.
 const WITHIN: Duration = Duration::from_secs(20);
 
 #[test]
