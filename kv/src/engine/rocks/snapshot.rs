@@ -21,6 +21,21 @@ const AHEAD_BYTES: usize = 1 << 20;
 /// What is asked of the disk at once by who reads it all.
 const READAHEAD_BYTES: usize = 2 << 20;
 
+/// Whether what a read finds on the disk is worth the room that it takes from others in the cache.
+#[derive(Clone, Copy, PartialEq)]
+enum Reuse {
+    Likely,
+    Never,
+}
+
+impl Reuse {
+    fn options(self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.fill_cache(self == Self::Likely);
+        options
+    }
+}
+
 /// All families as of one moment, keeping the instance open as long as it lives.
 #[derive(Clone)]
 pub struct RocksSnapshot {
@@ -68,20 +83,21 @@ impl RocksSnapshot {
 impl Rows for RocksSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let snapshot = &self.owned.snapshot;
-        copied(family, snapshot.get_pinned_cf(self.owned.column(family), key)).map(|row| self.whole(family, row))
+        let row = copied(family, snapshot.get_pinned_cf(self.owned.column(family), key))?;
+        Some(self.whole(family, row, Reuse::Likely))
     }
 
     fn get_all(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         if family == Family::Ev {
             self.look_up_neighbours(family, keys)
         } else {
-            self.look_up(family, keys, ReadOptions::default())
+            self.look_up(family, keys, Reuse::Likely)
         }
     }
 
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
         let mut rows = Arena::default();
-        self.walk(family, from, to, ReadOptions::default(), move |key, value| {
+        self.walk(family, from, to, Reuse::Likely, move |key, value| {
             let room = rows.room(key.len() + value.len());
             room.extend_from_slice(key);
             room.extend_from_slice(value);
@@ -91,7 +107,7 @@ impl Rows for RocksSnapshot {
     }
 
     fn visit(&self, family: Family, from: &[u8], to: Option<&[u8]>, see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
-        let mut rows = self.walk(family, from, to, ReadOptions::default(), see);
+        let mut rows = self.walk(family, from, to, Reuse::Likely, see);
         while rows.next().is_some_and(|seen| seen.is_continue()) {}
     }
 
@@ -130,26 +146,27 @@ impl Rows for RocksSnapshot {
 }
 
 impl RocksSnapshot {
-    fn whole(&self, family: Family, row: Bytes) -> Bytes {
+    fn whole(&self, family: Family, row: Bytes, reuse: Reuse) -> Bytes {
         let snapshot = &self.owned.snapshot;
         whole(family, row, |place| {
             found(
                 Family::Val,
-                snapshot.get_pinned_cf(self.owned.column(Family::Val), place),
+                snapshot.get_pinned_cf_opt(self.owned.column(Family::Val), place, reuse.options()),
             )
         })
     }
 
-    fn look_up(&self, family: Family, keys: &[Bytes], mut options: ReadOptions) -> Vec<Option<Bytes>> {
+    fn look_up(&self, family: Family, keys: &[Bytes], reuse: Reuse) -> Vec<Option<Bytes>> {
         debug_assert!(keys.is_sorted());
         let OwnedSnapshot { snapshot, db, .. } = &*self.owned;
+        let mut options = reuse.options();
         options.set_snapshot(snapshot);
         let pieces = keys.chunks(LOOKUP_KEYS);
         pieces
             .flat_map(|keys| {
                 let found = db.batched_multi_get_cf_opt(self.owned.column(family), keys, true, &options);
                 let rows = found.into_iter().map(|row| copied(family, row));
-                rows.map(|row| row.map(|row| self.whole(family, row)))
+                rows.map(|row| row.map(|row| self.whole(family, row, reuse)))
                     .collect::<Vec<_>>()
             })
             .collect()
@@ -170,7 +187,7 @@ impl RocksSnapshot {
             rows.status()
                 .unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()));
             let (_, row) = rows.item().filter(|(at, _)| at == key)?;
-            Some(self.whole(family, Bytes::copy_from_slice(row)))
+            Some(self.whole(family, Bytes::copy_from_slice(row), Reuse::Likely))
         };
         keys.iter().map(row_of).collect()
     }
@@ -181,9 +198,13 @@ impl RocksSnapshot {
         family: Family,
         from: &'a [u8],
         to: Option<&'a [u8]>,
-        options: ReadOptions,
+        reuse: Reuse,
         mut take: impl FnMut(&[u8], &[u8]) -> T + 'a,
     ) -> impl Iterator<Item = T> + 'a {
+        let mut options = reuse.options();
+        if reuse == Reuse::Never {
+            options.set_readahead_size(READAHEAD_BYTES);
+        }
         let mut stored = self.stored(family, from, to, options);
         let (mut ahead, mut ahead_max) = (VecDeque::new(), 1);
         iter::from_fn(move || {
@@ -193,7 +214,7 @@ impl RocksSnapshot {
                     return Some(take(key, row));
                 }
                 let first = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(row));
-                ahead = self.read_ahead(first, &mut stored, ahead_max);
+                ahead = self.read_ahead(first, &mut stored, ahead_max, reuse);
                 let bytes: usize = ahead.iter().map(|(_, row)| row.len()).sum();
                 ahead_max = if bytes < AHEAD_BYTES {
                     (2 * ahead_max).min(LOOKUP_KEYS)
@@ -208,7 +229,7 @@ impl RocksSnapshot {
     }
 
     /// Some rows, the first of which lacks a part: all that they lack is looked up at once.
-    fn read_ahead(&self, first: Row, stored: &mut Stored<'_>, rows_max: usize) -> VecDeque<Row> {
+    fn read_ahead(&self, first: Row, stored: &mut Stored<'_>, rows_max: usize, reuse: Reuse) -> VecDeque<Row> {
         let mut rows = VecDeque::from([first]);
         while rows.len() < rows_max
             && let Some((key, row)) = stored.next()
@@ -220,7 +241,7 @@ impl RocksSnapshot {
         let mut places: Vec<_> = lacking.map(|(_, row)| row.slice_ref(place_in(row))).collect();
         places.sort_unstable();
         let OwnedSnapshot { snapshot, db, .. } = &*self.owned;
-        let mut options = ReadOptions::default();
+        let mut options = reuse.options();
         options.set_snapshot(snapshot);
         let parts = db.batched_multi_get_cf_opt(self.owned.column(Family::Val), &places, true, &options);
         let parts: Vec<_> = parts.into_iter().map(|part| found(Family::Val, part)).collect();
@@ -300,16 +321,53 @@ impl Snapshot for RocksSnapshot {
     }
 
     fn get_once(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        self.look_up(family, keys, options)
+        self.look_up(family, keys, Reuse::Never)
     }
 
     fn visit_once(&self, family: Family, see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        options.set_readahead_size(READAHEAD_BYTES);
-        let mut rows = self.walk(family, &[], None, options, see);
+        let mut rows = self.walk(family, &[], None, Reuse::Never, see);
         while rows.next().is_some_and(|seen| seen.is_continue()) {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::{
+        Engine,
+        apart::{apart, place},
+        rocks::{RocksEngine, RocksOptions, column},
+    };
+
+    #[test]
+    fn large_values_that_are_read_once_stay_out_of_the_cache() {
+        const VALUE_BYTES: usize = 256 << 10;
+        let directory = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
+        engine.store_apart();
+        let (cur, val) = (column(&engine.db, Family::Cur), column(&engine.db, Family::Val));
+        let keys: Vec<_> = (0..20).map(|key| Bytes::from(vec![key])).collect();
+        for key in &keys {
+            let place = place(key, VALUE_BYTES);
+            engine.db.put_cf(&cur, key, apart(b"", &place, b"")).unwrap();
+            engine.db.put_cf(&val, place, vec![key[0]; VALUE_BYTES]).unwrap();
+        }
+        engine.flush();
+        let cached = || engine.db.property_int_value_cf(&cur, "rocksdb.block-cache-usage");
+        let values_cached = || cached().unwrap().unwrap() as usize / VALUE_BYTES;
+        let bytes = |rows: Vec<Option<Bytes>>| rows.iter().flatten().map(Bytes::len).sum::<usize>();
+        let (snapshot, all, mut seen) = (engine.snapshot(), keys.len() * VALUE_BYTES, 0);
+
+        snapshot.visit_once(Family::Cur, |_, row| {
+            seen += row.len();
+            ControlFlow::Continue(())
+        });
+        assert_eq!((seen, values_cached()), (all, 0));
+        assert_eq!(
+            (bytes(snapshot.get_once(Family::Cur, &keys)), values_cached()),
+            (all, 0)
+        );
+        let rows = snapshot.get_all(Family::Cur, &keys);
+        assert_eq!((bytes(rows), values_cached()), (all, keys.len()));
     }
 }
