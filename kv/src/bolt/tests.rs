@@ -68,7 +68,7 @@ fn bucket() -> impl Strategy<Value = BTreeMap<Vec<u8>, Vec<u8>>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
     #[test]
     fn files_are_read_as_they_were_written(buckets in proptest::collection::vec(bucket(), 3)) {
@@ -97,7 +97,7 @@ fn a_tree_has_as_many_levels_as_it_needs() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4000))]
+    #![proptest_config(ProptestConfig { cases: 4000, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
     #[test]
     fn damage_is_an_error_or_other_rows(

@@ -381,7 +381,7 @@ fn mark_is_synced_with_a_vote_and_lowered_before_an_overwrite() {
 
 #[test]
 fn random_operations_agree_with_a_vec() {
-    proptest!(ProptestConfig::with_cases(60), |(steps in prop::collection::vec(step(), 1..40))| {
+    proptest!(ProptestConfig { cases: 60, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() }, |(steps in prop::collection::vec(step(), 1..40))| {
         follow_a_vec::<Files>(&steps);
         follow_a_vec::<Memory>(&steps);
     });

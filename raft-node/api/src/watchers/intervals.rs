@@ -238,6 +238,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
+
         #[test]
         fn finds_what_a_list_finds(steps in prop::collection::vec((any::<bool>(), range()), 0..120)) {
             let mut intervals: Intervals<Option<KeyRange>> = Intervals::default();
