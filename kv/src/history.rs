@@ -45,12 +45,8 @@ pub(crate) fn last_change<R: Rows>(rows: &R, key: &[u8]) -> Option<Revision> {
 }
 
 /// The change of the same key before that of an event's row.
-pub(crate) fn change_before(row: &Bytes) -> Option<Revision> {
-    match EventRef::read(row).before() {
-        Before::Nothing => None,
-        Before::Deleted(then) | Before::Named(then) => Some(then),
-        Before::Held(held) => Some(Record::decode(row.slice_ref(held)).modified),
-    }
+pub(crate) fn change_before(row: &[u8]) -> Option<Revision> {
+    EventRef::read(row).before().revision()
 }
 
 /// The record of a key as of a revision that is not compacted.

@@ -13,7 +13,7 @@
 #![allow(clippy::disallowed_types, reason = "a short lock that readers share with the writer")]
 
 use crate::{
-    record::{Before, EventRef, RecordRef, Revision},
+    record::{Before, EventRef, Revision},
     ring::Change,
 };
 use std::{
@@ -107,12 +107,8 @@ impl Kept {
 
 impl Link {
     fn of(change: &Change) -> Option<Self> {
-        let (then, named) = match EventRef::read(&change.row).before() {
-            Before::Nothing => return None,
-            Before::Deleted(then) => (then, 0),
-            Before::Held(held) => (RecordRef::read(held).modified, 0),
-            Before::Named(then) => (then, 1),
-        };
+        let before = EventRef::read(&change.row).before();
+        let (then, named) = (before.revision()?, u32::from(matches!(before, Before::Named(_))));
         if change.at.sub != 0 || then.sub != 0 {
             return None;
         }

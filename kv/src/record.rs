@@ -228,6 +228,17 @@ pub(crate) enum Before<'a> {
     Named(Revision),
 }
 
+impl Before<'_> {
+    /// When the key changed before.
+    pub(crate) fn revision(self) -> Option<Revision> {
+        match self {
+            Self::Nothing => None,
+            Self::Deleted(then) | Self::Named(then) => Some(then),
+            Self::Held(held) => Some(RecordRef::read(held).modified),
+        }
+    }
+}
+
 /// An event as it is in its row. What stands behind the record is read when it is asked for: a row takes several lines
 /// of a processor's cache, and most who look want the first.
 #[derive(Clone, Copy, Debug)]
