@@ -1,4 +1,4 @@
-//! Compiles our protos with protox: no system protoc, and generated code exists only in OUT_DIR.
+//! Compiles the .proto files with protox, so no system protoc is needed. Generated code exists only in OUT_DIR.
 
 use std::{env, fs, io, path::PathBuf};
 
@@ -22,7 +22,7 @@ const PROTOS: [&str; 17] = [
     "dipper/usage.proto",
 ];
 
-/// Messages that must not be printed as they are.
+/// Messages that contain secrets and must not derive `Debug`.
 const SECRET: [&str; 7] = [
     "etcdserverpb.AuthenticateRequest",
     "etcdserverpb.AuthenticateResponse",
@@ -44,9 +44,9 @@ fn main() -> io::Result<()> {
         .map_err(io::Error::other)?;
     let files = compiler.file_descriptor_set();
     let mut prost = tonic_prost_build::Config::new();
-    // Keys and values are slices of the request they came in: nothing is copied to decode them.
+    // Decode keys and values as `Bytes` slices of the request buffer, without copying.
     prost.bytes(["."]);
-    // They hold secrets: see src/secrets.rs.
+    // src/secrets.rs implements a redacted `Debug` for these.
     prost.skip_debug(SECRET);
     prost.extern_path(".dipper.node.ReplicatedTxn", "crate::ReplicatedTxn");
     let out = PathBuf::from(env::var("OUT_DIR").map_err(io::Error::other)?);

@@ -1,4 +1,4 @@
-//! What members count of requests, and whoever adds up what several of them have counted.
+//! Aggregation of request statistics ([`Asked`]) across members.
 
 use std::{collections::BTreeMap, ops::AddAssign};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::usage::{Asked, Order, TopResponse};
 
 impl AddAssign<&Self> for Asked {
-    /// The name stays.
+    /// Adds the counters and keeps this row's name.
     fn add_assign(&mut self, other: &Self) {
         self.operations += other.operations;
         self.failures += other.failures;
@@ -18,7 +18,7 @@ impl AddAssign<&Self> for Asked {
 }
 
 impl Order {
-    /// What rows are ordered by, the largest first.
+    /// Returns the value that rows are sorted by, in descending order.
     pub fn of(self, asked: &Asked) -> u64 {
         match self {
             Self::Operations => asked.operations,
@@ -29,19 +29,19 @@ impl Order {
 }
 
 impl TopResponse {
-    /// What several members have told of the same time, as one, with so many rows in each list.
-    pub fn sum(told: impl Iterator<Item = Self>, order: Order, rows: usize) -> Self {
+    /// Merges several members' responses for the same interval, keeping the top `rows` entries of each list.
+    pub fn sum(responses: impl Iterator<Item = Self>, order: Order, rows: usize) -> Self {
         let (mut sum, mut all) = (Self::default(), Asked::default());
-        for mut answer in told {
-            sum.micros = sum.micros.max(answer.micros);
-            all += &answer.all.take().unwrap_or_default();
-            for (list, more) in sum.lists().into_iter().zip(answer.lists()) {
+        for mut response in responses {
+            sum.micros = sum.micros.max(response.micros);
+            all += &response.all.take().unwrap_or_default();
+            for (list, more) in sum.lists().into_iter().zip(response.lists()) {
                 list.append(more);
             }
-            sum.watches += answer.watches;
-            // All have the same ones.
-            sum.leases = sum.leases.max(answer.leases);
-            sum.behind.append(&mut answer.behind);
+            sum.watches += response.watches;
+            // Leases are replicated, so every member reports the same ones.
+            sum.leases = sum.leases.max(response.leases);
+            sum.behind.append(&mut response.behind);
         }
         for list in sum.lists() {
             *list = by_name(std::mem::take(list), order);
@@ -64,7 +64,7 @@ impl TopResponse {
     }
 }
 
-/// One row for each name, the largest first.
+/// Merges rows with the same name and sorts them in descending `order`.
 fn by_name(rows: Vec<Asked>, order: Order) -> Vec<Asked> {
     let mut by_name = BTreeMap::<Bytes, Asked>::new();
     for row in rows {

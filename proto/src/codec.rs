@@ -1,6 +1,7 @@
-//! prost's codec, with buffers that fit. tonic's default takes 16 KiB for every open stream before the first byte has
-//! come; with ten thousand watches that is most of a member's memory. And it lets the buffer of a large message grow
-//! by doubling, so that up to twice its size waits for a client that does not read.
+//! A prost codec with right-sized buffers.
+//!
+//! tonic's default allocates 16 KiB per open stream up front, which is most of a member's memory with 10,000 watches.
+//! It also grows buffers by doubling, so a stalled client can pin up to twice the size of a large message.
 
 use prost::Message;
 use std::marker::PhantomData;
@@ -10,16 +11,16 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// What a stream's buffers begin with: room for a watch's request, or a put of the usual size.
+/// Initial buffer size per stream, enough for a watch request or a typical put.
 const BUFFER_BYTES: usize = 512;
-/// How much is encoded before it is handed to HTTP/2: tonic's own value.
+/// Bytes to encode before yielding to HTTP/2. This is tonic's default.
 const YIELD_BYTES: usize = 32 << 10;
 
-/// The codec of every service.
+/// The codec used by all generated services.
 #[derive(Clone, Debug)]
 pub struct FittingBuffers<T, U>(PhantomData<(T, U)>);
 
-/// Encodes into a buffer of the message's size.
+/// An encoder that reserves exactly the message's size.
 #[derive(Clone, Debug)]
 pub struct FittingEncoder<T>(PhantomData<T>);
 
@@ -58,7 +59,7 @@ impl<T: Message> Encoder for FittingEncoder<T> {
 
     fn encode(&mut self, item: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(item.encoded_len());
-        item.encode(buffer).expect("room for all of it was reserved");
+        item.encode(buffer).expect("the buffer has capacity for the message");
         Ok(())
     }
 

@@ -1,7 +1,7 @@
-//! Everything that crosses a wire or enters the log, and the two rules that every crate must read the
-//! same way: what a (key, range_end) pair means, and which error a client sees.
+//! Protobuf messages for the client API, the peer protocol and the Raft log.
 //!
-//! Not here: behaviour. Messages are data; the state machine is `kv`.
+//! The crate also holds definitions that all others must share: key ranges ([`KeyRange`]), client-visible errors
+//! ([`Error`]), and socket and TLS code. The state machine is in `kv`.
 
 mod asked;
 #[cfg(any(feature = "server", feature = "client"))]
@@ -28,7 +28,7 @@ pub use version::{
     AUTH_FROM, CLUSTER_VERSION, COMMAND_VERSION, FOLLOWS_FROM, INTEGRITY_FROM, MEMBERS_CHANGE_FROM, NEWEST_VERSION,
 };
 
-/// Generated from `proto/etcd`, `proto/node` and `proto/dipper`; exists only in OUT_DIR.
+/// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.
 #[allow(clippy::all, clippy::pedantic, missing_docs)]
 mod generated {
     pub mod mvccpb {
@@ -75,7 +75,7 @@ mod generated {
 }
 
 impl From<node::command::Op> for node::Command {
-    /// Nobody in particular asks for it.
+    /// Creates a command that is not attributed to any user or client.
     fn from(op: node::command::Op) -> Self {
         Self {
             op: Some(op),
@@ -89,12 +89,12 @@ pub use generated::{
     dipper::usage, etcdserverpb, leasepb, mvccpb, v3electionpb, v3lockpb,
 };
 
-/// A `google.protobuf.FileDescriptorSet` of all that is compiled here.
+/// An encoded `google.protobuf.FileDescriptorSet` of all .proto files in this crate.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The version that Status and `/version` report: the etcd API level that is served. Clients parse it
-/// (Kubernetes wants at least 3.5.13 to ask for watch progress).
+/// The etcd API version that Status and `/version` report. Clients parse it: Kubernetes requires at least 3.5.13 to
+/// request watch progress.
 pub const ETCD_VERSION: &str = "3.7.1";
 
-/// The cluster and storage version that belongs to [`ETCD_VERSION`].
+/// The cluster and storage version that corresponds to [`ETCD_VERSION`].
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";

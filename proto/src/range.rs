@@ -1,10 +1,11 @@
-//! What a (key, range_end) pair selects. This is the only place that knows etcd's three spellings:
-//! `range_end` empty is the single key, `"\0"` is every key from `key` on, anything else is an exclusive
-//! end. (`key` and `range_end` both `"\0"` is the whole keyspace: it falls out of the second.)
+//! Interprets etcd's `(key, range_end)` pairs.
+//!
+//! An empty `range_end` selects the single key, `"\0"` selects every key from `key` on, and anything else is an
+//! exclusive end. Setting both to `"\0"` therefore selects the whole keyspace.
 
 use bytes::Bytes;
 
-/// A half-open interval of keys, as the client asked for it.
+/// A single key or a half-open interval of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum KeyRange {
     /// One key.
@@ -16,7 +17,7 @@ pub enum KeyRange {
 }
 
 impl KeyRange {
-    /// Reads the pair as etcd does. Never fails: an inverted range is an empty one, not an error.
+    /// Interprets the pair as etcd does. An inverted range is empty rather than an error.
     pub fn new(key: Bytes, range_end: Bytes) -> Self {
         match range_end.as_ref() {
             [] => Self::Key(key),
@@ -25,14 +26,14 @@ impl KeyRange {
         }
     }
 
-    /// The first key that can be selected.
+    /// Returns the inclusive start of the range.
     pub fn from(&self) -> &Bytes {
         match self {
             Self::Key(from) | Self::Between(from, _) | Self::From(from) => from,
         }
     }
 
-    /// The first key behind the range, or `None` when it has no end. For a single key that is `key + "\0"`.
+    /// Returns the exclusive end of the range, or `None` if it is unbounded. For a single key, this is `key + "\0"`.
     pub fn to(&self) -> Option<Bytes> {
         match self {
             Self::Key(key) => Some(Bytes::from([key.as_ref(), &[0]].concat())),
@@ -41,7 +42,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether `key` is selected.
+    /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::Key(only) => only == key,
@@ -50,12 +51,12 @@ impl KeyRange {
         }
     }
 
-    /// Whether no key can be selected.
+    /// Returns whether the range contains no key.
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Between(from, to) if to <= from)
     }
 
-    /// Whether some key is selected by both.
+    /// Returns whether the ranges have a key in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         let starts_before_end = |a: &Self, b: &Self| b.to().is_none_or(|end| a.from() < &end);
         !self.is_empty() && !other.is_empty() && starts_before_end(self, other) && starts_before_end(other, self)
@@ -71,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_three_spellings() {
+    fn range_end_selects_key_interval_or_open_range() {
         assert_eq!(range("a", ""), KeyRange::Key("a".into()));
         assert_eq!(range("a", "\0"), KeyRange::From("a".into()));
         assert_eq!(range("a", "c"), KeyRange::Between("a".into(), "c".into()));
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inverted_range_is_empty() {
+    fn inverted_range_is_empty() {
         for empty in [range("c", "a"), range("c", "c")] {
             assert!(empty.is_empty());
             assert!(!empty.contains(b"b") && !empty.contains(b"c"));
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn overlap_is_a_shared_key() {
+    fn ranges_overlap_only_if_they_share_a_key() {
         assert!(range("b", "").overlaps(&range("a", "c")));
         assert!(!range("c", "").overlaps(&range("a", "c")));
         assert!(range("z", "\0").overlaps(&range("a", "\0")));

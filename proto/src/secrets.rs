@@ -1,4 +1,4 @@
-//! Messages with passwords, hashes of them, keys and tokens, as logs and panics may show them: without.
+//! Redacted `Debug` implementations, which keep passwords, hashes, signing keys and tokens out of logs and panics.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::{
     node::{AuthState, EnableAuth},
 };
 
-macro_rules! shown {
+macro_rules! redacted_debug {
     ($($message:ident { $($field:ident),* })*) => {
         $(impl fmt::Debug for $message {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -20,7 +20,7 @@ macro_rules! shown {
     };
 }
 
-shown! {
+redacted_debug! {
     AuthenticateRequest { name }
     AuthenticateResponse { header }
     AuthUserAddRequest { name, options }

@@ -1,13 +1,13 @@
-//! A TCP connection on which everything that HTTP/2 writes while it is polled once leaves with one system call.
+//! A socket that coalesces all writes from one poll of an HTTP/2 connection into one system call.
 //!
-//! HTTP/2 writes each frame of more than some hundred bytes by itself. Under load a connection has ten requests or
-//! answers at a time for the other side, and a system call, a packet and a wake-up for each cost as much as HTTP/2 does.
+//! `h2` writes each frame larger than a few hundred bytes separately. Under load, a connection has about ten messages
+//! ready at once, and a system call, packet and wakeup for each would cost as much as HTTP/2 itself.
 //!
 //! ```text
-//!   the connection is polled:  frame, frame, frame -> held          then: one write
-//!   a large frame:             what is held, then the frame, from where it is
+//!   small frames:   frame, frame, frame -> buffer; one write after the poll
+//!   a large frame:  flush the buffer, then write the frame without copying it
 //! ```
-//! A socket that takes no more gets no more: what is held for one that does not read stays below [`HELD_BYTES_MAX`].
+//! A blocked socket applies backpressure, so at most [`BUFFER_BYTES_MAX`] are buffered for a peer that does not read.
 
 use std::{
     future::Future,
@@ -20,54 +20,54 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::stream::Stream;
 
-/// Some tens of small requests; a copy of more costs more than a system call.
-const HELD_BYTES_MAX: usize = 16 << 10;
-/// A frame that is not worth a copy.
+/// Maximum buffered bytes, enough for tens of small requests. Copying more would cost more than a system call.
+const BUFFER_BYTES_MAX: usize = 16 << 10;
+/// Writes of at least this size bypass the buffer.
 const LARGE_BYTES: usize = 4 << 10;
 
-/// A connection that gathers what is written to it. Whoever writes has to be driven by [`Socket::drive`].
+/// A connection that buffers small writes. The future that writes to it must be wrapped with [`Socket::drive`].
 #[derive(Clone, Debug)]
-pub struct Socket(Arc<Mutex<Held>>);
+pub struct Socket(Arc<Mutex<Buffered>>);
 
 #[derive(Debug)]
-struct Held {
+struct Buffered {
     stream: Stream,
     bytes: Vec<u8>,
-    /// Of those.
+    /// Number of buffered bytes already written.
     sent: usize,
-    /// It took no more.
-    is_full: bool,
+    /// Whether the last flush was incomplete.
+    is_blocked: bool,
 }
 
-impl Held {
+impl Buffered {
     fn send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.is_full = true;
+        self.is_blocked = true;
         while self.sent < self.bytes.len() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.bytes[self.sent..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 sent => self.sent += sent,
             }
         }
-        // With TLS the end of it may still be here.
+        // The TLS layer may still hold some of the data.
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        // Given back: thousands of connections may be open, and few of them write now.
-        (self.bytes, self.sent, self.is_full) = (Vec::new(), 0, false);
+        // Free the buffer, because thousands of connections may be open while few are writing.
+        (self.bytes, self.sent, self.is_blocked) = (Vec::new(), 0, false);
         Poll::Ready(Ok(()))
     }
 }
 
 impl Socket {
-    /// Takes over a connection.
+    /// Wraps a connection.
     pub fn new(stream: impl Into<Stream>) -> Self {
-        Self(Arc::new(Mutex::new(Held {
+        Self(Arc::new(Mutex::new(Buffered {
             stream: stream.into(),
             bytes: Vec::new(),
             sent: 0,
-            is_full: false,
+            is_blocked: false,
         })))
     }
 
-    /// Runs what reads from this socket and writes to it.
+    /// Wraps the future that uses this socket, so that the buffer is flushed after every poll.
     pub fn drive<F: Future>(&self, connection: F) -> Driven<F> {
         Driven {
             connection: Box::pin(connection),
@@ -75,15 +75,15 @@ impl Socket {
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        // Only its one task ever takes it, and what is in it is whole at any moment.
+    fn buffered(&self) -> MutexGuard<'_, Buffered> {
+        // Only one task takes this lock, and the state is always consistent, so poisoning is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.held().stream).poll_read(cx, buf)
+        Pin::new(&mut self.buffered().stream).poll_read(cx, buf)
     }
 }
 
@@ -98,15 +98,15 @@ impl AsyncWrite for Socket {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let bytes = bufs.iter().map(|buf| buf.len()).sum::<usize>();
-        let mut held = self.held();
-        if held.is_full || bytes >= LARGE_BYTES || held.bytes.len() + bytes > HELD_BYTES_MAX {
-            ready!(held.send(cx))?;
+        let mut buffered = self.buffered();
+        if buffered.is_blocked || bytes >= LARGE_BYTES || buffered.bytes.len() + bytes > BUFFER_BYTES_MAX {
+            ready!(buffered.send(cx))?;
         }
         if bytes >= LARGE_BYTES {
-            return Pin::new(&mut held.stream).poll_write_vectored(cx, bufs);
+            return Pin::new(&mut buffered.stream).poll_write_vectored(cx, bufs);
         }
         for buf in bufs {
-            held.bytes.extend_from_slice(buf);
+            buffered.bytes.extend_from_slice(buf);
         }
         Poll::Ready(Ok(bytes))
     }
@@ -115,19 +115,19 @@ impl AsyncWrite for Socket {
         true
     }
 
-    /// Sent soon: when the connection has been polled.
+    /// Does nothing, because [`Driven`] flushes after the current poll.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut held = self.held();
-        ready!(held.send(cx))?;
-        Pin::new(&mut held.stream).poll_shutdown(cx)
+        let mut buffered = self.buffered();
+        ready!(buffered.send(cx))?;
+        Pin::new(&mut buffered.stream).poll_shutdown(cx)
     }
 }
 
-/// See [`Socket::drive`].
+/// The future returned by [`Socket::drive`].
 pub struct Driven<F> {
     connection: Pin<Box<F>>,
     socket: Socket,
@@ -139,8 +139,8 @@ impl<F: Future> Future for Driven<F> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let end = self.connection.as_mut().poll(cx);
         if end.is_pending() {
-            // What is wrong with it shows at the next read.
-            let _ = self.socket.held().send(cx);
+            // A write error will surface on the next read.
+            let _ = self.socket.buffered().send(cx);
         }
         end
     }
@@ -153,13 +153,13 @@ mod tests {
     use tokio::net::TcpStream;
 
     #[test]
-    fn small_writes_leave_when_the_poll_is_over_and_all_in_their_order() {
+    fn small_writes_are_buffered_and_stay_in_order() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a runtime");
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("its address");
-        let stream = runtime.block_on(TcpStream::connect(address)).expect("it listens");
-        let (mut other, _) = listener.accept().expect("it was dialled");
+        let stream = runtime.block_on(TcpStream::connect(address)).expect("a connection");
+        let (mut other, _) = listener.accept().expect("an incoming connection");
         let socket = Socket::new(stream);
         let mut end = socket.clone();
         let mut polls = 0;
@@ -169,7 +169,7 @@ mod tests {
             if polls > 1 {
                 return Pin::new(&mut end)
                     .poll_shutdown(cx)
-                    .map(|done| done.expect("it is open"));
+                    .map(|done| done.expect("a clean shutdown"));
             }
             for size in [3, 5, LARGE_BYTES, 7] {
                 let written = Pin::new(&mut end).poll_write(cx, &vec![size as u8; size]);
@@ -186,7 +186,7 @@ mod tests {
         runtime.block_on(socket.drive(connection));
         other.set_nonblocking(false).expect("a socket");
         let mut received = Vec::new();
-        other.read_to_end(&mut received).expect("it ends");
+        other.read_to_end(&mut received).expect("a read to EOF");
         let expected: Vec<u8> = [3, 5, LARGE_BYTES, 7]
             .iter()
             .flat_map(|size| vec![*size as u8; *size])

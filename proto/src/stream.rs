@@ -1,6 +1,6 @@
-//! A TCP connection, with TLS or without: whoever talks over it need not know.
+//! A TCP connection with optional TLS behind one type.
 //!
-//! It can go from one runtime to another, because TLS begins on a thread that has nothing else to do.
+//! A connection can move between tokio runtimes, because TLS handshakes run on a dedicated thread.
 
 use std::{
     io::{self, IoSlice, Read, Write},
@@ -17,48 +17,48 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-/// A connection with TLS or without.
+/// A plaintext or TLS connection.
 #[derive(Debug)]
 pub enum Stream {
-    /// As the network sees it.
+    /// A plaintext connection.
     Plain(Tcp),
-    /// Encrypted.
+    /// A TLS connection.
     Tls(Box<TlsStream<Tcp>>),
 }
 
-/// What carries a [`Stream`].
+/// The TCP socket underlying a [`Stream`].
 #[derive(Debug)]
-pub struct Tcp(Place);
+pub struct Tcp(Registration);
 
 #[derive(Debug)]
-enum Place {
-    On(TcpStream),
-    Off(std::net::TcpStream),
-    /// A move has failed.
+enum Registration {
+    Attached(TcpStream),
+    Detached(std::net::TcpStream),
+    /// Moving the socket between runtimes failed.
     Lost,
 }
 
-/// A [`Stream`] that is on no runtime.
+/// A [`Stream`] that is detached from any runtime, so that it can move to another.
 #[derive(Debug)]
 pub struct Moving(Stream);
 
-/// What a thread of its own reads and writes.
+/// A blocking, bidirectional byte stream.
 pub trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
 
 impl Tcp {
     fn leave(&mut self) -> io::Result<()> {
-        self.0 = match std::mem::replace(&mut self.0, Place::Lost) {
-            Place::On(stream) => Place::Off(stream.into_std()?),
+        self.0 = match std::mem::replace(&mut self.0, Registration::Lost) {
+            Registration::Attached(stream) => Registration::Detached(stream.into_std()?),
             other => other,
         };
         Ok(())
     }
 
     fn enter(&mut self) -> io::Result<()> {
-        self.0 = match std::mem::replace(&mut self.0, Place::Lost) {
-            Place::Off(stream) => Place::On(TcpStream::from_std(stream)?),
+        self.0 = match std::mem::replace(&mut self.0, Registration::Lost) {
+            Registration::Detached(stream) => Registration::Attached(TcpStream::from_std(stream)?),
             other => other,
         };
         Ok(())
@@ -67,14 +67,14 @@ impl Tcp {
     fn into_std(mut self) -> io::Result<std::net::TcpStream> {
         self.leave()?;
         match self.0 {
-            Place::Off(stream) => Ok(stream),
+            Registration::Detached(stream) => Ok(stream),
             _ => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
-    fn here(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+    fn attached(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         match &mut self.0 {
-            Place::On(stream) => Ok(Pin::new(stream)),
+            Registration::Attached(stream) => Ok(Pin::new(stream)),
             _ => Err(io::ErrorKind::NotConnected.into()),
         }
     }
@@ -82,7 +82,7 @@ impl Tcp {
 
 impl From<TcpStream> for Tcp {
     fn from(stream: TcpStream) -> Self {
-        Self(Place::On(stream))
+        Self(Registration::Attached(stream))
     }
 }
 
@@ -94,32 +94,32 @@ impl From<TcpStream> for Stream {
 
 impl From<std::net::TcpStream> for Moving {
     fn from(stream: std::net::TcpStream) -> Self {
-        Self(Stream::Plain(Tcp(Place::Off(stream))))
+        Self(Stream::Plain(Tcp(Registration::Detached(stream))))
     }
 }
 
 impl Stream {
-    /// One on which hands were shaken.
+    /// Wraps a TLS stream whose handshake is complete.
     pub fn tls(stream: impl Into<TlsStream<Tcp>>) -> Self {
         Self::Tls(Box::new(stream.into()))
     }
 
-    /// Takes it off its runtime.
+    /// Detaches the stream from its runtime. Reattach it with [`Moving::enter`].
     pub fn leave(mut self) -> io::Result<Moving> {
         self.tcp_mut().leave()?;
         Ok(Moving(self))
     }
 
-    /// The connection itself, if nothing is encrypted.
+    /// Returns the TCP stream of a plaintext connection, or `Err(self)` otherwise.
     pub fn into_plain(self) -> Result<TcpStream, Self> {
         match self {
-            Self::Plain(Tcp(Place::On(stream))) => Ok(stream),
+            Self::Plain(Tcp(Registration::Attached(stream))) => Ok(stream),
             other => Err(other),
         }
     }
 
-    /// For a thread that may wait, and a handle of the same connection: to end it from elsewhere, and to set how long a read
-    /// or write may take.
+    /// Converts to a blocking stream. Also returns a second handle to the socket, for setting timeouts and for shutting
+    /// it down from another thread.
     pub fn into_blocking(self) -> io::Result<(Box<dyn Duplex>, std::net::TcpStream)> {
         let of = |tcp: Tcp| {
             let stream = tcp.into_std()?;
@@ -147,7 +147,7 @@ impl Stream {
         })
     }
 
-    /// What the other side has proved to be; its own certificate first.
+    /// Returns the peer's certificate chain, leaf first. Empty if the peer presented none.
     pub fn certificates(&self) -> &[CertificateDer<'static>] {
         match self {
             Self::Plain(_) => &[],
@@ -155,12 +155,12 @@ impl Stream {
         }
     }
 
-    /// Who is on the other side.
+    /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match &self.tcp().0 {
-            Place::On(stream) => stream.peer_addr(),
-            Place::Off(stream) => stream.peer_addr(),
-            Place::Lost => Err(io::ErrorKind::NotConnected.into()),
+            Registration::Attached(stream) => stream.peer_addr(),
+            Registration::Detached(stream) => stream.peer_addr(),
+            Registration::Lost => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
@@ -180,33 +180,33 @@ impl Stream {
 }
 
 impl Moving {
-    /// Puts it on the calling runtime.
+    /// Attaches the stream to the current runtime.
     pub fn enter(mut self) -> io::Result<Stream> {
         self.0.tcp_mut().enter()?;
         Ok(self.0)
     }
 }
 
-/// For the options of the socket.
+/// Gives access to socket options.
 impl AsFd for Stream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.tcp().0 {
-            Place::On(stream) => stream.as_fd(),
-            Place::Off(stream) => stream.as_fd(),
-            Place::Lost => unreachable!("whoever fails to move a stream drops it"),
+            Registration::Attached(stream) => stream.as_fd(),
+            Registration::Detached(stream) => stream.as_fd(),
+            Registration::Lost => unreachable!("a stream is dropped when moving it fails"),
         }
     }
 }
 
 impl AsyncRead for Tcp {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.here()?.poll_read(cx, buf)
+        self.attached()?.poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Tcp {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.here()?.poll_write(cx, buf)
+        self.attached()?.poll_write(cx, buf)
     }
 
     fn poll_write_vectored(
@@ -214,7 +214,7 @@ impl AsyncWrite for Tcp {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.here()?.poll_write_vectored(cx, bufs)
+        self.attached()?.poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -226,7 +226,7 @@ impl AsyncWrite for Tcp {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.here()?.poll_shutdown(cx)
+        self.attached()?.poll_shutdown(cx)
     }
 }
 
@@ -262,7 +262,7 @@ impl AsyncWrite for Stream {
         true
     }
 
-    /// Needed with TLS: what was written may still be here.
+    /// Required with TLS, which may still be buffering written data.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_flush(cx),

@@ -1,12 +1,13 @@
-//! Certificates of the other side as `webpki` reads them. It knows only those of version 3, and no leaf that may sign others;
-//! `openssl` makes both when it is told no more than a name.
+//! Rewrites a peer's leaf certificate into a form that `webpki` accepts.
+//!
+//! webpki rejects X.509 v1 certificates and leaves with CA:TRUE, both of which `openssl` generates by default.
 //!
 //! ```text
-//! what was shown       version 1 or 3 | serial number ... key | extensions            | signature
-//! what webpki judges   version 3      | serial number ... key | without CA:TRUE       | signature
+//! presented         version 1 or 3 | serial number ... key | extensions            | signature
+//! given to webpki   version 3      | serial number ... key | without CA:TRUE       | signature
 //! ```
-//! The signature is over the first line, so [`Leaf::signed`] has its bytes for whoever checks it. Nothing is judged here, and
-//! what cannot be read stays as it is, for webpki to refuse.
+//! The signature covers the presented form, so [`Leaf::signed`] keeps those bytes for the verifier. This module
+//! verifies nothing. A certificate that it cannot parse is passed on unchanged for webpki to reject.
 
 use std::borrow::Cow;
 
@@ -18,12 +19,13 @@ use rustls::pki_types::{AlgorithmIdentifier, CertificateDer, TrustAnchor};
 
 const VERSION: Tag = context(0);
 const EXTENSIONS: Tag = context(3);
-/// Ids of extensions: 2.5.29.15 and 2.5.29.19.
+/// Extension OIDs 2.5.29.15 and 2.5.29.19.
 const KEY_USAGE: &[u8] = &[0x55, 0x1d, 15];
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 19];
-/// The bit of a key that may sign certificates, in the first byte of its usage.
-const SIGNS_CERTIFICATES: u8 = 0x80 >> 5;
-/// The algorithm of a signature that does not count. It is below 2.999, where nobody registers anything.
+/// The keyCertSign bit in the first byte of the key usage extension.
+const KEY_CERT_SIGN: u8 = 0x80 >> 5;
+/// Placeholder signature algorithm for a directly trusted leaf. Its OID is in the example arc 2.999, which is never
+/// assigned.
 pub(super) const NO_SIGNATURE: AlgorithmIdentifier = AlgorithmIdentifier::from_slice(&[6, 2, 0x88, 0x37]);
 
 const fn context(number: u32) -> Tag {
@@ -34,22 +36,22 @@ const fn context(number: u32) -> Tag {
     }
 }
 
-/// The certificate of the other side itself; those that vouch for it are read by webpki alone.
+/// A peer's end-entity certificate, rewritten if necessary. Intermediates go to webpki unchanged.
 #[derive(Debug)]
 pub(super) struct Leaf<'a> {
     der: Cow<'a, [u8]>,
-    /// The part of it that webpki takes for signed, if that is not what was signed.
+    /// The rewritten TBSCertificate, which webpki treats as the signed data. Empty if nothing was rewritten.
     pub read: Vec<u8>,
-    /// What was signed then.
+    /// The original TBSCertificate, which the signature covers. Empty if nothing was rewritten.
     pub signed: &'a [u8],
 }
 
 impl<'a> Leaf<'a> {
-    /// One for which an authority has to vouch.
+    /// Prepares a certificate that must chain to a trusted CA.
     pub fn new(der: &'a [u8]) -> Self {
         let rewritten = Parts::read(der).and_then(|parts| {
-            let is_known = parts.version == 2 && !parts.is_authority()?;
-            if is_known {
+            let is_v3_leaf = parts.version == 2 && !parts.is_ca()?;
+            if is_v3_leaf {
                 Ok(None)
             } else {
                 parts.rewritten(parts.fields[1]).map(Some)
@@ -62,12 +64,12 @@ impl<'a> Leaf<'a> {
         })
     }
 
-    /// What webpki judges.
+    /// Returns the certificate to pass to webpki.
     pub fn der(&self) -> CertificateDer<'_> {
         CertificateDer::from(&*self.der)
     }
 
-    /// One that is trusted itself, whoever has signed it, and the only anchor that vouches for it.
+    /// Prepares a directly trusted certificate, regardless of its issuer. Also returns a synthetic trust anchor for it.
     pub fn trusted(der: &'a [u8]) -> der::Result<(Self, TrustAnchor<'a>)> {
         let parts = Parts::read(der)?;
         let algorithm = encoded(Tag::Sequence, &[&NO_SIGNATURE])?;
@@ -81,24 +83,24 @@ impl<'a> Leaf<'a> {
     }
 }
 
-/// Whether whoever has a trusted certificate may vouch for others. As in Go, one of version 3 has to say so, and none may say
-/// that its key is for other purposes.
+/// Returns whether a trusted certificate may issue others. As in Go, a v3 certificate needs CA:TRUE, and a key usage
+/// extension, if present, must include keyCertSign.
 pub(super) fn may_sign(der: &[u8]) -> der::Result<bool> {
     let parts = Parts::read(der)?;
     let usage = match parts.extension(KEY_USAGE)? {
         Some(usage) => BitStringRef::from_der(usage)?.raw_bytes().first().copied(),
         None => None,
     };
-    let is_for_it = usage.is_none_or(|usage| usage & SIGNS_CERTIFICATES != 0);
-    Ok(is_for_it && (parts.version < 2 || parts.is_authority()?))
+    let usage_allows_signing = usage.is_none_or(|usage| usage & KEY_CERT_SIGN != 0);
+    Ok(usage_allows_signing && (parts.version < 2 || parts.is_ca()?))
 }
 
-/// A certificate in pieces, each with its header.
+/// A certificate split into DER elements, each including its header.
 struct Parts<'a> {
     signed: &'a [u8],
     /// 0 to 2 are versions 1 to 3.
     version: u8,
-    /// Serial number, algorithm of the signature, issuer, dates, subject and public key.
+    /// Serial number, signature algorithm, issuer, validity, subject and public key.
     fields: [&'a [u8]; 6],
     extensions: Vec<Extension<'a>>,
     signature: &'a [u8],
@@ -139,7 +141,7 @@ impl<'a> Parts<'a> {
         })
     }
 
-    /// The value of an extension, which may be there once.
+    /// Returns an extension's value. A duplicate extension is an error.
     fn extension(&self, id: &[u8]) -> der::Result<Option<&'a [u8]>> {
         let mut found = self.extensions.iter().filter(|extension| extension.id == id);
         let value = found.next().map(|extension| extension.value);
@@ -149,8 +151,8 @@ impl<'a> Parts<'a> {
         Ok(value)
     }
 
-    /// Whether it says CA:TRUE.
-    fn is_authority(&self) -> der::Result<bool> {
+    /// Returns whether the certificate has CA:TRUE.
+    fn is_ca(&self) -> der::Result<bool> {
         let Some(constraints) = self.extension(BASIC_CONSTRAINTS)? else {
             return Ok(false);
         };
@@ -160,7 +162,7 @@ impl<'a> Parts<'a> {
             .is_some_and(|first| bool::from_der(first) == Ok(true)))
     }
 
-    /// As a leaf of version 3.
+    /// Re-encodes the certificate as a v3 leaf without basic constraints.
     fn rewritten(&self, algorithm: &[u8]) -> der::Result<Leaf<'a>> {
         let [serial, _, issuer, dates, subject, key] = self.fields;
         let version = encoded(VERSION, &[&2_u8.to_der()?])?;
@@ -182,7 +184,7 @@ impl<'a> Parts<'a> {
 
 impl<'a> Extension<'a> {
     fn read(whole: &'a [u8]) -> der::Result<Self> {
-        // Between them it may say that it is critical.
+        // An optional `critical` flag may come between the ID and the value.
         let [id, .., value] = elements(content(whole, Tag::Sequence)?)?[..] else {
             return Err(ErrorKind::Failed.into());
         };
@@ -194,7 +196,7 @@ impl<'a> Extension<'a> {
     }
 }
 
-/// The elements that follow each other, each with its header.
+/// Splits `content` into consecutive DER elements, each including its header.
 fn elements(content: &[u8]) -> der::Result<Vec<&[u8]>> {
     let mut reader = SliceReader::new(content)?;
     let mut found = Vec::new();
@@ -208,7 +210,7 @@ fn exactly<const N: usize>(elements: Vec<&[u8]>) -> der::Result<[&[u8]; N]> {
     elements.try_into().map_err(|_| ErrorKind::Failed.into())
 }
 
-/// Of one element with this tag.
+/// Returns the content of a DER element, which must have the given tag.
 fn content(element: &[u8], tag: Tag) -> der::Result<&[u8]> {
     let element = AnyRef::from_der(element)?;
     element.header().tag().assert_eq(tag)?;

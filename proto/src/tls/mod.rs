@@ -1,5 +1,5 @@
-//! What everybody needs who opens a TLS connection: whom to trust, and what to show. Texts of errors are for those who gave
-//! the files.
+//! TLS setup shared by clients and members: trust roots and own certificates. Error messages are written for the
+//! operator who supplied the files.
 
 mod leaf;
 mod verifier;
@@ -16,47 +16,47 @@ use rustls::{
 pub use self::verifier::Verifier;
 use self::{leaf::Leaf, verifier::Trusted};
 
-/// Both, the newer one first.
+/// Supported TLS versions, in order of preference.
 pub const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
-/// Whose certificates are good.
+/// The set of certificates to trust.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// Those that this machine trusts.
+    /// The system's root CAs.
     System,
-    /// These, and those that the authorities among them have signed.
+    /// These certificates, and any issued by the CAs among them.
     Signed(Vec<CertificateDer<'static>>),
-    /// All. Somebody in between can read and change everything.
+    /// Any certificate. A man in the middle can read and modify all traffic.
     Anyone,
 }
 
-/// A certificate, those that vouch for it, and its key.
+/// A certificate chain, leaf first, and the leaf's private key.
 pub type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// Reads the certificates of a PEM file.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match certificates {
-        Ok(certificates) if certificates.is_empty() => Err("there is no CERTIFICATE in it".to_owned()),
+        Ok(certificates) if certificates.is_empty() => Err("no CERTIFICATE block found".to_owned()),
         Ok(certificates) => Ok(certificates),
-        Err(error) => Err(format!("it is no PEM: {error}")),
+        Err(error) => Err(format!("invalid PEM: {error}")),
     }
 }
 
 /// Reads the private key of a PEM file.
 pub fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("there is no PRIVATE KEY in it: {error}"))
+    PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("no valid PRIVATE KEY block found: {error}"))
 }
 
-/// Judges certificates of others by `trust`.
+/// Creates a verifier that checks peer certificates against `trust`.
 pub fn verifier(trust: &Trust, provider: &CryptoProvider) -> Result<Arc<Verifier>, String> {
     let trusted = match trust {
-        Trust::System => Some(of_system()?),
+        Trust::System => Some(system_roots()?),
         Trust::Signed(certificates) => {
             let mut trusted = Trusted::default();
             for certificate in certificates {
                 let added = trusted.add(certificate.clone());
-                added.map_err(|error| format!("a certificate in it cannot be trusted: {error}"))?;
+                added.map_err(|error| format!("invalid trusted certificate: {error}"))?;
             }
             Some(trusted)
         }
@@ -66,14 +66,14 @@ pub fn verifier(trust: &Trust, provider: &CryptoProvider) -> Result<Arc<Verifier
     Ok(Arc::new(verifier))
 }
 
-/// What others are shown. The key has to be that of the first certificate.
+/// Prepares an identity for presenting to peers. The key must match the first certificate.
 pub fn shown((certificates, key): Identity, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, String> {
     let key = provider
         .key_provider
         .load_private_key(key)
         .map_err(|error| error.to_string())?;
-    let first = certificates.first().ok_or("there is no certificate")?;
-    // rustls compares the keys itself, but not for a certificate of version 1.
+    let first = certificates.first().ok_or("the certificate chain is empty")?;
+    // rustls cannot check the key against a v1 certificate, so give it the rewritten leaf.
     let read = Leaf::new(first).der().into_owned();
     match CertifiedKey::new(vec![read], Arc::clone(&key)).keys_match() {
         Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => {}
@@ -83,13 +83,13 @@ pub fn shown((certificates, key): Identity, provider: &CryptoProvider) -> Result
     Ok(Arc::new(CertifiedKey::new(certificates, key).into()))
 }
 
-/// How a host is named in its certificate.
+/// Converts a host name or IP address to the name that its certificate must match.
 pub fn server_name(host: &str) -> Result<ServerName<'static>, String> {
     let host = host.trim_matches(['[', ']']);
-    ServerName::try_from(host.to_owned()).map_err(|_| format!("{host:?} cannot be in a certificate"))
+    ServerName::try_from(host.to_owned()).map_err(|_| format!("{host:?} is not a valid TLS server name"))
 }
 
-/// How connections are opened.
+/// Builds the TLS configuration for outgoing connections.
 pub fn client_config(
     provider: Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
@@ -108,19 +108,19 @@ pub fn client_config(
     })
 }
 
-/// The cryptography of all TLS connections.
+/// Returns the crypto provider for all TLS connections.
 pub fn provider() -> CryptoProvider {
     aws_lc_rs::default_provider()
 }
 
-/// What cannot be read is left out: nobody here has chosen it.
-fn of_system() -> Result<Trusted, String> {
+/// Loads the system's root CAs. Invalid ones are skipped, because the operator did not choose them.
+fn system_roots() -> Result<Trusted, String> {
     let mut trusted = Trusted::default();
     for certificate in rustls_native_certs::load_native_certs().certs {
         let _ = trusted.add(certificate);
     }
     if trusted.is_empty() {
-        return Err("this machine trusts no certificate authority: name one".to_owned());
+        return Err("no system root CAs found: specify a CA file".to_owned());
     }
     Ok(trusted)
 }

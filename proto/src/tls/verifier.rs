@@ -1,21 +1,21 @@
-//! Whose certificates are good, for whoever opens a connection and for whoever accepts one.
+//! Certificate verification for both the client and the server side of a connection.
 //!
-//! etcd takes what Go's `crypto/x509` takes, and openssl makes certificates that Go takes and rustls refuses: clients' of
-//! version 1, and one for everything that is its own authority. So this verifier asks `webpki`, as that of rustls does, for
-//! signatures, dates, usage, names and constraints of every certificate, and never takes an error of it for a yes. What
-//! differs is what webpki is shown:
+//! etcd accepts whatever Go's `crypto/x509` accepts. That includes certificates that openssl generates and rustls
+//! rejects: v1 client certificates, and a self-signed CA certificate that doubles as a leaf. Like rustls, this verifier
+//! has `webpki` check the signatures, validity, usage, names and constraints of every certificate, and never overrides
+//! an error. Only the input to webpki differs:
 //!
-//! | The certificate | What webpki judges |
+//! | Presented certificate | Input to webpki |
 //! |---|---|
-//! | of version 1, or with CA:TRUE | the same one as a [`Leaf`] of version 3; its signature is checked over what was signed |
-//! | trusted itself | that leaf, for which its place in the trusted file vouches in the place of a signature |
-//! | any other | the certificate |
+//! | v1, or with CA:TRUE | a v3 [`Leaf`], whose signature is checked over the original bytes |
+//! | directly trusted | a v3 [`Leaf`], whose presence in the trust file replaces the signature check |
+//! | any other | the certificate, unchanged |
 //!
-//! Those who vouch for others are held to webpki's own rules, and a trusted one has to be an authority for that: otherwise
-//! whoever trusts one client would trust everybody whom that client makes up. A second verifier beside webpki was rejected:
-//! it would need rules of its own for names and constraints.
+//! Issuers must meet webpki's normal rules, and a trusted certificate can issue others only if it is a CA. Otherwise,
+//! trusting one client would mean trusting every certificate that it signs. A separate verifier alongside webpki would
+//! have needed its own rules for names and constraints.
 //!
-//! Not here: lists of revoked certificates, and who is let in with a good one (`tls` of a member).
+//! Revocation lists and allowed peer names are checked in the member's `tls` module.
 
 use std::{slice, sync::Arc};
 
@@ -39,23 +39,23 @@ use super::leaf::{Leaf, NO_SIGNATURE, may_sign};
 /// Verifies certificates as Go's `crypto/x509` does.
 #[derive(Debug)]
 pub struct Verifier {
-    /// Without it every certificate is good whose key the other side has.
+    /// If `None`, any certificate is accepted, provided that the peer holds its private key.
     trusted: Option<Trusted>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Certificates that need nobody who vouches for them.
+/// The trust store.
 #[derive(Debug, Default)]
 pub(super) struct Trusted {
     certificates: Vec<CertificateDer<'static>>,
-    /// Those of them that may vouch for others.
+    /// The trusted certificates that may issue others.
     authorities: Vec<TrustAnchor<'static>>,
-    /// Whose certificates clients are asked for.
+    /// Subject names sent to clients as acceptable issuers.
     names: Vec<DistinguishedName>,
 }
 
 impl Trusted {
-    /// Takes one more.
+    /// Adds a trusted certificate.
     pub fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), String> {
         let anchor = anchor_from_trusted_cert(&certificate).map_err(|error| error.to_string())?;
         let anchor = anchor.to_owned();
@@ -66,60 +66,61 @@ impl Trusted {
         Ok(())
     }
 
-    /// Whether there is none.
+    /// Returns whether the store has no certificates.
     pub fn is_empty(&self) -> bool {
         self.certificates.is_empty()
     }
 }
 
 impl Verifier {
-    /// Takes the certificates of those whom `trusted` vouches for, or of everybody.
+    /// Creates a verifier for the given trust store, or one that accepts any certificate if it is `None`.
     pub(super) fn new(trusted: Option<Trusted>, algorithms: WebPkiSupportedAlgorithms) -> Self {
         Self { trusted, algorithms }
     }
 
-    /// Judges a certificate, shown together with `others` that may vouch for it.
-    fn judge(
+    /// Verifies a presented certificate, given the intermediates that came with it.
+    fn verify(
         &self,
-        shown: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        presented: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         usage: KeyUsage,
         host: Option<&ServerName<'_>>,
     ) -> Result<(), webpki::Error> {
         let Some(trusted) = &self.trusted else { return Ok(()) };
-        let (leaf, itself) = if trusted.certificates.contains(shown) {
-            let (leaf, anchor) = Leaf::trusted(shown).map_err(|_| webpki::Error::BadDer)?;
+        let (leaf, direct_anchor) = if trusted.certificates.contains(presented) {
+            let (leaf, anchor) = Leaf::trusted(presented).map_err(|_| webpki::Error::BadDer)?;
             (leaf, Some(anchor))
         } else {
-            (Leaf::new(shown), None)
+            (Leaf::new(presented), None)
         };
         let der = leaf.der();
         let read = EndEntityCert::try_from(&der)?;
-        let signed = |by| Signed { by, leaf: &leaf };
+        let signed = |by| OriginalSignature { by, leaf: &leaf };
         let signed: Vec<_> = self.algorithms.all.iter().copied().map(signed).collect();
-        let vouched = Vouched { leaf: &leaf };
-        let (algorithms, anchors, others): (Vec<&dyn SignatureVerificationAlgorithm>, _, _) = match &itself {
-            Some(anchor) => (vec![&vouched], slice::from_ref(anchor), &[][..]),
-            None => (
-                signed.iter().map(|by| by as _).collect(),
-                &trusted.authorities[..],
-                others,
-            ),
-        };
-        read.verify_for_usage(&algorithms, anchors, others, now, Usage(usage), None, None)?;
+        let direct_trust = DirectTrust { leaf: &leaf };
+        let (algorithms, anchors, intermediates): (Vec<&dyn SignatureVerificationAlgorithm>, _, _) =
+            match &direct_anchor {
+                Some(anchor) => (vec![&direct_trust], slice::from_ref(anchor), &[][..]),
+                None => (
+                    signed.iter().map(|by| by as _).collect(),
+                    &trusted.authorities[..],
+                    intermediates,
+                ),
+            };
+        read.verify_for_usage(&algorithms, anchors, intermediates, now, Usage(usage), None, None)?;
         host.map_or(Ok(()), |host| read.verify_is_valid_for_subject_name(host))
     }
 }
 
-/// An algorithm that checks the signature of a leaf over what was signed.
+/// A signature algorithm wrapper that verifies a rewritten leaf against its original bytes.
 #[derive(Debug)]
-struct Signed<'a> {
+struct OriginalSignature<'a> {
     by: &'static dyn SignatureVerificationAlgorithm,
     leaf: &'a Leaf<'a>,
 }
 
-impl SignatureVerificationAlgorithm for Signed<'_> {
+impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
         let is_leaf = message == self.leaf.read;
         self.by
@@ -135,13 +136,13 @@ impl SignatureVerificationAlgorithm for Signed<'_> {
     }
 }
 
-/// Stands for the signature of a leaf that is trusted itself, and of nothing else.
+/// A placeholder signature algorithm that accepts only the directly trusted leaf.
 #[derive(Debug)]
-struct Vouched<'a> {
+struct DirectTrust<'a> {
     leaf: &'a Leaf<'a>,
 }
 
-impl SignatureVerificationAlgorithm for Vouched<'_> {
+impl SignatureVerificationAlgorithm for DirectTrust<'_> {
     fn verify_signature(&self, _: &[u8], message: &[u8], _: &[u8]) -> Result<(), InvalidSignature> {
         if message == self.leaf.read {
             Ok(())
@@ -159,10 +160,10 @@ impl SignatureVerificationAlgorithm for Vouched<'_> {
     }
 }
 
-/// What a certificate is for. As in Go, one may be for any usage, and is when it names none.
+/// The required extended key usage. As in Go, a certificate also passes with anyExtendedKeyUsage or with none listed.
 struct Usage(KeyUsage);
 
-/// 2.5.29.37.0
+/// OID 2.5.29.37.0, anyExtendedKeyUsage.
 const ANY_USAGE: &[u8] = &[0x55, 0x1d, 37, 0];
 
 impl ExtendedKeyUsageValidator for Usage {
@@ -185,8 +186,8 @@ impl ExtendedKeyUsageValidator for Usage {
     }
 }
 
-/// As rustls has it, which chooses by it what the other side is told.
-fn refusal(error: webpki::Error) -> Error {
+/// Converts a webpki error as rustls does. rustls chooses the TLS alert from the result.
+fn to_rustls_error(error: webpki::Error) -> Error {
     use webpki::Error as Why;
     let error = match error {
         Why::BadDer | Why::BadDerTime | Why::TrailingData(_) => CertificateError::BadEncoding,
@@ -206,32 +207,34 @@ fn refusal(error: webpki::Error) -> Error {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        presented: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let judged = self.judge(shown, others, now, KeyUsage::server_auth(), Some(host));
-        judged.map(|()| ServerCertVerified::assertion()).map_err(refusal)
+        let verified = self.verify(presented, intermediates, now, KeyUsage::server_auth(), Some(host));
+        verified
+            .map(|()| ServerCertVerified::assertion())
+            .map_err(to_rustls_error)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, &Leaf::new(shown).der(), signed, &self.algorithms)
+        verify_tls12_signature(message, &Leaf::new(presented).der(), signed, &self.algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, &Leaf::new(shown).der(), signed, &self.algorithms)
+        verify_tls13_signature(message, &Leaf::new(presented).der(), signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -239,7 +242,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Everybody who connects needs a certificate.
+/// Requires a certificate from every client.
 impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.trusted.as_ref().map_or(&[], |trusted| &trusted.names)
@@ -247,30 +250,32 @@ impl ClientCertVerifier for Verifier {
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        presented: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let judged = self.judge(shown, others, now, KeyUsage::client_auth(), None);
-        judged.map(|()| ClientCertVerified::assertion()).map_err(refusal)
+        let verified = self.verify(presented, intermediates, now, KeyUsage::client_auth(), None);
+        verified
+            .map(|()| ClientCertVerified::assertion())
+            .map_err(to_rustls_error)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ServerCertVerifier::verify_tls12_signature(self, message, shown, signed)
+        ServerCertVerifier::verify_tls12_signature(self, message, presented, signed)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ServerCertVerifier::verify_tls13_signature(self, message, shown, signed)
+        ServerCertVerifier::verify_tls13_signature(self, message, presented, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
