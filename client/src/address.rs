@@ -1,4 +1,4 @@
-//! Where a member is reached: a host and a port, or a socket of this machine.
+//! A member's network address: a host and port, or a Unix socket.
 
 use std::{
     io,
@@ -11,13 +11,14 @@ use tonic::codegen::http::uri::Authority;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Address {
-    /// What the member is told of how it was reached.
+    /// Value of the HTTP/2 `:authority` header.
     authority: Authority,
     socket: Option<PathBuf>,
 }
 
 impl Address {
-    /// Reads `unix:/path`, `unix:///path`, or the same with `unixs` for TLS, which is said beside the address.
+    /// Parses `unix:/path` or `unix:///path`, or the same with `unixs` for TLS. Returns the address and whether it uses
+    /// TLS.
     pub fn socket(name: &str) -> Option<(Self, bool)> {
         let (scheme, rest) = name.split_once(':')?;
         let is_tls = match scheme {
@@ -37,7 +38,7 @@ impl Address {
         &self.authority
     }
 
-    /// The same for each way to write it.
+    /// Returns a canonical form for comparing addresses that were spelled differently.
     pub fn key(&self) -> String {
         match &self.socket {
             Some(path) => format!("unix:{}", path.display()),
@@ -45,7 +46,7 @@ impl Address {
         }
     }
 
-    /// For whom the member's certificate has to be. As with etcd, a socket's is for the name of its file.
+    /// Returns the name that the member's certificate must match. As in etcd, that is the file name for a Unix socket.
     pub fn host(&self) -> String {
         let file = self.socket.as_deref().and_then(Path::file_name);
         match file {
@@ -56,7 +57,7 @@ impl Address {
 
     pub async fn connect(&self) -> io::Result<TcpStream> {
         if let Some(path) = &self.socket {
-            // Read and written by the same system calls, whatever the type is called.
+            // Both socket types use the same system calls for I/O, so a `TcpStream` can wrap this descriptor.
             let stream = UnixStream::connect(path).await?.into_std()?;
             return TcpStream::from_std(OwnedFd::from(stream).into());
         }

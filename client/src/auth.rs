@@ -1,4 +1,4 @@
-//! Users, roles, and whether they count.
+//! Management of users, roles and authentication.
 
 use proto::{
     authpb::{Permission, UserAddOptions},
@@ -16,7 +16,7 @@ use proto::{
 
 use crate::{Client, Error, client::request_under};
 
-/// Methods that send one message: `read` may ask anyone again, `write` may not.
+/// Defines unary methods. Each is marked `read` or `write` to select its retry policy.
 macro_rules! calls {
     ($($(#[$doc:meta])* $how:ident $name:ident($($argument:ident: $type:ty),*) $method:ident $request:expr => $reply:ty;)*) => {
         impl Client {$(
@@ -38,16 +38,16 @@ macro_rules! calls {
 }
 
 calls! {
-    /// From now on only users may call, and only as their roles allow. There must be a user `root` with the role `root`.
+    /// Enables authentication and permission checks. A `root` user with the `root` role must already exist.
     write auth_enable() auth_enable AuthEnableRequest {} => AuthEnableResponse;
 
-    /// From now on everybody may do everything.
+    /// Disables authentication, which gives every client full access.
     write auth_disable() auth_disable AuthDisableRequest {} => AuthDisableResponse;
 
-    /// Whether users count, and how often users and roles have changed.
+    /// Returns whether authentication is enabled, and the auth revision, which counts changes to users and roles.
     read auth_status() auth_status AuthStatusRequest {} => AuthStatusResponse;
 
-    /// Adds a user.
+    /// Adds a user with a password.
     write user_add(name: &str, password: &str) user_add AuthUserAddRequest {
         name: name.to_owned(),
         password: password.to_owned(),
@@ -55,7 +55,7 @@ calls! {
         ..Default::default()
     } => AuthUserAddResponse;
 
-    /// Adds a user who is known by their certificate alone.
+    /// Adds a user who can authenticate only with a TLS client certificate.
     write user_add_without_password(name: &str) user_add AuthUserAddRequest {
         name: name.to_owned(),
         options: Some(UserAddOptions { no_password: true }),
@@ -65,50 +65,50 @@ calls! {
     /// Removes a user.
     write user_delete(name: &str) user_delete AuthUserDeleteRequest { name: name.to_owned() } => AuthUserDeleteResponse;
 
-    /// The roles of a user.
+    /// Returns a user's roles.
     read user_get(name: &str) user_get AuthUserGetRequest { name: name.to_owned() } => AuthUserGetResponse;
 
-    /// The names of all users.
+    /// Returns the names of all users.
     read user_list() user_list AuthUserListRequest {} => AuthUserListResponse;
 
-    /// Gives a user another password: their tokens are void.
+    /// Changes a user's password and invalidates their tokens.
     write user_change_password(name: &str, password: &str) user_change_password AuthUserChangePasswordRequest {
         name: name.to_owned(),
         password: password.to_owned(),
         ..Default::default()
     } => AuthUserChangePasswordResponse;
 
-    /// Gives a user a role.
+    /// Grants a role to a user.
     write user_grant_role(user: &str, role: &str) user_grant_role AuthUserGrantRoleRequest {
         user: user.to_owned(),
         role: role.to_owned(),
     } => AuthUserGrantRoleResponse;
 
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     write user_revoke_role(user: &str, role: &str) user_revoke_role AuthUserRevokeRoleRequest {
         name: user.to_owned(),
         role: role.to_owned(),
     } => AuthUserRevokeRoleResponse;
 
-    /// Adds a role that allows nothing yet.
+    /// Adds a role with no permissions.
     write role_add(name: &str) role_add AuthRoleAddRequest { name: name.to_owned() } => AuthRoleAddResponse;
 
-    /// Removes a role, from all users too.
+    /// Deletes a role and revokes it from all users.
     write role_delete(name: &str) role_delete AuthRoleDeleteRequest { role: name.to_owned() } => AuthRoleDeleteResponse;
 
-    /// What a role allows.
+    /// Returns a role's permissions.
     read role_get(name: &str) role_get AuthRoleGetRequest { role: name.to_owned() } => AuthRoleGetResponse;
 
-    /// The names of all roles.
+    /// Returns the names of all roles.
     read role_list() role_list AuthRoleListRequest {} => AuthRoleListResponse;
 
-    /// Allows a role to read or write a key, or a range of keys (see [`prefix_end`](crate::prefix_end)).
+    /// Grants a role read or write access to a key or range. Use [`prefix_end`](crate::prefix_end) for a prefix.
     write role_grant_permission(role: &str, permission: Permission) role_grant_permission AuthRoleGrantPermissionRequest {
         name: role.to_owned(),
         perm: Some(permission),
     } => AuthRoleGrantPermissionResponse;
 
-    /// Takes back what was granted for exactly this key, or range.
+    /// Revokes the permission that was granted for exactly this key or range.
     write role_revoke_permission(role: &str, key: &[u8], range_end: &[u8]) role_revoke_permission
     AuthRoleRevokePermissionRequest {
         role: role.to_owned(),

@@ -1,7 +1,6 @@
-//! `client.put("k", "v").await`: to await a request builder is to send it.
+//! `IntoFuture` for the request builders, so that `client.put("k", "v").await` sends the request.
 //!
-//! The future is boxed, because only then does it have a type that can be named. `send` returns its own and allocates
-//! nothing for it.
+//! The future is boxed because `IntoFuture` needs a nameable type. Calling `send` directly avoids that allocation.
 
 use std::{
     future::{Future, IntoFuture},

@@ -1,6 +1,6 @@
-//! The connection to a cluster: its endpoints, its timings, and the deadline of every call.
+//! [`Client`], its builder and options, and per-call deadlines.
 //!
-//! Not here: which endpoint is asked (`route`) and when again (`retry`).
+//! See `route` for endpoint selection and `retry` for the retry policy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,36 +13,38 @@ use crate::{
     route::{Credentials, Route},
 };
 
-/// Where writes are sent first.
+/// The routing policy for writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Writes {
-    /// The leader, once it is known; any endpoint until then. Saves one hop. The leader may be a member
-    /// that was not among the given endpoints.
+    /// Send writes to the leader, which saves one network hop, or to any endpoint while the leader is unknown. The
+    /// client may connect to a leader that is not among the configured endpoints.
     #[default]
     ToLeader,
-    /// The given endpoints only, in their order, as etcdctl does.
+    /// Use only the configured endpoints, in order, as etcdctl does.
     ToEndpoints,
 }
 
-/// The timings of a [`Client`].
+/// Timeouts and routing options for a [`Client`].
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
-    /// How long one call may take, attempts and waiting included. Default 5 s.
+    /// Total time limit for one call, including retries and backoff. Default 5 s.
     pub call_deadline: Duration,
-    /// How long one attempt to connect to one endpoint may take. Default 500 ms.
+    /// Timeout for one connection attempt to one endpoint. Default 500 ms.
     pub connect_timeout: Duration,
-    /// An answer to a read later than this is raced against the next endpoint. Default 150 ms.
+    /// Delay after which a pending read is also sent to the next endpoint. The first response wins. Default 150 ms.
     pub hedge_after: Duration,
-    /// How often a connection with open calls or streams is pinged. Default 6 s: etcd hangs up on clients
-    /// that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such rule.
+    /// Interval between HTTP/2 pings on a connection with open calls or streams. Default 6 s, because etcd disconnects
+    /// clients that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such limit.
     pub keepalive_interval: Duration,
-    /// How long a ping may stay unanswered before the connection counts as dead. Default 2 s.
+    /// Time to wait for a ping response before closing the connection. Default 2 s.
     pub keepalive_timeout: Duration,
-    /// Where writes are sent first.
+    /// The routing policy for writes. Default [`Writes::ToLeader`].
     pub writes: Writes,
-    /// Puts, gets, deletes and transactions of one endpoint share one long-lived stream: with many of them at once
-    /// each costs a fraction of a call. Default false. An endpoint that does not know such streams, as etcd's, is
-    /// called.
+    /// Whether to multiplex puts, gets, deletes and transactions over one long-lived stream per endpoint. Default
+    /// false.
+    ///
+    /// With many concurrent requests, this costs much less CPU than unary calls. The client falls back to unary calls
+    /// if the server does not support the stream, as is the case with etcd.
     pub streams: bool,
 }
 
@@ -61,8 +63,9 @@ impl Default for ConnectOptions {
 }
 
 impl ConnectOptions {
-    /// Notices a member that vanished without a word within 400 ms. Only for Dipper: etcd answers pings
-    /// this frequent with `too_many_pings` and closes the connection.
+    /// Shortens the keepalive settings to detect an unresponsive member within 400 ms.
+    ///
+    /// Do not use this with etcd, which rejects such frequent pings with `too_many_pings` and closes the connection.
     #[must_use]
     pub fn for_dipper_only(mut self) -> Self {
         self.keepalive_interval = Duration::from_millis(200);
@@ -71,8 +74,9 @@ impl ConnectOptions {
     }
 }
 
-/// How a [`Client`] is made. Options that come with later versions are methods here; [`ConnectOptions`] stays as it is,
-/// because programs name all its fields.
+/// A builder for a [`Client`], created by [`Client::builder`].
+///
+/// New options are added here rather than to [`ConnectOptions`], where a new field would break struct literals.
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing is connected before connect() or lazy()"]
 pub struct ClientBuilder {
@@ -82,8 +86,10 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Adds members, as `host:port`, `http://host:port` or `https://host:port`; or as sockets of this machine, `unix:///path` or,
-    /// with TLS, `unixs:///path`. The first one is asked first.
+    /// Adds endpoints, which are tried in order.
+    ///
+    /// The accepted forms are `host:port`, `http://host:port`, `https://host:port`, `unix:///path` for a Unix socket,
+    /// and `unixs:///path` for a Unix socket with TLS.
     pub fn endpoints<E>(mut self, endpoints: E) -> Self
     where
         E: IntoIterator,
@@ -95,36 +101,42 @@ impl ClientBuilder {
         self
     }
 
-    /// Replaces the timings.
+    /// Sets the timeouts and routing options.
     pub fn options(mut self, options: ConnectOptions) -> Self {
         self.options = options;
         self
     }
 
-    /// Makes all calls as this user. The token that members want to see is got with the first call, and again when it is void.
-    /// Where authentication is off this changes nothing.
+    /// Authenticates with a user name and password.
+    ///
+    /// The client logs in on the first call, and again whenever the server rejects its token. This has no effect if
+    /// authentication is disabled on the cluster.
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.credentials.login = Some(Arc::new(Login::with_password(name.into(), password.into())));
         self
     }
 
-    /// Makes all calls with this token, which somebody else has made.
+    /// Authenticates with an existing token. The client cannot renew it when it expires.
     pub fn token(mut self, token: impl AsRef<str>) -> Self {
         self.credentials.login = Some(Arc::new(Login::with_token(token.as_ref())));
         self
     }
 
-    /// Says whom to trust, and what to show, where an endpoint begins with `https://` or names no scheme. Without this, members
-    /// are trusted as this machine trusts others.
+    /// Sets the TLS configuration for `https://` and `unixs://` endpoints, and enables TLS for endpoints without a
+    /// scheme.
+    ///
+    /// By default, server certificates are verified against the system's root CAs.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.credentials.tls = Some(tls);
         self
     }
 
-    /// Connects to whichever endpoint answers first in order, and asks it for the leader.
+    /// Connects to the first endpoint that responds, and tries to discover the leader.
     ///
-    /// Errors: [`Error::BadEndpoint`]; [`Error::Unavailable`] or [`Error::Timeout`] when none answers
-    /// within the call deadline.
+    /// # Errors
+    ///
+    /// Returns [`Error::BadEndpoint`] if an endpoint is invalid, and [`Error::Unavailable`] or [`Error::Timeout`] if no
+    /// endpoint responds within the call deadline.
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.lazy()?;
         client.any_status().await?;
@@ -132,7 +144,7 @@ impl ClientBuilder {
         Ok(client)
     }
 
-    /// As [`ClientBuilder::connect`], but connects with the first call. Must be called within a tokio runtime.
+    /// Creates a client that connects on its first call. Must be called within a tokio runtime.
     pub fn lazy(self) -> Result<Client, Error> {
         let route = Route::new(self.endpoints, &self.options, self.credentials)?;
         Ok(Client {
@@ -142,7 +154,10 @@ impl ClientBuilder {
     }
 }
 
-/// A handle to a cluster. Clones are cheap and share their connections; all calls may run concurrently.
+/// A client for an etcd or Dipper cluster.
+///
+/// Clones are cheap and share their connections. Any number of calls may run concurrently. See the [crate
+/// documentation](crate) for an example and the retry policy.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) route: Arc<Route>,
@@ -150,12 +165,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Describes a client: endpoints first, then whatever differs from the defaults.
+    /// Returns a builder. At least one endpoint must be added with [`ClientBuilder::endpoints`].
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
 
-    /// [`ClientBuilder::connect`] with these endpoints and options.
+    /// Connects with these endpoints and options. Shorthand for [`ClientBuilder::connect`].
     pub async fn connect<E>(endpoints: E, options: ConnectOptions) -> Result<Self, Error>
     where
         E: IntoIterator,
@@ -164,7 +179,7 @@ impl Client {
         Self::builder().endpoints(endpoints).options(options).connect().await
     }
 
-    /// [`ClientBuilder::lazy`] with these endpoints and options.
+    /// Creates a client that connects on its first call. Shorthand for [`ClientBuilder::lazy`].
     pub fn lazy<E>(endpoints: E, options: ConnectOptions) -> Result<Self, Error>
     where
         E: IntoIterator,
@@ -173,7 +188,7 @@ impl Client {
         Self::builder().endpoints(endpoints).options(options).lazy()
     }
 
-    /// The same connections with another deadline for each call.
+    /// Returns a client that shares these connections but has a different [`ConnectOptions::call_deadline`].
     #[must_use]
     pub fn with_deadline(&self, call_deadline: Duration) -> Self {
         let options = ConnectOptions {
@@ -186,7 +201,7 @@ impl Client {
         }
     }
 
-    /// The endpoints as they were given.
+    /// Returns the endpoints as they were configured.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
         self.route.endpoints().iter().map(|endpoint| endpoint.name.as_str())
     }
@@ -196,16 +211,16 @@ impl Client {
     }
 }
 
-/// What one attempt of a call is given.
+/// Parameters for one attempt of a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempt {
     pub deadline: Instant,
-    /// A member without a leader is to refuse at once: another one may have it.
+    /// Whether a member without a leader should fail immediately, so that the client can try another.
     pub requires_leader: bool,
 }
 
 impl Attempt {
-    /// What the server is told of the deadline: the extra second lets our own clock decide first.
+    /// Returns the timeout to send to the server. It includes 1 s of slack so that the client's deadline fires first.
     pub fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now()) + Duration::from_secs(1)
     }
@@ -215,10 +230,10 @@ impl Attempt {
     }
 }
 
-/// Wraps `message`, telling the server how long its answer is worth anything.
+/// Wraps `message` in a request with the attempt's timeout and `hasleader` metadata.
 pub(crate) fn request_under<M>(message: M, attempt: Attempt) -> Request<M> {
     let mut request = Request::new(message);
-    // tonic applies this limit itself, too.
+    // tonic also enforces this timeout on the client side.
     request.set_timeout(attempt.left());
     if attempt.requires_leader {
         let yes = MetadataValue::from_static("true");

@@ -1,4 +1,4 @@
-//! Who the members are, and how that changes.
+//! Listing and changing cluster membership.
 
 use proto::{
     cluster::{MemberReplaceRequest, cluster_client::ClusterClient as DipperClusterClient},
@@ -11,7 +11,7 @@ use proto::{
 
 use crate::{Client, Error, client::request_under};
 
-/// A call that changes the members, once: whether one that got lost was done, the list tells.
+/// Sends a membership change as a write. After an unknown outcome, the member list shows whether it was applied.
 macro_rules! change {
     ($self:ident, $client:ident, $method:ident, $request:expr) => {{
         let request = $request;
@@ -33,12 +33,12 @@ fn owned<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Vec<String> {
 }
 
 impl Client {
-    /// The members as the cluster agrees on them now (a linearizable read).
+    /// Returns the current members, using a linearizable read.
     pub async fn member_list(&self) -> Result<MemberListResponse, Error> {
         self.member_list_with(MemberListRequest { linearizable: true }).await
     }
 
-    /// As [`Client::member_list`]; without `linearizable` as the asked member has them.
+    /// Like [`Client::member_list`], but returns one member's possibly stale list if `linearizable` is false.
     pub async fn member_list_with(&self, request: MemberListRequest) -> Result<MemberListResponse, Error> {
         self.read(|endpoint, attempt| async move {
             ClusterClient::new(endpoint.wire.clone())
@@ -48,7 +48,7 @@ impl Client {
         .await
     }
 
-    /// Adds a member, which is started then; a learner has no vote until it is promoted.
+    /// Adds a member. Start its process after this call returns. A learner does not vote until it is promoted.
     pub async fn member_add<U: AsRef<str>>(
         &self,
         peer_urls: impl IntoIterator<Item = U>,
@@ -61,17 +61,17 @@ impl Client {
         change!(self, ClusterClient, member_add, request)
     }
 
-    /// Removes a member for good.
+    /// Removes a member permanently.
     pub async fn member_remove(&self, id: u64) -> Result<MemberRemoveResponse, Error> {
         change!(self, ClusterClient, member_remove, MemberRemoveRequest { id })
     }
 
-    /// Gives a learner that has caught up its vote.
+    /// Promotes a learner that has caught up to a voting member.
     pub async fn member_promote(&self, id: u64) -> Result<MemberPromoteResponse, Error> {
         change!(self, ClusterClient, member_promote, MemberPromoteRequest { id })
     }
 
-    /// Tells the others where a member is from now on.
+    /// Changes a member's peer URLs.
     pub async fn member_update<U: AsRef<str>>(
         &self,
         id: u64,
@@ -84,8 +84,9 @@ impl Client {
         change!(self, ClusterClient, member_update, request)
     }
 
-    /// Adds a learner that takes the place of the member `id` by itself as soon as it has caught up. Without URLs it is where
-    /// that member was. Only Dipper has this call.
+    /// Adds a learner that automatically replaces member `id` once it has caught up. Dipper only.
+    ///
+    /// If `peer_urls` is empty, the learner takes over the old member's peer URLs.
     pub async fn member_replace<U: AsRef<str>>(
         &self,
         id: u64,

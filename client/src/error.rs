@@ -1,43 +1,66 @@
-//! What a caller can be told, and how a gRPC status is judged. The judgement is pure and it is the most
-//! important code of this crate: it decides whether a write may be sent again.
+//! The public [`Error`] type, and the classification of gRPC statuses. The classification is the most safety-critical
+//! code in this crate, because it decides whether a write may be retried.
 //!
-//! | seen                                                  | a read        | a write          |
-//! |-------------------------------------------------------|---------------|------------------|
-//! | connection never made, request never left             | next endpoint | next endpoint    |
-//! | `no leader`, `not leader`                             | next endpoint | next endpoint    |
-//! | another row of etcd's table that decides              | the answer    | the answer       |
-//! | `request timed out`, `server stopped`, lost connection| next endpoint | unknown outcome  |
-//! | a reply that could not be read                        | the answer    | unknown outcome  |
+//! | Failure                                                | Read          | Write           |
+//! |--------------------------------------------------------|---------------|-----------------|
+//! | no connection, or request never sent                   | next endpoint | next endpoint   |
+//! | `no leader`, `not leader`                              | next endpoint | next endpoint   |
+//! | `request timed out`, `server stopped`, lost connection | next endpoint | unknown outcome |
+//! | any other known etcd error                             | return error  | return error    |
+//! | undecodable response                                   | return error  | unknown outcome |
 //!
-//! Not here: waiting and choosing endpoints (`retry`, `route`).
+//! See `retry` for backoff and `route` for endpoint selection.
 
 use std::{error, fmt, time::Duration};
 
 use tonic::{Code, Status};
 
-/// Why a call did not succeed.
+/// An error returned by a [`Client`](crate::Client) call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The server decided against the request. `row` is set when the text is one of etcd's own.
+    /// The server rejected the request.
     Server {
+        /// The gRPC status code.
         code: Code,
+        /// The server's error message.
         text: String,
+        /// The error as an enum, if `text` is one of etcd's known messages. See [`Error::row`].
         row: Option<proto::Error>,
     },
-    /// The revision asked for is gone; history starts at `compact_revision`.
+    /// A watch needs revisions that were compacted. The remaining history starts at `compact_revision`.
+    ///
+    /// A read at a compacted revision fails with [`Error::Server`] instead. [`Error::row`] matches both.
     Compacted { compact_revision: i64 },
-    /// No endpoint took the request before the deadline. It was not executed.
+    /// No endpoint was reachable before the deadline. The request changed nothing.
     Unavailable { cause: String },
-    /// The deadline passed on a read, or on a write that never left this process. It changed nothing.
+    /// The deadline passed during a read, or before a write was sent. The request changed nothing.
     Timeout { cause: String },
-    /// The write was sent and its answer is not known: it may have happened, or may still happen.
+    /// A write was sent, but its result is unknown. It may have been applied, or may still be applied later.
+    ///
+    /// Retry it only if it is idempotent or guarded by a transaction comparison.
     UnknownOutcome { cause: String },
-    /// An endpoint is not `host:port` or `http://host:port`.
+    /// An endpoint is invalid, or none was given. See [`ClientBuilder::endpoints`](crate::ClientBuilder::endpoints) for
+    /// the accepted forms.
     BadEndpoint { endpoint: String, cause: String },
 }
 
 impl Error {
-    /// The row of etcd's error table, if the server's answer is one.
+    /// Returns the specific [`ServerError`](crate::ServerError), if the server sent one of etcd's known errors.
+    ///
+    /// Use this instead of matching on error messages. The name refers to a row in the table of etcd's errors.
+    ///
+    /// ```no_run
+    /// # async fn release(client: dipper_client::Client, id: i64) -> Result<(), dipper_client::Error> {
+    /// use dipper_client::ServerError;
+    ///
+    /// match client.lease_revoke(id).await {
+    ///     Ok(_) => println!("revoked"),
+    ///     Err(error) if error.row() == Some(&ServerError::LeaseNotFound) => println!("already expired"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn row(&self) -> Option<&proto::Error> {
         match self {
             Self::Server { row, .. } => row.as_ref(),
@@ -46,16 +69,16 @@ impl Error {
         }
     }
 
-    /// Whether the write may or may not have happened.
+    /// Returns true for [`Error::UnknownOutcome`]: the write may or may not have been applied.
     pub fn is_unknown_outcome(&self) -> bool {
         matches!(self, Self::UnknownOutcome { .. })
     }
 
-    /// Reads a text that etcd sends outside a status, such as a watch's `cancel_reason`.
+    /// Parses an error message that etcd sends outside a gRPC status, such as a watch's `cancel_reason`.
     pub(crate) fn from_text(code: Code, text: &str) -> Self {
-        // etcd writes some as Go prints a status.
+        // etcd formats some of these as Go statuses: `rpc error: code = ... desc = ...`.
         let text = text.split_once(" desc = ").map_or(text, |(_, text)| text);
-        let row = row_of(text);
+        let row = parse_server_error(text);
         let code = row.as_ref().map_or(code, |row| Code::from_i32(row.code() as i32));
         Self::Server {
             code,
@@ -66,7 +89,7 @@ impl Error {
 
     pub(crate) fn timeout(after: Duration) -> Self {
         Self::Timeout {
-            cause: format!("no answer within {after:?}"),
+            cause: format!("no response within {after:?}"),
         }
     }
 }
@@ -87,7 +110,7 @@ impl fmt::Display for Error {
 
 impl error::Error for Error {}
 
-/// The request was not sent: there was no connection, or its stream ended before.
+/// An error proving that a request was never sent: there was no connection, or its stream closed first.
 #[derive(Debug)]
 pub(crate) struct NotSent(String);
 
@@ -105,24 +128,24 @@ impl fmt::Display for NotSent {
 
 impl error::Error for NotSent {}
 
-/// What a failed attempt says about the request.
+/// The classification of a failed attempt, which determines whether it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// The server decided; asking again gives the same.
-    Decided,
-    /// It was surely not executed: anyone may be asked.
-    NotDone,
-    /// It may have been executed.
-    Unclear,
+pub(crate) enum Disposition {
+    /// The server rejected the request, and a retry would fail the same way.
+    Final,
+    /// The request was not executed, so it can be retried on any member.
+    NotExecuted,
+    /// The request may have been executed.
+    Indeterminate,
 }
 
-/// Judges a failed attempt of a write, as the table above says.
-pub(crate) fn fate_of_write(status: &Status) -> Fate {
-    if never_left(status) {
-        return Fate::NotDone;
+/// Classifies a failed write according to the table in the module documentation.
+pub(crate) fn classify_write(status: &Status) -> Disposition {
+    if was_never_sent(status) {
+        return Disposition::NotExecuted;
     }
-    match row_of(status.message()) {
-        Some(row) => fate_of_row(&row),
+    match parse_server_error(status.message()) {
+        Some(row) => classify_server_error(&row),
         None => match status.code() {
             Code::InvalidArgument
             | Code::Unauthenticated
@@ -130,38 +153,42 @@ pub(crate) fn fate_of_write(status: &Status) -> Fate {
             | Code::Unimplemented
             | Code::FailedPrecondition
             | Code::NotFound
-            | Code::AlreadyExists => Fate::Decided,
-            // The server's refusal to read the request; a reply too large to be sent has the same code.
-            Code::ResourceExhausted if status.message().contains("received message larger than max") => Fate::Decided,
-            _ => Fate::Unclear,
+            | Code::AlreadyExists => Disposition::Final,
+            // An oversized request is never executed. An oversized response has the same code, so check the text.
+            Code::ResourceExhausted if status.message().contains("received message larger than max") => {
+                Disposition::Final
+            }
+            _ => Disposition::Indeterminate,
         },
     }
 }
 
-/// Judges a failed attempt of a read: everything that another member may do better is asked again.
-pub(crate) fn fate_of_read(status: &Status) -> Fate {
-    if never_left(status) {
-        return Fate::NotDone;
+/// Classifies a failed read. Any failure that another member might not have is retryable.
+pub(crate) fn classify_read(status: &Status) -> Disposition {
+    if was_never_sent(status) {
+        return Disposition::NotExecuted;
     }
-    match row_of(status.message()) {
-        Some(row) => fate_of_row(&row),
+    match parse_server_error(status.message()) {
+        Some(row) => classify_server_error(&row),
         None => match status.code() {
-            Code::Unavailable | Code::DeadlineExceeded => Fate::Unclear,
-            // Without a server's trailers these codes are made up by our own side of a lost connection.
-            Code::Cancelled | Code::Internal | Code::Unknown if error::Error::source(status).is_some() => Fate::Unclear,
-            _ => Fate::Decided,
+            Code::Unavailable | Code::DeadlineExceeded => Disposition::Indeterminate,
+            // A status with a source was generated locally for a lost connection, not sent by the server.
+            Code::Cancelled | Code::Internal | Code::Unknown if error::Error::source(status).is_some() => {
+                Disposition::Indeterminate
+            }
+            _ => Disposition::Final,
         },
     }
 }
 
-fn fate_of_row(row: &proto::Error) -> Fate {
+fn classify_server_error(row: &proto::Error) -> Disposition {
     use proto::Error::{
         Canceled, DeadlineExceeded, LeaderChanged, NoLeader, NotLeader, NotSupportedForLearner, Stopped, Timeout,
         TimeoutDueToConnectionLost, TimeoutDueToLeaderFail, TimeoutWaitAppliedIndex,
     };
     match row {
-        // A learner sends its clients away.
-        NoLeader | NotLeader | NotSupportedForLearner => Fate::NotDone,
+        // A learner rejects requests without executing them.
+        NoLeader | NotLeader | NotSupportedForLearner => Disposition::NotExecuted,
         Canceled
         | DeadlineExceeded
         | LeaderChanged
@@ -169,16 +196,16 @@ fn fate_of_row(row: &proto::Error) -> Fate {
         | Timeout
         | TimeoutDueToConnectionLost
         | TimeoutDueToLeaderFail
-        | TimeoutWaitAppliedIndex => Fate::Unclear,
-        _ => Fate::Decided,
+        | TimeoutWaitAppliedIndex => Disposition::Indeterminate,
+        _ => Disposition::Final,
     }
 }
 
-/// The error a caller sees for `status`, once nothing else is tried.
+/// Converts `status` to the error that the caller sees when no retry follows.
 pub(crate) fn from_status(status: &Status) -> Error {
     let text = status.message();
-    match row_of(text) {
-        None if never_left(status)
+    match parse_server_error(text) {
+        None if was_never_sent(status)
             || (status.code() == Code::Unavailable && error::Error::source(status).is_some()) =>
         {
             Error::Unavailable {
@@ -193,12 +220,12 @@ pub(crate) fn from_status(status: &Status) -> Error {
     }
 }
 
-/// Whether a member has said this, rather than our own side of a connection that is not there.
+/// Returns whether the server sent this status, as opposed to the local transport generating it.
 pub(crate) fn is_from_server(status: &Status) -> bool {
     error::Error::source(status).is_none()
 }
 
-/// The last of the causes is the one that names what the operating system said.
+/// Returns the status message followed by its chain of causes, which ends with the operating system's error.
 pub(crate) fn with_sources(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = error::Error::source(status);
@@ -212,8 +239,8 @@ pub(crate) fn with_sources(status: &Status) -> String {
     text
 }
 
-/// Whether the request never got onto a connection: there was none, or it was closing.
-fn never_left(status: &Status) -> bool {
+/// Returns whether the request was never written to a connection, because there was none or it was closing.
+fn was_never_sent(status: &Status) -> bool {
     let mut cause = error::Error::source(status);
     while let Some(error) = cause {
         if error.is::<NotSent>() {
@@ -224,7 +251,7 @@ fn never_left(status: &Status) -> bool {
     false
 }
 
-fn row_of(text: &str) -> Option<proto::Error> {
+fn parse_server_error(text: &str) -> Option<proto::Error> {
     proto::Error::TABLE.iter().find(|row| row.text() == text).cloned()
 }
 
@@ -233,12 +260,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_surely_not_done_may_be_sent_again() {
+    fn only_unexecuted_writes_are_retryable() {
         for row in proto::Error::TABLE {
             let status = Status::new(Code::from_i32(row.code() as i32), row.text());
-            let again = fate_of_write(&status) == Fate::NotDone;
+            let retryable = classify_write(&status) == Disposition::NotExecuted;
             assert_eq!(
-                again,
+                retryable,
                 matches!(
                     row,
                     proto::Error::NoLeader | proto::Error::NotLeader | proto::Error::NotSupportedForLearner
@@ -246,36 +273,42 @@ mod tests {
                 "{row:?}"
             );
             if row.text().contains("timed out") {
-                assert_eq!(fate_of_write(&status), Fate::Unclear, "{row:?}");
+                assert_eq!(classify_write(&status), Disposition::Indeterminate, "{row:?}");
             }
         }
     }
 
     #[test]
-    fn texts_outside_the_table_are_unclear_for_a_write_unless_the_server_refused_to_start() {
+    fn unknown_errors_are_indeterminate_unless_rejected_up_front() {
         assert_eq!(
-            fate_of_write(&Status::unavailable("error reading a body")),
-            Fate::Unclear
+            classify_write(&Status::unavailable("error reading a body")),
+            Disposition::Indeterminate
         );
-        assert_eq!(fate_of_write(&Status::unknown("raft proposal dropped")), Fate::Unclear);
         assert_eq!(
-            fate_of_write(&Status::resource_exhausted("reply too large")),
-            Fate::Unclear
+            classify_write(&Status::unknown("raft proposal dropped")),
+            Disposition::Indeterminate
+        );
+        assert_eq!(
+            classify_write(&Status::resource_exhausted("reply too large")),
+            Disposition::Indeterminate
         );
         let too_large = "grpc: received message larger than max (2 vs. 1)";
-        assert_eq!(fate_of_write(&Status::resource_exhausted(too_large)), Fate::Decided);
-        assert_eq!(fate_of_write(&Status::unimplemented("no")), Fate::Decided);
+        assert_eq!(
+            classify_write(&Status::resource_exhausted(too_large)),
+            Disposition::Final
+        );
+        assert_eq!(classify_write(&Status::unimplemented("no")), Disposition::Final);
     }
 
     #[test]
-    fn a_connection_that_was_not_made_is_not_done() {
+    fn connect_failure_means_not_executed() {
         let status = Status::from_error(Box::new(NotSent::new("refused")));
-        assert_eq!(fate_of_write(&status), Fate::NotDone);
+        assert_eq!(classify_write(&status), Disposition::NotExecuted);
         assert!(matches!(from_status(&status), Error::Unavailable { .. }));
     }
 
     #[test]
-    fn a_row_is_printed_as_etcd_prints_it() {
+    fn errors_display_like_etcd() {
         let error = from_status(&Status::out_of_range(proto::Error::Compacted.text()));
         assert_eq!(error.row(), Some(&proto::Error::Compacted));
         assert_eq!(

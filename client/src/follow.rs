@@ -1,7 +1,9 @@
-//! Telling a cluster that follows another one what that one did. Dipper's own: an etcd answers that it does not know the call.
+//! Replication into a Dipper cluster that follows another cluster, as used for migration.
+//!
+//! Dipper only: etcd returns `Unimplemented`.
 
 use proto::follow::following_client::FollowingClient;
-/// What the calls of this module are made of: entries as an archive has them, too.
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
 pub use proto::{
     follow::{FollowRequest, FollowResponse},
     node::{ArchivedEntry, ArchivedEvent, Author, ChangeAuth, ChangedLease, Journal, Place},
@@ -10,8 +12,9 @@ pub use proto::{
 use crate::{Client, Error, client::request_under};
 
 impl Client {
-    /// Does entries again, and answers how far the cluster is. What it has already is left out, so a call whose outcome is
-    /// unknown may be made again.
+    /// Replays entries from the source cluster and returns this cluster's position. Dipper only.
+    ///
+    /// Entries that the cluster already has are skipped, so it is safe to retry after [`Error::UnknownOutcome`].
     pub async fn follow(&self, request: &FollowRequest) -> Result<FollowResponse, Error> {
         self.write(|endpoint, attempt| async move {
             let mut client = FollowingClient::new(endpoint.wire.clone());

@@ -1,7 +1,4 @@
-//! Put, get, delete and compact, as builders over etcd's own requests; and pages of a long range, all read
-//! at one revision.
-//!
-//! Not here: transactions (`txn`).
+//! Builders for put, get and delete requests, plus compaction and pagination. See `txn` for transactions.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{
@@ -13,7 +10,13 @@ use proto::etcdserverpb::{
 
 use crate::{Client, Error, client::request_under, route::Endpoint, wire::Wire};
 
-/// The smallest key behind every key that starts with `prefix`, or `"\0"` ("no end") when there is none.
+/// Returns the exclusive range end that selects all keys starting with `prefix`.
+///
+/// This is the smallest key greater than all of them. If there is no such key, it is `"\0"`, which means unbounded.
+///
+/// ```
+/// assert_eq!(dipper_client::prefix_end(b"ship/"), "ship0");
+/// ```
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
         return Bytes::from_static(&[0]);
@@ -23,19 +26,19 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     end.into()
 }
 
-/// The pair that selects every key with the prefix `key`; the empty prefix is every key.
+/// Returns the `(key, range_end)` pair that selects a prefix. An empty prefix selects all keys.
 pub(crate) fn prefix_pair(key: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&key);
     (first_key(key), end)
 }
 
-/// etcd refuses an empty key, so "from the start" is spelt `"\0"`.
+/// Replaces an empty start key, which etcd rejects, with `"\0"`, the smallest valid key.
 pub(crate) fn first_key(key: Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key }
 }
 
 impl Client {
-    /// Writes `value` under `key`.
+    /// Builds a request that sets `key` to `value`. Await it to send it.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put<'_> {
         let request = PutRequest {
             key: key.into(),
@@ -45,7 +48,9 @@ impl Client {
         Put { client: self, request }
     }
 
-    /// Reads `key`, or a range that starts there.
+    /// Builds a request that reads `key`, or a range starting at `key`. Await it to send it.
+    ///
+    /// Reads are linearizable by default. A missing key is not an error: the response's `kvs` is empty.
     pub fn get(&self, key: impl Into<Bytes>) -> Get<'_> {
         Get {
             client: self,
@@ -56,7 +61,7 @@ impl Client {
         }
     }
 
-    /// Deletes `key`, or a range that starts there.
+    /// Builds a request that deletes `key`, or a range starting at `key`. Await it to send it.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete<'_> {
         Delete {
             client: self,
@@ -67,7 +72,7 @@ impl Client {
         }
     }
 
-    /// Forgets the history below `revision`. A second compaction at the same revision is an error.
+    /// Discards the history before `revision`. Compacting the same revision twice is an error.
     pub async fn compact(&self, revision: i64) -> Result<CompactionResponse, Error> {
         self.compact_with(CompactionRequest {
             revision,
@@ -76,26 +81,28 @@ impl Client {
         .await
     }
 
-    /// As [`Client::compact`], with every field: with `physical`, etcd answers only when the old versions are gone from its
-    /// file. Dipper does not wait: it frees the space in the background.
+    /// Like [`Client::compact`], but takes the full request.
+    ///
+    /// With `physical` set, etcd responds only after removing the old versions from its database file. Dipper does not
+    /// wait, and reclaims the space in the background.
     pub async fn compact_with(&self, request: CompactionRequest) -> Result<CompactionResponse, Error> {
         self.write(|endpoint, attempt| async move { kv(&endpoint).compact(request_under(request, attempt)).await })
             .await
     }
 
-    pub(crate) fn note_header(&self, header: Option<&ResponseHeader>) {
+    pub(crate) fn record_header(&self, header: Option<&ResponseHeader>) {
         if let Some(header) = header {
-            self.route.note_term(header.raft_term);
+            self.route.record_term(header.raft_term);
         }
     }
 }
 
 pub(crate) fn kv(endpoint: &Endpoint) -> KvClient<Wire> {
-    // The server bounds its replies; a second bound here would only turn them into errors.
+    // The server limits the response size. A client-side limit would only turn valid responses into errors.
     KvClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX)
 }
 
-/// A put that is being described. It is sent when it is awaited, or by [`Put::send`].
+/// A put request, created by [`Client::put`]. Await it or call [`Put::send`] to send it.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before .await or send()"]
 pub struct Put<'a> {
@@ -104,19 +111,19 @@ pub struct Put<'a> {
 }
 
 impl Put<'_> {
-    /// Attaches the key to a lease: it is deleted when the lease ends.
+    /// Attaches the key to a lease. The key is deleted when the lease expires or is revoked.
     pub fn lease(mut self, id: i64) -> Self {
         self.request.lease = id;
         self
     }
 
-    /// Returns the record that is replaced.
+    /// Includes the previous key-value pair in the response.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
         self
     }
 
-    /// Keeps the value of an existing key and replaces its lease only. The value given must be empty.
+    /// Keeps the value of an existing key and updates only its lease. The request's value must be empty.
     pub fn ignore_value(mut self) -> Self {
         self.request.ignore_value = true;
         self
@@ -128,26 +135,26 @@ impl Put<'_> {
         self
     }
 
-    /// The request as it will be sent.
+    /// Returns the protobuf request without sending it, for example to use it in a [`Txn`](crate::Txn).
     pub fn into_request(self) -> PutRequest {
         self.request
     }
 
-    /// Sends it. Errors: every kind; [`Error::UnknownOutcome`] when the put may have happened.
+    /// Sends the request. Fails with [`Error::UnknownOutcome`] if the put may have been applied.
     pub async fn send(self) -> Result<PutResponse, Error> {
         let Self { client, request } = self;
-        let answer = client
+        let response = client
             .write(|endpoint, attempt| {
                 let request = request.clone();
                 async move { client.attempt(&endpoint, request, attempt).await }
             })
             .await?;
-        client.note_header(answer.header.as_ref());
-        Ok(answer)
+        client.record_header(response.header.as_ref());
+        Ok(response)
     }
 }
 
-/// A range read that is being described. It is sent when it is awaited, or by [`Get::send`] or [`Get::pages`].
+/// A range request, created by [`Client::get`]. Await it, or call [`Get::send`] or [`Get::pages`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before .await or send()"]
 pub struct Get<'a> {
@@ -156,80 +163,80 @@ pub struct Get<'a> {
 }
 
 impl<'a> Get<'a> {
-    /// Every key that starts with the given key.
+    /// Selects all keys that start with the given key.
     pub fn prefix(mut self) -> Self {
         (self.request.key, self.request.range_end) = prefix_pair(self.request.key);
         self
     }
 
-    /// Every key that is not smaller than the given key.
+    /// Selects all keys greater than or equal to the given key.
     pub fn from_key(mut self) -> Self {
         self.request.key = first_key(self.request.key);
         self.request.range_end = Bytes::from_static(&[0]);
         self
     }
 
-    /// Every key from the given key up to `end`, which is excluded.
+    /// Selects all keys from the given key up to, but not including, `end`.
     pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
         self.request.range_end = end.into();
         self
     }
 
-    /// At most so many keys; 0 is no limit.
+    /// Limits the number of keys returned. The default, 0, means no limit.
     pub fn limit(mut self, keys: i64) -> Self {
         self.request.limit = keys;
         self
     }
 
-    /// As of this revision; 0 is now.
+    /// Reads at a past revision. The default, 0, means the latest.
     pub fn revision(mut self, revision: i64) -> Self {
         self.request.revision = revision;
         self
     }
 
-    /// In this order; by key ascending when not called.
+    /// Sets the sort order. The default is ascending by key.
     pub fn sort(mut self, target: SortTarget, order: SortOrder) -> Self {
         self.request.sort_target = target.into();
         self.request.sort_order = order.into();
         self
     }
 
-    /// From whatever the asked member has applied: faster, and possibly old.
+    /// Reads one member's local state without consulting the leader. This is faster, but may return stale data.
     pub fn serializable(mut self) -> Self {
         self.request.serializable = true;
         self
     }
 
-    /// Without values.
+    /// Omits values from the response.
     pub fn keys_only(mut self) -> Self {
         self.request.keys_only = true;
         self
     }
 
-    /// Only how many there are.
+    /// Returns only the number of matching keys.
     pub fn count_only(mut self) -> Self {
         self.request.count_only = true;
         self
     }
 
-    /// Only keys last modified in these revisions, both included; 0 leaves a side open.
+    /// Selects only keys last modified at a revision in `min..=max`. Pass 0 to leave either side unbounded.
     pub fn mod_revisions(mut self, min: i64, max: i64) -> Self {
         (self.request.min_mod_revision, self.request.max_mod_revision) = (min, max);
         self
     }
 
-    /// Only keys created in these revisions, both included; 0 leaves a side open.
+    /// Selects only keys created at a revision in `min..=max`. Pass 0 to leave either side unbounded.
     pub fn create_revisions(mut self, min: i64, max: i64) -> Self {
         (self.request.min_create_revision, self.request.max_create_revision) = (min, max);
         self
     }
 
-    /// The request as it will be sent.
+    /// Returns the protobuf request without sending it, for example to use it in a [`Txn`](crate::Txn).
     pub fn into_request(self) -> RangeRequest {
         self.request
     }
 
-    /// Reads it all in one reply.
+    /// Sends the request and returns the whole result in one response.
     pub async fn send(self) -> Result<RangeResponse, Error> {
         let Self { client, request } = self;
         client
@@ -240,8 +247,9 @@ impl<'a> Get<'a> {
             .await
     }
 
-    /// Reads it all by etcd's `RangeStream`, which sends it in pieces: the member needs no room for the whole reply. etcd has
-    /// this call since version 3.7.
+    /// Fetches the result in chunks with the `RangeStream` RPC and merges them into one response.
+    ///
+    /// The server then does not have to buffer the whole result. Requires Dipper, or etcd 3.7 or later.
     pub async fn send_streamed(self) -> Result<RangeResponse, Error> {
         let Self { client, request } = self;
         client
@@ -249,35 +257,48 @@ impl<'a> Get<'a> {
                 let request = request.clone();
                 async move {
                     let mut stream = kv(&endpoint).range_stream(request_under(request, attempt)).await?;
-                    let mut whole = RangeResponse::default();
-                    while let Some(piece) = stream.get_mut().message().await? {
-                        let piece = piece.range_response.unwrap_or_default();
-                        whole.kvs.extend(piece.kvs);
-                        whole.header = piece.header.or(whole.header);
-                        whole.more |= piece.more;
-                        whole.count = whole.count.max(piece.count);
+                    let mut merged = RangeResponse::default();
+                    while let Some(chunk) = stream.get_mut().message().await? {
+                        let chunk = chunk.range_response.unwrap_or_default();
+                        merged.kvs.extend(chunk.kvs);
+                        merged.header = chunk.header.or(merged.header);
+                        merged.more |= chunk.more;
+                        merged.count = merged.count.max(chunk.count);
                     }
-                    Ok(stream.map(|_| whole))
+                    Ok(stream.map(|_| merged))
                 }
             })
             .await
     }
 
-    /// Reads it in replies of at most `keys` keys each, in key order and all as of one revision.
+    /// Paginates the range, with at most `keys` keys per page.
+    ///
+    /// Pages are in key order and are all read at the same revision. This overrides [`Get::limit`], and must not be
+    /// combined with [`Get::sort`].
+    ///
+    /// ```no_run
+    /// # async fn list(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
+    /// let mut pages = client.get("ship/").prefix().pages(500);
+    /// while let Some(page) = pages.next().await {
+    ///     println!("{} keys", page?.kvs.len());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn pages(mut self, keys: i64) -> Pages<'a> {
         self.request.limit = keys;
         Pages { get: Some(self) }
     }
 }
 
-/// The pages of a range; the first one fixes the revision.
+/// A paginated range read, created by [`Get::pages`]. All pages use the revision of the first.
 #[derive(Debug)]
 pub struct Pages<'a> {
     get: Option<Get<'a>>,
 }
 
 impl Pages<'_> {
-    /// The next page, or `None` after the last. After an error it may be called again for the same page.
+    /// Returns the next page, or `None` after the last. After an error, calling it again retries the same page.
     pub async fn next(&mut self) -> Option<Result<RangeResponse, Error>> {
         let get = self.get.as_mut()?;
         let page = match get.clone().send().await {
@@ -297,7 +318,7 @@ impl Pages<'_> {
     }
 }
 
-/// A delete that is being described. It is sent when it is awaited, or by [`Delete::send`].
+/// A delete request, created by [`Client::delete`]. Await it or call [`Delete::send`] to send it.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before .await or send()"]
 pub struct Delete<'a> {
@@ -306,47 +327,47 @@ pub struct Delete<'a> {
 }
 
 impl Delete<'_> {
-    /// Every key that starts with the given key.
+    /// Selects all keys that start with the given key.
     pub fn prefix(mut self) -> Self {
         (self.request.key, self.request.range_end) = prefix_pair(self.request.key);
         self
     }
 
-    /// Every key that is not smaller than the given key.
+    /// Selects all keys greater than or equal to the given key.
     pub fn from_key(mut self) -> Self {
         self.request.key = first_key(self.request.key);
         self.request.range_end = Bytes::from_static(&[0]);
         self
     }
 
-    /// Every key from the given key up to `end`, which is excluded.
+    /// Selects all keys from the given key up to, but not including, `end`.
     pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
         self.request.range_end = end.into();
         self
     }
 
-    /// Returns the records that are deleted.
+    /// Includes the deleted key-value pairs in the response.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
         self
     }
 
-    /// The request as it will be sent.
+    /// Returns the protobuf request without sending it, for example to use it in a [`Txn`](crate::Txn).
     pub fn into_request(self) -> DeleteRangeRequest {
         self.request
     }
 
-    /// Sends it. Errors: every kind; [`Error::UnknownOutcome`] when the delete may have happened.
+    /// Sends the request. Fails with [`Error::UnknownOutcome`] if the delete may have been applied.
     pub async fn send(self) -> Result<DeleteRangeResponse, Error> {
         let Self { client, request } = self;
-        let answer = client
+        let response = client
             .write(|endpoint, attempt| {
                 let request = request.clone();
                 async move { client.attempt(&endpoint, request, attempt).await }
             })
             .await?;
-        client.note_header(answer.header.as_ref());
-        Ok(answer)
+        client.record_header(response.header.as_ref());
+        Ok(response)
     }
 }
 
@@ -355,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_prefix() {
+    fn prefix_end_increments_last_byte_below_0xff() {
         assert_eq!(prefix_end(b"a"), "b");
         assert_eq!(prefix_end(b"a\xff"), "b");
         assert_eq!(prefix_end(b"\xff\xff"), "\0");

@@ -1,8 +1,7 @@
-//! Leases: grant, revoke, inspect, and a task that keeps one alive for as long as its handle is held.
+//! Lease requests, and the background task that keeps a lease alive.
 //!
-//! The task renews every third of the TTL and gives up when the server says that the lease is gone, or when
-//! a whole TTL has passed without an answer: from then on nobody can know, and a holder must assume the loss.
-//! Not here: any claim that holding a lease excludes others. Guard writes with a comparison in a txn.
+//! The task renews three times per TTL. It stops when the server reports that the lease is gone, or after a full TTL
+//! without a response, when the holder must assume that it has expired.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,20 +27,20 @@ use crate::{
     wire::Wire,
 };
 
-/// A lease is renewed so many times per TTL: two answers may be lost before it ends.
+/// Renewals per TTL. With three, a lease survives two lost responses.
 const RENEWALS_PER_TTL: u32 = 3;
 
-/// The shortest time between two renewals, whatever the TTL.
-const RENEW_EVERY_MIN: Duration = Duration::from_millis(300);
+/// Minimum interval between renewals, regardless of the TTL.
+const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(300);
 
 fn lease(endpoint: &Endpoint) -> LeaseClient<Wire> {
     LeaseClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX)
 }
 
 impl Client {
-    /// Grants a lease of `ttl_seconds`; the server chooses its id. (It may also grant a longer TTL.)
+    /// Creates a lease with a server-chosen ID. The server may grant a longer TTL than `ttl_seconds`.
     ///
-    /// With [`Error::UnknownOutcome`] a lease that nobody knows may exist; it ends by itself.
+    /// After [`Error::UnknownOutcome`], an unused lease may exist until its TTL expires.
     pub async fn lease_grant(&self, ttl_seconds: i64) -> Result<LeaseGrantResponse, Error> {
         self.lease_grant_with(LeaseGrantRequest {
             ttl: ttl_seconds,
@@ -50,7 +49,7 @@ impl Client {
         .await
     }
 
-    /// As [`Client::lease_grant`], under an id of the caller's choice. An id that is taken is an error.
+    /// Like [`Client::lease_grant`], but lets the caller choose the ID. Fails if the ID is in use.
     pub async fn lease_grant_with(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Error> {
         self.write(
             |endpoint, attempt| async move { lease(&endpoint).lease_grant(request_under(request, attempt)).await },
@@ -58,7 +57,7 @@ impl Client {
         .await
     }
 
-    /// Ends a lease and deletes its keys, all in one revision.
+    /// Revokes a lease and deletes its keys in a single revision.
     pub async fn lease_revoke(&self, id: i64) -> Result<LeaseRevokeResponse, Error> {
         let request = LeaseRevokeRequest { id };
         self.write(
@@ -67,7 +66,8 @@ impl Client {
         .await
     }
 
-    /// How long a lease has left, in seconds (-1: it is gone), and its keys if `keys` asks for them.
+    /// Returns a lease's remaining TTL in seconds, or -1 if it does not exist. Also lists its keys if `request.keys` is
+    /// set.
     pub async fn lease_time_to_live(&self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {
         self.read(|endpoint, attempt| async move {
             lease(&endpoint)
@@ -77,7 +77,7 @@ impl Client {
         .await
     }
 
-    /// The ids of all leases.
+    /// Returns the IDs of all leases.
     pub async fn lease_list(&self) -> Result<LeaseLeasesResponse, Error> {
         self.read(|endpoint, attempt| async move {
             lease(&endpoint)
@@ -87,19 +87,41 @@ impl Client {
         .await
     }
 
-    /// Renews a lease once. Errors: `LeaseNotFound` when it is gone. Renewing twice does no harm, so this is
-    /// retried like a read.
+    /// Renews a lease once. Renewal is idempotent, so it is retried like a read.
+    ///
+    /// Fails with [`ServerError::LeaseNotFound`](crate::ServerError::LeaseNotFound) if the lease has expired or was
+    /// revoked.
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
-        let answer = self
+        let response = self
             .read(|endpoint, _| async move {
                 let mut stream = KeepAliveStream::open(&endpoint, id).await?;
-                stream.answer().await.map(Response::new)
+                stream.receive().await.map(Response::new)
             })
             .await?;
-        if answer.ttl > 0 { Ok(answer) } else { Err(gone()) }
+        if response.ttl > 0 { Ok(response) } else { Err(gone()) }
     }
 
-    /// Keeps a lease alive in a task until the handle is closed or dropped. Must be called within a runtime.
+    /// Spawns a task that renews a lease until the returned handle is closed or dropped. Must be called within a tokio
+    /// runtime.
+    ///
+    /// Holding a lease does not by itself guarantee mutual exclusion, because it can expire before the holder notices.
+    /// Guard dependent writes with a comparison in a [`Txn`](crate::Txn).
+    ///
+    /// ```no_run
+    /// # async fn register(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
+    /// use dipper_client::KeepAliveState;
+    ///
+    /// let lease = client.lease_grant(10).await?;
+    /// let mut keep_alive = client.lease_keep_alive(lease.id);
+    /// client.put("workers/7", "ready").lease(lease.id).await?;
+    /// while let Some(state) = keep_alive.changed().await {
+    ///     if let KeepAliveState::Lost(error) = state {
+    ///         return Err(error);
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn lease_keep_alive(&self, id: i64) -> KeepAlive {
         let (sender, state) = watch::channel(KeepAliveState::Starting);
         let task = tokio::spawn(
@@ -114,23 +136,25 @@ impl Client {
     }
 }
 
-/// The error of a lease that has ended.
+/// Returns the error for a lease that has expired or was revoked.
 pub(crate) fn gone() -> Error {
     Error::from_text(tonic::Code::NotFound, proto::Error::LeaseNotFound.text())
 }
 
-/// What a [`KeepAlive`] last knew of its lease.
+/// The last known state of a lease that a [`KeepAlive`] renews.
 #[derive(Clone, Debug, PartialEq)]
 pub enum KeepAliveState {
-    /// No answer yet.
+    /// No renewal has succeeded yet.
     Starting,
-    /// The server's last answer; its `ttl` counts from then.
+    /// The latest renewal response. Its `ttl` counts from the time of that renewal.
     Alive(LeaseKeepAliveResponse),
-    /// The lease is gone, or nothing was heard for a whole TTL. The task has ended.
+    /// The lease is gone, or no renewal succeeded for a full TTL. The task has stopped.
     Lost(Error),
 }
 
-/// A lease that is being kept alive. Dropping it stops the renewals; the lease then ends by its TTL.
+/// A handle to a lease renewal task, created by [`Client::lease_keep_alive`].
+///
+/// Dropping it stops the renewals, and the lease then expires after its TTL.
 #[derive(Debug)]
 pub struct KeepAlive {
     state: watch::Receiver<KeepAliveState>,
@@ -138,26 +162,26 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// The current state.
+    /// Returns the current state.
     pub fn state(&self) -> KeepAliveState {
         self.state.borrow().clone()
     }
 
-    /// The states from now on, for one who does not own the handle.
+    /// Returns a receiver of state changes that does not borrow the handle.
     pub(crate) fn subscribe(&self) -> watch::Receiver<KeepAliveState> {
         self.state.clone()
     }
 
-    /// Waits for the next answer or the loss; `None` once the loss has been seen.
+    /// Waits for the next renewal or the loss of the lease. Returns `None` after the loss has been reported.
     pub async fn changed(&mut self) -> Option<KeepAliveState> {
         self.state.changed().await.ok()?;
         Some(self.state.borrow_and_update().clone())
     }
 
-    /// Stops the renewals and waits until the task has ended. Does not revoke the lease.
+    /// Stops the renewals and waits for the task to exit. Does not revoke the lease.
     pub async fn close(mut self) {
         self.task.abort();
-        // Aborted or ended: either way it is over, which is all that is asked here.
+        // It does not matter whether the task was aborted or had already finished.
         let _ = (&mut self.task).await;
     }
 }
@@ -176,96 +200,96 @@ struct Renewal {
 
 impl Renewal {
     async fn run(self) {
-        // Until the first answer the TTL is unknown; the call deadline bounds the wait for it.
+        // The TTL is unknown until the first response, so the call deadline applies until then.
         let mut lost_at = self.client.deadline();
-        let mut last = Error::timeout(self.client.options.call_deadline);
+        let mut last_error = Error::timeout(self.client.options.call_deadline);
         while Instant::now() < lost_at {
-            let endpoint = self.client.for_write().await;
+            let endpoint = self.client.write_endpoint().await;
             let began = Instant::now();
-            let mut failure = Failure::Silent;
+            let mut failure = Failure::Unresponsive;
             match timeout_at(lost_at, self.renew_on(&endpoint, &mut lost_at)).await {
-                Ok(End::Gone) => {
-                    last = gone();
+                Ok(StreamEnd::LeaseGone) => {
+                    last_error = gone();
                     break;
                 }
-                Ok(End::Stream(status)) => {
+                Ok(StreamEnd::Failed(status)) => {
                     failure = failure_of(&status);
-                    last = from_status(&status);
-                    self.client.route.renews_token(&last, began);
+                    last_error = from_status(&status);
+                    self.client.route.invalidate_token(&last_error, began);
                 }
                 Err(_) => {}
             }
             self.client.route.failed(&endpoint, failure);
             sleep(ROUND_PAUSE).await;
         }
-        self.state.send_replace(KeepAliveState::Lost(last));
+        self.state.send_replace(KeepAliveState::Lost(last_error));
     }
 
-    /// Renews over one stream until it ends or stops answering; moves `lost_at` with every answer.
-    async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant) -> End {
+    /// Renews over one stream until it closes or times out. Every response extends `lost_at`.
+    async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant) -> StreamEnd {
         let mut stream = match KeepAliveStream::open(endpoint, self.id).await {
             Ok(stream) => stream,
-            Err(status) => return End::Stream(status),
+            Err(status) => return StreamEnd::Failed(status),
         };
         loop {
-            let answer = match stream.answer().await {
-                Ok(answer) if answer.ttl <= 0 => return End::Gone,
-                Ok(answer) => answer,
-                Err(status) => return End::Stream(status),
+            let response = match stream.receive().await {
+                Ok(response) if response.ttl <= 0 => return StreamEnd::LeaseGone,
+                Ok(response) => response,
+                Err(status) => return StreamEnd::Failed(status),
             };
-            let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
+            let ttl = Duration::from_secs(response.ttl.unsigned_abs());
             *lost_at = Instant::now() + ttl;
-            self.state.send_replace(KeepAliveState::Alive(answer));
-            sleep((ttl / RENEWALS_PER_TTL).max(RENEW_EVERY_MIN)).await;
-            if stream.ask(self.id).await.is_err() {
-                return End::Stream(Status::unavailable("the stream ended"));
+            self.state.send_replace(KeepAliveState::Alive(response));
+            sleep((ttl / RENEWALS_PER_TTL).max(RENEW_INTERVAL_MIN)).await;
+            if stream.send(self.id).await.is_err() {
+                return StreamEnd::Failed(Status::unavailable("the stream ended"));
             }
         }
     }
 }
 
-/// Why one stream of renewals ended.
-enum End {
-    Gone,
-    Stream(Status),
+/// The reason a keep-alive stream stopped.
+enum StreamEnd {
+    LeaseGone,
+    Failed(Status),
 }
 
 struct KeepAliveStream {
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
-    answers: Streaming<LeaseKeepAliveResponse>,
+    responses: Streaming<LeaseKeepAliveResponse>,
 }
 
 impl KeepAliveStream {
-    /// An answer is a few milliseconds away; a member that takes this long is left for another.
-    const ANSWER_WITHIN: Duration = Duration::from_millis(1500);
+    /// Time to wait for a response before switching to another member. Responses normally take milliseconds.
+    const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-    /// Opens a stream and asks once.
+    /// Opens a stream and sends the first renewal.
     async fn open(endpoint: &Endpoint, id: i64) -> Result<Self, Status> {
         let (requests, receiver) = mpsc::channel(1);
         requests
             .try_send(LeaseKeepAliveRequest { id })
-            .expect("a new channel has room");
+            .expect("a new channel has capacity");
         let mut request = Request::new(ReceiverStream::new(receiver));
         request
             .metadata_mut()
             .insert("hasleader", MetadataValue::from_static("true"));
-        let answers = timeout(Self::ANSWER_WITHIN, lease(endpoint).lease_keep_alive(request)).await;
-        let answers = answers.map_err(|_| Self::late())??.into_inner();
-        Ok(Self { requests, answers })
+        let responses = timeout(Self::RESPONSE_TIMEOUT, lease(endpoint).lease_keep_alive(request)).await;
+        let responses = responses.map_err(|_| Self::timed_out())??.into_inner();
+        Ok(Self { requests, responses })
     }
 
-    async fn ask(&self, id: i64) -> Result<(), mpsc::error::SendError<LeaseKeepAliveRequest>> {
+    async fn send(&self, id: i64) -> Result<(), mpsc::error::SendError<LeaseKeepAliveRequest>> {
         self.requests.send(LeaseKeepAliveRequest { id }).await
     }
 
-    async fn answer(&mut self) -> Result<LeaseKeepAliveResponse, Status> {
-        let answer = timeout(Self::ANSWER_WITHIN, self.answers.message())
+    async fn receive(&mut self) -> Result<LeaseKeepAliveResponse, Status> {
+        let response = timeout(Self::RESPONSE_TIMEOUT, self.responses.message())
             .await
-            .map_err(|_| Self::late())??;
-        answer.ok_or_else(|| Status::unavailable("the stream ended"))
+            .map_err(|_| Self::timed_out())??;
+        response.ok_or_else(|| Status::unavailable("the stream ended"))
     }
 
-    fn late() -> Status {
-        Status::unavailable("no answer to a keep-alive")
+    fn timed_out() -> Status {
+        Status::unavailable("no response to a lease keep-alive")
     }
 }

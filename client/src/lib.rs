@@ -11,11 +11,11 @@
 //!     let ships = client.get("ship/").prefix().limit(10).await?;
 //!     assert_eq!(ships.kvs[0].value, "at sea");
 //!
-//!     // Only one of all that try this gets the lock.
+//!     // If several clients race, only one creates the key.
 //!     let taken = client.txn().when(Compare::version("lock").equal(0)).then_put("lock", "me").await?;
 //!     println!("took the lock: {}", taken.succeeded);
 //!
-//!     // Everything that was written after `ships` was read, and whatever comes.
+//!     // Stream every change made after `ships` was read.
 //!     let read_at = ships.header.map_or(0, |header| header.revision);
 //!     let mut watcher = client.watch("ship/").prefix().start_revision(read_at + 1).await?;
 //!     while let Some(batch) = watcher.next().await {
@@ -25,26 +25,43 @@
 //! }
 //! ```
 //!
-//! A request is described by a builder ([`Put`], [`Get`], [`Delete`], [`Txn`], [`Watch`]) and sent when it is awaited.
-//! Replies are etcd's own messages ([`etcdserverpb`]).
+//! Requests are configured with builders ([`Put`], [`Get`], [`Delete`], [`Txn`], [`Watch`]) and sent when awaited.
+//! Responses are etcd's protobuf messages, re-exported in [`etcdserverpb`].
 //!
-//! # What is asked again
+//! # Where to start
 //!
-//! * A read may be asked again, of any member, until its deadline. Members that are slow to answer are raced against
-//!   the next one.
-//! * A write is sent again only if it surely was not done. If that is not known, the caller gets
-//!   [`Error::UnknownOutcome`] and decides: the write may have happened, and sending it again could undo what others
-//!   wrote since.
-//! * A place in a queue ([`Client::queue`], for locks and elections) is kept when the member that was asked for it dies.
-//! * A watch goes on at another member, from the next revision, when its connection is lost. See [`Watcher`] for what
-//!   happens to one that is not read.
+//! | Task | Method |
+//! |---|---|
+//! | Connect, with optional TLS and authentication | [`Client::builder`] |
+//! | Read and write keys | [`Client::get`], [`Client::put`], [`Client::delete`], [`Client::txn`] |
+//! | Paginate a large range | [`Get::pages`] |
+//! | Watch for changes | [`Client::watch`] |
+//! | Create and renew a lease | [`Client::lease_grant`], [`Client::lease_keep_alive`] |
+//! | Acquire a distributed lock, or campaign in an election | [`Client::queue`], which returns a [`Place`] handle |
+//! | Observe an election | [`Client::leaders`] |
+//! | Match on a specific server error | [`Error::row`] |
+//! | Download a backup | [`Client::snapshot`] |
+//! | Send an HTTP GET, such as for `/metrics` | [`Client::page`] |
+//! | Run a server in a test | [`TestServer`] |
+//!
+//! # Retries and failover
+//!
+//! * Reads are retried on any member until the call deadline. If a member is slow, the client sends the same read to
+//!   the next one and uses the first response (request hedging).
+//! * A write is retried only if it is known not to have executed. Otherwise the call fails with
+//!   [`Error::UnknownOutcome`] and the caller must decide: the write may have been applied, and repeating it could
+//!   overwrite a later write by another client.
+//! * Locks and election candidacies ([`Client::queue`]) survive the failure of the member that created them.
+//! * A watch that loses its connection resumes on another member from the next revision. See [`Watcher`] for how events
+//!   are buffered when the application reads slowly.
 //!
 //! # Dipper and etcd
 //!
-//! Nothing here depends on Dipper. What it has beside etcd's API is used where it is there: errors that name the
-//! leader, and streams of operations ([`ConnectOptions::streams`]).
+//! Everything works with both servers, except for the methods marked "Dipper only". With Dipper, the client also
+//! follows the leader hints attached to errors and can multiplex requests over one stream
+//! ([`ConnectOptions::streams`]).
 //!
-//! Not here: the command line (`dipperctl`, which is a user of this crate).
+//! The `dipperctl` command-line tool is a separate crate built on this one.
 
 mod address;
 mod auth;
@@ -86,12 +103,12 @@ pub use top::Top;
 pub use txn::{Compare, Comparison, Txn};
 pub use watch::{Batch, Watch, Watcher};
 
-/// The messages of etcd's API as the calls of this crate return them, and the rows of its error table.
+/// The protobuf request and response types, and [`ServerError`], the enum of known server errors.
 pub use proto::{Error as ServerError, authpb, etcdserverpb, history, mvccpb, usage};
 /// The gRPC status code of an [`Error::Server`].
 pub use tonic::Code;
 
-/// The example of the README compiles, too.
+/// Compiles the README's example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,5 +1,5 @@
-//! A user's token: got with their password when it is first needed, shown with every request, and got again once a member does
-//! not accept it any more. All endpoints share it.
+//! Auth token management. The client logs in on first use, attaches the token to every request, and logs in again when
+//! a member rejects the token. All endpoints share one token.
 
 use std::{
     fmt,
@@ -16,32 +16,32 @@ use tonic::{Code, Response, Status, codegen::http::HeaderValue};
 use crate::{
     Error,
     client::Attempt,
-    error::{Fate, NotSent, fate_of_write, from_status, with_sources},
+    error::{Disposition, NotSent, classify_write, from_status, with_sources},
     unary,
     wire::Wire,
 };
 
-/// The one call that needs no token.
+/// Path of the login RPC, which needs no token.
 pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// A member may have many passwords to check.
-const LOGIN_TIME_MAX: Duration = Duration::from_secs(5);
+/// Login timeout. It is generous because the member may have a queue of passwords to verify.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A user, and their token while it is good.
+/// A user's credentials and cached token.
 pub(crate) struct Login {
-    /// A name and a password; nothing where the program was given a token.
+    /// Name and password, or `None` if the application supplied a token.
     user: Option<(String, String)>,
     token: RwLock<Option<Token>>,
 }
 
 #[derive(Clone)]
 pub(crate) struct Token {
-    since: Instant,
-    /// None where authentication is off.
+    obtained_at: Instant,
+    /// `None` if authentication is disabled.
     pub text: Option<HeaderValue>,
 }
 
-/// Without what nobody is to read.
+/// Omits the password and token.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.user.as_ref().map(|(name, _)| name);
@@ -57,76 +57,80 @@ impl Login {
         }
     }
 
-    /// A text that cannot be a header's value is no token either: members refuse the empty one in its place.
+    /// Uses a fixed token. An invalid header value is replaced by the empty string, which members reject.
     pub fn with_token(text: &str) -> Self {
         let text = HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static(""));
-        let since = Instant::now();
+        let obtained_at = Instant::now();
         Self {
             user: None,
             token: RwLock::new(Some(Token {
-                since,
+                obtained_at,
                 text: Some(text),
             })),
         }
     }
 
-    /// The token, if it is known.
-    pub fn known(&self) -> Option<Token> {
+    /// Returns the cached token, if any.
+    pub fn cached_token(&self) -> Option<Token> {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Shows a member the password. A request that waits for this has not been sent, whatever comes of it.
+    /// Logs in and caches the token. The request waiting for it has not been sent, so no failure here makes that
+    /// request's outcome unknown.
     pub async fn log_in(&self, wire: &Wire) -> Result<Option<HeaderValue>, Status> {
-        let text = match self.ask(wire).await {
-            Ok(answer) => {
-                let text = HeaderValue::try_from(answer.into_inner().token);
-                Some(text.map_err(|_| Status::internal("the member's token is no text"))?)
+        let text = match self.authenticate(wire).await {
+            Ok(response) => {
+                let text = HeaderValue::try_from(response.into_inner().token);
+                Some(
+                    text.map_err(|_| Status::internal("the member returned a token that is not a valid header value"))?,
+                )
             }
             Err(status) if from_status(&status).row() == Some(&proto::Error::AuthNotEnabled) => None,
-            Err(status) if fate_of_write(&status) == Fate::Unclear => {
-                let why = format!("no token: {}", with_sources(&status));
+            Err(status) if classify_write(&status) == Disposition::Indeterminate => {
+                let why = format!("login failed: {}", with_sources(&status));
                 return Err(Status::from_error(Box::new(NotSent::new(why))));
             }
             Err(status) => return Err(status),
         };
         let token = Token {
-            since: Instant::now(),
+            obtained_at: Instant::now(),
             text: text.clone(),
         };
         *self.token.write().unwrap_or_else(PoisonError::into_inner) = Some(token);
         Ok(text)
     }
 
-    /// Boxed, because it is a call like those that wait for it.
-    fn ask<'a>(
+    /// Sends the `Authenticate` RPC. The future is boxed because it is recursive: every call may wait for a login.
+    fn authenticate<'a>(
         &'a self,
         wire: &'a Wire,
     ) -> Pin<Box<dyn Future<Output = Result<Response<AuthenticateResponse>, Status>> + Send + 'a>> {
         let (name, password) = self.user.clone().unwrap_or_default();
         let request = AuthenticateRequest { name, password };
         let attempt = Attempt {
-            deadline: Instant::now() + LOGIN_TIME_MAX,
+            deadline: Instant::now() + LOGIN_TIMEOUT,
             requires_leader: false,
         };
         Box::pin(async move {
-            let answer = tokio::time::timeout_at(attempt.deadline, unary::call(wire, AUTHENTICATE, &request, attempt));
-            answer
+            let response =
+                tokio::time::timeout_at(attempt.deadline, unary::call(wire, AUTHENTICATE, &request, attempt));
+            response
                 .await
-                .unwrap_or_else(|_| Err(Status::new(Code::DeadlineExceeded, "no answer")))
+                .unwrap_or_else(|_| Err(Status::new(Code::DeadlineExceeded, "no response")))
         })
     }
 
-    /// Whether another token may help against `error`. The one that was there when the attempt began is forgotten: a newer one
-    /// was got by somebody else with the same trouble.
-    pub fn renews(&self, error: &Error, began: Instant) -> bool {
+    /// Returns whether a new token might fix `error`, and if so drops the cached one. A token obtained after `began` is
+    /// kept, because a concurrent call has already renewed it.
+    pub fn invalidate(&self, error: &Error, began: Instant) -> bool {
         use proto::Error::{AuthOldRevision, InvalidAuthToken, UserEmpty};
         let is_refused = matches!(error.row(), Some(InvalidAuthToken | AuthOldRevision | UserEmpty));
-        let renews = is_refused && self.user.is_some();
-        if renews {
+        let can_renew = is_refused && self.user.is_some();
+        if can_renew {
             let mut token = self.token.write().unwrap_or_else(PoisonError::into_inner);
-            drop(token.take_if(|token| token.since <= began));
+            drop(token.take_if(|token| token.obtained_at <= began));
         }
-        renews
+        can_renew
     }
 }
 
@@ -135,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_reads_a_password_in_what_is_printed() {
+    fn debug_output_omits_password() {
         let login = Login::with_password("ann".to_owned(), "canary".to_owned());
         let printed = format!("{login:?}");
         assert!(printed.contains("ann") && !printed.contains("canary"), "{printed}");

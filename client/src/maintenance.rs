@@ -1,5 +1,6 @@
-//! Calls about a member rather than about keys. Those that ask one certain member take no endpoint: make a
-//! client for that endpoint alone.
+//! The Maintenance service: status, alarms, defragmentation and leader transfer.
+//!
+//! These methods take no endpoint. To target one member, create a client with only that endpoint.
 
 use proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeRequest, DowngradeResponse,
@@ -14,12 +15,14 @@ fn maintenance(endpoint: &Endpoint) -> MaintenanceClient<Wire> {
 }
 
 impl Client {
-    /// The state of whichever member answers.
+    /// Returns the status of the first member that responds.
+    ///
+    /// To query a specific member, create a client with only that endpoint.
     pub async fn status(&self) -> Result<StatusResponse, Error> {
         self.any_status().await
     }
 
-    /// The hash of all keys and their history up to `revision` (0: now) at whichever member answers.
+    /// Returns one member's hash of all keys and their history up to `revision`, or up to the latest revision if 0.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, Error> {
         let request = HashKvRequest { revision };
         self.read(
@@ -28,7 +31,7 @@ impl Client {
         .await
     }
 
-    /// The alarms that are active.
+    /// Returns the active alarms.
     pub async fn alarms(&self) -> Result<AlarmResponse, Error> {
         let request = AlarmRequest {
             action: AlarmAction::Get.into(),
@@ -41,7 +44,7 @@ impl Client {
         .await
     }
 
-    /// Raises or ends one alarm.
+    /// Activates or deactivates one alarm.
     pub async fn alarm_with(&self, request: AlarmRequest) -> Result<AlarmResponse, Error> {
         self.write(
             |endpoint, attempt| async move { maintenance(&endpoint).alarm(request_under(request, attempt)).await },
@@ -49,7 +52,7 @@ impl Client {
         .await
     }
 
-    /// Ends every alarm that is active now. The answer has those that were.
+    /// Deactivates all active alarms and returns them.
     pub async fn disarm_alarms(&self) -> Result<AlarmResponse, Error> {
         let active = self.alarms().await?;
         let mut disarmed = AlarmResponse {
@@ -62,15 +65,18 @@ impl Client {
                 member_id: alarm.member_id,
                 alarm: alarm.alarm,
             };
-            let answer = self.alarm_with(request).await?;
-            disarmed.header = answer.header;
-            disarmed.alarms.extend(answer.alarms);
+            let response = self.alarm_with(request).await?;
+            disarmed.header = response.header;
+            disarmed.alarms.extend(response.alarms);
         }
         Ok(disarmed)
     }
 
-    /// Lets whichever member answers give back the space of its deleted keys. An etcd serves nobody meanwhile; a Dipper has
-    /// nothing to do.
+    /// Defragments one member's database to release the space of deleted keys.
+    ///
+    /// An etcd member serves no requests meanwhile. On Dipper this does nothing, because space is reclaimed
+    /// automatically. To choose the member, create a client with only that endpoint and
+    /// [`Writes::ToEndpoints`](crate::Writes::ToEndpoints).
     pub async fn defragment(&self) -> Result<DefragmentResponse, Error> {
         let request = DefragmentRequest {};
         self.write(|endpoint, attempt| async move {
@@ -79,7 +85,7 @@ impl Client {
         .await
     }
 
-    /// Asks an etcd about going back to an earlier version, or lets it. A Dipper has none.
+    /// Validates, enables or cancels a downgrade of an etcd cluster to `version`. Dipper returns `Unimplemented`.
     pub async fn downgrade(&self, action: DowngradeAction, version: String) -> Result<DowngradeResponse, Error> {
         let request = DowngradeRequest {
             action: action.into(),
@@ -92,8 +98,10 @@ impl Client {
         .await
     }
 
-    /// Hands leadership to the member `target`. Only the leader takes this call: others answer `NotLeader`,
-    /// and the next endpoint is asked until the deadline.
+    /// Transfers leadership to the member with ID `target`.
+    ///
+    /// Only the leader accepts this call. After a `NotLeader` error, the client tries other endpoints until the
+    /// deadline.
     pub async fn move_leader(&self, target: u64) -> Result<MoveLeaderResponse, Error> {
         let request = MoveLeaderRequest { target_id: target };
         self.write(|endpoint, attempt| async move {

@@ -1,6 +1,6 @@
-//! One attempt of a key-value operation: as a unary call, or over the member's stream of operations.
+//! One attempt of a key-value operation, sent as a unary call or over the member's operation stream.
 //!
-//! Not here: the stream (`operation_stream`), and which member is asked when (`retry`).
+//! See `operation_stream` for the stream and `retry` for the retry policy.
 
 use std::{future::Future, sync::atomic::Ordering};
 
@@ -14,15 +14,15 @@ use proto::{
 };
 use tonic::{Response, Status};
 
-use crate::{Client, client::Attempt, operation_stream::Refusal, route::Endpoint, unary, wire::Wire};
+use crate::{Client, client::Attempt, operation_stream::OperationError, route::Endpoint, unary, wire::Wire};
 
-type Called<R> = Result<Response<R>, Status>;
+type CallResult<R> = Result<Response<R>, Status>;
 
-/// A request that can go either way.
+/// A request that can be sent either as a unary call or over an operation stream.
 pub(crate) trait Operation: Clone + Send {
     type Reply;
 
-    fn call(&self, wire: &Wire, attempt: Attempt) -> impl Future<Output = Called<Self::Reply>> + Send;
+    fn call(&self, wire: &Wire, attempt: Attempt) -> impl Future<Output = CallResult<Self::Reply>> + Send;
     fn into_op(self) -> Op;
     fn reply(result: outcome::Result) -> Option<Self::Reply>;
 }
@@ -32,7 +32,7 @@ macro_rules! operations {
         $(impl Operation for $request {
             type Reply = $reply;
 
-            async fn call(&self, wire: &Wire, attempt: Attempt) -> Called<$reply> {
+            async fn call(&self, wire: &Wire, attempt: Attempt) -> CallResult<$reply> {
                 unary::call(wire, concat!("/etcdserverpb.KV/", stringify!($op)), self, attempt).await
             }
 
@@ -55,30 +55,30 @@ operations! {
     PutRequest => Put, PutResponse, |put| put;
     RangeRequest => Range, RangeResponse, |range| range;
     DeleteRangeRequest => DeleteRange, DeleteRangeResponse, |delete| delete;
-    // A member decodes it by itself, whatever its depth.
+    // Sent as bytes and decoded separately, so that a too deeply nested transaction cannot fail the whole stream.
     TxnRequest => Txn, TxnResponse, |txn| txn.encode_to_vec().into();
 }
 
 impl Client {
-    /// Asks one endpoint, once.
+    /// Sends `operation` to one endpoint, without retries.
     pub(crate) async fn attempt<O: Operation>(
         &self,
         endpoint: &Endpoint,
         operation: O,
         attempt: Attempt,
-    ) -> Called<O::Reply> {
-        if self.options.streams && !endpoint.has_no_streams.load(Ordering::Relaxed) {
+    ) -> CallResult<O::Reply> {
+        if self.options.streams && !endpoint.streams_unsupported.load(Ordering::Relaxed) {
             let op = operation.clone().into_op();
             match endpoint.operations.operate(&endpoint.wire, op, attempt).await {
                 Ok(result) => {
                     let reply = O::reply(result).map(Response::new);
-                    return reply.ok_or_else(|| Status::internal("the outcome of another operation"));
+                    return reply.ok_or_else(|| Status::internal("the response type does not match the request"));
                 }
-                Err(Refusal::Status(status)) => return Err(status),
-                Err(Refusal::NoStreams) => endpoint.has_no_streams.store(true, Ordering::Relaxed),
+                Err(OperationError::Status(status)) => return Err(status),
+                Err(OperationError::Unsupported) => endpoint.streams_unsupported.store(true, Ordering::Relaxed),
             }
         }
-        // Apart: it is most of what a caller's future would hold, and over a stream none of it is needed.
+        // Boxed because this future would dominate the size of the caller's, and the stream path does not need it.
         Box::pin(operation.call(&endpoint.wire, attempt)).await
     }
 }

@@ -1,15 +1,15 @@
-//! Many operations over one long-lived stream to a member, see `proto/dipper/operations.proto`.
+//! Multiplexes operations over one long-lived stream to a member. See `proto/dipper/operations.proto`.
 //!
 //! ```text
-//!   callers --operation--> queue --as many as there are, CHUNK_BYTES--> stream --> member
-//!      ^                                                                              |
-//!      +--------- by its id, each its own outcome, in any order -----------------------+
+//!   callers --operation--> queue --batches of up to CHUNK_BYTES--> stream --> member
+//!      ^                                                                        |
+//!      +---------------- results, matched by ID, in any order ------------------+
 //! ```
-//! The stream is opened by the first operation and again by the first one after it broke. What was sent by then may be
-//! done; what still waited in the queue was surely not. Callers wait while WINDOW_BYTES of operations are open. A
-//! caller that goes away takes its operation along if it was not sent, and tells the member otherwise.
+//! The first operation opens the stream, or reopens it after a failure. When the stream fails, operations already sent
+//! may have executed, while those still queued have not.
 //!
-//! Not here: which member, and what may be asked again (`retry`).
+//! Callers wait while `WINDOW_BYTES` of operations are pending. If a caller is cancelled, its operation is removed from
+//! the queue, or a cancellation is sent to the member if it was already sent. See `retry` for the retry policy.
 
 use std::{
     collections::HashMap,
@@ -32,25 +32,25 @@ use crate::{
     wire::Wire,
 };
 
-/// Operations in one message; one operation may be larger.
+/// Maximum size of the operations in one message. A single operation may exceed it.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Operations that have no outcome yet, by their size on the wire.
+/// Maximum encoded size of all pending operations.
 const WINDOW_BYTES: usize = 4 << 20;
-/// Messages between the queue and the connection: HTTP/2's windows do the rest.
-const MESSAGES_WAITING_MAX: usize = 2;
+/// Capacity of the channel between the queue and the connection. HTTP/2 flow control provides the backpressure.
+const CHANNEL_CAPACITY: usize = 2;
 
-/// Why an operation has no result.
+/// The reason an operation failed.
 #[derive(Debug)]
-pub(crate) enum Refusal {
-    /// As a unary call's.
+pub(crate) enum OperationError {
+    /// The status that a unary call would have returned.
     Status(Status),
-    /// The member has no such service: etcd, or an older Dipper. Nothing was done.
-    NoStreams,
+    /// The server (etcd or an older Dipper) lacks this service. The operation was not executed.
+    Unsupported,
 }
 
-type Answer = Result<outcome::Result, Refusal>;
+type OperationResult = Result<outcome::Result, OperationError>;
 
-/// One member's stream, open or not.
+/// The operation stream to one member, opened on demand.
 #[derive(Debug)]
 pub(crate) struct OperationStream {
     window: Semaphore,
@@ -65,22 +65,22 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Whether a task runs the stream.
+    /// Whether a task is driving the stream.
     is_running: bool,
-    /// The member has asked to be left alone.
-    is_leaving: bool,
+    /// Whether the stream is draining and accepts no new operations.
+    is_draining: bool,
     last_id: u64,
     queue: Vec<Operation>,
     cancels: Vec<u64>,
-    /// Sent or queued.
-    open: HashMap<u64, oneshot::Sender<Answer>>,
+    /// Reply channels of the operations that are queued or in flight, by ID.
+    pending: HashMap<u64, oneshot::Sender<OperationResult>>,
 }
 
 impl State {
-    fn refuse_queued(&mut self, end: &End) {
+    fn fail_queued(&mut self, end: &StreamEnd) {
         for operation in std::mem::take(&mut self.queue) {
-            if let Some(reply) = self.open.remove(&operation.id) {
-                drop(reply.send(Err(end.of_unsent())));
+            if let Some(reply) = self.pending.remove(&operation.id) {
+                drop(reply.send(Err(end.unsent_error())));
             }
         }
     }
@@ -99,8 +99,8 @@ impl Default for OperationStream {
 }
 
 impl OperationStream {
-    /// Has the member do it. Waits without a limit of its own; may be dropped at any time.
-    pub async fn operate(&self, wire: &Wire, op: Op, attempt: Attempt) -> Answer {
+    /// Sends an operation and waits for its result. Has no timeout of its own, and may be dropped at any time.
+    pub async fn operate(&self, wire: &Wire, op: Op, attempt: Attempt) -> OperationResult {
         let mut operation = Operation {
             id: 0,
             timeout_ms: attempt.millis_left(),
@@ -113,16 +113,16 @@ impl OperationStream {
             .acquire_many(bytes)
             .await
             .expect("the window is never closed");
-        let (reply, answer) = oneshot::channel();
-        let mut waits = {
+        let (reply, result) = oneshot::channel();
+        let mut guard = {
             let mut state = self.shared.state();
-            if state.is_leaving {
-                return Err(End::Done.of_unsent());
+            if state.is_draining {
+                return Err(StreamEnd::Done.unsent_error());
             }
             state.last_id += 1;
             operation.id = state.last_id;
-            state.open.insert(operation.id, reply);
-            let waits = Waits {
+            state.pending.insert(operation.id, reply);
+            let guard = CancelGuard {
                 shared: &self.shared,
                 id: Some(operation.id),
             };
@@ -135,25 +135,25 @@ impl OperationStream {
             if state.queue.len() == 1 {
                 self.shared.queued.notify_one();
             }
-            waits
+            guard
         };
-        let answer = answer.await;
-        waits.id = None;
-        answer.expect("whatever is open is answered before it is forgotten")
+        let result = result.await;
+        guard.id = None;
+        result.expect("every pending operation gets a reply before it is removed")
     }
 }
 
-/// Takes an operation back if its caller goes away.
-struct Waits<'a> {
+/// A guard that cancels an operation if its caller's future is dropped.
+struct CancelGuard<'a> {
     shared: &'a Shared,
     id: Option<u64>,
 }
 
-impl Drop for Waits<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         let Some(id) = self.id else { return };
         let mut state = self.shared.state();
-        state.open.remove(&id);
+        state.pending.remove(&id);
         if let Some(at) = state.queue.iter().position(|operation| operation.id == id) {
             state.queue.remove(at);
         } else {
@@ -168,7 +168,7 @@ impl Shared {
         self.state.lock().expect("no code that holds this lock can panic")
     }
 
-    /// The next message, if there is one.
+    /// Takes the next batch of queued operations and cancellations, if any.
     fn next_request(&self) -> Option<OperationsRequest> {
         let mut state = self.state();
         if state.queue.is_empty() && state.cancels.is_empty() {
@@ -188,105 +188,105 @@ impl Shared {
         })
     }
 
-    fn take_in(&self, response: OperationsResponse) {
+    fn deliver(&self, response: OperationsResponse) {
         let mut state = self.state();
         for outcome in response.outcomes {
-            // Nobody waits for one that was canceled.
-            if let Some(reply) = state.open.remove(&outcome.id) {
-                let answer = match outcome.result {
-                    Some(outcome::Result::Failure(failure)) => Err(Refusal::Status(status_of(&failure))),
+            // A cancelled operation is no longer pending.
+            if let Some(reply) = state.pending.remove(&outcome.id) {
+                let result = match outcome.result {
+                    Some(outcome::Result::Failure(failure)) => Err(OperationError::Status(status_of(&failure))),
                     Some(result) => Ok(result),
-                    None => Err(Refusal::Status(Status::internal(
-                        "an outcome that this client does not know",
+                    None => Err(OperationError::Status(Status::internal(
+                        "the response has an unknown result type",
                     ))),
                 };
-                drop(reply.send(answer));
+                drop(reply.send(result));
             }
         }
     }
 
-    /// The stream is over: every caller is told what is known of their operation.
-    fn end(&self, end: &End) {
+    /// Fails all pending operations after the stream has ended, distinguishing sent from unsent ones.
+    fn end(&self, end: &StreamEnd) {
         let mut state = self.state();
-        (state.is_running, state.is_leaving) = (false, false);
+        (state.is_running, state.is_draining) = (false, false);
         state.cancels.clear();
-        state.refuse_queued(end);
-        for (_, reply) in state.open.drain() {
-            drop(reply.send(Err(end.of_sent())));
+        state.fail_queued(end);
+        for (_, reply) in state.pending.drain() {
+            drop(reply.send(Err(end.sent_error())));
         }
     }
 
-    fn leave(&self) {
+    fn start_draining(&self) {
         let mut state = self.state();
-        state.is_leaving = true;
-        state.refuse_queued(&End::Done);
+        state.is_draining = true;
+        state.fail_queued(&StreamEnd::Done);
     }
 
     fn is_idle(&self) -> bool {
-        self.state().open.is_empty()
+        self.state().pending.is_empty()
     }
 }
 
-/// How a stream ended.
-enum End {
-    NoStreams,
-    /// It was never open.
-    Closed(String),
+/// The reason a stream ended.
+enum StreamEnd {
+    Unsupported,
+    /// The stream could not be opened.
+    OpenFailed(String),
     Broken(String),
-    /// The member stops, and has answered everything.
+    /// The stream closed cleanly after responding to every operation.
     Done,
 }
 
-impl End {
-    fn of_unsent(&self) -> Refusal {
+impl StreamEnd {
+    fn unsent_error(&self) -> OperationError {
         let cause = match self {
-            Self::NoStreams => return Refusal::NoStreams,
-            Self::Closed(cause) | Self::Broken(cause) => cause.clone(),
+            Self::Unsupported => return OperationError::Unsupported,
+            Self::OpenFailed(cause) | Self::Broken(cause) => cause.clone(),
             Self::Done => "the member is stopping".to_owned(),
         };
-        Refusal::Status(Status::from_error(Box::new(NotSent::new(cause))))
+        OperationError::Status(Status::from_error(Box::new(NotSent::new(cause))))
     }
 
-    fn of_sent(&self) -> Refusal {
+    fn sent_error(&self) -> OperationError {
         match self {
-            Self::NoStreams | Self::Closed(_) => self.of_unsent(),
+            Self::Unsupported | Self::OpenFailed(_) => self.unsent_error(),
             Self::Broken(cause) => {
                 let lost = std::io::Error::new(std::io::ErrorKind::ConnectionReset, cause.clone());
-                let mut status = Status::unavailable("the stream of operations broke");
+                let mut status = Status::unavailable("the operation stream failed");
                 status.set_source(Arc::new(lost));
-                Refusal::Status(status)
+                OperationError::Status(status)
             }
-            Self::Done => Refusal::Status(Status::internal("the stream ended without an outcome")),
+            Self::Done => OperationError::Status(Status::internal("the operation stream ended without a response")),
         }
     }
 }
 
-/// Ends the stream for everybody who waits, also when its runtime is shut down under it.
-struct Running {
+/// A guard that fails all pending operations when the stream's task ends, even on runtime shutdown.
+struct StreamGuard {
     shared: Arc<Shared>,
-    end: End,
+    end: StreamEnd,
 }
 
-impl Drop for Running {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.shared.end(&self.end);
     }
 }
 
 async fn run(shared: Arc<Shared>, wire: Wire) {
-    let end = End::Broken("the runtime that drove it has ended".to_owned());
-    let mut running = Running { shared, end };
-    running.end = serve(&running.shared, wire).await;
+    let end = StreamEnd::Broken("the stream's tokio runtime has shut down".to_owned());
+    let mut guard = StreamGuard { shared, end };
+    guard.end = serve(&guard.shared, wire).await;
 }
 
-async fn serve(shared: &Shared, wire: Wire) -> End {
-    let (requests, messages) = mpsc::channel(MESSAGES_WAITING_MAX);
+async fn serve(shared: &Shared, wire: Wire) -> StreamEnd {
+    let (requests, messages) = mpsc::channel(CHANNEL_CAPACITY);
     let mut client = OperationsClient::new(wire).max_decoding_message_size(usize::MAX);
     let responses = match client.stream(ReceiverStream::new(messages)).await {
         Ok(responses) => responses.into_inner(),
-        Err(status) if status.code() == Code::Unimplemented => return End::NoStreams,
-        // Nothing was handed to it before: whatever is open is still in the queue.
-        Err(status) => return End::Closed(with_sources(&status)),
+        Err(status) if status.code() == Code::Unimplemented => return StreamEnd::Unsupported,
+        // Nothing was sent, so all pending operations are still queued.
+        Err(status) => return StreamEnd::OpenFailed(with_sources(&status)),
     };
     exchange(shared, requests, responses).await
 }
@@ -295,30 +295,30 @@ async fn exchange(
     shared: &Shared,
     requests: mpsc::Sender<OperationsRequest>,
     mut responses: Streaming<OperationsResponse>,
-) -> End {
+) -> StreamEnd {
     let mut requests = Some(requests);
     let mut has_more = true;
     loop {
-        let place = room(requests.clone().filter(|_| has_more));
+        let permit = reserve(requests.clone().filter(|_| has_more));
         tokio::select! {
             biased;
             response = responses.message() => match response {
                 Ok(Some(response)) => {
-                    if response.closing || is_about_token(&response) {
-                        // The end of the requests: what was sent is answered, the rest goes elsewhere, or over the next
-                        // stream, which has another token.
+                    if response.closing || rejects_token(&response) {
+                        // Half-close the stream. Operations in flight still get responses. The rest go to another
+                        // member, or over a new stream with a fresh token.
                         requests = None;
-                        shared.leave();
+                        shared.start_draining();
                     }
-                    shared.take_in(response);
+                    shared.deliver(response);
                 }
-                Ok(None) if shared.is_idle() => return End::Done,
-                Ok(None) => return End::Broken("the member ended it".to_owned()),
-                Err(status) => return End::Broken(with_sources(&status)),
+                Ok(None) if shared.is_idle() => return StreamEnd::Done,
+                Ok(None) => return StreamEnd::Broken("the member closed the stream".to_owned()),
+                Err(status) => return StreamEnd::Broken(with_sources(&status)),
             },
-            place = place => match place {
-                Ok(place) => match shared.next_request() {
-                    Some(request) => drop(place.send(request)),
+            permit = permit => match permit {
+                Ok(permit) => match shared.next_request() {
+                    Some(request) => drop(permit.send(request)),
                     None => has_more = false,
                 },
                 Err(_) => has_more = false,
@@ -328,8 +328,8 @@ async fn exchange(
     }
 }
 
-/// Whether the member does not know any more who opened the stream.
-fn is_about_token(response: &OperationsResponse) -> bool {
+/// Returns whether the member has rejected the token that the stream was opened with.
+fn rejects_token(response: &OperationsResponse) -> bool {
     response.outcomes.iter().any(|outcome| match &outcome.result {
         Some(outcome::Result::Failure(failure)) => [
             proto::Error::InvalidAuthToken,
@@ -342,7 +342,7 @@ fn is_about_token(response: &OperationsResponse) -> bool {
     })
 }
 
-async fn room<T>(requests: Option<mpsc::Sender<T>>) -> Result<mpsc::OwnedPermit<T>, mpsc::error::SendError<()>> {
+async fn reserve<T>(requests: Option<mpsc::Sender<T>>) -> Result<mpsc::OwnedPermit<T>, mpsc::error::SendError<()>> {
     match requests {
         Some(requests) => requests.reserve_owned().await,
         None => std::future::pending().await,

@@ -1,4 +1,4 @@
-//! The pages that members show over HTTP, such as their metrics.
+//! Plain HTTP GET requests to a member, such as for `/metrics`.
 
 use std::{future::poll_fn, pin::Pin};
 
@@ -12,7 +12,12 @@ use tonic::{
 use crate::{Client, Error, unary::status_of_http, wire::Wire};
 
 impl Client {
-    /// What whichever member answers shows at `path`, such as `/metrics`. An etcd does so on connections with TLS only.
+    /// Sends an HTTP GET for `path`, such as `/metrics` or `/health`, and returns the response body.
+    ///
+    /// The request goes to the first member that responds, over the client's existing HTTP/2 connection. etcd serves it
+    /// only on TLS connections. Any HTTP status other than 200 is an error.
+    ///
+    /// This is unrelated to pagination, for which see [`Get::pages`](crate::Get::pages).
     pub async fn page(&self, path: &str) -> Result<Bytes, Error> {
         self.read(|endpoint, _| async move { page(&endpoint.wire, path).await })
             .await
@@ -23,7 +28,7 @@ async fn page(wire: &Wire, path: &str) -> Result<Response<Bytes>, Status> {
     let uri = Some(path).filter(|path| path.starts_with('/')).map(Uri::try_from);
     let Some(Ok(uri)) = uri else {
         return Err(Status::invalid_argument(format!(
-            "{path:?} is no path, such as /metrics"
+            "invalid path {path:?}: expected an absolute path such as /metrics"
         )));
     };
     let mut request = Request::new(());

@@ -1,4 +1,6 @@
-//! Who changed a key and when, and the revision of a time. Dipper's own: an etcd answers that it does not know the call.
+//! The History service: who changed a key and when, and which revision was current at a given time.
+//!
+//! Dipper only: etcd returns `Unimplemented`.
 
 use proto::history::{
     KeyHistoryRequest, KeyHistoryResponse, RangeHistoryRequest, RangeHistoryResponse, RevisionAtRequest,
@@ -12,7 +14,9 @@ fn history(endpoint: &Endpoint) -> HistoryClient<Wire> {
 }
 
 impl Client {
-    /// The last revision that was made by a time, in milliseconds since 1970. [`crate::Get::revision`] reads the keys of then.
+    /// Returns the latest revision created at or before `time_ms`, a Unix time in milliseconds. Dipper only.
+    ///
+    /// Pass it to [`Get::revision`](crate::Get::revision) to read keys as they were at that time.
     pub async fn revision_at(&self, time_ms: u64) -> Result<RevisionAtResponse, Error> {
         let request = RevisionAtRequest { time_ms };
         self.read(
@@ -21,7 +25,7 @@ impl Client {
         .await
     }
 
-    /// The last changes of a key, the latest first, and who made them.
+    /// Returns a key's most recent changes, newest first, with the time and author of each. Dipper only.
     pub async fn key_history(&self, request: &KeyHistoryRequest) -> Result<KeyHistoryResponse, Error> {
         self.read(|endpoint, attempt| async move {
             let request = request_under(request.clone(), attempt);
@@ -30,7 +34,7 @@ impl Client {
         .await
     }
 
-    /// Changes of some keys, in their order, and who made them.
+    /// Returns the changes to a key range, oldest first, with the time and author of each. Dipper only.
     pub async fn range_history(&self, request: &RangeHistoryRequest) -> Result<RangeHistoryResponse, Error> {
         self.read(|endpoint, attempt| async move {
             let request = request_under(request.clone(), attempt);

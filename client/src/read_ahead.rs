@@ -1,20 +1,19 @@
-//! The task behind a watcher. It reads the server's stream whether or not the program does, and opens another stream,
-//! on the next endpoint, when one ends.
+//! The background task of a watcher. It reads the server's stream into a buffer even while the application is not
+//! reading, and reconnects to the next endpoint when the stream fails.
 //!
 //! ```text
-//! created  (start 0)      next = header.revision + 1      "from now on" is fixed here
-//! events ... 7, 8, 9      next = 10                       whole revisions; one that goes on in the next part waits
-//! progress at 12          next = 13                       nothing up to 12 is missing
-//! stream lost             ask another member for start_revision = next
-//! buffer full             end the stream, wait until the program has read half, ask for start_revision = next
+//! created  (start 0)      next = header.revision + 1      pins the start of a watch from "now"
+//! events ... 7, 8, 9      next = 10                       a revision split across fragments is held until complete
+//! progress at 12          next = 13                       all events up to 12 have been received
+//! stream lost             reopen on another member with start_revision = next
+//! buffer full             close the stream, wait until half the buffer is free, reopen with start_revision = next
 //! ```
 //!
-//! A watch shares its connection with every other call. What is left unread in one HTTP/2 stream takes flow-control
-//! window from all the others, and four unread watches would take all of it. So the task leaves nothing unread.
+//! A watch shares its connection with all other calls. Unread data in one HTTP/2 stream consumes the connection's
+//! flow-control window, and four unread watches would exhaust it. The task therefore never leaves data unread.
 //!
-//! Each watcher has a stream of its own. It sends `hasleader`, so a member that is cut off from the cluster ends the
-//! stream and the task moves on; without that it would hang there in silence.
-//! Not here: what the program sees (`watch`).
+//! Each watcher has its own stream. It sets `hasleader`, so that a member partitioned from the cluster closes the
+//! stream instead of stalling silently. See `watch` for the public API.
 
 use std::sync::Arc;
 
@@ -36,49 +35,50 @@ use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};
 
 use crate::{
     Client, Error,
-    error::{Fate, fate_of_read, from_status},
+    error::{Disposition, classify_read, from_status},
     retry::ROUND_PAUSE,
     route::{Endpoint, Failure},
 };
 
-/// Requests that may wait to be written: the create and a few progress requests.
-const REQUESTS_MAX: usize = 8;
+/// Capacity of the request channel, which holds the create request and a few progress requests.
+const REQUEST_CHANNEL_CAPACITY: usize = 8;
 
-/// The size of a watch's buffer. It holds twice the window of a stream, so that a program that keeps up does not find
-/// it full because its task ran later than the reading one.
+/// Size of a watch's buffer. It is twice the stream's flow-control window, so that scheduling delays alone do not fill
+/// it when the application keeps up.
 const READ_AHEAD_BYTES: usize = 8 << 20;
 const READ_AHEAD_EVENTS: usize = 16 << 10;
-/// What an event counts at least: the bound in bytes is then the bound in events too.
+/// Minimum size charged per event, so that the byte limit also enforces the event limit.
 const EVENT_BYTES_MIN: usize = READ_AHEAD_BYTES / READ_AHEAD_EVENTS;
 
-/// The buffer between a reading task and the program. Dropping it ends the task and the watch.
+/// The application's end of the buffer. Dropping it aborts the task and cancels the watch.
 #[derive(Debug)]
 pub(crate) struct ReadAhead {
-    /// Boxed, because a channel allocates 32 places at once, and most watches are idle.
-    batches: mpsc::Receiver<Box<Read>>,
+    /// Boxed because a channel allocates 32 slots at a time, and most watches are idle.
+    batches: mpsc::Receiver<Box<BufferedBatch>>,
     progress: Arc<Notify>,
     task: AbortHandle,
 }
 
-/// What the task has read, in the order of the stream.
+/// A buffered batch of events, progress notification or error.
 #[derive(Debug)]
-pub(crate) struct Read {
+pub(crate) struct BufferedBatch {
     pub header: ResponseHeader,
-    /// The next revision behind it.
+    /// The first revision after this batch.
     pub next: i64,
-    /// Whole revisions, or none: then everything before `next` was read. An error is the last that comes.
+    /// The events of complete revisions. Empty for a progress notification, which means that everything before `next`
+    /// has been received. An error is always the last item.
     pub events: Result<Vec<Event>, Error>,
-    /// Its room in the buffer, free again when this is dropped.
-    _room: OwnedSemaphorePermit,
+    /// This batch's share of the buffer, released on drop.
+    _permit: OwnedSemaphorePermit,
 }
 
 impl ReadAhead {
-    /// The next in order; `None` after an error, or when the runtime that ran the task has ended.
-    pub async fn next(&mut self) -> Option<Box<Read>> {
+    /// Returns the next batch, or `None` after an error or once the task's runtime has shut down.
+    pub async fn next(&mut self) -> Option<Box<BufferedBatch>> {
         self.batches.recv().await
     }
 
-    /// Asks the server for its progress.
+    /// Requests a progress notification from the server.
     pub fn request_progress(&self) {
         self.progress.notify_one();
     }
@@ -90,30 +90,30 @@ impl Drop for ReadAhead {
     }
 }
 
-/// A watch and its place in the history.
+/// The task's state: the watch request, its position and the current stream.
 #[derive(Debug)]
 pub(crate) struct Reader {
     client: Client,
-    /// It starts at the next revision that has not been read.
+    /// Its `start_revision` is the next revision to receive.
     request: WatchCreateRequest,
     header: ResponseHeader,
-    open: Option<Open>,
-    /// Progress was asked for and has not come: a new stream repeats the request.
+    open: Option<WatchStream>,
+    /// Whether a progress request is outstanding and must be repeated on a new stream.
     awaits_progress: bool,
-    /// The last stream was refused for its token: the next one has a new one.
+    /// Whether the token was already renewed for this connection attempt. A second rejection is final.
     has_renewed_token: bool,
 }
 
-/// One stream, and the events it has brought of an unfinished revision.
+/// An open stream, and the events received so far of an incomplete revision.
 #[derive(Debug)]
-struct Open {
+struct WatchStream {
     endpoint: Arc<Endpoint>,
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
     unfinished: Vec<Event>,
 }
 
-/// Why a stream ended.
+/// The reason a stream ended, and whether to resume the watch.
 #[derive(Debug)]
 enum Stop {
     Resume(Error),
@@ -132,8 +132,8 @@ impl Reader {
         }
     }
 
-    /// Waits until a member has confirmed the watch, at most for the call deadline. Returns what the member said, and
-    /// the revision at which the watch starts.
+    /// Waits up to the call deadline for a member to confirm the watch. Returns the response header and the watch's
+    /// start revision.
     pub async fn open(&mut self) -> Result<(ResponseHeader, i64), Error> {
         let deadline = self.client.deadline();
         let mut last = None;
@@ -149,12 +149,12 @@ impl Reader {
         }
     }
 
-    /// Reads in a task from now on.
+    /// Spawns the background task.
     pub fn start(self) -> ReadAhead {
-        // One place for each event that fits, and one for the error at the end.
-        let (to, batches) = mpsc::channel(READ_AHEAD_EVENTS + 1);
+        // One slot for each event that fits in the buffer, and one for the final error.
+        let (sender, batches) = mpsc::channel(READ_AHEAD_EVENTS + 1);
         let progress = Arc::new(Notify::new());
-        let task = tokio::spawn(self.run(to, Arc::clone(&progress))).abort_handle();
+        let task = tokio::spawn(self.run(sender, Arc::clone(&progress))).abort_handle();
         ReadAhead {
             batches,
             progress,
@@ -162,7 +162,7 @@ impl Reader {
         }
     }
 
-    async fn run(mut self, to: mpsc::Sender<Box<Read>>, progress: Arc<Notify>) {
+    async fn run(mut self, sender: mpsc::Sender<Box<BufferedBatch>>, progress: Arc<Notify>) {
         let buffer = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
         loop {
             let events = match self.step(&progress).await {
@@ -170,19 +170,19 @@ impl Reader {
                 Ok(Some(events)) => Ok(events),
                 Err(Stop::Final(error)) => Err(error),
                 Err(Stop::Resume(error)) => {
-                    self.leave(&error);
+                    self.abandon_stream(&error);
                     sleep(ROUND_PAUSE).await;
                     continue;
                 }
             };
             let is_last = events.is_err();
-            let read = Read {
+            let read = BufferedBatch {
                 header: self.header,
                 next: self.request.start_revision,
-                _room: self.room_for(&events, &buffer).await,
+                _permit: self.reserve(&events, &buffer).await,
                 events,
             };
-            if to.send(Box::new(read)).await.is_err() || is_last {
+            if sender.send(Box::new(read)).await.is_err() || is_last {
                 return;
             }
         }
@@ -190,49 +190,49 @@ impl Reader {
 
     async fn step(&mut self, progress: &Notify) -> Result<Option<Vec<Event>>, Stop> {
         let Some(open) = &mut self.open else {
-            // Boxed, because opening a stream needs more memory than all that the task holds while it waits for events.
+            // Boxed because this future is larger than everything else that an idle task holds.
             return Box::pin(self.reconnect()).await.map(|()| None);
         };
         tokio::select! {
             biased;
             () = progress.notified() => {
                 self.awaits_progress = true;
-                open.ask_progress();
+                open.request_progress();
                 Ok(None)
             }
-            response = open.receive() => self.take(response?),
+            response = open.receive() => self.on_response(response?),
         }
     }
 
-    /// Ends the stream when the buffer is full, and comes back when the program has read half of it: a stream that
-    /// begins again for every batch would cost the server more than the events do.
-    async fn room_for(&mut self, read: &Result<Vec<Event>, Error>, buffer: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-        let bytes = read.as_ref().map_or(0, |events| bytes_of(events));
-        if let Ok(room) = Arc::clone(buffer).try_acquire_many_owned(bytes as u32) {
-            return room;
+    /// Reserves buffer space for a batch. If the buffer is full, closes the stream and waits until half is free,
+    /// because reopening the stream for every batch would cost the server more than sending the events.
+    async fn reserve(&mut self, read: &Result<Vec<Event>, Error>, buffer: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+        let bytes = read.as_ref().map_or(0, |events| charged_bytes(events));
+        if let Ok(permit) = Arc::clone(buffer).try_acquire_many_owned(bytes as u32) {
+            return permit;
         }
         self.open = None;
         let wanted = bytes.max(READ_AHEAD_BYTES / 2);
-        let room = Arc::clone(buffer).acquire_many_owned(wanted as u32).await;
-        let mut room = room.expect("the buffer is never closed");
-        drop(room.split(wanted - bytes));
-        room
+        let permit = Arc::clone(buffer).acquire_many_owned(wanted as u32).await;
+        let mut permit = permit.expect("the buffer is never closed");
+        drop(permit.split(wanted - bytes));
+        permit
     }
 
-    /// A member that takes the stream and then says nothing is left for the next one.
+    /// Reopens the stream. Moves on to the next member if this one does not confirm within the call deadline.
     async fn reconnect(&mut self) -> Result<(), Stop> {
-        let within = self.client.options.call_deadline;
+        let time_limit = self.client.options.call_deadline;
         let endpoint = self.client.route.first();
-        timeout(within, self.connect(&endpoint)).await.unwrap_or_else(|_| {
-            self.client.route.failed(&endpoint, Failure::Silent);
-            Err(Stop::Resume(Error::timeout(within)))
+        timeout(time_limit, self.connect(&endpoint)).await.unwrap_or_else(|_| {
+            self.client.route.failed(&endpoint, Failure::Unresponsive);
+            Err(Stop::Resume(Error::timeout(time_limit)))
         })
     }
 
     /// Opens a stream at the next revision and waits for its confirmation.
     async fn connect(&mut self, endpoint: &Arc<Endpoint>) -> Result<(), Stop> {
         let began = Instant::now();
-        let result = match Open::new(endpoint, self.request.clone()).await {
+        let result = match WatchStream::new(endpoint, self.request.clone()).await {
             Ok(mut open) => match open.receive().await {
                 Ok(response) => self.confirm(&response).map(|()| open),
                 Err(stop) => Err(stop),
@@ -242,13 +242,13 @@ impl Reader {
         match result {
             Ok(open) => {
                 if self.awaits_progress {
-                    open.ask_progress();
+                    open.request_progress();
                 }
                 self.open = Some(open);
                 self.has_renewed_token = false;
                 Ok(())
             }
-            Err(Stop::Final(error)) if !self.has_renewed_token && self.client.route.renews_token(&error, began) => {
+            Err(Stop::Final(error)) if !self.has_renewed_token && self.client.route.invalidate_token(&error, began) => {
                 self.has_renewed_token = true;
                 Err(Stop::Resume(error))
             }
@@ -263,7 +263,7 @@ impl Reader {
 
     fn confirm(&mut self, response: &WatchResponse) -> Result<(), Stop> {
         self.header = response.header.unwrap_or_default();
-        ended_by(response)?;
+        check_canceled(response)?;
         if !response.created {
             return Err(Stop::Resume(Error::from_text(
                 Code::Internal,
@@ -276,10 +276,11 @@ impl Reader {
         Ok(())
     }
 
-    /// Takes one response: the revisions that are whole with it, or its progress.
-    fn take(&mut self, response: WatchResponse) -> Result<Option<Vec<Event>>, Stop> {
+    /// Processes one response. Returns the events of the revisions that it completes, an empty list for a progress
+    /// notification, or `None` if there is nothing to deliver.
+    fn on_response(&mut self, response: WatchResponse) -> Result<Option<Vec<Event>>, Stop> {
         self.header = response.header.unwrap_or_default();
-        ended_by(&response)?;
+        check_canceled(&response)?;
         let open = self.open.as_mut().expect("a response comes from an open stream");
         let mut events = std::mem::take(&mut open.unfinished);
         let is_progress = events.is_empty() && response.events.is_empty() && !response.fragment && !response.created;
@@ -290,7 +291,7 @@ impl Reader {
             open.unfinished = events.split_off(whole);
         }
         let next = &mut self.request.start_revision;
-        // A correct server never sends these; delivering an event twice would be worse than dropping it.
+        // Guard against duplicates. A correct server never sends events before `next`.
         events.retain(|event| revision_of(event) >= *next);
         let read = match events.last() {
             Some(event) => revision_of(event),
@@ -302,20 +303,20 @@ impl Reader {
         Ok(Some(events))
     }
 
-    fn leave(&mut self, error: &Error) {
+    fn abandon_stream(&mut self, error: &Error) {
         if let Some(open) = self.open.take() {
             self.client.route.failed(&open.endpoint, failure_of(error));
         }
     }
 }
 
-impl Open {
+impl WatchStream {
     async fn new(endpoint: &Arc<Endpoint>, create: WatchCreateRequest) -> Result<Self, Status> {
-        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+        let (requests, receiver) = mpsc::channel(REQUEST_CHANNEL_CAPACITY);
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
-        requests.try_send(create).expect("a new channel has room");
+        requests.try_send(create).expect("a new channel has capacity");
         let mut request = Request::new(ReceiverStream::new(receiver));
         request
             .metadata_mut()
@@ -340,17 +341,17 @@ impl Open {
         }
     }
 
-    fn ask_progress(&self) {
+    fn request_progress(&self) {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        // A full queue holds progress requests already; one answer serves them all.
+        // If the channel is full, it already holds progress requests, and one response satisfies them all.
         let _ = self.requests.try_send(WatchRequest {
             request_union: Some(progress),
         });
     }
 }
 
-/// What a batch takes of the buffer. One that is larger than the buffer takes all of it.
-fn bytes_of(events: &[Event]) -> usize {
+/// Returns the buffer space charged for a batch. A batch larger than the buffer takes all of it.
+fn charged_bytes(events: &[Event]) -> usize {
     let bytes = events.iter().map(|event| event.encoded_len().max(EVENT_BYTES_MIN));
     bytes.sum::<usize>().clamp(EVENT_BYTES_MIN, READ_AHEAD_BYTES)
 }
@@ -361,13 +362,13 @@ fn revision_of(event: &Event) -> i64 {
 
 fn failure_of(error: &Error) -> Failure {
     match error {
-        Error::Unavailable { .. } | Error::Timeout { .. } => Failure::Silent,
+        Error::Unavailable { .. } | Error::Timeout { .. } => Failure::Unresponsive,
         _ => Failure::Refused,
     }
 }
 
-/// Whether the server ended the watch with this response, and why.
-fn ended_by(response: &WatchResponse) -> Result<(), Stop> {
+/// Returns an error if this response cancels the watch.
+fn check_canceled(response: &WatchResponse) -> Result<(), Stop> {
     if response.compact_revision != 0 {
         return Err(Stop::Final(Error::Compacted {
             compact_revision: response.compact_revision,
@@ -390,9 +391,9 @@ fn ended_by(response: &WatchResponse) -> Result<(), Stop> {
 
 fn stop_of(status: &Status) -> Stop {
     let error = from_status(status);
-    // Losing a stream costs nothing here, so a reset without a reason is as good as a lost connection.
+    // Reopening a watch is always safe, so treat an unexplained stream reset like a lost connection.
     let lost = matches!(status.code(), Code::Unavailable | Code::Internal | Code::Cancelled);
-    if lost || fate_of_read(status) != Fate::Decided {
+    if lost || classify_read(status) != Disposition::Final {
         Stop::Resume(error)
     } else {
         Stop::Final(error)

@@ -1,14 +1,15 @@
-//! When a call is tried again. Reads race endpoints; writes go to one endpoint at a time and are sent again
-//! only when `error` judges that they were surely not done.
+//! The retry policy. Reads are hedged across endpoints. Writes go to one endpoint at a time, and are retried only if
+//! `error` classifies them as not executed.
 //!
 //! ```text
-//! read:   a ------150 ms------ silent ...........
-//!                             b ---- answer          (the first answer wins, the others are dropped)
-//! write:  leader -- refused to connect -- next -- answer, or "unknown" and the end
+//! read:   a ------150 ms------ no response ......
+//!                             b ---- response        (the first response wins, other attempts are dropped)
+//! write:  leader -- connection refused -- next endpoint -- response, or unknown outcome
 //! ```
-//! Whoever has another endpoint has its writes refused by a member that has lost its leader: the next one may have it.
+//! A client with several endpoints asks members without a leader to reject its writes immediately, because the next
+//! member may have one.
 //!
-//! Not here: what a status means (`error`), whom to ask (`route`). Streams resume by their own rules.
+//! See `route` for endpoint selection. Watches and keep-alives have their own reconnection logic.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -19,18 +20,18 @@ use tonic::{Response, Status};
 use crate::{
     Client, Error,
     client::Attempt,
-    error::{Fate, fate_of_read, fate_of_write, from_status, is_from_server, with_sources},
-    route::{Endpoint, Failure, follows_next_leader},
+    error::{Disposition, classify_read, classify_write, from_status, is_from_server, with_sources},
+    route::{Endpoint, Failure, knows_new_leader},
 };
 
-/// The pause once every endpoint has failed: long enough not to spin, short beside an election.
+/// Backoff after every endpoint has failed: long enough to avoid spinning, but short compared to an election.
 pub(crate) const ROUND_PAUSE: Duration = Duration::from_millis(25);
 
-/// A write's pauses grow with the rounds it has made, up to this many [`ROUND_PAUSE`]s.
-const ROUNDS_PAUSED_MAX: usize = 4;
+/// Maximum backoff for writes, as a multiple of [`ROUND_PAUSE`]. The backoff grows with each round.
+const BACKOFF_FACTOR_MAX: usize = 4;
 
 impl Client {
-    /// Asks until someone answers or the deadline passes. `call` must not change anything on the server.
+    /// Retries and hedges `call` until a member responds or the deadline passes. `call` must be safe to repeat.
     pub(crate) async fn read<T, C, F>(&self, call: C) -> Result<T, Error>
     where
         C: Fn(Arc<Endpoint>, Attempt) -> F,
@@ -38,51 +39,54 @@ impl Client {
     {
         let (began, deadline) = (Instant::now(), self.deadline());
         let mut may_renew = true;
-        // Failures of other calls move the route on, so the order is fixed here.
+        // Capture the order once, because failures of concurrent calls change it.
         let order = self.route.order();
         let endpoints = order.len();
-        let mut racing = FuturesUnordered::new();
-        let mut last = None;
-        let mut turn = 0;
+        let mut in_flight = FuturesUnordered::new();
+        let mut last_error = None;
+        let mut attempts = 0;
         let attempt = Attempt {
             deadline,
             requires_leader: false,
         };
         loop {
-            if racing.len() < endpoints {
-                let endpoint = Arc::clone(&order[turn % endpoints]);
+            if in_flight.len() < endpoints {
+                let endpoint = Arc::clone(&order[attempts % endpoints]);
                 let attempt = call(Arc::clone(&endpoint), attempt);
-                racing.push(async move { (endpoint, attempt.await) });
-                turn += 1;
+                in_flight.push(async move { (endpoint, attempt.await) });
+                attempts += 1;
             }
             let hedge = sleep(self.options.hedge_after);
             tokio::select! {
                 biased;
-                Some((endpoint, outcome)) = racing.next() => match outcome {
-                    Ok(answer) => {
-                        if turn > 1 {
-                            self.route.answered(&endpoint);
+                Some((endpoint, outcome)) = in_flight.next() => match outcome {
+                    Ok(response) => {
+                        if attempts > 1 {
+                            self.route.succeeded(&endpoint);
                         }
-                        return Ok(answer.into_inner());
+                        return Ok(response.into_inner());
                     }
-                    Err(status) if may_renew && self.route.renews_token(&from_status(&status), began) => may_renew = false,
-                    Err(status) if fate_of_read(&status) == Fate::Decided => return Err(from_status(&status)),
+                    Err(status) if may_renew && self.route.invalidate_token(&from_status(&status), began) => {
+                        may_renew = false;
+                    }
+                    Err(status) if classify_read(&status) == Disposition::Final => return Err(from_status(&status)),
                     Err(status) => {
                         self.route.failed(&endpoint, failure_of(&status));
-                        last = Some(from_status(&status));
-                        if turn.is_multiple_of(endpoints) {
+                        last_error = Some(from_status(&status));
+                        if attempts.is_multiple_of(endpoints) {
                             pause(ROUND_PAUSE, deadline).await;
                         }
                     }
                 },
-                () = sleep_until(deadline) => return Err(last.unwrap_or_else(|| Error::timeout(self.options.call_deadline))),
-                () = hedge, if racing.len() < endpoints => {}
+                () = sleep_until(deadline) => {
+                    return Err(last_error.unwrap_or_else(|| Error::timeout(self.options.call_deadline)));
+                }
+                () = hedge, if in_flight.len() < endpoints => {}
             }
         }
     }
 
-    /// Sends a write to one endpoint after another until one takes it, and once it may have been taken,
-    /// never again.
+    /// Tries `call` on one endpoint after another. Never retries once the write may have been executed.
     pub(crate) async fn write<T, C, F>(&self, call: C) -> Result<T, Error>
     where
         C: Fn(Arc<Endpoint>, Attempt) -> F,
@@ -91,47 +95,47 @@ impl Client {
         let (began, deadline) = (Instant::now(), self.deadline());
         let mut may_renew = true;
         let endpoints = self.route.endpoints().len();
-        let mut turn = 0;
-        let mut last = None;
+        let mut attempts = 0;
+        let mut last_error = None;
         let attempt = Attempt {
             deadline,
             requires_leader: endpoints > 1,
         };
         while Instant::now() < deadline {
-            let endpoint = self.for_write().await;
+            let endpoint = self.write_endpoint().await;
             match timeout_at(deadline, call(Arc::clone(&endpoint), attempt)).await {
-                Ok(Ok(answer)) => {
-                    if turn > 0 {
-                        self.route.answered(&endpoint);
+                Ok(Ok(response)) => {
+                    if attempts > 0 {
+                        self.route.succeeded(&endpoint);
                     }
-                    return Ok(answer.into_inner());
+                    return Ok(response.into_inner());
                 }
-                // Who is not let in has done nothing.
-                Ok(Err(status)) if may_renew && self.route.renews_token(&from_status(&status), began) => {
+                // An unauthenticated request was not executed, so retrying is safe.
+                Ok(Err(status)) if may_renew && self.route.invalidate_token(&from_status(&status), began) => {
                     may_renew = false;
-                    last = Some(from_status(&status));
+                    last_error = Some(from_status(&status));
                 }
-                Ok(Err(status)) => last = Some(self.judge_write(&endpoint, &status)?),
-                Err(_) => return Err(self.late_write(&endpoint)),
+                Ok(Err(status)) => last_error = Some(self.on_write_error(&endpoint, &status)?),
+                Err(_) => return Err(self.on_write_timeout(&endpoint)),
             }
-            turn += 1;
-            // Longer and longer: an election that takes its time is not to be met by every client at full speed.
-            let rounds = (turn / endpoints).min(ROUNDS_PAUSED_MAX);
+            attempts += 1;
+            // Back off further each round, so that clients do not flood the cluster during a slow election.
+            let rounds = (attempts / endpoints).min(BACKOFF_FACTOR_MAX);
             pause(ROUND_PAUSE * rounds as u32, deadline).await;
         }
-        Err(last.unwrap_or_else(|| Error::timeout(self.options.call_deadline)))
+        Err(last_error.unwrap_or_else(|| Error::timeout(self.options.call_deadline)))
     }
 
-    /// `Ok` holds the reason of an attempt that may be repeated; `Err` ends the call.
-    fn judge_write(&self, endpoint: &Arc<Endpoint>, status: &Status) -> Result<Error, Error> {
-        match fate_of_write(status) {
-            Fate::Decided => Err(from_status(status)),
-            fate => {
-                if !follows_next_leader(status) {
+    /// Records a failed write. Returns `Ok` with the error if it may be retried, and `Err` if the call must fail.
+    fn on_write_error(&self, endpoint: &Arc<Endpoint>, status: &Status) -> Result<Error, Error> {
+        match classify_write(status) {
+            Disposition::Final => Err(from_status(status)),
+            disposition => {
+                if !knows_new_leader(status) {
                     self.route.failed(endpoint, failure_of(status));
                 }
                 self.follow_hint(status);
-                if fate == Fate::NotDone {
+                if disposition == Disposition::NotExecuted {
                     return Ok(from_status(status));
                 }
                 Err(Error::UnknownOutcome {
@@ -141,14 +145,14 @@ impl Client {
         }
     }
 
-    fn late_write(&self, endpoint: &Arc<Endpoint>) -> Error {
-        self.route.failed(endpoint, Failure::Silent);
-        let late = Error::timeout(self.options.call_deadline);
+    fn on_write_timeout(&self, endpoint: &Arc<Endpoint>) -> Error {
+        self.route.failed(endpoint, Failure::Unresponsive);
+        let timed_out = Error::timeout(self.options.call_deadline);
         if endpoint.never_connected() {
-            late
+            timed_out
         } else {
             Error::UnknownOutcome {
-                cause: late.to_string(),
+                cause: timed_out.to_string(),
             }
         }
     }
@@ -164,6 +168,6 @@ pub(crate) fn failure_of(status: &Status) -> Failure {
     if is_from_server(status) {
         Failure::Refused
     } else {
-        Failure::Silent
+        Failure::Unresponsive
     }
 }

@@ -1,12 +1,12 @@
-//! Who is asked: one connection per endpoint; which of them answered last; who leads.
+//! Endpoint selection: tracks the preferred endpoint, the leader, and unresponsive endpoints.
 //!
 //! ```text
-//! given:    a  b  c        calls start at `current`, go on to the next when it fails
-//! leader:   ? or (endpoint, term)   forgotten when it fails or an answer carries a newer term
-//! silent:   b until 12:00:05        did not answer: asked after all others, even if it is the leader
+//! endpoints:     a  b  c                    calls start at `current`, which advances when it fails
+//! leader:        none or (endpoint, term)   cleared when it fails or a response carries a newer term
+//! unresponsive:  b until 12:00:05           tried last, even if it is the leader
 //! ```
 //!
-//! The lock is held for a few instructions, never across an await. Not here: when to ask again (`retry`).
+//! The lock is held only briefly, and never across an await. See `retry` for the retry policy.
 
 use std::{
     collections::BTreeMap,
@@ -26,40 +26,40 @@ use crate::{
     operation_stream::OperationStream, tls::Tls, wire::Wire,
 };
 
-/// The metadata key under which a Dipper member names the leader's client URL beside an error.
+/// Metadata key under which a Dipper member attaches the leader's client URL to an error.
 pub(crate) const LEADER_HINT: &str = "dipper-leader";
 
-/// A search for the leader that found none is not repeated sooner: an election takes about this long.
-const SEARCH_AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// Minimum interval between leader lookups, which is about the duration of an election.
+const LEADER_LOOKUP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One search asks two questions of one member; a member that hangs must not hold up the write for longer.
-const SEARCH_TIME_MAX: Duration = Duration::from_millis(150);
+/// Timeout for a leader lookup (two RPCs to one member). It bounds how long a hung member can delay a write.
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// An endpoint that did not answer is asked after all others for so long. A member that is paused or cut off still
-/// takes connections, or keeps us dialling, and each such attempt costs what it takes to notice.
+/// How long an unresponsive endpoint is tried last. A paused or partitioned member accepts connections or leaves them
+/// hanging, so every attempt on it costs a timeout.
 const AVOIDED_FOR: Duration = Duration::from_secs(5);
 
-/// How an endpoint failed.
+/// The way in which an endpoint failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// It said why: it lives, and another one may do better this time.
+    /// The member returned an error. It is alive, but another one may succeed.
     Refused,
-    /// No connection, a lost one, or no answer.
-    Silent,
+    /// The connection failed or was lost, or the member did not respond.
+    Unresponsive,
 }
 
 /// One member's client URL and the connection to it.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
-    /// As the user wrote it.
+    /// The URL as configured.
     pub name: String,
     pub wire: Wire,
-    /// For operations that go over a stream.
+    /// Used when [`ConnectOptions::streams`] is set.
     pub operations: OperationStream,
-    /// It has said that it does not know such streams.
-    pub has_no_streams: AtomicBool,
-    /// The same for each way to write it.
-    place: String,
+    /// Set once the member has returned `Unimplemented` for the operation stream.
+    pub streams_unsupported: AtomicBool,
+    /// The canonical address, for comparing endpoints.
+    address_key: String,
 }
 
 impl Endpoint {
@@ -83,7 +83,7 @@ impl Endpoint {
         let tls = match uri.scheme_str() {
             Some("http") => None,
             Some("https") => Some(tls()?),
-            _ => return Err(bad("neither http:// nor https://".to_owned())),
+            _ => return Err(bad("the scheme must be http or https".to_owned())),
         };
         let authority = uri.authority().ok_or_else(|| bad("no host".to_owned()))?;
         if uri.port_u16().is_none() {
@@ -95,14 +95,14 @@ impl Endpoint {
     fn at(name: &str, address: Address, tls: Option<Tls>, options: &ConnectOptions, credentials: &Credentials) -> Self {
         Self {
             name: name.to_owned(),
-            place: address.key(),
+            address_key: address.key(),
             wire: Wire::new(address, tls, options, credentials.login.clone()),
             operations: OperationStream::default(),
-            has_no_streams: AtomicBool::new(false),
+            streams_unsupported: AtomicBool::new(false),
         }
     }
 
-    /// Whether no request can have left for this endpoint.
+    /// Returns true if no connection was ever established, so no request can have been sent.
     pub fn never_connected(&self) -> bool {
         self.wire.never_connected()
     }
@@ -115,32 +115,32 @@ struct Leader {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct RouteState {
     current: usize,
     leader: Option<Leader>,
-    searched: Option<Instant>,
-    /// Places that did not answer, and until when they are avoided.
-    silent: BTreeMap<String, Instant>,
+    last_lookup: Option<Instant>,
+    /// Addresses of unresponsive endpoints, and the time until which each is avoided.
+    unresponsive: BTreeMap<String, Instant>,
 }
 
-impl Seen {
+impl RouteState {
     fn avoids(&self, endpoint: &Endpoint) -> bool {
-        // Nearly always empty: then this costs nothing.
-        self.silent
-            .get(&endpoint.place)
+        // The map is almost always empty, so this rarely reads the clock.
+        self.unresponsive
+            .get(&endpoint.address_key)
             .is_some_and(|until| Instant::now() < *until)
     }
 }
 
-/// The endpoints, and what the answers so far say about them.
+/// The configured endpoints and the routing state learned from their responses.
 #[derive(Debug)]
 pub(crate) struct Route {
     endpoints: Vec<Arc<Endpoint>>,
     credentials: Credentials,
-    seen: Mutex<Seen>,
+    state: Mutex<RouteState>,
 }
 
-/// What members are shown, and how they are known.
+/// Authentication and TLS settings, shared by all endpoints.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     pub login: Option<Arc<Login>>,
@@ -166,83 +166,86 @@ impl Route {
         Ok(Self {
             endpoints,
             credentials,
-            seen: Mutex::default(),
+            state: Mutex::default(),
         })
     }
 
-    /// Whether a call that began then is worth another attempt, with a new token.
-    pub fn renews_token(&self, error: &Error, began: Instant) -> bool {
+    /// Drops the cached token if `error` rejects it. Returns whether a call started at `began` should be retried with a
+    /// new one.
+    pub fn invalidate_token(&self, error: &Error, began: Instant) -> bool {
         self.credentials
             .login
             .as_ref()
-            .is_some_and(|login| login.renews(error, began))
+            .is_some_and(|login| login.invalidate(error, began))
     }
 
-    /// The given endpoints, never empty.
+    /// Returns the configured endpoints. There is at least one.
     pub fn endpoints(&self) -> &[Arc<Endpoint>] {
         &self.endpoints
     }
 
-    /// The endpoints in the order in which a call that anyone can serve should ask them.
+    /// Returns the endpoints in the order to try them, for a call that any member can serve.
     pub fn order(&self) -> Vec<Arc<Endpoint>> {
-        let seen = self.seen();
-        let (behind, from) = self.endpoints.split_at(seen.current);
-        let mut order: Vec<Arc<Endpoint>> = from.iter().chain(behind).cloned().collect();
-        // Stable: those that are avoided stay in order too.
-        order.sort_by_key(|endpoint| seen.avoids(endpoint));
+        let state = self.state();
+        let (wrapped, from) = self.endpoints.split_at(state.current);
+        let mut order: Vec<Arc<Endpoint>> = from.iter().chain(wrapped).cloned().collect();
+        // The sort is stable, so avoided endpoints also keep their relative order.
+        order.sort_by_key(|endpoint| state.avoids(endpoint));
         order
     }
 
-    /// The first of [`Self::order`].
+    /// Returns the first endpoint of [`Self::order`].
     pub fn first(&self) -> Arc<Endpoint> {
-        let seen = self.seen();
-        let (behind, from) = self.endpoints.split_at(seen.current);
-        let first = from.iter().chain(behind).find(|endpoint| !seen.avoids(endpoint));
-        Arc::clone(first.unwrap_or(&self.endpoints[seen.current]))
+        let state = self.state();
+        let (wrapped, from) = self.endpoints.split_at(state.current);
+        let first = from.iter().chain(wrapped).find(|endpoint| !state.avoids(endpoint));
+        Arc::clone(first.unwrap_or(&self.endpoints[state.current]))
     }
 
-    /// The leader, if it is known and answers.
+    /// Returns the leader, if it is known and responsive.
     pub fn leader(&self) -> Option<Arc<Endpoint>> {
-        let seen = self.seen();
-        let endpoint = &seen.leader.as_ref()?.endpoint;
-        (!seen.avoids(endpoint)).then(|| Arc::clone(endpoint))
+        let state = self.state();
+        let endpoint = &state.leader.as_ref()?.endpoint;
+        (!state.avoids(endpoint)).then(|| Arc::clone(endpoint))
     }
 
-    /// Notes that `endpoint` failed: the next call starts elsewhere.
+    /// Records that `endpoint` failed, so that the next call starts at another one.
     pub fn failed(&self, endpoint: &Arc<Endpoint>, failure: Failure) {
-        let mut seen = self.seen();
-        if Arc::ptr_eq(endpoint, &self.endpoints[seen.current]) {
-            seen.current = (seen.current + 1) % self.endpoints.len();
+        let mut state = self.state();
+        if Arc::ptr_eq(endpoint, &self.endpoints[state.current]) {
+            state.current = (state.current + 1) % self.endpoints.len();
         }
-        if seen
+        if state
             .leader
             .as_ref()
             .is_some_and(|leader| Arc::ptr_eq(endpoint, &leader.endpoint))
         {
-            seen.leader = None;
+            state.leader = None;
         }
-        if failure == Failure::Silent {
+        if failure == Failure::Unresponsive {
             let now = Instant::now();
-            // A leader's URL may change with every restart: what is over is forgotten.
-            seen.silent.retain(|_, until| now < *until);
-            seen.silent.insert(endpoint.place.clone(), now + AVOIDED_FOR);
+            // Prune expired entries. A leader's URL may change on every restart, so the map could otherwise grow.
+            state.unresponsive.retain(|_, until| now < *until);
+            state
+                .unresponsive
+                .insert(endpoint.address_key.clone(), now + AVOIDED_FOR);
         }
     }
 
-    /// Notes that `endpoint` answered where another had been asked first.
-    pub fn answered(&self, endpoint: &Arc<Endpoint>) {
-        let mut seen = self.seen();
-        seen.silent.remove(&endpoint.place);
+    /// Records that `endpoint` succeeded on a retry or hedge, and makes it the preferred endpoint.
+    pub fn succeeded(&self, endpoint: &Arc<Endpoint>) {
+        let mut state = self.state();
+        state.unresponsive.remove(&endpoint.address_key);
         if let Some(at) = self.endpoints.iter().position(|each| Arc::ptr_eq(each, endpoint)) {
-            seen.current = at;
+            state.current = at;
         }
     }
 
-    /// Notes the term of an answer: a newer one than the leader's means a newer leader.
-    pub fn note_term(&self, term: u64) {
-        let mut seen = self.seen();
-        if seen.leader.as_ref().is_some_and(|leader| leader.term < term) {
-            seen.leader = None;
+    /// Records a response's term. A newer term invalidates the cached leader.
+    pub fn record_term(&self, term: u64) {
+        let mut state = self.state();
+        if state.leader.as_ref().is_some_and(|leader| leader.term < term) {
+            state.leader = None;
         }
     }
 
@@ -250,34 +253,37 @@ impl Route {
         let Some(endpoint) = self.endpoint_of(url, options) else {
             return;
         };
-        self.seen().leader = Some(Leader { endpoint, term });
+        self.state().leader = Some(Leader { endpoint, term });
     }
 
-    /// The given endpoint behind `url`, or a new one: the leader need not be among the given.
+    /// Returns the configured endpoint that matches `url`, or a new one, since the leader may not be configured.
     fn endpoint_of(&self, url: &str, options: &ConnectOptions) -> Option<Arc<Endpoint>> {
         let found = Endpoint::new(url, options, &self.credentials).ok()?;
-        let known = self.endpoints.iter().find(|each| each.place == found.place);
+        let known = self.endpoints.iter().find(|each| each.address_key == found.address_key);
         Some(known.map_or_else(|| Arc::new(found), Arc::clone))
     }
 
-    /// Whether a search for the leader is due; notes that it begins.
-    fn begin_search(&self) -> bool {
-        let mut seen = self.seen();
-        let due = seen.leader.is_none() && seen.searched.is_none_or(|at| at.elapsed() >= SEARCH_AGAIN_AFTER);
+    /// Returns whether a leader lookup is due, and if so records its start.
+    fn begin_lookup(&self) -> bool {
+        let mut state = self.state();
+        let due = state.leader.is_none()
+            && state
+                .last_lookup
+                .is_none_or(|at| at.elapsed() >= LEADER_LOOKUP_INTERVAL);
         if due {
-            seen.searched = Some(Instant::now());
+            state.last_lookup = Some(Instant::now());
         }
         due
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().expect("no code that holds this lock can panic")
+    fn state(&self) -> MutexGuard<'_, RouteState> {
+        self.state.lock().expect("no code that holds this lock can panic")
     }
 }
 
 impl Client {
-    /// The endpoint for the next attempt of a write.
-    pub(crate) async fn for_write(&self) -> Arc<Endpoint> {
+    /// Returns the endpoint for the next attempt of a write.
+    pub(crate) async fn write_endpoint(&self) -> Arc<Endpoint> {
         if self.options.writes == Writes::ToEndpoints {
             return self.route.first();
         }
@@ -285,17 +291,19 @@ impl Client {
         self.route.leader().unwrap_or_else(|| self.route.first())
     }
 
-    /// Asks one member who leads and where that is. Finding nobody is no error: any member takes a write.
+    /// Looks up the leader through one member. Failures are ignored, because any member accepts writes.
     pub(crate) async fn learn_leader(&self) {
-        if self.options.writes == Writes::ToLeader && self.route.begin_search() {
-            let asked = self.route.first();
-            if let Ok(Ok(Some((url, term)))) = timeout(SEARCH_TIME_MAX, Box::pin(leader_url(&asked.wire))).await {
+        if self.options.writes == Writes::ToLeader && self.route.begin_lookup() {
+            let endpoint = self.route.first();
+            if let Ok(Ok(Some((url, term)))) =
+                timeout(LEADER_LOOKUP_TIMEOUT, Box::pin(leader_url(&endpoint.wire))).await
+            {
                 self.route.set_leader(&url, term, &self.options);
             }
         }
     }
 
-    /// Follows the hint that a Dipper member puts beside an error.
+    /// Updates the cached leader from the hint that a Dipper member attaches to an error.
     pub(crate) fn follow_hint(&self, status: &Status) {
         let hint = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok());
         if let (Some(url), Writes::ToLeader) = (hint, self.options.writes) {
@@ -303,7 +311,7 @@ impl Client {
         }
     }
 
-    /// Any member's status: proves that the cluster can be reached.
+    /// Returns any member's status, which proves that the cluster is reachable.
     pub(crate) async fn any_status(&self) -> Result<StatusResponse, Error> {
         self.read(|endpoint, attempt| async move {
             MaintenanceClient::new(endpoint.wire.clone())
@@ -314,9 +322,9 @@ impl Client {
     }
 }
 
-/// Whether the member that said this lost a write to the end of a leader, but has found the next one: there is no
-/// better place to go, and the former leader may be the worst.
-pub(crate) fn follows_next_leader(status: &Status) -> bool {
+/// Returns whether the write failed because of a leader failure and the member already knows the new leader. Such a
+/// member is healthy, and moving on from it could select the failed leader.
+pub(crate) fn knows_new_leader(status: &Status) -> bool {
     status.message() == proto::Error::TimeoutDueToLeaderFail.text() && status.metadata().contains_key(LEADER_HINT)
 }
 
@@ -328,7 +336,7 @@ async fn leader_url(wire: &Wire) -> Result<Option<(String, u64)>, Status> {
     if status.leader == 0 {
         return Ok(None);
     }
-    // Any member's own list will do: a stale URL fails to connect and the search starts again.
+    // A serializable list is enough: a stale URL fails to connect, which triggers another lookup.
     let request = MemberListRequest { linearizable: false };
     let list = ClusterClient::new(wire.clone())
         .member_list(request)
@@ -352,14 +360,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_endpoint_is_left_and_a_failed_leader_forgotten() {
+    async fn failure_advances_endpoint_and_clears_leader() {
         let route = route(&["127.0.0.1:1", "http://127.0.0.1:2"]);
         let options = ConnectOptions::default();
         route.set_leader("http://127.0.0.1:1", 3, &options);
         let first = route.first();
         assert!(
             Arc::ptr_eq(&route.leader().unwrap(), &first),
-            "a given endpoint is recognised"
+            "the leader's URL should match the configured endpoint"
         );
         route.failed(&first, Failure::Refused);
         assert!(route.leader().is_none());
@@ -368,28 +376,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_endpoint_is_asked_last_until_it_answers_or_time_has_passed() {
+    async fn unresponsive_endpoint_is_tried_last_until_it_recovers() {
         let route = route(&["a:1", "b:2", "c:3"]);
         let options = ConnectOptions::default();
         let [a, b, c] = [0, 1, 2].map(|at| Arc::clone(&route.endpoints()[at]));
-        route.failed(&a, Failure::Silent);
-        // The others live, and refuse: the turn comes round to the silent one no sooner for that.
+        route.failed(&a, Failure::Unresponsive);
+        // The other endpoints return errors, but are still tried before the unresponsive one.
         route.failed(&b, Failure::Refused);
         route.failed(&c, Failure::Refused);
         assert_eq!(names(&route), ["b:2", "c:3", "a:1"]);
         route.set_leader("a:1", 3, &options);
-        assert!(route.leader().is_none(), "whoever leads, it cannot be reached");
-        route.failed(&b, Failure::Silent);
-        route.failed(&c, Failure::Silent);
-        assert_eq!(names(&route).len(), 3, "when all are silent each is worth asking");
+        assert!(route.leader().is_none(), "an unresponsive leader must be skipped");
+        route.failed(&b, Failure::Unresponsive);
+        route.failed(&c, Failure::Unresponsive);
+        assert_eq!(names(&route).len(), 3, "unresponsive endpoints are still tried");
         assert_eq!(route.first().name, "a:1");
-        route.answered(&c);
+        route.succeeded(&c);
         assert_eq!(names(&route), ["c:3", "a:1", "b:2"]);
         assert_eq!(route.first().name, "c:3");
-        // Time passes.
+        // Let the avoidance period expire.
         route
-            .seen()
-            .silent
+            .state()
+            .unresponsive
             .values_mut()
             .for_each(|until| *until = Instant::now());
         assert!(route.leader().is_some());
@@ -398,17 +406,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_newer_term_means_a_newer_leader() {
+    async fn newer_term_clears_cached_leader() {
         let route = route(&["127.0.0.1:1"]);
         route.set_leader("http://127.0.0.1:9", 3, &ConnectOptions::default());
-        route.note_term(3);
+        route.record_term(3);
         assert_eq!(route.leader().unwrap().name, "http://127.0.0.1:9");
-        route.note_term(4);
+        route.record_term(4);
         assert!(route.leader().is_none());
     }
 
     #[tokio::test]
-    async fn endpoints_that_cannot_be_dialled_are_named() {
+    async fn invalid_endpoint_is_named_in_error() {
         for bad in [
             "",
             "ftp://a:1",
@@ -428,13 +436,16 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_stayed_with_when_it_knows_who_leads_after_the_one_that_failed() {
+    fn member_is_kept_if_it_knows_the_new_leader() {
         let mut status = Status::unavailable(proto::Error::TimeoutDueToLeaderFail.text());
-        assert!(!follows_next_leader(&status), "it may hear nobody");
+        assert!(
+            !knows_new_leader(&status),
+            "without a hint the member may be partitioned"
+        );
         status.metadata_mut().insert(LEADER_HINT, "http://b:1".parse().unwrap());
-        assert!(follows_next_leader(&status));
+        assert!(knows_new_leader(&status));
         let mut other = Status::unavailable(proto::Error::Timeout.text());
         other.metadata_mut().insert(LEADER_HINT, "http://b:1".parse().unwrap());
-        assert!(!follows_next_leader(&other));
+        assert!(!knows_new_leader(&other));
     }
 }

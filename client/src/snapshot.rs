@@ -1,4 +1,4 @@
-//! A backup of a cluster, as a stream of bytes. Where they go is the program's business.
+//! Downloads a backup of the cluster as a byte stream.
 
 use std::time::Duration;
 
@@ -9,32 +9,34 @@ use tonic::{Request, Status, Streaming};
 
 use crate::{Client, Error, error::from_status};
 
-/// A member that sends nothing for so long is given up. To look through its keys first takes it a second for some million.
-const SILENCE_MAX: Duration = Duration::from_secs(300);
+/// Maximum wait for the next chunk. A member scans its keys before sending, at a few million keys per second.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A backup that is on its way here. Dropping it ends it.
+/// A snapshot download, created by [`Client::snapshot`]. Dropping it cancels the download.
 #[derive(Debug)]
 pub struct Snapshot {
-    pieces: Streaming<SnapshotResponse>,
+    chunks: Streaming<SnapshotResponse>,
     bytes_left: Option<u64>,
     version: String,
 }
 
 impl Client {
-    /// Asks whichever member answers for its state: a file of etcd's database, with the SHA-256 of it behind. Written to a file
-    /// in this order it can be restored by `etcdutl` and `dipperctl`.
+    /// Starts downloading a snapshot from the first member that responds.
     ///
-    /// A member of Dipper that has a leader sends everything that was acknowledged before the call. Every other one sends what it
-    /// has.
+    /// The stream is an etcd database file followed by its SHA-256 checksum. Write the chunks to a file in order, and
+    /// restore it with `etcdutl` or `dipperctl`.
+    ///
+    /// A snapshot from a Dipper member that has a leader includes every write acknowledged before this call. Any other
+    /// member sends its local state, which may be stale.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
-        let pieces = self
+        let chunks = self
             .read(|endpoint, _| async move {
                 let mut client = MaintenanceClient::new(endpoint.wire.clone());
                 client.snapshot(Request::new(SnapshotRequest {})).await
             })
             .await?;
         Ok(Snapshot {
-            pieces,
+            chunks,
             bytes_left: None,
             version: String::new(),
         })
@@ -42,27 +44,27 @@ impl Client {
 }
 
 impl Snapshot {
-    /// The next bytes; `None` behind the last.
+    /// Returns the next chunk, or `None` after the last. Fails if the member sends nothing for 5 minutes.
     pub async fn next(&mut self) -> Option<Result<Bytes, Error>> {
-        let piece = timeout(SILENCE_MAX, self.pieces.message()).await;
-        let late = |_| Status::unavailable("the member sends nothing more of its snapshot");
-        match piece.map_err(late).and_then(|piece| piece) {
-            Ok(piece) => {
-                let piece = piece?;
-                self.bytes_left = Some(piece.remaining_bytes);
-                self.version = piece.version;
-                Some(Ok(piece.blob))
+        let chunk = timeout(CHUNK_TIMEOUT, self.chunks.message()).await;
+        let timed_out = |_| Status::unavailable("timed out waiting for snapshot data from the member");
+        match chunk.map_err(timed_out).and_then(|chunk| chunk) {
+            Ok(chunk) => {
+                let chunk = chunk?;
+                self.bytes_left = Some(chunk.remaining_bytes);
+                self.version = chunk.version;
+                Some(Ok(chunk.blob))
             }
             Err(status) => Some(Err(from_status(&status))),
         }
     }
 
-    /// How much is still to come, without the checksum; known with the first bytes.
+    /// Returns the number of bytes remaining, excluding the checksum, or `None` before the first chunk.
     pub fn bytes_left(&self) -> Option<u64> {
         self.bytes_left
     }
 
-    /// The version of etcd whose format it is; empty before the first bytes, and for etcd before 3.6.
+    /// Returns the etcd version of the snapshot's format. Empty before the first chunk, and for etcd before 3.6.
     pub fn version(&self) -> &str {
         &self.version
     }

@@ -1,4 +1,4 @@
-//! A server for the tests of programs that use this crate.
+//! A temporary Dipper server for applications' tests.
 
 use std::{
     env, fs,
@@ -11,25 +11,14 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-/// Also on a machine that compiles at the same time.
-const STARTS_WITHIN: Duration = Duration::from_secs(60);
+/// Startup timeout, generous enough for a machine that is also compiling.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const READY: &str = "\"ready to serve client requests\"";
 const LISTENING: &str = "\"listening\":\"";
 
-/// A Dipper of one member for a test: on a port of its own, and gone with its data when it is dropped.
+/// A single-member Dipper server for tests, on a free port with a temporary data directory.
 ///
-/// ```no_run
-/// # async fn test() -> Result<(), Box<dyn std::error::Error>> {
-/// use dipper_client::{Client, TestServer};
-///
-/// let server = TestServer::start().await?;
-/// let client = Client::builder().endpoints([server.endpoint()]).connect().await?;
-/// client.put("ship", "argo").await?;
-/// # Ok(())
-/// # }
-/// ```
-///
-/// A test that is killed leaves both behind.
+/// Dropping it kills the server and deletes the directory.
 #[derive(Debug)]
 pub struct TestServer {
     child: Child,
@@ -38,17 +27,18 @@ pub struct TestServer {
 }
 
 impl TestServer {
-    /// Starts the program that the variable `DIPPER` names, or else the `dipper` in the `PATH`.
+    /// Starts the binary named by the `DIPPER` environment variable, or else `dipper` from `PATH`, and waits until it
+    /// is ready.
     pub async fn start() -> io::Result<Self> {
         let program = env::var_os("DIPPER").unwrap_or_else(|| "dipper".into());
         Self::of(Path::new(&program)).await
     }
 
-    /// Starts this program.
+    /// Like [`TestServer::start`], but runs the `dipper` binary at `program`.
     pub async fn of(program: &Path) -> io::Result<Self> {
         let directory = new_directory()?;
         let child = spawn(program, &directory).inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
-        // From here on it is ended and removed, however this ends.
+        // From here on, `Drop` cleans up the process and the directory on any failure.
         let mut server = Self {
             child,
             directory,
@@ -58,29 +48,26 @@ impl TestServer {
         Ok(server)
     }
 
-    /// Where it is reached, as `http://127.0.0.1:PORT`.
+    /// Returns the client URL, `http://127.0.0.1:PORT`.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// Waits for the line of its log that says where it listens.
+    /// Waits for the log line that reports readiness, and returns the client URL from it.
     async fn ready(&mut self) -> io::Result<String> {
         let began = Instant::now();
         loop {
             let log = fs::read_to_string(log(&self.directory))?;
             let ready = log.lines().find(|line| line.contains(READY));
-            if let Some((_, behind)) = ready.and_then(|line| line.split_once(LISTENING)) {
-                return Ok(format!(
-                    "http://{}",
-                    behind.split(['"', ',']).next().unwrap_or_default()
-                ));
+            if let Some((_, rest)) = ready.and_then(|line| line.split_once(LISTENING)) {
+                return Ok(format!("http://{}", rest.split(['"', ',']).next().unwrap_or_default()));
             }
             let last = log.lines().next_back().unwrap_or_default();
             if let Some(status) = self.child.try_wait()? {
-                return Err(io::Error::other(format!("dipper has ended with {status}: {last}")));
+                return Err(io::Error::other(format!("dipper exited with {status}: {last}")));
             }
-            if began.elapsed() > STARTS_WITHIN {
-                let text = format!("dipper does not serve after {} s: {last}", STARTS_WITHIN.as_secs());
+            if began.elapsed() > START_TIMEOUT {
+                let text = format!("dipper is not ready after {} s: {last}", START_TIMEOUT.as_secs());
                 return Err(io::Error::new(ErrorKind::TimedOut, text));
             }
             sleep(Duration::from_millis(10)).await;
@@ -90,7 +77,7 @@ impl TestServer {
 
 impl Drop for TestServer {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         drop(self.child.kill());
         drop(self.child.wait());
         drop(fs::remove_dir_all(&self.directory));
@@ -107,9 +94,9 @@ fn new_directory() -> io::Result<PathBuf> {
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let directory = env::temp_dir().join(format!("dipper-test-{}-{number}", process::id()));
         match fs::create_dir(&directory) {
-            // Of a test that was killed.
+            // Left over from a test that was killed.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            made => return made.map(|()| directory),
+            created => return created.map(|()| directory),
         }
     }
 }
@@ -120,7 +107,7 @@ fn spawn(program: &Path, directory: &Path) -> io::Result<Child> {
     for flag in ["listen-client-urls", "advertise-client-urls", "listen-peer-urls"] {
         command.arg(format!("--{flag}={any_port}"));
     }
-    // What is set for a server of this machine is not meant for this one.
+    // Do not inherit configuration meant for another server on this machine.
     for (name, _) in env::vars_os() {
         if name.to_string_lossy().starts_with("ETCD_") {
             command.env_remove(name);
@@ -135,7 +122,7 @@ fn spawn(program: &Path, directory: &Path) -> io::Result<Child> {
         .spawn()
         .map_err(|error| {
             let text = format!(
-                "cannot start {}: {error}. Put dipper into the PATH, or its path into the variable DIPPER",
+                "cannot start {}: {error}. Add dipper to PATH, or set DIPPER to its path",
                 program.display()
             );
             io::Error::new(error.kind(), text)

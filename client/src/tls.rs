@@ -1,4 +1,4 @@
-//! How a program knows the members it talks to, and what it shows them.
+//! Client TLS configuration: server verification and client certificates.
 
 use std::{fmt, io, sync::Arc};
 
@@ -9,10 +9,12 @@ use proto::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 
-/// The terms on which a client talks TLS to members whose endpoints begin with `https://`.
+/// TLS configuration for [`ClientBuilder::tls`](crate::ClientBuilder::tls).
+///
+/// This example trusts a private CA and presents a client certificate (mutual TLS):
 ///
 /// ```no_run
-/// # fn terms() -> Result<dipper_client::Tls, Box<dyn std::error::Error>> {
+/// # fn tls() -> Result<dipper_client::Tls, Box<dyn std::error::Error>> {
 /// let ca = std::fs::read("ca.pem")?;
 /// let (certificate, key) = (std::fs::read("client.pem")?, std::fs::read("client-key.pem")?);
 /// Ok(dipper_client::Tls::signed_by(&ca)?.with_certificate(&certificate, &key)?)
@@ -22,11 +24,11 @@ use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 pub struct Tls {
     trust: Trust,
     config: Arc<ClientConfig>,
-    /// For whom members' certificates have to be; otherwise for the host that was dialled.
+    /// The name that server certificates must match. Defaults to the endpoint's host.
     name: Option<String>,
 }
 
-/// Why certificates or a key cannot be used.
+/// An error for an invalid certificate, private key or server name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadCertificate(String);
 
@@ -45,25 +47,29 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Trusts members whose certificates this machine trusts.
+    /// Verifies servers against the system's root CAs.
     pub fn of_this_machine() -> Result<Self, BadCertificate> {
         Self::new(Trust::System, None)
     }
 
-    /// Trusts members whose certificates one of these authorities has signed. The text of a PEM file.
+    /// Verifies servers against the CA certificates in `authorities`, the contents of a PEM file.
     pub fn signed_by(authorities: &[u8]) -> Result<Self, BadCertificate> {
         let authorities = certificates(authorities).map_err(BadCertificate)?;
         Self::new(Trust::Signed(authorities), None)
     }
 
-    /// Trusts everybody: whoever is in between can read and change everything. For tests, and for members that make their own
-    /// certificates.
+    /// Skips verification of server certificates.
+    ///
+    /// This is insecure: a man in the middle can read and modify all traffic. Use it only in tests, or with members
+    /// that generate self-signed certificates.
     pub fn trusting_anyone() -> Result<Self, BadCertificate> {
         Self::new(Trust::Anyone, None)
     }
 
-    /// Shows members a certificate. The texts of two PEM files: the certificate, followed by those that vouch for it, and its
-    /// key.
+    /// Presents a client certificate for mutual TLS.
+    ///
+    /// Both arguments are the contents of PEM files. `certificate` holds the client's certificate followed by any
+    /// intermediates.
     pub fn with_certificate(self, certificate: &[u8], private_key: &[u8]) -> Result<Self, BadCertificate> {
         let certificates = certificates(certificate).map_err(BadCertificate)?;
         let key = key(private_key).map_err(BadCertificate)?;
@@ -74,7 +80,7 @@ impl Tls {
         })
     }
 
-    /// Takes members whose certificates are for this name, wherever they were dialled.
+    /// Verifies server certificates against `name` instead of the endpoint's host.
     pub fn with_server_name(self, name: &str) -> Result<Self, BadCertificate> {
         server_name(name).map_err(BadCertificate)?;
         let name = Some(name.to_owned());
@@ -93,7 +99,7 @@ impl Tls {
         })
     }
 
-    /// Shakes hands with the member that was dialled at `host`.
+    /// Performs the TLS handshake with the member at `host`.
     pub(crate) async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<Stream> {
         let name = server_name(self.name.as_deref().unwrap_or(host)).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&self.config));

@@ -1,33 +1,33 @@
-//! Who asks a member for what, as long as somebody looks. Dipper's own: an etcd answers that it does not know the call.
+//! Live request statistics, as shown by `dipperctl top`. Dipper only: etcd returns `Unimplemented`.
 
 use proto::usage::{TopRequest, TopResponse, usage_client::UsageClient};
 use tonic::{Request, Streaming};
 
 use crate::{Client, Error, error::from_status};
 
-/// What a member is asked for, told again and again. Dropping it ends it, and the counting with it.
+/// A stream of request statistics, created by [`Client::top`]. Dropping it stops the collection.
 #[derive(Debug)]
 pub struct Top {
-    answers: Streaming<TopResponse>,
+    responses: Streaming<TopResponse>,
 }
 
 impl Client {
-    /// Asks whichever member answers to count what it is asked for.
+    /// Streams request statistics by client, user, method and key from the first member that responds. Dipper only.
     pub async fn top(&self, request: &TopRequest) -> Result<Top, Error> {
-        let answers = self.read(|endpoint, _| async move {
+        let responses = self.read(|endpoint, _| async move {
             let mut client = UsageClient::new(endpoint.wire.clone());
             client.top(Request::new(request.clone())).await
         });
         Ok(Top {
-            answers: answers.await?,
+            responses: responses.await?,
         })
     }
 }
 
 impl Top {
-    /// What was asked for since the last time; `None` when the member has nothing more to say.
+    /// Returns the statistics for the next interval, or `None` once the member has closed the stream.
     pub async fn next(&mut self) -> Option<Result<TopResponse, Error>> {
-        let answer = self.answers.message().await.transpose()?;
-        Some(answer.map_err(|status| from_status(&status)))
+        let response = self.responses.message().await.transpose()?;
+        Some(response.map_err(|status| from_status(&status)))
     }
 }

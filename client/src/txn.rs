@@ -1,6 +1,6 @@
-//! Transactions: if every comparison holds then these operations, or else those, all at one revision.
+//! Transactions and their comparisons.
 //!
-//! A transaction without a put or delete is a read and is retried like one; any other is sent once.
+//! A transaction without a put or delete is retried like a read. Any other is executed at most once.
 
 use std::sync::Arc;
 
@@ -18,14 +18,15 @@ use crate::{
     route::Endpoint,
 };
 
-/// One condition of a transaction.
+/// A condition of a transaction, for [`Txn::when`].
+///
+/// Choose a field of a key and then an operator, as in `Compare::version("k").equal(0)`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Compare(CompareMessage);
 
-/// A condition whose subject is named and whose relation is not yet: `Compare::version("k")` of
-/// `Compare::version("k").equal(0)`.
+/// The left-hand side of a [`Compare`]. Complete it with an operator such as [`Comparison::equal`].
 #[derive(Clone, Debug)]
-#[must_use = "a comparison needs its relation: equal, greater, less or not_equal"]
+#[must_use = "a comparison needs an operator: equal, greater, less or not_equal"]
 pub struct Comparison<V> {
     key: Bytes,
     target: CompareTarget,
@@ -33,7 +34,7 @@ pub struct Comparison<V> {
 }
 
 impl Compare {
-    /// How often the key was written since it was created; 0 when it does not exist.
+    /// Compares the key's version: the number of writes since its creation, or 0 if it does not exist.
     pub fn version(key: impl Into<Bytes>) -> Comparison<i64> {
         Comparison {
             key: key.into(),
@@ -42,7 +43,7 @@ impl Compare {
         }
     }
 
-    /// The revision that created the key; 0 when it does not exist.
+    /// Compares the revision that created the key, or 0 if it does not exist.
     pub fn create_revision(key: impl Into<Bytes>) -> Comparison<i64> {
         Comparison {
             key: key.into(),
@@ -51,7 +52,7 @@ impl Compare {
         }
     }
 
-    /// The revision of the key's last write; 0 when it does not exist.
+    /// Compares the revision that last modified the key, or 0 if it does not exist.
     pub fn mod_revision(key: impl Into<Bytes>) -> Comparison<i64> {
         Comparison {
             key: key.into(),
@@ -60,7 +61,7 @@ impl Compare {
         }
     }
 
-    /// The key's lease; 0 when there is none.
+    /// Compares the key's lease ID, or 0 if it has no lease.
     pub fn lease(key: impl Into<Bytes>) -> Comparison<i64> {
         Comparison {
             key: key.into(),
@@ -69,7 +70,7 @@ impl Compare {
         }
     }
 
-    /// The key's value. A key that does not exist never compares true.
+    /// Compares the key's value. The comparison is always false if the key does not exist.
     pub fn value(key: impl Into<Bytes>) -> Comparison<Bytes> {
         Comparison {
             key: key.into(),
@@ -78,14 +79,14 @@ impl Compare {
         }
     }
 
-    /// Holds if it holds for every key with this prefix.
+    /// Requires the condition to hold for all keys that start with the given key.
     #[must_use]
     pub fn prefix(mut self) -> Self {
         (self.0.key, self.0.range_end) = prefix_pair(self.0.key);
         self
     }
 
-    /// Holds if it holds for every key from the given one up to `end`, which is excluded.
+    /// Requires the condition to hold for all keys from the given key up to, but not including, `end`.
     #[must_use]
     pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
         self.0.key = first_key(self.0.key);
@@ -95,22 +96,22 @@ impl Compare {
 }
 
 impl<V> Comparison<V> {
-    /// Subject = `value`.
+    /// Requires the field to equal `value`.
     pub fn equal(self, value: impl Into<V>) -> Compare {
         self.relate(CompareResult::Equal, value.into())
     }
 
-    /// Subject > `value`.
+    /// Requires the field to be greater than `value`.
     pub fn greater(self, value: impl Into<V>) -> Compare {
         self.relate(CompareResult::Greater, value.into())
     }
 
-    /// Subject < `value`.
+    /// Requires the field to be less than `value`.
     pub fn less(self, value: impl Into<V>) -> Compare {
         self.relate(CompareResult::Less, value.into())
     }
 
-    /// Subject != `value`.
+    /// Requires the field to differ from `value`.
     pub fn not_equal(self, value: impl Into<V>) -> Compare {
         self.relate(CompareResult::NotEqual, value.into())
     }
@@ -126,7 +127,21 @@ impl<V> Comparison<V> {
     }
 }
 
-/// A transaction that is being described. It is sent when it is awaited, or by [`Txn::send`].
+/// An atomic if/then/else transaction, created by [`Client::txn`]. Await it or call [`Txn::send`] to send it.
+///
+/// If all conditions hold, the `then` operations run, and otherwise the `or_else` operations. All writes share one
+/// revision. The response's `succeeded` field reports which branch ran.
+///
+/// ```no_run
+/// # async fn swap(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
+/// use dipper_client::Compare;
+///
+/// let unchanged = Compare::value("state").equal("old");
+/// let response = client.txn().when(unchanged).then_put("state", "new").or_else_get("state").await?;
+/// println!("swapped: {}", response.succeeded);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before .await or send()"]
 pub struct Txn<'a> {
@@ -135,7 +150,7 @@ pub struct Txn<'a> {
 }
 
 impl Client {
-    /// Starts a transaction: without a condition it takes the `then` branch.
+    /// Builds a transaction. Without conditions, it always takes the `then` branch.
     pub fn txn(&self) -> Txn<'_> {
         Txn {
             client: self,
@@ -145,13 +160,13 @@ impl Client {
 }
 
 impl Txn<'_> {
-    /// One more condition; all must hold.
+    /// Adds a condition. All conditions must hold for the `then` branch to run.
     pub fn when(mut self, compare: Compare) -> Self {
         self.request.compare.push(compare.0);
         self
     }
 
-    /// One more operation if the conditions hold.
+    /// Adds an operation that runs if all conditions hold.
     pub fn then(mut self, op: impl Into<Op>) -> Self {
         self.request.success.push(RequestOp {
             request: Some(op.into()),
@@ -159,7 +174,7 @@ impl Txn<'_> {
         self
     }
 
-    /// One more operation if they do not.
+    /// Adds an operation that runs if any condition fails.
     pub fn or_else(mut self, op: impl Into<Op>) -> Self {
         self.request.failure.push(RequestOp {
             request: Some(op.into()),
@@ -200,39 +215,41 @@ impl Txn<'_> {
         }))
     }
 
-    /// The request as it will be sent; as an operation (`then(Op::RequestTxn(..))`) it nests.
+    /// Returns the protobuf request without sending it. Wrap it in `RequestTxn` to nest it in another transaction.
     pub fn into_request(self) -> TxnRequest {
         self.request
     }
 
-    /// Sends it. Errors: every kind; [`Error::UnknownOutcome`] when it may have happened, never for a
-    /// transaction that only reads.
+    /// Sends the transaction.
+    ///
+    /// Fails with [`Error::UnknownOutcome`] if it may have been applied. A read-only transaction is retried like a read
+    /// and never returns that error.
     pub async fn send(self) -> Result<TxnResponse, Error> {
         self.client.txn_with(self.request).await
     }
 }
 
 impl Client {
-    /// Sends a transaction given as etcd's message.
+    /// Sends a transaction given as a protobuf request. Errors are as for [`Txn::send`].
     pub async fn txn_with(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         let call = |endpoint: Arc<Endpoint>, attempt: Attempt| {
             let request = request.clone();
             async move { self.attempt(&endpoint, request, attempt).await }
         };
-        if only_reads(&request) {
+        if is_read_only(&request) {
             return self.read(call).await;
         }
-        let answer = self.write(call).await?;
-        self.note_header(answer.header.as_ref());
-        Ok(answer)
+        let response = self.write(call).await?;
+        self.record_header(response.header.as_ref());
+        Ok(response)
     }
 }
 
-fn only_reads(txn: &TxnRequest) -> bool {
+fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
-        // An operation without content reads nothing either: the server refuses it, whoever is asked.
+        // An empty operation writes nothing, because every member rejects it.
         Some(Op::RequestRange(_)) | None => true,
-        Some(Op::RequestTxn(nested)) => only_reads(nested),
+        Some(Op::RequestTxn(nested)) => is_read_only(nested),
         Some(Op::RequestPut(_) | Op::RequestDeleteRange(_)) => false,
     })
 }
@@ -242,19 +259,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_nested_put_makes_a_transaction_a_write() {
+    async fn nested_put_makes_transaction_a_write() {
         let client = Client::lazy(["127.0.0.1:1"], crate::ConnectOptions::default()).unwrap();
         let reading = client.txn().then_get("a").or_else_get("b").into_request();
-        assert!(only_reads(&reading));
+        assert!(is_read_only(&reading));
         let nested = client
             .txn()
             .then_get("a")
             .or_else(Op::RequestTxn(client.txn().then_put("a", "1").into_request()));
-        assert!(!only_reads(&nested.into_request()));
+        assert!(!is_read_only(&nested.into_request()));
     }
 
     #[test]
-    fn a_comparison_names_target_and_value_alike() {
+    fn comparison_sets_matching_target_and_value() {
         let Compare(message) = Compare::value("k").not_equal("v");
         assert_eq!(message.target(), CompareTarget::Value);
         assert_eq!(message.result(), CompareResult::NotEqual);

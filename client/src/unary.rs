@@ -1,7 +1,7 @@
-//! One call: a message there, a message back.
+//! A fast path for unary gRPC calls.
 //!
-//! tonic's client takes it through boxes, tasks and buffers of 8 KiB, which costs as much again as HTTP/2 does. Here it
-//! is one frame each way. Streams, and calls that are few, go tonic's way.
+//! tonic's client adds boxing, tasks and 8 KiB buffers, which doubles the cost of a call over plain HTTP/2. This path
+//! sends one frame each way. Streams and infrequent calls still use tonic.
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
@@ -19,16 +19,16 @@ use crate::{
     wire::{Incoming, Wire},
 };
 
-/// gRPC's prefix: whether it is compressed, and the message's length.
+/// Size of the gRPC message prefix: a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 const TRUE: HeaderValue = HeaderValue::from_static("true");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
-/// Timeouts are told in steps: a value that was told before costs a byte on the wire.
+/// Granularity of `grpc-timeout`. HPACK encodes a repeated header value in one byte.
 const TIMEOUT_STEP: Duration = Duration::from_millis(100);
 
-/// Calls `method`, which is a path.
+/// Calls the RPC at the path `method`.
 pub(crate) async fn call<Q: Message, R: Message + Default>(
     wire: &Wire,
     method: &'static str,
@@ -49,12 +49,12 @@ pub(crate) async fn call<Q: Message, R: Message + Default>(
 fn request<Q: Message>(method: &'static str, message: &Q, attempt: Attempt) -> Result<(Request<()>, Bytes), Status> {
     let length = message.encoded_len();
     let Ok(prefix) = u32::try_from(length) else {
-        return Err(Status::resource_exhausted("a request of more than 4 GiB"));
+        return Err(Status::resource_exhausted("the request is larger than 4 GiB"));
     };
     let mut body = BytesMut::with_capacity(PREFIX_BYTES + length);
     body.put_u8(0);
     body.put_u32(prefix);
-    message.encode(&mut body).expect("the buffer grows as it must");
+    message.encode(&mut body).expect("the buffer grows as needed");
     let mut request = Request::new(());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(method);
@@ -69,7 +69,7 @@ fn request<Q: Message>(method: &'static str, message: &Q, attempt: Attempt) -> R
     Ok((request, body.freeze()))
 }
 
-/// A `grpc-timeout` of at least `left`: at most eight digits and a unit.
+/// Formats a `grpc-timeout` of at least `left`. The format allows at most eight digits and a unit.
 fn timeout(left: Duration) -> HeaderValue {
     let step = TIMEOUT_STEP.as_millis();
     let millis = left.as_millis().div_ceil(step) * step;
@@ -77,10 +77,10 @@ fn timeout(left: Duration) -> HeaderValue {
         millis if millis < 100_000_000 => format!("{millis}m"),
         millis => format!("{}S", (millis / 1000).min(99_999_999)),
     };
-    HeaderValue::try_from(text).expect("digits and a letter")
+    HeaderValue::try_from(text).expect("digits and a letter are a valid header value")
 }
 
-/// The one message of an answer whose status is good.
+/// Reads a response and returns its single message, or its status if that is not OK.
 async fn reply(head: &response::Parts, mut body: Incoming) -> Result<Bytes, Status> {
     let mut status = Status::from_header_map(&head.headers);
     if status.is_none() && head.status != StatusCode::OK {
@@ -93,7 +93,7 @@ async fn reply(head: &response::Parts, mut body: Incoming) -> Result<Bytes, Stat
             Ok(data) if read.is_empty() && more.is_empty() => read = data,
             Ok(data) => {
                 if more.is_empty() {
-                    // The prefix says how much comes.
+                    // Reserve the whole message, whose length is in the prefix.
                     let length = read
                         .get(1..PREFIX_BYTES)
                         .map_or(0, |mut length| length.get_u32() as usize);
@@ -109,7 +109,7 @@ async fn reply(head: &response::Parts, mut body: Incoming) -> Result<Bytes, Stat
         }
     }
     match status {
-        None => return Err(Status::internal("the answer ended without a status")),
+        None => return Err(Status::internal("the response ended without a gRPC status")),
         Some(status) if status.code() != Code::Ok => return Err(status),
         Some(_) => {}
     }
@@ -120,13 +120,14 @@ async fn reply(head: &response::Parts, mut body: Incoming) -> Result<Bytes, Stat
     let (flag, length) = (message.get_u8(), message.get_u32() as usize);
     if flag != 0 || length != message.len() {
         let found = message.len();
-        let text = format!("an answer of {found} bytes with the flag {flag} that says it has {length}");
+        let text =
+            format!("malformed gRPC response: compression flag {flag}, declared length {length}, got {found} bytes");
         return Err(Status::internal(text));
     }
     Ok(message)
 }
 
-/// As gRPC maps what answers in the place of a gRPC server.
+/// Maps the HTTP status of a non-gRPC response to a gRPC status, as the gRPC specification does.
 pub(crate) fn status_of_http(status: StatusCode) -> Status {
     let code = match status.as_u16() {
         400 => Code::Internal,
@@ -136,7 +137,7 @@ pub(crate) fn status_of_http(status: StatusCode) -> Status {
         429 | 502..=504 => Code::Unavailable,
         _ => Code::Unknown,
     };
-    Status::new(code, format!("no gRPC answer, but HTTP status {status}"))
+    Status::new(code, format!("unexpected HTTP status {status}"))
 }
 
 #[cfg(test)]
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_is_never_shorter_and_seldom_another() {
+    fn timeout_is_rounded_up_to_100_ms_steps() {
         for (millis, text) in [
             (0, "0m"),
             (1, "100m"),

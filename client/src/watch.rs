@@ -1,6 +1,6 @@
-//! A watch that outlives its connection: the builder that describes it, and the watcher that delivers its events.
+//! The public watch API: the [`Watch`] builder and the [`Watcher`] that delivers events.
 //!
-//! Not here: the stream, which a task reads ahead of the program and opens again when it ends (`read_ahead`).
+//! See `read_ahead` for the background task that buffers events and reconnects.
 
 use bytes::Bytes;
 use proto::{
@@ -14,7 +14,7 @@ use crate::{
     read_ahead::{ReadAhead, Reader},
 };
 
-/// A watch that is being described. It begins when it is awaited, or by [`Watch::open`].
+/// A watch request, created by [`Client::watch`]. Await it or call [`Watch::open`] to start watching.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before .await or open()"]
 pub struct Watch<'a> {
@@ -23,9 +23,9 @@ pub struct Watch<'a> {
 }
 
 impl Client {
-    /// Watches `key`, or a range that starts there.
+    /// Builds a watch on `key`, or on a range starting at `key`. Await it to get a [`Watcher`].
     pub fn watch(&self, key: impl Into<Bytes>) -> Watch<'_> {
-        // Fragments keep each message below what any connection carries; they are joined again here.
+        // Fragmentation keeps each message below the gRPC size limit. The client reassembles the fragments.
         let request = WatchCreateRequest {
             key: key.into(),
             fragment: true,
@@ -36,51 +36,53 @@ impl Client {
 }
 
 impl Watch<'_> {
-    /// Every key that starts with the given key.
+    /// Watches all keys that start with the given key.
     pub fn prefix(mut self) -> Self {
         (self.request.key, self.request.range_end) = prefix_pair(self.request.key);
         self
     }
 
-    /// Every key that is not smaller than the given key.
+    /// Watches all keys greater than or equal to the given key.
     pub fn from_key(mut self) -> Self {
         self.request.key = first_key(self.request.key);
         self.request.range_end = Bytes::from_static(&[0]);
         self
     }
 
-    /// Every key from the given key up to `end`, which is excluded.
+    /// Watches all keys from the given key up to, but not including, `end`.
     pub fn range_end(mut self, end: impl Into<Bytes>) -> Self {
         self.request.range_end = end.into();
         self
     }
 
-    /// From this revision on, which is included; 0 is from now on.
+    /// Starts at `revision`, inclusive. The default, 0, delivers only future changes.
     pub fn start_revision(mut self, revision: i64) -> Self {
         self.request.start_revision = revision;
         self
     }
 
-    /// With the record that each event replaced, as far as it is not compacted.
+    /// Includes the previous key-value pair in each event, unless it has been compacted.
     pub fn prev_kv(mut self) -> Self {
         self.request.prev_kv = true;
         self
     }
 
-    /// With a batch without events now and then, so that the revision is known while nothing happens.
+    /// Requests periodic progress notifications: empty batches that report the current revision while the watch is
+    /// idle.
     pub fn progress_notify(mut self) -> Self {
         self.request.progress_notify = true;
         self
     }
 
-    /// Without these events.
+    /// Excludes put events (`Noput`) or delete events (`Nodelete`).
     pub fn filter(mut self, filter: FilterType) -> Self {
         self.request.filters.push(filter.into());
         self
     }
 
-    /// Starts the watch and waits until a member has confirmed it, at most for the call deadline. Whatever
-    /// is written after this returns will be delivered.
+    /// Starts the watch and waits up to the call deadline for a member to confirm it.
+    ///
+    /// Every matching change made after this returns will be delivered.
     pub async fn open(self) -> Result<Watcher, Error> {
         let Self { client, mut request } = self;
         let mut reader = Reader::new(client.clone(), request.clone());
@@ -95,45 +97,51 @@ impl Watch<'_> {
     }
 }
 
-/// Events that belong together, or none: then it says that everything up to `header.revision` was delivered.
+/// A batch of watch events.
+///
+/// An empty batch is a progress notification: all events up to `header.revision` have been delivered.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch {
     /// The header of the server's response.
     pub header: ResponseHeader,
-    /// Complete revisions, in order, each event once.
+    /// The events in revision order. No event is repeated, and a revision is never split across batches.
     pub events: Vec<Event>,
 }
 
-/// A running watch. Dropping it ends it.
+/// A running watch, created by [`Client::watch`]. Dropping it cancels the watch.
 ///
-/// Events are read as they come, up to 8 MiB or 16,384 of them, so a program that does not call [`Watcher::next`] for
-/// a while disturbs neither other watches nor calls. A program that stays away for longer gets the rest from the
-/// server's history when it is back, or [`Error::Compacted`] if that history is gone by then.
+/// A background task buffers up to 8 MiB or 16,384 events, so a slow consumer does not block other watches or calls.
+/// When the buffer is full, the watch pauses and later catches up from the server's history. It fails with
+/// [`Error::Compacted`] if that history has been compacted in the meantime.
 #[derive(Debug)]
 pub struct Watcher {
     client: Client,
-    /// It starts at the next revision that has not been delivered.
+    /// Its `start_revision` is the next revision to deliver.
     request: WatchCreateRequest,
     header: ResponseHeader,
     ahead: ReadAhead,
 }
 
 impl Watcher {
-    /// The next revision that has not been delivered: where another watch would have to start.
+    /// Returns the next revision to be delivered. Pass it to [`Watch::start_revision`] to resume in a new watch.
     pub fn next_revision(&self) -> i64 {
         self.request.start_revision
     }
 
-    /// The header of the server's response that was delivered last, the one that ended the watch included.
+    /// Returns the header of the last response delivered, which may be the one that cancelled the watch.
     pub fn last_header(&self) -> ResponseHeader {
         self.header
     }
 
-    /// Waits for the next batch, through lost connections and elections, for as long as that takes.
-    /// `None` never comes; the caller decides when to stop. Cancelling the wait loses nothing.
+    /// Waits for the next batch, reconnecting across connection failures and elections without a time limit.
     ///
-    /// Errors are final: [`Error::Compacted`] when history below the start is gone, [`Error::Server`] when
-    /// the server refuses the watch.
+    /// This never returns `None`. It is cancel safe: dropping the future loses no events.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Compacted`] if the next revision has been compacted, and [`Error::Server`] if the server
+    /// rejects the watch. The client does not retry either one. Calling `next` again reopens the watch at the same
+    /// revision.
     pub async fn next(&mut self) -> Option<Result<Batch, Error>> {
         loop {
             if let Some(read) = self.ahead.next().await {
@@ -141,12 +149,12 @@ impl Watcher {
                 let header = read.header;
                 return Some(read.events.map(|events| Batch { header, events }));
             }
-            // The error was delivered, or the runtime that the watch was opened on has ended.
+            // The task has exited after an error or because its runtime shut down. Start a new one.
             self.ahead = Reader::new(self.client.clone(), self.request.clone()).start();
         }
     }
 
-    /// Asks for a batch without events as soon as everything before it was delivered.
+    /// Requests a progress notification: an empty [`Batch`] that arrives after all earlier events.
     pub fn request_progress(&mut self) {
         self.ahead.request_progress();
     }

@@ -1,12 +1,11 @@
-//! One HTTP/2 connection to a member: made when it is first needed, and again when it is lost.
+//! The HTTP/2 connection to one member, established on first use and again after it is lost.
 //!
-//! tonic's own channel takes each request through a queue, a task and a stack of layers, and hyper's client through two
-//! more tasks: half of what a call costs its caller. Here a call talks to HTTP/2 by itself; only a request that is a
-//! stream gets a task, which brings its messages.
+//! tonic's channel passes each request through a queue, a task and a stack of layers, and hyper's client adds two more
+//! tasks. Together they account for half of a call's client-side cost. Here the caller uses `h2` directly, and only a
+//! streaming request gets a task, which forwards its messages.
 //!
-//! A request that finds no connection and cannot make one fails with [`NotSent`], and so do one that the connection
-//! refuses before it is written, and one that the member has not looked at before it closed: the only proofs that it was not
-//! done.
+//! A request fails with [`NotSent`] in the only three cases that prove it was not executed: no connection could be
+//! established, the connection rejected it before writing it, or the member's GOAWAY shows that it was not processed.
 
 use std::{
     future::{Future, poll_fn},
@@ -42,20 +41,20 @@ use crate::{
     tls::Tls,
 };
 
-/// Where etcd's own clients put it.
+/// The header in which etcd's clients send the auth token.
 const TOKEN: http::HeaderName = http::HeaderName::from_static("token");
 const USER_AGENT: http::HeaderValue =
     http::HeaderValue::from_static(concat!("dipper-client/", env!("CARGO_PKG_VERSION")));
 
-/// Of what a member sends. Ten megabytes in a frame each of 16 KiB are six hundred reads, and as many writes there.
+/// Maximum size of a received frame. With the default of 16 KiB, a 10 MB response takes 600 reads and 600 writes.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// What may be on its way here: of one answer, and of all.
+/// HTTP/2 receive windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 type Response = http::Response<Incoming>;
 
-/// A member's connection. Clones share it.
+/// A connection to one member that reconnects on demand. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Wire(Arc<Shared>);
 
@@ -66,22 +65,22 @@ struct Shared {
     connect_timeout: Duration,
     keepalive_interval: Duration,
     keepalive_timeout: Duration,
-    open: Mutex<Option<Open>>,
-    /// Whether a connection was ever made.
-    was_open: AtomicBool,
-    /// Held while dialling; what the last dial that ended said, if it failed.
+    open: Mutex<Option<Connection>>,
+    /// Whether a connection was ever established.
+    has_connected: AtomicBool,
+    /// Held while dialing. Contains the error of the last dial, if it failed.
     dial: tokio::sync::Mutex<Option<String>>,
-    /// Dials that have ended.
+    /// Number of completed dials.
     dials: AtomicU64,
-    /// Who the program is.
+    /// The client's credentials, if any.
     login: Option<Arc<Login>>,
-    /// Held while this member is asked for a token: the next one may still be asked meanwhile.
+    /// Held while logging in. It is per member, so that a slow login does not block a login at another member.
     logging_in: tokio::sync::Mutex<()>,
 }
 
-/// A connection that was made.
+/// An established connection.
 #[derive(Clone, Debug)]
-struct Open {
+struct Connection {
     sender: SendRequest<Bytes>,
     state: Arc<State>,
 }
@@ -89,11 +88,11 @@ struct Open {
 #[derive(Debug)]
 struct State {
     is_closed: AtomicBool,
-    /// Answers that are not complete.
+    /// Number of responses that are not yet complete.
     calls: AtomicUsize,
     began: Instant,
-    /// When something of an answer came last, in milliseconds from the beginning.
-    heard_ms: AtomicU64,
+    /// When response data last arrived, in milliseconds since `began`.
+    last_activity_ms: AtomicU64,
 }
 
 impl State {
@@ -102,50 +101,50 @@ impl State {
             is_closed: AtomicBool::new(false),
             calls: AtomicUsize::new(0),
             began: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            last_activity_ms: AtomicU64::new(0),
         }
     }
 
-    fn hear(&self) {
-        self.heard_ms
+    fn record_activity(&self) {
+        self.last_activity_ms
             .store(self.began.elapsed().as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Since nothing has come.
-    fn silence(&self) -> Duration {
-        let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
-        self.began.elapsed().saturating_sub(heard)
+    /// Returns the time since response data last arrived.
+    fn idle_time(&self) -> Duration {
+        let last_activity = Duration::from_millis(self.last_activity_ms.load(Ordering::Relaxed));
+        self.began.elapsed().saturating_sub(last_activity)
     }
 }
 
-/// One of [`State::calls`].
+/// A guard that counts one call in [`State::calls`].
 #[derive(Debug)]
-struct Call(Arc<State>);
+struct CallGuard(Arc<State>);
 
-impl Call {
+impl CallGuard {
     fn begin(state: &Arc<State>) -> Self {
         state.calls.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(state))
     }
 }
 
-impl Drop for Call {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.0.calls.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// The connection is over, however its task ends.
-struct Closes(Arc<State>);
+/// A guard that marks the connection as closed when its task finishes or is aborted.
+struct CloseGuard(Arc<State>);
 
-impl Drop for Closes {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         self.0.is_closed.store(true, Ordering::Release);
     }
 }
 
 impl Wire {
-    /// Towards `address`, which has a port or is a socket; nothing is sent yet.
+    /// Creates a handle for `address`, which must have a port or be a Unix socket. Does not connect yet.
     pub fn new(address: Address, tls: Option<Tls>, options: &ConnectOptions, login: Option<Arc<Login>>) -> Self {
         Self(Arc::new(Shared {
             address,
@@ -154,7 +153,7 @@ impl Wire {
             keepalive_interval: options.keepalive_interval,
             keepalive_timeout: options.keepalive_timeout,
             open: Mutex::default(),
-            was_open: AtomicBool::new(false),
+            has_connected: AtomicBool::new(false),
             dial: tokio::sync::Mutex::default(),
             dials: AtomicU64::new(0),
             login,
@@ -162,37 +161,38 @@ impl Wire {
         }))
     }
 
-    /// Sends a request, which has a path and no host, with one message.
+    /// Sends a request with a single message. The request's URI must have a path and no host.
     pub async fn call(&self, mut request: http::Request<()>, message: Bytes) -> Result<Response, Status> {
-        self.sign(&mut request).await?;
-        let (answer, mut messages, call) = self.begin(request).await.map_err(not_sent)?;
-        // Right behind the headers: both leave together. An answer may already say why it is not wanted.
+        self.add_token(&mut request).await?;
+        let (response, mut messages, call) = self.begin(request).await.map_err(not_sent)?;
+        // Queue the body right after the headers, so that both go out in one write. If this fails, the response reports
+        // why.
         let _ = messages.send_data(message, true);
         drop(messages);
-        let answer = answer.await.map_err(unanswered)?;
-        Ok(answer.map(|stream| Incoming { stream, call }))
+        let response = response.await.map_err(no_response)?;
+        Ok(response.map(|stream| Incoming { stream, call }))
     }
 
     async fn stream(&self, request: http::Request<Body>) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
         let mut request = http::Request::from_parts(head, ());
-        self.sign(&mut request).await?;
-        let (answer, messages, call) = self.begin(request).await.map_err(not_sent)?;
-        // Ends with the stream, whoever ends that.
-        tokio::spawn(bring(body, messages));
-        let answer = answer.await.map_err(unanswered)?;
-        Ok(answer.map(|stream| Incoming { stream, call }))
+        self.add_token(&mut request).await?;
+        let (response, messages, call) = self.begin(request).await.map_err(not_sent)?;
+        // The task exits when either side closes the stream.
+        tokio::spawn(forward_body(body, messages));
+        let response = response.await.map_err(no_response)?;
+        Ok(response.map(|stream| Incoming { stream, call }))
     }
 
-    /// Says who asks.
-    async fn sign(&self, request: &mut http::Request<()>) -> Result<(), Status> {
+    /// Adds the auth token to `request`, logging in first if necessary.
+    async fn add_token(&self, request: &mut http::Request<()>) -> Result<(), Status> {
         let Some(login) = &self.0.login else { return Ok(()) };
-        let token = match login.known() {
+        let token = match login.cached_token() {
             Some(token) => token.text,
             None if request.uri().path() == AUTHENTICATE => None,
             None => {
-                let _one = self.0.logging_in.lock().await;
-                match login.known() {
+                let _guard = self.0.logging_in.lock().await;
+                match login.cached_token() {
                     Some(token) => token.text,
                     None => login.log_in(self).await?,
                 }
@@ -207,20 +207,20 @@ impl Wire {
     async fn begin(
         &self,
         mut request: http::Request<()>,
-    ) -> Result<(h2::client::ResponseFuture, SendStream<Bytes>, Call), NotSent> {
-        self.0.address(&mut request);
-        let Open { sender, state } = match self.0.open() {
+    ) -> Result<(h2::client::ResponseFuture, SendStream<Bytes>, CallGuard), NotSent> {
+        self.0.set_origin(&mut request);
+        let Connection { sender, state } = match self.0.open() {
             Some(open) => open,
             None => self.0.connect().await?,
         };
         let mut sender = sender.ready().await.map_err(NotSent::new)?;
-        let (answer, messages) = sender.send_request(request, false).map_err(NotSent::new)?;
-        Ok((answer, messages, Call::begin(&state)))
+        let (response, messages) = sender.send_request(request, false).map_err(NotSent::new)?;
+        Ok((response, messages, CallGuard::begin(&state)))
     }
 
-    /// Whether no request can have left.
+    /// Returns true if no connection was ever established, so no request can have been sent.
     pub fn never_connected(&self) -> bool {
-        !self.0.was_open.load(Ordering::Acquire)
+        !self.0.has_connected.load(Ordering::Acquire)
     }
 }
 
@@ -228,9 +228,9 @@ fn not_sent(error: NotSent) -> Status {
     Status::from_error(Box::new(error))
 }
 
-/// Of a request that got no answer. One that came behind the other side's goodbye was not looked at: the goodbye names the
-/// last request that was, and only those behind it end with its error.
-fn unanswered(error: h2::Error) -> Status {
+/// Converts the error of a request that got no response. A graceful GOAWAY names the last stream that the server
+/// processed, and `h2` returns that error only for later streams, so those count as not sent.
+fn no_response(error: h2::Error) -> Status {
     if error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR) {
         not_sent(NotSent::new(error))
     } else {
@@ -238,19 +238,19 @@ fn unanswered(error: h2::Error) -> Status {
     }
 }
 
-/// Of a connection that broke, or a stream that the other side took back: what became of the request is not known.
+/// Converts a connection failure or stream reset, after which the request's outcome is unknown.
 fn lost(error: h2::Error) -> Status {
-    let mut status = Status::unavailable("the connection was lost before the answer");
+    let mut status = Status::unavailable("the connection was lost before the response arrived");
     status.set_source(Arc::new(error));
     status
 }
 
-/// Hands on what a request consists of as the other side has room for it.
-async fn bring(body: Body, mut to: SendStream<Bytes>) {
+/// Forwards a streaming request body, subject to HTTP/2 flow control.
+async fn forward_body(body: Body, mut to: SendStream<Bytes>) {
     let mut body = std::pin::pin!(body);
     loop {
         let next = poll_fn(|cx| {
-            // Nobody wants the rest.
+            // The server has reset the stream and does not want the rest.
             if to.poll_reset(cx).is_ready() {
                 return Poll::Ready(None);
             }
@@ -258,31 +258,31 @@ async fn bring(body: Body, mut to: SendStream<Bytes>) {
         });
         let frame = match next.await {
             Some(Ok(frame)) => frame,
-            // What has come of it is not the whole request.
+            // Reset the stream, so that the server does not take a partial body as complete.
             Some(Err(_)) => return to.send_reset(Reason::INTERNAL_ERROR),
             None => break,
         };
-        // gRPC's requests have no trailers.
+        // gRPC requests have no trailers.
         let Ok(data) = frame.into_data() else { continue };
         to.reserve_capacity(data.len());
-        let has_room = poll_fn(|cx| {
+        let has_capacity = poll_fn(|cx| {
             if to.poll_reset(cx).is_ready() {
                 return Poll::Ready(false);
             }
-            to.poll_capacity(cx).map(|room| matches!(room, Some(Ok(_))))
+            to.poll_capacity(cx).map(|capacity| matches!(capacity, Some(Ok(_))))
         });
-        if !has_room.await || to.send_data(data, false).is_err() {
+        if !has_capacity.await || to.send_data(data, false).is_err() {
             return;
         }
     }
     let _ = to.send_data(Bytes::new(), true);
 }
 
-/// What an answer consists of.
+/// A response body.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     stream: RecvStream,
-    call: Call,
+    call: CallGuard,
 }
 
 impl http_body::Body for Incoming {
@@ -293,12 +293,12 @@ impl http_body::Body for Incoming {
         let Self { stream, call } = self.get_mut();
         match ready!(stream.poll_data(cx)) {
             Some(Ok(data)) => {
-                call.0.hear();
-                // It is read: the window opens again. A stream that has ended needs none.
+                call.0.record_activity();
+                // Reopen the flow-control window. This can fail if the stream has ended, which is harmless.
                 let _ = stream.flow_control().release_capacity(data.len());
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
-            // Said behind a whole answer: the rest of the request is not wanted.
+            // After a complete response, a reset with NO_ERROR only means that the server wants no more request data.
             Some(Err(error)) if error.reason() == Some(Reason::NO_ERROR) => return Poll::Ready(None),
             Some(Err(error)) => return Poll::Ready(Some(Err(lost(error)))),
             None => {}
@@ -313,20 +313,20 @@ impl http_body::Body for Incoming {
 }
 
 impl Shared {
-    fn open(&self) -> Option<Open> {
+    fn open(&self) -> Option<Connection> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_open = |open: &&Open| !open.state.is_closed.load(Ordering::Acquire);
+        let is_open = |open: &&Connection| !open.state.is_closed.load(Ordering::Acquire);
         open.as_ref().filter(is_open).cloned()
     }
 
-    /// The connection, made if there is none. Who waits while another one dials gets what that one got.
-    async fn connect(&self) -> Result<Open, NotSent> {
+    /// Returns the connection, dialing if there is none. Callers that wait for a dial in progress share its result.
+    async fn connect(&self) -> Result<Connection, NotSent> {
         let known = self.dials.load(Ordering::Acquire);
         let mut failure = self.dial.lock().await;
         if let Some(open) = self.open() {
             return Ok(open);
         }
-        // The dial that was under way when this one came ended meanwhile.
+        // A dial finished while this caller waited for the lock. Share its failure.
         if self.dials.load(Ordering::Acquire) != known
             && let Some(failure) = &*failure
         {
@@ -340,8 +340,8 @@ impl Shared {
         Ok(open)
     }
 
-    async fn dial(&self) -> io::Result<Open> {
-        let made = timeout(self.connect_timeout, async {
+    async fn dial(&self) -> io::Result<Connection> {
+        let connecting = timeout(self.connect_timeout, async {
             let stream = self.address.connect().await?;
             let stream = match &self.tls {
                 Some(tls) => tls.connect(stream, &self.address.host()).await?,
@@ -353,82 +353,82 @@ impl Shared {
                 .max_frame_size(FRAME_BYTES_MAX)
                 .initial_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                // Frames for streams that were given up are no offence: it was us who did.
+                // Frames may still arrive for streams that this client cancelled. Do not treat them as abuse.
                 .max_local_error_reset_streams(None)
-                // By default h2 closes a connection on which some fifty thousand small frames wait to be read: events
-                // that came while the program was busy. The windows bound their number too.
+                // By default h2 closes a connection with about 50,000 small unread frames, which watch events can reach
+                // while the application is busy. The flow-control windows already bound them.
                 .data_frame_budget(usize::MAX)
                 .handshake(socket.clone());
             let (sender, connection) = connection.await.map_err(io::Error::other)?;
             io::Result::Ok((sender, connection, socket))
         });
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out");
-        let (sender, mut connection, socket) = made.await.map_err(late)??;
-        let mut pings = connection.ping_pong().expect("nobody took it before");
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out");
+        let (sender, mut connection, socket) = connecting.await.map_err(timed_out)??;
+        let mut pings = connection.ping_pong().expect("ping_pong is called only once");
         let mut connection = socket.drive(connection);
-        // The kernel takes connections for a member that is paused or about to end, and TLS 1.3 tells us that all is well before
-        // a member has judged our certificate. Only a first answer says that it is there for us: a write that was sent before
-        // could be one of unknown outcome.
-        let welcome = async {
+        // Wait for a ping round trip. The kernel accepts connections for a paused or exiting member, and a TLS 1.3
+        // handshake completes before the server has verified the client's certificate. A write sent on such a
+        // connection would have an unknown outcome.
+        let first_ping = async {
             tokio::select! {
                 ended = &mut connection => Err(ended.err().map_or_else(closed, io::Error::other)),
                 pong = pings.ping(Ping::opaque()) => pong.map(drop).map_err(io::Error::other),
             }
         };
-        timeout(self.connect_timeout, welcome).await.map_err(late)??;
-        self.was_open.store(true, Ordering::Release);
+        timeout(self.connect_timeout, first_ping).await.map_err(timed_out)??;
+        self.has_connected.store(true, Ordering::Release);
         let state = Arc::new(State::new());
-        let closes = Closes(Arc::clone(&state));
-        // Ends with the last of its streams and senders; whoever waits for an answer hears why.
+        let guard = CloseGuard(Arc::clone(&state));
+        // The task exits when the last stream and sender are dropped. Pending calls receive any connection error.
         let task = tokio::spawn(async move {
-            let _closes = closes;
+            let _guard = guard;
             drop(connection.await);
         });
         let watched = Arc::clone(&state);
-        let (interval, within) = (self.keepalive_interval, self.keepalive_timeout);
+        let (interval, ping_timeout) = (self.keepalive_interval, self.keepalive_timeout);
         tokio::spawn(async move {
-            silence(pings, &watched, interval, within).await;
+            keep_alive(pings, &watched, interval, ping_timeout).await;
             task.abort();
         });
-        Ok(Open { sender, state })
+        Ok(Connection { sender, state })
     }
 
-    fn address(&self, request: &mut http::Request<()>) {
+    fn set_origin(&self, request: &mut http::Request<()>) {
         let mut to = std::mem::take(request.uri_mut()).into_parts();
         to.scheme = Some(match self.tls {
             Some(_) => http::uri::Scheme::HTTPS,
             None => http::uri::Scheme::HTTP,
         });
         to.authority = Some(self.address.authority().clone());
-        *request.uri_mut() = http::Uri::from_parts(to).expect("a method's path is a path");
+        *request.uri_mut() = http::Uri::from_parts(to).expect("the URI has a scheme, an authority and a path");
         request.headers_mut().insert(http::header::USER_AGENT, USER_AGENT);
     }
 }
 
 fn closed() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionReset, "the member has closed the connection")
+    io::Error::new(io::ErrorKind::ConnectionReset, "the member closed the connection")
 }
 
-/// Returns when the other side does not answer any more, or the connection is over.
-async fn silence(mut pings: PingPong, state: &State, interval: Duration, within: Duration) {
+/// Pings the member while the connection is quiet. Returns when a ping fails or the connection closes.
+async fn keep_alive(mut pings: PingPong, state: &State, interval: Duration, ping_timeout: Duration) {
     let mut wait = interval;
     while !state.is_closed.load(Ordering::Acquire) {
         tokio::time::sleep(wait).await;
-        // Where answers come a pong would wait behind them.
-        let rest = interval.saturating_sub(state.silence());
+        // Do not ping while data is arriving, because the pong would be queued behind it.
+        let rest = interval.saturating_sub(state.idle_time());
         let is_quiet = rest.is_zero();
         wait = if is_quiet { interval } else { rest };
-        // etcd counts a ping on a connection without a call as an offence, whatever its interval.
+        // etcd penalizes any ping on a connection without an active call, regardless of the interval.
         if is_quiet
             && state.calls.load(Ordering::Relaxed) > 0
-            && !matches!(timeout(within, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
+            && !matches!(timeout(ping_timeout, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
         {
             return;
         }
     }
 }
 
-/// As tonic's clients send.
+/// Lets tonic's generated clients use this connection as their transport.
 impl Service<http::Request<Body>> for Wire {
     type Response = Response;
     type Error = StdError;
@@ -452,39 +452,39 @@ mod tests {
     };
 
     use super::*;
-    use crate::error::{Fate, fate_of_write};
+    use crate::error::{Disposition, classify_write};
 
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-    /// A goodbye without an error, after which no request behind `last` is looked at.
-    fn goodbye(last: u8) -> [u8; 17] {
+    /// Returns a GOAWAY frame with NO_ERROR and `last` as the last processed stream ID.
+    fn goaway(last: u8) -> [u8; 17] {
         [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last, 0, 0, 0, 0]
     }
 
-    /// What a client makes of a member that says goodbye when the first request is there, and closes the connection.
-    async fn fate(last: u8) -> Fate {
+    /// Returns how a write is classified when the server responds to it with GOAWAY and closes the connection.
+    async fn classify_after_goaway(last: u8) -> Disposition {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let authority = listener.local_addr().expect("its address").to_string();
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.expect("a client");
             stream.write_all(&SETTINGS).await.expect("settings");
             let mut seen = Vec::new();
-            // The client asks whether anybody is there.
-            let (question, answer) = ([0, 0, 8, 6, 0, 0, 0, 0, 0], [0, 0, 8, 6, 1, 0, 0, 0, 0]);
-            let asked = loop {
+            // Acknowledge the client's initial ping.
+            let (ping, pong) = ([0, 0, 8, 6, 0, 0, 0, 0, 0], [0, 0, 8, 6, 1, 0, 0, 0, 0]);
+            let payload = loop {
                 stream.read_buf(&mut seen).await.expect("a ping");
-                let at = seen.windows(question.len()).position(|window| window == question);
+                let at = seen.windows(ping.len()).position(|window| window == ping);
                 if let Some(payload) = at.and_then(|at| seen.get(at + 9..at + 17)) {
                     break payload.to_vec();
                 }
             };
-            stream.write_all(&[&answer, &asked[..]].concat()).await.expect("a pong");
-            // The request's message comes last, with its one byte.
+            stream.write_all(&[&pong, &payload[..]].concat()).await.expect("a pong");
+            // The request ends with its one-byte message.
             while !seen.ends_with(b"!") {
                 stream.read_buf(&mut seen).await.expect("a request");
             }
-            stream.write_all(&goodbye(last)).await.expect("a goodbye");
-            stream.flush().await.expect("it leaves");
+            stream.write_all(&goaway(last)).await.expect("a GOAWAY");
+            stream.flush().await.expect("a flush");
             tokio::time::sleep(Duration::from_millis(50)).await;
         });
         let wire = Wire::new(
@@ -493,17 +493,17 @@ mod tests {
             &ConnectOptions::default(),
             None,
         );
-        let answer = wire.call(http::Request::new(()), Bytes::from_static(b"!")).await;
-        fate_of_write(&answer.map(drop).expect_err("there is no answer"))
+        let response = wire.call(http::Request::new(()), Bytes::from_static(b"!")).await;
+        classify_write(&response.map(drop).expect_err("the server sends no response"))
     }
 
     #[tokio::test]
-    async fn a_request_behind_the_goodbye_was_not_done() {
-        assert_eq!(fate(0).await, Fate::NotDone);
+    async fn request_beyond_goaway_is_not_executed() {
+        assert_eq!(classify_after_goaway(0).await, Disposition::NotExecuted);
         assert_eq!(
-            fate(1).await,
-            Fate::Unclear,
-            "the member may have done it before it went"
+            classify_after_goaway(1).await,
+            Disposition::Indeterminate,
+            "the member may have executed the write before closing"
         );
     }
 }

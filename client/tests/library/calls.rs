@@ -1,4 +1,4 @@
-//! The library against a real etcd: what it returns, what it retries, and what it refuses to retry.
+//! Tests the client's results and retry policy against a real etcd.
 
 use std::{
     io::{Read, Write},
@@ -31,7 +31,7 @@ async fn put_get_delete_and_pages() {
     let mut pages = client.get("k").prefix().pages(10);
     let first = pages.next().await.unwrap().unwrap();
     assert_eq!((first.kvs.len(), first.count), (10, 25));
-    // The pages stay at the revision of the first: this delete is not seen.
+    // Later pages are read at the first page's revision, so they do not see this delete.
     let deleted = client.delete("k2").prefix().prev_kv().send().await.unwrap();
     assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (5, 5));
     let mut seen = first.kvs.len();
@@ -51,7 +51,7 @@ async fn put_get_delete_and_pages() {
 }
 
 #[tokio::test]
-async fn a_request_is_sent_when_it_is_awaited() {
+async fn awaiting_a_builder_sends_the_request() {
     let cluster = Cluster::start(1).await;
     let builder = Client::builder()
         .endpoints(["127.0.0.1:1"])
@@ -71,9 +71,9 @@ async fn a_request_is_sent_when_it_is_awaited() {
     assert_eq!(deleted.unwrap().prev_kvs[0].value, "2");
 }
 
-/// 48 MB in values of a megabyte, through a real server's flow control and history.
+/// Sends 48 values of up to 1 MB through a real server's flow control and history.
 #[tokio::test]
-async fn a_watch_that_is_not_read_holds_up_nothing_else_and_loses_nothing() {
+async fn unread_watch_blocks_nothing_and_loses_no_events() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let mut unread = Vec::new();
@@ -103,7 +103,7 @@ async fn a_watch_that_is_not_read_holds_up_nothing_else_and_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_server_without_streams_is_called() {
+async fn streams_fall_back_to_unary_calls() {
     let cluster = Cluster::start(1).await;
     let options = ConnectOptions {
         streams: true,
@@ -147,10 +147,10 @@ async fn transactions_take_one_branch() {
 }
 
 #[tokio::test]
-async fn a_watch_resumes_on_another_member_without_gap_or_duplicate() {
+async fn watch_fails_over_without_gaps_or_duplicates() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client().await;
-    // The watch begins at the first endpoint, which dies twice in its course.
+    // The watch starts on the first endpoint. The first and second members are killed while it runs.
     let watched = Client::lazy(cluster.endpoints(), ConnectOptions::default()).unwrap();
     let mut watcher = watched.watch("w").prefix().open().await.unwrap();
     let first = watcher.next_revision();
@@ -199,7 +199,7 @@ async fn a_watch_resumes_on_another_member_without_gap_or_duplicate() {
 }
 
 #[tokio::test]
-async fn a_watch_below_the_compacted_revision_ends_with_that_revision() {
+async fn compacted_watch_reports_compact_revision() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     for value in ["1", "2", "3"] {
@@ -222,12 +222,12 @@ async fn a_watch_below_the_compacted_revision_ends_with_that_revision() {
 }
 
 #[tokio::test]
-async fn fragments_are_joined() {
+async fn watch_fragments_are_reassembled() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let start = client.get("x").send().await.unwrap().header.unwrap().revision + 1;
     let value = vec![7_u8; 500_000];
-    // One revision whose events together are larger than etcd's bound on a message.
+    // The events of each revision together exceed etcd's message size limit.
     let mut watcher = client
         .watch("big")
         .prefix()
@@ -253,7 +253,7 @@ async fn fragments_are_joined() {
 }
 
 #[tokio::test]
-async fn a_lease_lives_as_long_as_it_is_kept() {
+async fn keep_alive_renews_lease_until_revoked() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     let lease = client.lease_grant(2).await.unwrap();
@@ -290,7 +290,7 @@ async fn a_lease_lives_as_long_as_it_is_kept() {
 }
 
 #[tokio::test]
-async fn a_dead_first_endpoint_costs_nothing_but_time() {
+async fn dead_first_endpoint_is_skipped() {
     let cluster = Cluster::start(1).await;
     let endpoints = ["127.0.0.1:1".to_owned(), cluster.endpoints().remove(0)];
     for writes in [Writes::ToEndpoints, Writes::ToLeader] {
@@ -304,9 +304,9 @@ async fn a_dead_first_endpoint_costs_nothing_but_time() {
     }
 }
 
-/// Given one follower, a client that follows the leader keeps writing when that follower hangs.
+/// A client configured with only a follower discovers the leader, and keeps writing when that follower hangs.
 #[tokio::test]
-async fn writes_follow_a_leader_that_was_not_given() {
+async fn writes_reach_a_leader_outside_the_endpoint_list() {
     let cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     let endpoint = cluster.members[follower].endpoint();
@@ -330,12 +330,12 @@ async fn writes_follow_a_leader_that_was_not_given() {
 }
 
 #[tokio::test]
-async fn a_read_is_raced_against_a_member_that_hangs() {
+async fn read_is_hedged_when_a_member_hangs() {
     let cluster = Cluster::start(3).await;
     let client = Client::lazy(cluster.endpoints(), ConnectOptions::default()).unwrap();
     let leader = cluster.leader().await;
     let follower = (0..3).find(|at| *at != leader).unwrap();
-    // The follower is asked first and hangs: its connection stays open.
+    // The follower is tried first. It will be paused, which leaves its connection open.
     let mut endpoints = cluster.endpoints();
     endpoints.swap(0, follower);
     let hanging = Client::lazy(&endpoints, ConnectOptions::default()).unwrap();
@@ -343,10 +343,10 @@ async fn a_read_is_raced_against_a_member_that_hangs() {
     client.put("a", "1").send().await.unwrap();
     cluster.members[follower].signal("-STOP");
     let start = Instant::now();
-    let answer = hanging.get("a").send().await;
+    let response = hanging.get("a").send().await;
     let took = start.elapsed();
     cluster.members[follower].signal("-CONT");
-    assert_eq!(answer.unwrap().count, 1);
+    assert_eq!(response.unwrap().count, 1);
     assert!(
         took >= Duration::from_millis(100) && took < Duration::from_secs(2),
         "{took:?}"
@@ -354,7 +354,7 @@ async fn a_read_is_raced_against_a_member_that_hangs() {
 }
 
 #[tokio::test]
-async fn writes_go_on_after_the_leader_dies() {
+async fn writes_resume_after_leader_failure() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client().await;
     client.put("a", "0").send().await.unwrap();
@@ -370,9 +370,9 @@ async fn writes_go_on_after_the_leader_dies() {
     assert_eq!(client.get("a").send().await.unwrap().kvs[0].value, "1");
 }
 
-/// A place in a queue is a key: the member that made it, and was watched for its turn, may die.
+/// A lock waiter is stored as a key, so it survives the failure of the member that created and watched it.
 #[tokio::test]
-async fn a_place_in_a_queue_outlives_a_member() {
+async fn lock_waiter_survives_member_failure() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client().await;
     let mut first = client.queue("name", "", 30).await.unwrap();
@@ -388,13 +388,13 @@ async fn a_place_in_a_queue_outlives_a_member() {
     let soon = Duration::from_secs(20);
     timeout(soon, first.leave()).await.unwrap().unwrap();
     let second = timeout(soon, second).await.unwrap().unwrap().unwrap();
-    assert_eq!(second.key(), &key, "it has kept its place");
+    assert_eq!(second.key(), &key, "the waiter should keep its key");
     assert!(held < second.revision() && !third.is_finished());
     drop(second);
     third.abort();
 }
 
-/// The answer to the ping by which a client asks whether anybody is there, once the ping has come.
+/// Returns the acknowledgement of the client's initial HTTP/2 ping, if `seen` contains that ping.
 fn pong(seen: &[u8]) -> Option<Vec<u8>> {
     let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0];
     let at = seen.windows(ping.len()).position(|window| window == ping)?;
@@ -402,7 +402,8 @@ fn pong(seen: &[u8]) -> Option<Vec<u8>> {
     Some([&[0, 0, 8, 6, 1, 0, 0, 0, 0], payload].concat())
 }
 
-/// A server that takes one request and closes the connection: it counts connections, so a retry shows.
+/// Starts a server that reads one request per connection and then disconnects. It reports each connection, which
+/// reveals retries.
 fn server_that_hangs_up() -> (String, std::sync::mpsc::Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
@@ -410,18 +411,18 @@ fn server_that_hangs_up() -> (String, std::sync::mpsc::Receiver<usize>) {
     thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            // An empty SETTINGS frame; then whatever comes until the request's headers must have come.
+            // Send an empty SETTINGS frame, then read until the request has arrived.
             stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
-            let (mut bytes, mut is_asked) = (Vec::new(), false);
+            let (mut bytes, mut has_acked) = (Vec::new(), false);
             let mut buffer = [0; 4096];
             while !bytes.windows(3).any(|window| window == b"key") {
                 match stream.read(&mut buffer) {
                     Ok(0) | Err(_) => break,
                     Ok(count) => bytes.extend_from_slice(&buffer[..count]),
                 }
-                if let Some(answer) = pong(&bytes).filter(|_| !is_asked) {
-                    stream.write_all(&answer).unwrap();
-                    is_asked = true;
+                if let Some(response) = pong(&bytes).filter(|_| !has_acked) {
+                    stream.write_all(&response).unwrap();
+                    has_acked = true;
                 }
             }
             if requests.send(bytes.len()).is_err() {
@@ -433,7 +434,7 @@ fn server_that_hangs_up() -> (String, std::sync::mpsc::Receiver<usize>) {
 }
 
 #[tokio::test]
-async fn a_write_whose_connection_is_lost_is_unknown_and_not_repeated() {
+async fn write_is_not_retried_after_connection_loss() {
     let (endpoint, seen) = server_that_hangs_up();
     let options = ConnectOptions {
         writes: Writes::ToEndpoints,
@@ -451,11 +452,11 @@ async fn a_write_whose_connection_is_lost_is_unknown_and_not_repeated() {
     let short = client.with_deadline(Duration::from_millis(400));
     let error = short.get("key").send().await.unwrap_err();
     assert!(!error.is_unknown_outcome(), "{error:?}");
-    assert!(seen.try_iter().count() > 1, "a read is asked again");
+    assert!(seen.try_iter().count() > 1, "the read should be retried");
 }
 
 #[tokio::test]
-async fn a_write_that_was_never_sent_is_unavailable_and_one_that_hangs_unknown() {
+async fn write_outcome_is_unknown_only_if_it_was_sent() {
     let options = ConnectOptions {
         call_deadline: Duration::from_millis(300),
         writes: Writes::ToEndpoints,
@@ -465,13 +466,13 @@ async fn a_write_that_was_never_sent_is_unavailable_and_one_that_hangs_unknown()
     let error = client.put("a", "1").send().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 
-    // The kernel takes the connection for a process that does not look at it.
+    // The kernel completes the TCP handshake, but the listener never accepts, so no request is sent.
     let absent = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = Client::lazy([absent.local_addr().unwrap().to_string()], options.clone()).unwrap();
     let error = client.put("a", "1").send().await.unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
 
-    // Here is somebody, who never answers a request.
+    // This server acknowledges pings but never responds to a request.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = Client::lazy([silent.local_addr().unwrap().to_string()], options).unwrap();
     thread::spawn(move || {
@@ -480,8 +481,8 @@ async fn a_write_that_was_never_sent_is_unavailable_and_one_that_hangs_unknown()
         stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
         while let Ok(count @ 1..) = stream.read(&mut buffer) {
             seen.extend_from_slice(&buffer[..count]);
-            if let Some(answer) = pong(&seen) {
-                stream.write_all(&answer).unwrap();
+            if let Some(response) = pong(&seen) {
+                stream.write_all(&response).unwrap();
                 seen.clear();
             }
         }

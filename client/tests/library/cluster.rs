@@ -1,6 +1,6 @@
-//! A real etcd of one or three members on loopback, for the tests of this folder. Ports come from the
-//! kernel; each member lives in a temporary directory and is ended by its own handle.
-#![allow(dead_code, reason = "each test program uses its own part")]
+//! Runs a real etcd cluster on loopback for these tests. The kernel assigns the ports. Each member has a temporary
+//! directory and is killed when its handle is dropped.
+#![allow(dead_code, reason = "not every helper is used by these tests")]
 
 use std::{
     net::TcpListener,
@@ -11,7 +11,7 @@ use std::{
 use dipper_client::{Client, ConnectOptions};
 use tempfile::TempDir;
 
-/// A cluster that is ended when dropped.
+/// An etcd cluster that is killed on drop.
 pub struct Cluster {
     pub members: Vec<Member>,
 }
@@ -25,7 +25,7 @@ pub struct Member {
     child: Option<Child>,
 }
 
-/// Ports that were free a moment ago; all are held until all are known.
+/// Returns distinct ports that were just free. All stay bound until the last is allocated.
 fn free_ports(count: usize) -> Vec<u16> {
     let held: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     held.iter()
@@ -34,7 +34,7 @@ fn free_ports(count: usize) -> Vec<u16> {
 }
 
 impl Cluster {
-    /// Starts etcd and waits until it answers.
+    /// Starts etcd and waits until every member serves reads.
     pub async fn start(size: usize) -> Self {
         let ports = free_ports(size * 2);
         let (clients, peers) = ports.split_at(size);
@@ -69,7 +69,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// The index of the member that leads.
+    /// Returns the index of the leader.
     pub async fn leader(&self) -> usize {
         for (at, member) in self.members.iter().enumerate() {
             let client = Client::connect([member.endpoint()], ConnectOptions::default()).await;
@@ -79,7 +79,7 @@ impl Cluster {
                 return at;
             }
         }
-        panic!("no member says that it leads");
+        panic!("no member reports being the leader");
     }
 
     pub async fn wait_until_ready(&self) {
@@ -116,10 +116,10 @@ impl Member {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        self.child = Some(child.expect("etcd is installed: `.ci/setup test` does that"));
+        self.child = Some(child.expect("etcd should be installed: run `.ci/setup test`"));
     }
 
-    /// kill -9.
+    /// Kills the member with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -139,7 +139,7 @@ impl Drop for Member {
     }
 }
 
-/// Runs a program to its end with `input` on standard input.
+/// Runs a program to completion with `input` on stdin.
 pub fn run(program: &str, endpoint: &str, args: &[&str], input: &str) -> Output {
     use std::io::Write;
     let mut child = Command::new(program)
@@ -151,7 +151,7 @@ pub fn run(program: &str, endpoint: &str, args: &[&str], input: &str) -> Output 
         .stderr(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| panic!("{program}: {error}: `.ci/setup test` installs what tests need"));
-    // A program that does not read its input closes the pipe; that is its right.
+    // Ignore write errors: the program may exit without reading its input.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()
 }

@@ -1,4 +1,4 @@
-//! The crate `dipper-client` as programs use it: each file is one subject, and `cluster` starts an etcd for them.
+//! Integration tests of `dipper-client`'s public API. The `cluster` module starts etcd for them.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod calls;

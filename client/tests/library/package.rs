@@ -1,7 +1,6 @@
-//! The crate as a registry would hold it: packaged, unpacked outside of the checkout, and used by a program that has
-//! nothing else of this workspace.
+//! Packages the crate as for publishing, unpacks it, and builds a program against it outside the workspace.
 //!
-//! Not here: the upload. Cargo is kept off the network, so the program gets the versions that the workspace has.
+//! Nothing is uploaded. Cargo runs offline, so the program uses the workspace's dependency versions.
 
 use std::{fs, path::Path, process::Command};
 
@@ -14,16 +13,16 @@ async fn main() -> Result<(), dipper_client::Error> {
     let client = dipper_client::Client::builder().endpoints([endpoint]).connect().await?;
     let mut watcher = client.watch("k").await?;
     client.put("k", "v").await?;
-    let batch = watcher.next().await.expect("it goes on")?;
-    println!("{:?}", batch.events[0].kv.as_ref().expect("a put has a record").value);
+    let batch = watcher.next().await.expect("a watch never ends")?;
+    println!("{:?}", batch.events[0].kv.as_ref().expect("a put event has a key-value pair").value);
     Ok(())
 }
 "#;
 
-/// With the profile of the workspace: then most dependencies are compiled already.
+/// Returns the program's manifest. It copies the workspace's release profile to reuse compiled dependencies.
 fn manifest(workspace: &str) -> String {
     let profile = workspace.find("[profile.release]").zip(workspace.find("# What is run"));
-    let (from, to) = profile.expect("the profile of tests, and behind it that of what is run");
+    let (from, to) = profile.expect("Cargo.toml has the release profile, followed by the marker comment");
     let version = env!("CARGO_PKG_VERSION");
     format!(
         r#"
@@ -51,14 +50,14 @@ fn run(command: &mut Command) -> String {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
-        "{command:?} ended with {}:\n{errors}",
+        "{command:?} exited with {}:\n{errors}",
         output.status
     );
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[tokio::test]
-async fn a_program_builds_with_the_packaged_crate_and_runs() {
+async fn packaged_crate_builds_and_runs() {
     let temporary = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let target = temporary.parent().unwrap();
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -67,20 +66,20 @@ async fn a_program_builds_with_the_packaged_crate_and_runs() {
         command.current_dir(directory).args(arguments);
         run(command.args(["--offline", "--target-dir"]).arg(target))
     };
-    // The program below verifies more than cargo would, which compiles everything once more for it.
+    // Skip cargo's verification, which recompiles everything. Building the program below checks more.
     let packages = ["-p", "dipper-proto", "-p", "dipper-client"];
     cargo(
         checkout,
         &[&["package", "--allow-dirty", "--no-verify"], &packages[..]].concat(),
     );
 
-    // The same place in every run, or each would leave its own build products behind.
+    // Use the same path on every run, so that build artifacts do not accumulate.
     let outside = temporary.join("package");
     let program = outside.join("program");
     fs::create_dir_all(program.join("src")).unwrap();
     for package in ["dipper-proto", "dipper-client"] {
         let file = format!("{package}-{}.crate", env!("CARGO_PKG_VERSION"));
-        // Files in a package have a time long ago, by which cargo would take them for compiled.
+        // Extract with fresh mtimes. Packaged files have old ones, so cargo would not rebuild them.
         let mut unpack = Command::new("tar");
         run(unpack
             .arg("xzmf")

@@ -1,7 +1,7 @@
-//! A program written against version 0.1.0 of this crate. It names every public item with its full type, so a change
-//! that would break such a program is a compile error here. What is here is never edited, only added to.
+//! A program written against version 0.1.0 of this crate. It names every public item with its full type, so a breaking
+//! change fails to compile. Add to this code, but never change what it already uses.
 //!
-//! Not here: what the calls do (`calls`). Only the requests that the builders describe are looked at.
+//! It checks only the requests that the builders produce. See `calls` for behaviour.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use pb::{
     watch_create_request::FilterType,
 };
 
-/// Every field by name: one more field would break this literal.
+/// Names every field, so that adding one fails to compile.
 fn options() -> ConnectOptions {
     ConnectOptions {
         call_deadline: Duration::from_secs(5),
@@ -30,7 +30,7 @@ fn options() -> ConnectOptions {
     }
 }
 
-/// Every variant and field: one more of either would break this match.
+/// Matches every variant and field, so that adding one fails to compile.
 fn kind(error: &Error) -> String {
     match error {
         Error::Server { code, text, row } => {
@@ -67,7 +67,7 @@ async fn queues(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-fn handles_travel_between_threads<T: Send + Sync + Unpin + std::fmt::Debug + 'static>() {}
+fn assert_thread_safe<T: Send + Sync + Unpin + std::fmt::Debug + 'static>() {}
 
 async fn keys(client: &Client) -> Result<(), Error> {
     let put: Put<'_> = client.put("k", "v").lease(1).prev_kv().ignore_value().ignore_lease();
@@ -137,7 +137,7 @@ async fn members(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-async fn changes_of_members(client: &Client) -> Result<(), Error> {
+async fn membership_changes(client: &Client) -> Result<(), Error> {
     let added: pb::MemberAddResponse = client.member_add(["http://10.0.0.4:2380"], true).await?;
     let id = added.member.unwrap_or_default().id;
     let _: pb::MemberPromoteResponse = client.member_promote(id).await?;
@@ -173,8 +173,8 @@ async fn users(client: &Client) -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn a_program_of_version_0_1_0_compiles_and_describes_the_same_requests() {
-    handles_travel_between_threads::<(Client, Watcher, KeepAlive, Place, Leaders, Error)>();
+async fn version_0_1_0_program_compiles_and_builds_same_requests() {
+    assert_thread_safe::<(Client, Watcher, KeepAlive, Place, Leaders, Error)>();
     let brief = ConnectOptions {
         call_deadline: Duration::from_millis(100),
         writes: Writes::ToEndpoints,
@@ -216,7 +216,7 @@ async fn a_program_of_version_0_1_0_compiles_and_describes_the_same_requests() {
     let txn: pb::TxnRequest = txn.then(nested.clone()).or_else(nested).into_request();
     assert_eq!((txn.compare.len(), txn.success.len(), txn.failure.len()), (5, 4, 2));
 
-    // Nobody listens there: every call is compiled, and the first one of each group says so.
+    // Nothing listens on this port. Every call is type-checked, and the first call of each group fails.
     let client: Client = Client::lazy(["127.0.0.1:1"], brief.clone()).unwrap();
     let client = client.with_deadline(Duration::from_millis(50));
     let failures = [
@@ -225,7 +225,7 @@ async fn a_program_of_version_0_1_0_compiles_and_describes_the_same_requests() {
         watches(&client).await,
         leases(&client).await,
         members(&client).await,
-        changes_of_members(&client).await,
+        membership_changes(&client).await,
         users(&client).await,
         backups(&client).await,
         pages(&client).await,

@@ -1,6 +1,7 @@
-//! Watches that the program does not read, beside calls and watches on the same connection. The server is one of this
-//! file: its history is a function of the revision, so gigabytes of it cost nothing to make and every byte can be
-//! checked; and it counts what it sends, which is the most that can wait in the client's memory.
+//! Tests unread watches that share a connection with other calls and watches.
+//!
+//! The mock server computes events from their revision, so a large history is free to generate and every byte can be
+//! checked. It counts the bytes that it sends, which bounds what the client can have buffered.
 
 use std::{
     pin::Pin,
@@ -30,23 +31,23 @@ use tokio::{
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
-/// For anything that should take milliseconds.
-const SOON: Duration = Duration::from_secs(20);
+/// Timeout for operations that normally take milliseconds.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How the server's history looks.
+/// The shape of the mock server's history.
 #[derive(Clone, Copy)]
 struct Shape {
     value_bytes: usize,
-    /// Events of each revision.
+    /// Events per revision.
     events: usize,
-    /// Revisions in one response, as far as they are there.
+    /// Maximum revisions per response.
     revisions: i64,
-    /// Events in one part of a response.
+    /// Events per fragment.
     fragment: usize,
 }
 
-/// A server with that history, up to the revision that was published last.
-struct History {
+/// A mock server that serves the history up to the last published revision.
+struct MockServer {
     endpoint: String,
     published: watch::Sender<i64>,
     counts: Arc<Counts>,
@@ -57,7 +58,7 @@ struct History {
 struct Counts {
     connections: AtomicUsize,
     streams: AtomicUsize,
-    /// Of values, over all streams.
+    /// Value bytes sent over all streams.
     bytes: AtomicUsize,
 }
 
@@ -68,13 +69,13 @@ struct Service {
     counts: Arc<Counts>,
 }
 
-impl Drop for History {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl History {
+impl MockServer {
     async fn start(shape: Shape) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
@@ -109,7 +110,7 @@ impl History {
         self.counts.bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits until nothing has been sent for a while.
+    /// Waits until nothing has been sent for 200 ms, and returns the total bytes sent.
     async fn quiet(&self) -> usize {
         let mut before = usize::MAX;
         while self.bytes_sent() != before {
@@ -136,7 +137,7 @@ impl Shape {
         }
     }
 
-    /// The next response, in its parts.
+    /// Returns the fragments of the response that starts at revision `from`.
     fn response(&self, from: i64, published: i64) -> Vec<pb::WatchResponse> {
         let to = published.min(from + self.revisions - 1);
         let events = (from..=to).flat_map(|revision| (0..self.events).map(move |number| self.event(revision, number)));
@@ -144,7 +145,7 @@ impl Shape {
         let parts = events.chunks(self.fragment).map(|events| pb::WatchResponse {
             events: events.to_vec(),
             fragment: true,
-            ..answer(published)
+            ..empty_response(published)
         });
         let mut parts: Vec<_> = parts.collect();
         parts.last_mut().unwrap().fragment = false;
@@ -152,7 +153,7 @@ impl Shape {
     }
 }
 
-fn answer(revision: i64) -> pb::WatchResponse {
+fn empty_response(revision: i64) -> pb::WatchResponse {
     let header = pb::ResponseHeader {
         revision,
         ..pb::ResponseHeader::default()
@@ -173,7 +174,7 @@ impl Service {
             request_union: Some(RequestUnion::CreateRequest(create)),
         })) = requests.message().await
         else {
-            panic!("a stream begins with a watch");
+            panic!("the first request must create a watch");
         };
         self.counts.streams.fetch_add(1, Ordering::Relaxed);
         let mut published = *self.published.borrow();
@@ -184,7 +185,7 @@ impl Service {
         };
         let created = pb::WatchResponse {
             created: true,
-            ..answer(published)
+            ..empty_response(published)
         };
         let mut parts = vec![created];
         loop {
@@ -208,7 +209,7 @@ impl Service {
                     published = *self.published.borrow_and_update();
                 }
                 request = requests.message() => match request {
-                    Ok(Some(_)) => parts = vec![answer(published)],
+                    Ok(Some(_)) => parts = vec![empty_response(published)],
                     _ => return,
                 },
             }
@@ -234,7 +235,7 @@ impl watch_server::Watch for Service {
 impl Kv for Service {
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
 
-    /// A megabyte: it needs the connection's window.
+    /// Returns 1 MiB, which can arrive only if the connection has flow-control window left.
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
         let kv = KeyValue {
             key: request.into_inner().key,
@@ -249,37 +250,38 @@ impl Kv for Service {
     }
 
     async fn range_stream(&self, _: Request<pb::RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        Err(Status::unimplemented("not of this test"))
+        Err(Status::unimplemented("not used by this test"))
     }
 
     async fn put(&self, _: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        Err(Status::unimplemented("not of this test"))
+        Err(Status::unimplemented("not used by this test"))
     }
 
     async fn delete_range(
         &self,
         _: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("not of this test"))
+        Err(Status::unimplemented("not used by this test"))
     }
 
     async fn txn(&self, _: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        Err(Status::unimplemented("not of this test"))
+        Err(Status::unimplemented("not used by this test"))
     }
 
     async fn compact(&self, _: Request<pb::CompactionRequest>) -> Result<Response<pb::CompactionResponse>, Status> {
-        Err(Status::unimplemented("not of this test"))
+        Err(Status::unimplemented("not used by this test"))
     }
 }
 
-/// Reads up to the revision `to`: every event once, in order, and only whole revisions. Returns the batches.
-async fn read_whole(watcher: &mut Watcher, shape: Shape, to: i64) -> usize {
+/// Reads through revision `to`, checking that events arrive once, in order and in complete revisions. Returns the
+/// number of batches.
+async fn read_through(watcher: &mut Watcher, shape: Shape, to: i64) -> usize {
     let mut batches = 0;
     while watcher.next_revision() <= to {
         let from = watcher.next_revision();
-        let batch = timeout(SOON, watcher.next())
+        let batch = timeout(TIMEOUT, watcher.next())
             .await
-            .expect("events are there")
+            .expect("events should arrive")
             .unwrap()
             .unwrap();
         let expected = (from..watcher.next_revision())
@@ -297,16 +299,16 @@ async fn read_whole(watcher: &mut Watcher, shape: Shape, to: i64) -> usize {
 const MIB: usize = 1 << 20;
 
 #[tokio::test]
-async fn unread_watches_hold_up_neither_calls_nor_other_watches_and_lose_nothing() {
+async fn unread_watches_are_bounded_and_block_nothing() {
     let shape = Shape {
         value_bytes: 64 << 10,
         events: 1,
         revisions: 10,
         fragment: 4,
     };
-    let history = History::start(shape).await;
+    let history = MockServer::start(shape).await;
     let client = history.client();
-    // More than the connection's flow-control window could hold.
+    // Together these watches receive more than the connection's flow-control window.
     let mut unread = Vec::new();
     for _ in 0..6 {
         unread.push(client.watch("0").start_revision(2).open().await.unwrap());
@@ -314,43 +316,43 @@ async fn unread_watches_hold_up_neither_calls_nor_other_watches_and_lose_nothing
     let mut read = client.watch("0").start_revision(2).open().await.unwrap();
     let last = 1 + 64 * 16;
     history.published.send_replace(last);
-    read_whole(&mut read, shape, last).await;
+    read_through(&mut read, shape, last).await;
     for _ in 0..20 {
         assert_eq!(client.get("0").send().await.unwrap().count, 1);
     }
     let waiting = history.quiet().await / MIB - 64;
-    println!("of 64 MiB for each of 6 unread watches, the server has sent {waiting} MiB to all");
+    println!("the server sent {waiting} MiB in total to 6 unread watches with 64 MiB of events each");
     assert!(waiting <= 6 * 16, "{waiting} MiB");
     let streams = history.counts.streams.load(Ordering::Relaxed);
-    assert_eq!(streams, 7, "an unread watch asks for nothing more");
+    assert_eq!(streams, 7, "an unread watch must not reopen its stream");
 
     for watcher in &mut unread {
-        read_whole(watcher, shape, last).await;
+        read_through(watcher, shape, last).await;
     }
     let streams = history.counts.streams.load(Ordering::Relaxed) - streams;
     println!(
-        "read at last over {streams} more streams, {} MiB sent in all",
+        "caught up over {streams} more streams, {} MiB sent in total",
         history.bytes_sent() / MIB
     );
     assert_eq!(history.counts.connections.load(Ordering::Relaxed), 1);
 }
 
-/// HTTP/2 counts the small frames that wait to be read, and gives a connection up for too many.
+/// By default, `h2` closes a connection that has too many small unread frames.
 #[test]
-fn small_events_that_came_while_the_program_was_busy_do_not_end_the_connection() {
+fn backlog_of_small_events_keeps_connection_open() {
     let shape = Shape {
         value_bytes: 8,
         events: 1,
         revisions: 1,
         fragment: 1,
     };
-    // On a runtime of its own, which goes on when the program's does not.
+    // The server has its own runtime, so it keeps sending while the client's is blocked.
     let servers = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
-    let history = servers.block_on(History::start(shape));
+    let history = servers.block_on(MockServer::start(shape));
     let program = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -361,42 +363,42 @@ fn small_events_that_came_while_the_program_was_busy_do_not_end_the_connection()
         history.published.send_replace(last);
         std::thread::sleep(Duration::from_secs(1));
         println!("sent meanwhile: {} events", history.bytes_sent() / shape.value_bytes);
-        read_whole(&mut watcher, shape, last).await;
+        read_through(&mut watcher, shape, last).await;
     });
     assert_eq!(history.counts.connections.load(Ordering::Relaxed), 1);
 }
 
-/// The request for progress leaves with the first stream, which ends when the buffer is full.
+/// The progress request goes out on the first stream, which closes when the buffer fills, so it must be repeated.
 #[tokio::test]
-async fn revisions_larger_than_the_buffer_come_whole_and_progress_comes_behind_them() {
+async fn oversized_revisions_arrive_whole_before_progress() {
     let shape = Shape {
         value_bytes: 64 << 10,
         events: 200,
         revisions: 3,
         fragment: 7,
     };
-    let history = History::start(shape).await;
+    let history = MockServer::start(shape).await;
     let last = 9;
     history.published.send_replace(last);
     let client = history.client();
     let mut watcher = client.watch("0").prefix().start_revision(2).open().await.unwrap();
     watcher.request_progress();
     history.quiet().await;
-    let batches = read_whole(&mut watcher, shape, last).await;
+    let batches = read_through(&mut watcher, shape, last).await;
     assert_eq!(
         batches, 8,
-        "a response of three revisions is not held back until its end"
+        "complete revisions must be delivered before the response's last fragment"
     );
-    let progress = timeout(SOON, watcher.next())
+    let progress = timeout(TIMEOUT, watcher.next())
         .await
-        .expect("an answer")
+        .expect("a progress notification should arrive")
         .unwrap()
         .unwrap();
     assert_eq!((progress.header.revision, progress.events.len()), (last, 0));
 }
 
 #[test]
-fn a_watch_outlives_the_runtime_that_it_was_opened_on() {
+fn watch_survives_shutdown_of_its_runtime() {
     let shape = Shape {
         value_bytes: 1 << 10,
         events: 1,
@@ -411,15 +413,15 @@ fn a_watch_outlives_the_runtime_that_it_was_opened_on() {
             .unwrap()
     };
     let servers = runtime();
-    let history = servers.block_on(History::start(shape));
+    let history = servers.block_on(MockServer::start(shape));
     history.published.send_replace(1000);
     let first = runtime();
     let mut watcher = first.block_on(async {
         let mut watcher = history.client().watch("0").start_revision(2).open().await.unwrap();
-        read_whole(&mut watcher, shape, 100).await;
+        read_through(&mut watcher, shape, 100).await;
         watcher
     });
     drop(first);
     history.published.send_replace(50_000);
-    runtime().block_on(read_whole(&mut watcher, shape, 50_000));
+    runtime().block_on(read_through(&mut watcher, shape, 50_000));
 }
