@@ -1,7 +1,6 @@
-//! What is wrong with a cluster, by what its members tell: for `dipperctl doctor`, which asks them from outside, and for the
-//! console, whose member asks the others.
+//! Diagnoses a cluster from its members' status and metrics.
 //!
-//! Not here: how they are asked.
+//! The callers collect the data: `dipperctl doctor` as a client, and the console through the peer ports.
 
 mod findings;
 mod metrics;
@@ -20,71 +19,73 @@ pub use metrics::{Metrics, Slowest};
 pub use page::Page;
 pub use units::bytes;
 
-/// All members, as they were twice.
+/// Two status samples of every member.
 #[derive(Debug, Default)]
 pub struct Cluster {
     pub members: Vec<Member>,
     pub alarms: Vec<AlarmMember>,
-    /// Between the two looks.
+    /// Time between the two samples.
     pub watched: Duration,
 }
 
+/// A member's identity and its report.
 #[derive(Debug)]
 pub struct Member {
     pub id: u64,
     pub name: String,
     pub has_started: bool,
     pub is_learner: bool,
-    /// Where clients reach it.
+    /// Client URL.
     pub endpoint: String,
-    /// Or why it does not answer.
+    /// The member's report, or the reason it is unreachable.
     pub told: Result<Told, String>,
 }
 
+/// The status, metrics and configuration that a member reported.
 #[derive(Clone, Debug, Default)]
 pub struct Told {
     pub status: Status,
-    /// Both are empty if the member shows none.
+    /// The first metrics sample. Both samples are empty if the member exposes no metrics.
     pub before: Metrics,
     pub now: Metrics,
     pub start: Option<Start>,
 }
 
-/// How far a member is, and how full.
+/// A member's Raft progress and storage usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Whom it follows; 0 is nobody.
+    /// The leader's ID, or 0 if the member knows none.
     pub leader: u64,
     pub term: u64,
     pub applied_index: u64,
     pub used_bytes: u64,
-    /// 0 without one.
+    /// 0 if there is no quota.
     pub quota_bytes: u64,
 }
 
-/// What members should have in common. Only Dipper tells it.
+/// A member's version, flags and clock offset, which should agree across members. etcd does not report them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Start {
-    /// Empty before it was told.
+    /// Empty for releases that do not report it.
     pub version: String,
     pub flags: BTreeMap<String, String>,
-    /// How far its clock is ahead of the one here, and how exactly that is known, in milliseconds.
+    /// The member's clock offset from the local clock, and its uncertainty, in milliseconds.
     pub clock_ahead: Option<(i64, i64)>,
 }
 
 impl Told {
-    /// A counter's growth since the first look, in which one that was still at zero may be missing.
+    /// Returns a counter's increase between the samples. A missing series counts as 0.
     pub fn grown(&self, series: &str) -> f64 {
         if self.before.is_empty() {
             return 0.0;
         }
         let number = |metrics: &Metrics| metrics.get(series).unwrap_or_default();
-        // A member that has started since counts from zero again.
+        // The counter resets if the member restarted between the samples.
         (number(&self.now) - number(&self.before)).max(0.0)
     }
 }
 
-/// Milliseconds since 1970 by the clock here.
+/// Returns the local Unix time in milliseconds.
 pub fn unix_ms() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     now.as_millis() as i64

@@ -1,20 +1,20 @@
-//! A page of metrics in Prometheus' text format, as far as members write it.
+//! Parses the subset of the Prometheus text format that members emit.
 
 use std::collections::BTreeMap;
 
-/// Fewer values say little of how things are now.
-const RECENT_MIN: f64 = 20.0;
+/// Minimum number of new observations for a meaningful recent p99.
+const RECENT_OBSERVATIONS_MIN: f64 = 20.0;
 
-/// Numbers by the names of their series, labels included.
+/// Metric values by series name, including labels.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics(BTreeMap<String, f64>);
 
-/// What 99 of 100 values of a histogram stay below, as exactly as its buckets say it.
+/// The bounds of the histogram bucket that contains the p99.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Slowest {
-    /// More than one in a hundred takes longer.
+    /// Lower bound: more than 1% of observations exceed it.
     pub above: f64,
-    /// At most one in a hundred does.
+    /// Upper bound: at most 1% of observations exceed it.
     pub within: f64,
 }
 
@@ -29,7 +29,7 @@ impl Metrics {
         Self(series.collect())
     }
 
-    /// Whether the member showed none.
+    /// Returns whether the member exposed no metrics.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -38,13 +38,14 @@ impl Metrics {
         self.0.get(series).copied()
     }
 
-    /// All series whose names begin so, without that.
+    /// Returns all series that start with `prefix`, with the prefix removed from their names.
     pub fn beginning<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
         let from = self.0.range(prefix.to_owned()..);
         from.map_while(move |(name, number)| Some((name.strip_prefix(prefix)?, *number)))
     }
 
-    /// Of a histogram with these labels (`a="b",`): what came since `before`, or all that ever came if that is little.
+    /// Returns a histogram's p99 since `before`, or over its lifetime if there are too few new observations. `labels`
+    /// has the form `a="b",`.
     pub fn slowest(&self, before: &Self, histogram: &str, labels: &str) -> Option<Slowest> {
         let prefix = format!("{histogram}_bucket{{{labels}le=\"");
         let earlier: BTreeMap<_, _> = before.beginning(&prefix).collect();
@@ -55,7 +56,7 @@ impl Metrics {
         let mut buckets: Vec<_> = buckets.collect();
         buckets.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
         let (_, all, recent) = *buckets.last()?;
-        let is_recent = recent >= RECENT_MIN;
+        let is_recent = recent >= RECENT_OBSERVATIONS_MIN;
         let enough = if is_recent { recent } else { all } * 0.99;
         let has_enough = |(_, count, since): &(f64, f64, f64)| if is_recent { *since } else { *count } >= enough;
         let at = buckets.iter().position(has_enough).filter(|_| all > 0.0)?;
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_last_counts_if_it_is_enough() {
+    fn p99_prefers_recent_observations_if_there_are_enough() {
         let slowest = |now, before| page(now).slowest(&page(before), "sync", "to=\"b\",");
         let (fast, slow) = ((0.0, 0.5), (0.5, 16.0));
         let expect = |(above, within)| Some(Slowest { above, within });

@@ -1,18 +1,18 @@
-//! What a member tells another one that looks at the cluster: one page of its peer port.
+//! The JSON status report that a member serves on its peer port for the cluster overview.
 
 use serde_json::{Map, Value, json};
 
 use super::{Metrics, Start, Status, Told};
 
-/// Series of which each method has several: those of methods that nobody calls say nothing.
-const BY_METHOD: &str = "grpc_server_";
+/// Prefix of the per-method gRPC series. Those with value 0 are omitted from the report.
+const PER_METHOD_PREFIX: &str = "grpc_server_";
 
-/// The page, before it is text.
+/// A status report before serialization.
 pub struct Page<'a> {
     pub status: Status,
-    /// As Prometheus gets them.
+    /// Metrics in the Prometheus text format.
     pub metrics: &'a str,
-    /// What stands at `/debug/vars`.
+    /// The contents of `/debug/vars`.
     pub variables: Value,
 }
 
@@ -25,8 +25,9 @@ impl Page<'_> {
             used_bytes,
             quota_bytes,
         } = self.status;
-        let says_nothing = |line: &&str| line.starts_with('#') || (line.starts_with(BY_METHOD) && line.ends_with(" 0"));
-        let metrics: Vec<_> = self.metrics.lines().filter(|line| !says_nothing(line)).collect();
+        let is_omitted =
+            |line: &&str| line.starts_with('#') || (line.starts_with(PER_METHOD_PREFIX) && line.ends_with(" 0"));
+        let metrics: Vec<_> = self.metrics.lines().filter(|line| !is_omitted(line)).collect();
         json!({
             "status": [leader, term, applied_index, used_bytes, quota_bytes],
             "metrics": metrics.join("\n"),
@@ -37,7 +38,7 @@ impl Page<'_> {
 }
 
 impl Told {
-    /// Reads the page of a member that was asked and has answered at these times. Of metrics it has only those of now.
+    /// Parses a report requested at `sent_ms` and received at `received_ms`. Leaves the `before` sample empty.
     pub fn read(page: &str, sent_ms: i64, received_ms: i64) -> Option<Self> {
         let page: Value = serde_json::from_str(page).ok()?;
         let number = |at: usize| page["status"][at].as_u64();
@@ -57,18 +58,18 @@ impl Told {
 }
 
 impl Start {
-    /// Reads what stands at `/debug/vars` of a member that was asked and has answered at these times.
+    /// Parses a `/debug/vars` response requested at `sent_ms` and received at `received_ms`.
     pub fn read(page: &Value, sent_ms: i64, received_ms: i64) -> Self {
         let no_flags = Map::new();
         let flags = page["flags"].as_object().unwrap_or(&no_flags);
-        let (its, here) = (page["unix_ms"].as_i64(), i64::midpoint(sent_ms, received_ms));
+        let (remote_ms, local_ms) = (page["unix_ms"].as_i64(), i64::midpoint(sent_ms, received_ms));
         Self {
             version: page["version"].as_str().unwrap_or_default().to_owned(),
             flags: flags
                 .iter()
                 .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
                 .collect(),
-            clock_ahead: its.map(|its| (its - here, (received_ms - sent_ms) / 2 + 1)),
+            clock_ahead: remote_ms.map(|remote_ms| (remote_ms - local_ms, (received_ms - sent_ms) / 2 + 1)),
         }
     }
 }
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_read_as_it_was_written() {
+    fn report_round_trips() {
         let status = Status {
             leader: u64::MAX,
             term: 2,

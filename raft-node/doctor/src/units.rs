@@ -1,6 +1,6 @@
-//! Numbers as people read them.
+//! Human-readable formatting of sizes and durations.
 
-/// Byte counts in powers of 1000, as go-humanize prints them: `25 kB`, `1.5 MB`.
+/// Formats a byte count in powers of 1000, as go-humanize does: `25 kB`, `1.5 MB`.
 pub fn bytes(count: u64) -> String {
     let mut value = count as f64;
     let mut units = ["B", "kB", "MB", "GB", "TB", "PB", "EB"].into_iter();
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_people_read_them() {
+    fn formats_sizes_and_durations() {
         assert_eq!(bytes(24_576), "25 kB");
         assert_eq!(bytes(1_234_567), "1.2 MB");
         assert_eq!(bytes(7), "7 B");

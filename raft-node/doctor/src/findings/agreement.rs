@@ -1,17 +1,17 @@
-//! Whether there are enough members, and whether they agree: on a leader, a release, flags, a state.
+//! Checks quorum, and whether members agree on the leader, version, flags and state.
 
 use std::collections::BTreeMap;
 
 use proto::etcdserverpb::AlarmType;
 
-use super::{Finding, advice, answering, bad, well};
+use super::{Finding, advice, bad, reachable, well};
 use crate::{Cluster, Member, Told, unix_ms};
 
 const LEADER_CHANGES_MAX_PER_HOUR: f64 = 4.0;
-/// Who is so many entries behind has been away, or is too slow.
-const BEHIND_MAX: u64 = 10_000;
+/// Maximum lag in log entries. A member further behind has been down or is too slow.
+const LAG_ENTRIES_MAX: u64 = 10_000;
 
-/// Flags that make no sense if members differ in them.
+/// Flags that must have the same value on all members.
 const COMMON_FLAGS: [&str; 14] = [
     "heartbeat-interval",
     "election-timeout",
@@ -87,7 +87,7 @@ pub fn members(cluster: &Cluster) -> Vec<Finding> {
 pub fn leader(cluster: &Cluster) -> Vec<Finding> {
     let about = "leader";
     let mut findings = Vec::new();
-    for (Member { name, .. }, told) in answering(cluster) {
+    for (Member { name, .. }, told) in reachable(cluster) {
         let Told { status, now, .. } = told;
         if status.leader == 0 {
             let mend = [format!(
@@ -95,9 +95,9 @@ pub fn leader(cluster: &Cluster) -> Vec<Finding> {
             )];
             findings.push(bad(about, format!("{name} knows no leader: its clients wait"), mend));
         }
-        let highest = answering(cluster).map(|(_, told)| told.status.applied_index).max();
+        let highest = reachable(cluster).map(|(_, told)| told.status.applied_index).max();
         let behind = highest.unwrap_or_default().saturating_sub(status.applied_index);
-        if behind > BEHIND_MAX {
+        if behind > LAG_ENTRIES_MAX {
             let mend = ["dipperctl endpoint status --cluster -w table  # the distance has to shrink".to_owned()];
             findings.push(bad(about, format!("{name} is {behind} entries behind"), mend));
         }
@@ -112,7 +112,7 @@ pub fn leader(cluster: &Cluster) -> Vec<Finding> {
         }
     }
     if findings.is_empty() {
-        let leads = answering(cluster).find(|(member, told)| told.status.leader == member.id);
+        let leads = reachable(cluster).find(|(member, told)| told.status.leader == member.id);
         findings.extend(
             leads.map(|(member, told)| well(about, format!("{} leads in term {}", member.name, told.status.term))),
         );
@@ -120,17 +120,17 @@ pub fn leader(cluster: &Cluster) -> Vec<Finding> {
     findings
 }
 
-/// The names of those who say the same.
-fn who_says<'a>(said: impl Iterator<Item = (&'a Member, &'a str)>) -> BTreeMap<&'a str, Vec<&'a str>> {
+/// Groups member names by the value that they report.
+fn group_by_value<'a>(values: impl Iterator<Item = (&'a Member, &'a str)>) -> BTreeMap<&'a str, Vec<&'a str>> {
     let mut by_text = BTreeMap::<_, Vec<_>>::new();
-    for (member, text) in said {
+    for (member, text) in values {
         by_text.entry(text).or_default().push(member.name.as_str());
     }
     by_text
 }
 
-fn shown(said: &BTreeMap<&str, Vec<&str>>) -> String {
-    let each = said.iter().map(|(text, names)| {
+fn format_groups(values: &BTreeMap<&str, Vec<&str>>) -> String {
+    let each = values.iter().map(|(text, names)| {
         let text = if text.is_empty() { "nothing" } else { text };
         format!("{text} at {}", names.join(", "))
     });
@@ -139,17 +139,18 @@ fn shown(said: &BTreeMap<&str, Vec<&str>>) -> String {
 
 pub fn versions(cluster: &Cluster) -> Vec<Finding> {
     let about = "version";
-    let told = answering(cluster).filter_map(|(member, told)| Some((member, told.start.as_ref()?.version.as_str())));
-    let said =
-        who_says(told.map(|(member, version)| (member, if version.is_empty() { "an earlier one" } else { version })));
-    match said.len() {
+    let told = reachable(cluster).filter_map(|(member, told)| Some((member, told.start.as_ref()?.version.as_str())));
+    let values = group_by_value(
+        told.map(|(member, version)| (member, if version.is_empty() { "an earlier one" } else { version })),
+    );
+    match values.len() {
         0 => Vec::new(),
         1 => vec![well(
             about,
-            format!("{} everywhere", said.keys().next().copied().unwrap_or_default()),
+            format!("{} everywhere", values.keys().next().copied().unwrap_or_default()),
         )],
         _ => {
-            let text = format!("an upgrade is not complete: {}", shown(&said));
+            let text = format!("an upgrade is not complete: {}", format_groups(&values));
             vec![bad(
                 about,
                 text,
@@ -164,19 +165,19 @@ pub fn versions(cluster: &Cluster) -> Vec<Finding> {
 
 pub fn flags(cluster: &Cluster) -> Vec<Finding> {
     let about = "flags";
-    let told: Vec<_> = answering(cluster)
+    let told: Vec<_> = reachable(cluster)
         .filter_map(|(member, told)| Some((member, &told.start.as_ref()?.flags)))
         .filter(|(_, flags)| !flags.is_empty())
         .collect();
     let differ = COMMON_FLAGS.iter().filter_map(|flag| {
-        let said = who_says(
+        let values = group_by_value(
             told.iter()
                 .map(|(member, flags)| (*member, flags.get(*flag).map_or("", String::as_str))),
         );
         let mend = [format!(
             "sudoedit /etc/default/dipper  # the same --{flag} everywhere, then restart one member after the other"
         )];
-        (said.len() > 1).then(|| bad(about, format!("--{flag} differs: {}", shown(&said)), mend))
+        (values.len() > 1).then(|| bad(about, format!("--{flag} differs: {}", format_groups(&values)), mend))
     });
     let differ: Vec<_> = differ.collect();
     if differ.is_empty() && told.len() > 1 {

@@ -1,29 +1,29 @@
-//! What the members' machines are to blame for: disks, processors, network, clocks, and how much is asked of them.
+//! Checks the members' machines: disk, CPU, network, load, clocks and file descriptors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Finding, answering, bad, well};
+use super::{Finding, bad, reachable, well};
 use crate::{Cluster, Slowest, units::seconds};
 
-/// Seconds. A disk that is well takes less than a tenth of this.
-const SYNC_MAX: f64 = 0.064;
-const ROUND_TRIP_MAX: f64 = 0.1;
-/// Of a committed write, until a thread takes it.
-const WAIT_MAX: f64 = 0.1;
-const CLOCKS_APART_MAX_MS: i64 = 500;
-const OPEN_FILES_MAX: f64 = 0.8;
-/// Of a series, up to the name of the method.
+/// Threshold for the WAL fsync p99. A healthy disk takes less than 10% of this.
+const FSYNC_SECONDS_MAX: f64 = 0.064;
+const ROUND_TRIP_SECONDS_MAX: f64 = 0.1;
+/// Threshold for the p99 of the time that a committed write waits for a thread.
+const QUEUE_WAIT_SECONDS_MAX: f64 = 0.1;
+const CLOCK_SKEW_MS_MAX: i64 = 500;
+const OPEN_FILES_RATIO_MAX: f64 = 0.8;
+/// Series name prefix, up to the gRPC method name.
 const STARTED: &str = "grpc_server_started_total{grpc_method=\"";
 
-/// A histogram that each member has, and what it means if it shows long times.
-fn times(
+/// Checks each member's p99 of a latency histogram against a threshold.
+fn check_latency(
     cluster: &Cluster,
     (about, histogram, max): (&'static str, &str, f64),
     what: &str,
     (why, mend): (&str, &str),
 ) -> Vec<Finding> {
     let slowest =
-        answering(cluster).filter_map(|(member, told)| Some((member, told.now.slowest(&told.before, histogram, "")?)));
+        reachable(cluster).filter_map(|(member, told)| Some((member, told.now.slowest(&told.before, histogram, "")?)));
     let slowest: Vec<(_, Slowest)> = slowest.collect();
     let slow = slowest
         .iter()
@@ -52,9 +52,9 @@ fn times(
 }
 
 pub fn disks(cluster: &Cluster) -> Vec<Finding> {
-    times(
+    check_latency(
         cluster,
-        ("disk", "etcd_disk_wal_fsync_duration_seconds", SYNC_MAX),
+        ("disk", "etcd_disk_wal_fsync_duration_seconds", FSYNC_SECONDS_MAX),
         "sync",
         (
             "and each write waits for two disks",
@@ -64,9 +64,9 @@ pub fn disks(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn processors(cluster: &Cluster) -> Vec<Finding> {
-    times(
+    check_latency(
         cluster,
-        ("processor", "dipper_queue_wait_seconds", WAIT_MAX),
+        ("processor", "dipper_queue_wait_seconds", QUEUE_WAIT_SECONDS_MAX),
         "wait",
         (
             "because others have the processor",
@@ -75,18 +75,18 @@ pub fn processors(cluster: &Cluster) -> Vec<Finding> {
     )
 }
 
-/// A slow line is between two members; a slow machine has only such lines.
+/// Checks peer round-trip latency. If all slow links involve one member, the finding names that member.
 pub fn network(cluster: &Cluster) -> Vec<Finding> {
     let about = "network";
     let (mut slow, mut longest) = (Vec::new(), None::<(Slowest, &str, &str)>);
-    for (from, told) in answering(cluster) {
-        for (to, _) in answering(cluster) {
+    for (from, told) in reachable(cluster) {
+        for (to, _) in reachable(cluster) {
             let labels = format!("To=\"{:x}\",", to.id);
             let name = "etcd_network_peer_round_trip_time_seconds";
             let Some(slowest) = told.now.slowest(&told.before, name, &labels) else {
                 continue;
             };
-            if slowest.above >= ROUND_TRIP_MAX {
+            if slowest.above >= ROUND_TRIP_SECONDS_MAX {
                 slow.push((from.name.as_str(), to.name.as_str()));
             }
             if longest.is_none_or(|(longest, ..)| slowest.within > longest.within) {
@@ -105,10 +105,10 @@ pub fn network(cluster: &Cluster) -> Vec<Finding> {
         return vec![well(about, text)];
     }
     let names: BTreeSet<_> = slow.iter().flat_map(|(from, to)| [*from, *to]).collect();
-    let of_all = names
+    let common_member = names
         .iter()
         .find(|name| names.len() > 2 && slow.iter().all(|(from, to)| [from, to].contains(name)));
-    let (between, at) = match of_all {
+    let (between, at) = match common_member {
         Some(name) => (format!("between {name} and all others"), *name),
         None => (
             format!("between {}", names.into_iter().collect::<Vec<_>>().join(", ")),
@@ -131,14 +131,14 @@ pub fn network(cluster: &Cluster) -> Vec<Finding> {
 pub fn load(cluster: &Cluster) -> Vec<Finding> {
     let about = "load";
     let mut calls = BTreeMap::<&str, f64>::new();
-    for (_, told) in answering(cluster) {
+    for (_, told) in reachable(cluster) {
         for (labels, _) in told.now.beginning(STARTED) {
             let method = labels.split('"').next().unwrap_or_default();
             *calls.entry(method).or_default() += told.grown(&format!("{STARTED}{labels}"));
         }
     }
     let refused = "dipper_queue_dropped_total{queue=\"raft\"}";
-    let refusing = answering(cluster).find(|(_, told)| told.grown(refused) > 0.0);
+    let refusing = reachable(cluster).find(|(_, told)| told.grown(refused) > 0.0);
     let per_second = |count: f64| count / cluster.watched.as_secs_f64().max(0.001);
     let all: f64 = calls.values().sum();
     let Some((most, count)) = calls.iter().max_by(|(_, a), (_, b)| a.total_cmp(b)) else {
@@ -166,22 +166,22 @@ pub fn load(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn clocks(cluster: &Cluster) -> Vec<Finding> {
-    let ahead = answering(cluster).filter_map(|(member, told)| Some((member, told.start.as_ref()?.clock_ahead?)));
+    let ahead = reachable(cluster).filter_map(|(member, told)| Some((member, told.start.as_ref()?.clock_ahead?)));
     let ahead: Vec<_> = ahead.collect();
     let first = ahead.iter().min_by_key(|(_, (ahead, _))| *ahead);
-    let (Some((slow, (from, unsure))), Some((fast, (to, more)))) =
+    let (Some((slow, (from, slow_error))), Some((fast, (to, fast_error)))) =
         (first, ahead.iter().max_by_key(|(_, (ahead, _))| *ahead))
     else {
         return Vec::new();
     };
-    let apart = to - from - unsure - more;
-    if apart <= CLOCKS_APART_MAX_MS {
+    let skew = to - from - slow_error - fast_error;
+    if skew <= CLOCK_SKEW_MS_MAX {
         return vec![well("clocks", "together")];
     }
     let text = format!(
         "{} is {} ahead of {}: certificates and tokens are judged by the clock",
         fast.name,
-        seconds(apart as f64 / 1000.0),
+        seconds(skew as f64 / 1000.0),
         slow.name
     );
     let mend = [format!(
@@ -192,7 +192,7 @@ pub fn clocks(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn open_files(cluster: &Cluster) -> Vec<Finding> {
-    let open = answering(cluster).filter_map(|(member, told)| {
+    let open = reachable(cluster).filter_map(|(member, told)| {
         let (open, max) = (told.now.get("process_open_fds")?, told.now.get("process_max_fds")?);
         Some((member, open, max))
     });
@@ -201,7 +201,7 @@ pub fn open_files(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     };
     let text = format!("{open} of {max} are open at {}", member.name);
-    if open < max * OPEN_FILES_MAX {
+    if open < max * OPEN_FILES_RATIO_MAX {
         return vec![well("files", text)];
     }
     let mend = ["systemctl edit dipper  # a larger LimitNOFILE=, then restart the member".to_owned()];
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
     use crate::{Member, Metrics, Told, Verdict};
 
-    /// A member of whose last hundred syncs so many took longer than 64 ms.
+    /// Returns a member for which `slow` of 100 fsyncs took longer than 64 ms.
     fn member(name: &str, slow: u32) -> Member {
         let buckets = [("0.064", 100 - slow), ("0.128", 100), ("+Inf", 100)];
         let line = |(bound, count)| format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} {count}\n");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_member_with_the_slow_disk_is_to_blame() {
+    fn only_the_member_with_the_slow_disk_is_reported() {
         let cluster = |slow| Cluster {
             members: vec![member("a", 0), member("b", slow)],
             ..Cluster::default()

@@ -1,7 +1,7 @@
-//! What is wrong with a cluster, by what its members tell.
+//! The health checks and their results.
 //!
-//! The limits are those of the alerts in `deploy/prometheus/dipper.rules.yml`, but for syncs: who looks wants to know before a leader
-//! has to go.
+//! Thresholds match the alerts in `deploy/prometheus/dipper.rules.yml`. The fsync threshold is stricter, to warn before
+//! a slow disk forces the leader to step down.
 
 mod agreement;
 mod machines;
@@ -9,10 +9,11 @@ mod upkeep;
 
 use crate::{Cluster, Member, Told};
 
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Well,
-    /// Nothing fails, but something could be better.
+    /// Nothing is failing, but an improvement is recommended.
     Advice,
     Bad,
 }
@@ -27,12 +28,13 @@ impl Verdict {
     }
 }
 
+/// One result of a check.
 #[derive(Debug)]
 pub struct Finding {
     pub about: &'static str,
     pub verdict: Verdict,
     pub text: String,
-    /// Commands, most likely first.
+    /// Suggested commands to fix the problem, most likely first.
     pub mend: Vec<String>,
 }
 
@@ -63,9 +65,9 @@ fn advice(about: &'static str, text: impl Into<String>, mend: String) -> Finding
     }
 }
 
-/// Everything that was looked at, each with its verdict.
+/// Runs all checks and returns their findings, including those that passed.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
-    let looks: [fn(&Cluster) -> Vec<Finding>; 14] = [
+    let checks: [fn(&Cluster) -> Vec<Finding>; 14] = [
         agreement::members,
         agreement::leader,
         agreement::versions,
@@ -81,16 +83,16 @@ pub fn all(cluster: &Cluster) -> Vec<Finding> {
         upkeep::certificates,
         upkeep::backups,
     ];
-    looks.iter().flat_map(|look| look(cluster)).collect()
+    checks.iter().flat_map(|check| check(cluster)).collect()
 }
 
-/// Those that answer.
-fn answering(cluster: &Cluster) -> impl Iterator<Item = (&Member, &Told)> {
+/// Returns the reachable members and their reports.
+fn reachable(cluster: &Cluster) -> impl Iterator<Item = (&Member, &Told)> {
     let members = cluster.members.iter();
     members.filter_map(|member| Some((member, member.told.as_ref().ok()?)))
 }
 
-/// Numbers that members tell, of those that do.
-fn numbers<'a>(cluster: &'a Cluster, series: &'a str) -> impl Iterator<Item = (&'a Member, f64)> {
-    answering(cluster).filter_map(move |(member, told)| Some((member, told.now.get(series)?)))
+/// Returns the latest value of `series` for each member that reports it.
+fn series_values<'a>(cluster: &'a Cluster, series: &'a str) -> impl Iterator<Item = (&'a Member, f64)> {
+    reachable(cluster).filter_map(move |(member, told)| Some((member, told.now.get(series)?)))
 }

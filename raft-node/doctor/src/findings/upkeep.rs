@@ -1,17 +1,17 @@
-//! What somebody has to see to in time: space, certificates, backups.
+//! Checks what needs routine maintenance: storage quota, certificate expiry and backups.
 
-use super::{Finding, advice, answering, bad, numbers, well};
+use super::{Finding, advice, bad, reachable, series_values, well};
 use crate::{Cluster, units::bytes, unix_ms};
 
-const QUOTA_MAX: f64 = 0.9;
+const QUOTA_RATIO_MAX: f64 = 0.9;
 const CERTIFICATE_LEFT_MIN_DAYS: f64 = 14.0;
-/// The storage may be slow for a moment.
+/// Maximum archive lag, which allows for brief storage slowdowns.
 const ARCHIVE_AGE_MAX_SECONDS: f64 = 60.0;
 const BACKUP_AGE_MAX_HOURS: f64 = 26.0;
 
 pub fn space(cluster: &Cluster) -> Vec<Finding> {
     let about = "space";
-    let sizes = answering(cluster).map(|(member, told)| {
+    let sizes = reachable(cluster).map(|(member, told)| {
         let status = &told.status;
         (member, status.used_bytes, status.quota_bytes)
     });
@@ -20,7 +20,7 @@ pub fn space(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     };
     let text = format!("{} of {} are used at {}", bytes(*used), bytes(*quota), member.name);
-    if *used as f64 > *quota as f64 * QUOTA_MAX {
+    if *used as f64 > *quota as f64 * QUOTA_RATIO_MAX {
         let mend = [
             "dipperctl del --prefix PREFIX  # of keys that nobody needs".to_owned(),
             "sudoedit /etc/default/dipper  # a larger --quota-backend-bytes everywhere, then restart one member after the other".to_owned(),
@@ -37,7 +37,7 @@ pub fn certificates(cluster: &Cluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (side, flag) in [("client", "--cert-file"), ("peer", "--peer-cert-file")] {
         let series = format!("dipper_certificate_ends_seconds{{side=\"{side}\"}}");
-        for (member, ends) in numbers(cluster, &series) {
+        for (member, ends) in series_values(cluster, &series) {
             let days = (ends - now) / 86400.0;
             soonest = Some(soonest.map_or(days, |soonest| soonest.min(days)));
             if days < CERTIFICATE_LEFT_MIN_DAYS {
@@ -66,9 +66,9 @@ pub fn certificates(cluster: &Cluster) -> Vec<Finding> {
 
 pub fn backups(cluster: &Cluster) -> Vec<Finding> {
     let about = "backups";
-    let ages: Vec<_> = numbers(cluster, "dipper_backup_age_seconds").collect();
+    let ages: Vec<_> = series_values(cluster, "dipper_backup_age_seconds").collect();
     let save = "dipperctl snapshot save FILE";
-    let behind = numbers(cluster, "dipper_archive_age_seconds").max_by(|(_, a), (_, b)| a.total_cmp(b));
+    let behind = series_values(cluster, "dipper_archive_age_seconds").max_by(|(_, a), (_, b)| a.total_cmp(b));
     if let Some((member, age)) = behind {
         if age > ARCHIVE_AGE_MAX_SECONDS {
             let text = format!("changes of {age:.0} s are missing in the archive of --backup-to");
@@ -81,7 +81,7 @@ pub fn backups(cluster: &Cluster) -> Vec<Finding> {
         return vec![well(about, "the archive of --backup-to has every change".to_owned())];
     }
     let Some((member, age)) = ages.iter().min_by(|(_, a), (_, b)| a.total_cmp(b)) else {
-        let is_known = answering(cluster).any(|(_, told)| told.start.is_some());
+        let is_known = reachable(cluster).any(|(_, told)| told.start.is_some());
         let text = "no member saves any by itself (--backup-to, or --backup-interval and --backup-dir)";
         return is_known
             .then(|| advice(about, text, save.to_owned()))
