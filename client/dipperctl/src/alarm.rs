@@ -1,4 +1,4 @@
-//! alarm list and disarm; and defrag, which an etcd needs and a Dipper answers at once.
+//! `alarm list`, `alarm disarm` and `defrag`. Only etcd needs `defrag`; Dipper responds to it immediately.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use clap::Subcommand;
 use dipper_client::etcdserverpb::{AlarmMember, AlarmResponse};
 
 use crate::{
-    cluster::Asked,
+    cluster::EndpointSelection,
     failure::{Exit, Failure, explain},
     global::Global,
     json,
@@ -15,9 +15,9 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub enum Alarm {
-    /// Lists the alarms that are active
+    /// Lists active alarms
     List,
-    /// Ends them
+    /// Disarms all alarms
     Disarm,
 }
 
@@ -49,10 +49,10 @@ fn print(response: &AlarmResponse, output: Output) -> Result<(), Failure> {
     output.reply(response, |output| output.lines(&lines, &json))
 }
 
-/// Each endpoint by itself, as with etcdctl: a member is busy meanwhile.
-pub async fn defragment(asked: &Asked, global: &Global) -> Result<(), Failure> {
+/// Defragments one endpoint at a time, like etcdctl, because an etcd member is busy while it defragments.
+pub async fn defragment(selection: &EndpointSelection, global: &Global) -> Result<(), Failure> {
     let mut failed = false;
-    for endpoint in asked.endpoints(global).await? {
+    for endpoint in selection.endpoints(global).await? {
         let (client, began) = (global.client_of(&[&endpoint])?, Instant::now());
         match client.defragment().await {
             Ok(_) => {

@@ -1,4 +1,5 @@
-//! Reading what `--backup-to` has written: which clusters and times there are, and what a restore takes from it.
+//! Reads the archive written by `--backup-to`: lists clusters and restorable time ranges, and fetches data for a
+//! restore.
 
 use std::path::Path;
 
@@ -17,7 +18,7 @@ use crate::{
     snapshot::bar,
 };
 
-/// The archive of one cluster. Its calls wait.
+/// A blocking reader for one cluster's archive.
 pub struct Reader {
     archive: Archive,
     cluster: u64,
@@ -34,38 +35,36 @@ fn runtime() -> Result<Runtime, Failure> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }
 
-/// The archive that `--from` names.
-pub fn opened(place: &str) -> Result<Archive, Failure> {
-    if !place.contains("://") && !Path::new(place).is_dir() {
-        return Err(Failure::arguments(format!(
-            "--from {place}: there is no such directory"
-        )));
+/// Opens the archive at the `--from` location.
+pub fn open(location: &str) -> Result<Archive, Failure> {
+    if !location.contains("://") && !Path::new(location).is_dir() {
+        return Err(Failure::arguments(format!("--from {location}: no such directory")));
     }
-    Ok(Archive::at(place)?)
+    Ok(Archive::at(location)?)
 }
 
-/// The id that `--cluster` names, which may be left out where there is only one.
-pub async fn chosen(archive: &Archive, place: &str, cluster: Option<&str>) -> Result<u64, Failure> {
+/// Returns the cluster ID given with `--cluster`. The flag is optional if the archive contains only one cluster.
+pub async fn select_cluster(archive: &Archive, location: &str, cluster: Option<&str>) -> Result<u64, Failure> {
     if let Some(text) = cluster {
         return u64::from_str_radix(text, 16)
-            .map_err(|_| Failure::arguments(format!("--cluster {text}: an id has 16 hexadecimal digits")));
+            .map_err(|_| Failure::arguments(format!("--cluster {text}: expected an ID of 16 hexadecimal digits")));
     }
     match archive.clusters().await?[..] {
         [one] => Ok(one),
-        [] => Err(Failure::new(Exit::Error, format!("there is no archive in {place}"))),
+        [] => Err(Failure::new(Exit::Error, format!("no archive found in {location}"))),
         ref clusters => Err(Failure::arguments(format!(
-            "{place} has {} clusters, since a restored one is another one: name one with --cluster. `dipperctl snapshot list \
-             --from {place}` shows them",
+            "{location} contains {} clusters (each restore creates a new one). Choose one with --cluster; \
+             `dipperctl snapshot list --from {location}` lists them",
             clusters.len()
         ))),
     }
 }
 
 impl Reader {
-    /// `cluster` may be left out where there is only one.
-    pub fn open(place: &str, cluster: Option<&str>) -> Result<Self, Failure> {
-        let (archive, runtime) = (opened(place)?, runtime()?);
-        let cluster = runtime.block_on(chosen(&archive, place, cluster))?;
+    /// Opens one cluster's archive. `cluster` is optional if the archive contains only one.
+    pub fn open(location: &str, cluster: Option<&str>) -> Result<Self, Failure> {
+        let (archive, runtime) = (open(location)?, runtime()?);
+        let cluster = runtime.block_on(select_cluster(&archive, location, cluster))?;
         Ok(Self {
             archive,
             cluster,
@@ -73,7 +72,8 @@ impl Reader {
         })
     }
 
-    /// Copies the snapshot from which a state is made beside `data_dir`. The file goes with what is returned.
+    /// Downloads the base snapshot for a restore up to `until` to a file next to `data_dir`. Dropping the returned
+    /// `NewFile` deletes the file.
     pub fn fetch(&self, until: Until, data_dir: &Path) -> Result<(Snapshot, NewFile), Failure> {
         let found = self.archive.snapshot_before(self.cluster, until);
         let snapshot = self.runtime.block_on(found)?;
@@ -90,7 +90,7 @@ impl Reader {
         Ok((snapshot, file))
     }
 
-    /// Does again what followed a snapshot; how far that went, and when the last change of it was made.
+    /// Replays the changes after `snapshot`. Returns the archive position reached and the time of the last change.
     pub fn replay(
         &self,
         snapshot: &Snapshot,
@@ -108,9 +108,9 @@ impl Reader {
         while let Some(entries) = self.runtime.block_on(changes.next()).map_err(unusable)? {
             let replayed = store.replay(&entries, last_revision);
             replayed.map_err(|error| StartError::new(Cause::DamagedFile, error.to_string()))?;
-            let made = entries.last().and_then(|entry| entry.journal.as_ref());
-            time_ms = made.map_or(time_ms, |journal| journal.time_ms);
-            bar.set_message(format!("replayed until {}", moment::shown(time_ms)));
+            let journal = entries.last().and_then(|entry| entry.journal.as_ref());
+            time_ms = journal.map_or(time_ms, |journal| journal.time_ms);
+            bar.set_message(format!("replayed up to {}", moment::shown(time_ms)));
             bar.tick();
         }
         bar.finish_and_clear();
@@ -118,10 +118,10 @@ impl Reader {
     }
 }
 
-/// `snapshot list`.
-pub fn list(place: &str, global: &Global) -> Result<(), Failure> {
+/// Runs `snapshot list`.
+pub fn list(location: &str, global: &Global) -> Result<(), Failure> {
     let output = global.output()?;
-    let (archive, runtime) = (opened(place)?, runtime()?);
+    let (archive, runtime) = (open(location)?, runtime()?);
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
     for cluster in runtime.block_on(archive.clusters())? {
         for span in runtime.block_on(archive.spans(cluster))? {

@@ -1,4 +1,4 @@
-//! auth enable/disable/status as etcdctl has them.
+//! `auth enable`, `auth disable` and `auth status`, compatible with etcdctl.
 
 use clap::Subcommand;
 use dipper_client::{Client, Error, ServerError};
@@ -37,7 +37,7 @@ impl Auth {
     }
 }
 
-/// Gives the user `root` its role if that is all that is missing.
+/// Enables authentication, first granting the `root` role to the `root` user if that is all that is missing.
 async fn enable(client: &Client) -> Result<(), Error> {
     match client.auth_enable().await {
         Err(error) if error.row() == Some(&ServerError::RootRoleNotExist) => {}

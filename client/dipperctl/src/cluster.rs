@@ -1,4 +1,4 @@
-//! endpoint health/status/hashkv and move-leader: questions to members, one by one.
+//! `endpoint health`, `endpoint status`, `endpoint hashkv` and `move-leader`: commands that address individual members.
 
 use std::time::{Duration, Instant};
 
@@ -19,23 +19,23 @@ use crate::{
 #[derive(Debug, Args)]
 pub struct Endpoint {
     #[command(flatten)]
-    asked: Asked,
+    selection: EndpointSelection,
     #[command(subcommand)]
-    question: Question,
+    query: Query,
 }
 
-/// Who is asked, each by itself.
+/// The choice of endpoints that a command contacts individually.
 #[derive(Debug, Default, Args)]
-pub struct Asked {
-    /// Ask all members of the cluster instead of the given endpoints
+pub struct EndpointSelection {
+    /// Use all members of the cluster instead of --endpoints
     #[arg(long, global = true)]
     cluster: bool,
 }
 
-impl Asked {
+impl EndpointSelection {
     pub async fn endpoints(&self, global: &Global) -> Result<Vec<String>, Failure> {
         if self.cluster {
-            members_of(global).await
+            member_endpoints(global).await
         } else {
             Ok(global.endpoints.clone())
         }
@@ -43,7 +43,7 @@ impl Asked {
 }
 
 #[derive(Debug, Subcommand)]
-enum Question {
+enum Query {
     /// Checks whether a proposal can be committed through each endpoint
     Health,
     /// Prints the status of each endpoint
@@ -59,20 +59,20 @@ enum Question {
 impl Endpoint {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let output = global.output()?;
-        let names = self.asked.endpoints(global).await?;
-        let mut asked = Vec::with_capacity(names.len());
+        let names = self.selection.endpoints(global).await?;
+        let mut clients = Vec::with_capacity(names.len());
         for name in names {
-            asked.push((global.client_of(&[&name])?, name));
+            clients.push((global.client_of(&[&name])?, name));
         }
-        match self.question {
-            Question::Health => health(&asked, output).await,
-            Question::Status => status(&asked, output).await,
-            Question::Hashkv { rev } => hash_kv(&asked, rev, output).await,
+        match self.query {
+            Query::Health => health(&clients, output).await,
+            Query::Status => status(&clients, output).await,
+            Query::Hashkv { rev } => hash_kv(&clients, rev, output).await,
         }
     }
 }
 
-async fn members_of(global: &Global) -> Result<Vec<String>, Failure> {
+async fn member_endpoints(global: &Global) -> Result<Vec<String>, Failure> {
     let list = global.client()?.member_list().await.map_err(|error| {
         Failure::new(
             Exit::Error,
@@ -95,8 +95,8 @@ struct Health {
     error: Option<String>,
 }
 
-async fn health(asked: &[(Client, String)], output: Output) -> Result<(), Failure> {
-    let checks = asked.iter().map(|(client, endpoint)| async move {
+async fn health(clients: &[(Client, String)], output: Output) -> Result<(), Failure> {
+    let checks = clients.iter().map(|(client, endpoint)| async move {
         let start = Instant::now();
         let error = health_error(client).await;
         Health {
@@ -113,7 +113,8 @@ async fn health(asked: &[(Client, String)], output: Output) -> Result<(), Failur
     Ok(())
 }
 
-/// A read that went through consensus proves health, and so does being forbidden to read.
+/// Returns why an endpoint is unhealthy, if it is. It is healthy if a linearizable read succeeds or fails with
+/// "permission denied", and no alarm is active.
 async fn health_error(client: &Client) -> Option<String> {
     match client.get("health").send().await {
         Ok(_) => {}
@@ -169,12 +170,12 @@ fn print_health(checks: &[Health], output: Output) -> Result<(), Failure> {
     output.rows(&["endpoint", "health", "took", "error"], &rows, &json::array(&objects))
 }
 
-/// Asks everyone, prints who answered, and names on standard error who did not.
-async fn status(asked: &[(Client, String)], output: Output) -> Result<(), Failure> {
-    let answers = futures_util::future::join_all(asked.iter().map(|(client, _)| client.status())).await;
+/// Prints the status of each endpoint that responds, and reports the rest on standard error.
+async fn status(clients: &[(Client, String)], output: Output) -> Result<(), Failure> {
+    let responses = futures_util::future::join_all(clients.iter().map(|(client, _)| client.status())).await;
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
-    for ((_, endpoint), answer) in asked.iter().zip(&answers) {
-        match answer {
+    for ((_, endpoint), response) in clients.iter().zip(&responses) {
+        match response {
             Ok(status) => {
                 rows.push(status_row(endpoint, status));
                 let endpoint = json::string(endpoint);
@@ -189,7 +190,7 @@ async fn status(asked: &[(Client, String)], output: Output) -> Result<(), Failur
         }
     }
     output.rows(&STATUS_HEADERS, &rows, &json::array(&objects))?;
-    fail_quietly_if(answers.iter().any(Result::is_err))
+    fail_quietly_if(responses.iter().any(Result::is_err))
 }
 
 const STATUS_HEADERS: [&str; 16] = [
@@ -213,7 +214,7 @@ const STATUS_HEADERS: [&str; 16] = [
 
 fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     let (size, in_use) = (status.db_size.unsigned_abs(), status.db_size_in_use.unsigned_abs());
-    // A member without data has nothing unused.
+    // Avoid dividing by zero for an empty database.
     let unused = (size.saturating_sub(in_use) * 100)
         .checked_div(size)
         .unwrap_or_default();
@@ -239,7 +240,7 @@ fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     ]
 }
 
-/// Exit code 1 without a line: each failure has had its own.
+/// Fails with exit code 1 and no message, because each failure has already been printed.
 fn fail_quietly_if(failed: bool) -> Result<(), Failure> {
     if failed {
         Err(Failure::new(Exit::Error, ""))
@@ -248,11 +249,11 @@ fn fail_quietly_if(failed: bool) -> Result<(), Failure> {
     }
 }
 
-async fn hash_kv(asked: &[(Client, String)], revision: i64, output: Output) -> Result<(), Failure> {
-    let answers = futures_util::future::join_all(asked.iter().map(|(client, _)| client.hash_kv(revision))).await;
+async fn hash_kv(clients: &[(Client, String)], revision: i64, output: Output) -> Result<(), Failure> {
+    let responses = futures_util::future::join_all(clients.iter().map(|(client, _)| client.hash_kv(revision))).await;
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
-    for ((_, endpoint), answer) in asked.iter().zip(&answers) {
-        match answer {
+    for ((_, endpoint), response) in clients.iter().zip(&responses) {
+        match response {
             Ok(hash) => {
                 rows.push(vec![
                     endpoint.clone(),
@@ -271,24 +272,24 @@ async fn hash_kv(asked: &[(Client, String)], revision: i64, output: Output) -> R
         }
     }
     output.rows(&["endpoint", "hash", "hash_revision"], &rows, &json::array(&objects))?;
-    fail_quietly_if(answers.iter().any(Result::is_err))
+    fail_quietly_if(responses.iter().any(Result::is_err))
 }
 
 #[derive(Debug, Args)]
 pub struct MoveLeader {
-    /// ID of the member that shall lead, in hexadecimal
+    /// ID of the new leader, in hexadecimal
     args: Vec<String>,
 }
 
 impl MoveLeader {
-    /// Only the leader takes this call, and only the given endpoints are asked, as with etcdctl.
+    /// Transfers leadership. Only the leader accepts the request, so it must be among `--endpoints`, as with etcdctl.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let [target] = self.args.as_slice() else {
             return Err(Failure::arguments("move-leader command needs 1 argument"));
         };
         let target = parse_u64(target, 16).map_err(Failure::arguments)?;
         let output = global.output()?;
-        let (client, leader) = leader_among(global).await?;
+        let (client, leader) = find_leader_endpoint(global).await?;
         let moved = client.move_leader(target).await?;
         let json = json::Object::new().header(moved.header.as_ref()).end();
         let text = format!("Leadership transferred from {leader:x} to {target:x}");
@@ -296,11 +297,11 @@ impl MoveLeader {
     }
 }
 
-async fn leader_among(global: &Global) -> Result<(Client, u64), Failure> {
+async fn find_leader_endpoint(global: &Global) -> Result<(Client, u64), Failure> {
     for endpoint in &global.endpoints {
         let client = global.client_of(&[endpoint])?;
-        let answer: Result<StatusResponse, Error> = client.status().await;
-        let status = answer?;
+        let response: Result<StatusResponse, Error> = client.status().await;
+        let status = response?;
         if status
             .header
             .as_ref()

@@ -1,4 +1,4 @@
-//! completion: a script for a shell, made of the same definitions that read the arguments.
+//! `completion`: generates a shell completion script from the clap definitions.
 
 use std::io::Write;
 
@@ -9,13 +9,13 @@ use crate::failure::Failure;
 
 #[derive(Debug, Args)]
 pub struct Completion {
-    /// The shell that reads the script
+    /// Shell to generate the script for
     shell: Shell,
 }
 
 impl Completion {
     pub fn run(self, mut command: clap::Command) -> Result<(), Failure> {
-        // Into memory first: clap_complete panics if a reader such as `head` goes away.
+        // Buffer the script, because clap_complete panics if the reader (such as `head`) closes the pipe.
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut command, "dipperctl", &mut script);
         Ok(std::io::stdout().write_all(&script)?)

@@ -1,17 +1,18 @@
-//! `--discovery-srv`: the members to ask, from the SRV records of a domain.
+//! `--discovery-srv`: finds endpoints in a domain's DNS SRV records.
 //!
 //! ```text
 //!   _etcd-client-ssl._tcp.example.com  SRV 0 0 2379 a.example.com   https://a.example.com:2379
 //!   _etcd-client._tcp.example.com      SRV 0 0 2379 b.example.com   http://b.example.com:2379
 //! ```
-//! etcdctl asks its default endpoint where no record is left. That is another cluster, so it is a failure here.
+//! If no usable record remains, etcdctl falls back to its default endpoint. That could be a different cluster, so
+//! dipperctl fails instead.
 
 use clap::{ArgAction, Args};
 use host::{Url, dns::NameServers};
 
 use crate::failure::{Exit, Failure};
 
-// The flags have the names of the fields.
+// The flag names are derived from the field names.
 #[allow(clippy::struct_field_names)]
 #[derive(Clone, Debug, Default, Args)]
 pub struct Discovery {
@@ -32,12 +33,12 @@ impl Discovery {
         self.discovery_srv.as_ref().filter(|domain| !domain.is_empty())
     }
 
-    /// For whom the members' certificates have to be, wherever the records lead.
+    /// Returns the name that server certificates must match, whichever hosts the records point to.
     pub fn server_name(&self) -> Option<&String> {
         self.domain().filter(|_| !self.insecure_discovery)
     }
 
-    /// The endpoints, if there is a domain for them.
+    /// Resolves the endpoints, or returns `None` if `--discovery-srv` is not set.
     pub fn endpoints(&self) -> Result<Option<Vec<String>>, Failure> {
         let Some(domain) = self.domain() else { return Ok(None) };
         let refused = |why: String| Failure::new(Exit::Error, format!("--discovery-srv {domain}: {why}"));
@@ -59,7 +60,7 @@ impl Discovery {
             }
         }
         if endpoints.is_empty() {
-            return Err(refused("no secure endpoint is in its records".to_owned()));
+            return Err(refused("the SRV records contain no secure endpoint".to_owned()));
         }
         Ok(Some(endpoints))
     }

@@ -1,4 +1,5 @@
-//! downgrade: lets an etcd go back to the minor version before. Dipper has none that it could go back to, and says so.
+//! `downgrade`: moves an etcd cluster back to the previous minor version. Dipper has no such version and returns an
+//! error.
 
 use clap::Subcommand;
 use dipper_client::etcdserverpb::downgrade_request::DowngradeAction;
@@ -7,17 +8,17 @@ use crate::{failure::Failure, global::Global, json};
 
 #[derive(Debug, Subcommand)]
 pub enum Downgrade {
-    /// Asks whether the cluster could go back to a version
+    /// Checks whether the cluster can be downgraded to a version
     Validate {
-        /// Such as 3.6
+        /// Target version, such as 3.6
         args: Vec<String>,
     },
-    /// Lets the members be replaced by those of a version
+    /// Starts a downgrade, so that members can be replaced with the target version
     Enable {
-        /// Such as 3.6
+        /// Target version, such as 3.6
         args: Vec<String>,
     },
-    /// Ends that
+    /// Cancels the ongoing downgrade
     Cancel,
 }
 

@@ -1,4 +1,4 @@
-//! Every member of a cluster, each to be asked by itself.
+//! Creates a separate client for each member of a cluster.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,18 +13,19 @@ use crate::{
     global::Global,
 };
 
-/// Who takes longer to say how they are is not well.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// A member that takes longer than this to report its status is considered unhealthy.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub struct One {
+/// A member list entry and a client connected only to that member.
+pub struct MemberClient {
     pub listed: Member,
-    /// Where it is asked; empty if it has told nobody where clients reach it.
+    /// The endpoint that `client` uses; empty if the member advertises no client URL.
     pub endpoint: String,
     pub client: Option<Client>,
 }
 
-impl One {
-    /// Its id, if it has never started.
+impl MemberClient {
+    /// Returns the member's name, or its hexadecimal ID if it has never started.
     pub fn name(&self) -> String {
         if self.listed.name.is_empty() {
             format!("{:x}", self.listed.id)
@@ -34,22 +35,26 @@ impl One {
     }
 }
 
-/// Asks any endpoint for all members: each knows the others, whoever leads.
-pub async fn everyone(global: &Global) -> Result<Vec<One>, Failure> {
+/// Returns a client for each member. The member list is read from any endpoint and needs no leader.
+pub async fn member_clients(global: &Global) -> Result<Vec<MemberClient>, Failure> {
     let request = MemberListRequest { linearizable: false };
     let mut list = global.client()?.member_list_with(request).await.map_err(|error| {
-        let text = format!("no member answers at {}: {}", global.endpoints.join(", "), cause(error));
+        let text = format!(
+            "no member is reachable at {}: {}",
+            global.endpoints.join(", "),
+            cause(error)
+        );
         Failure::new(Exit::Error, text)
     })?;
-    let reached = reached(global).await?;
-    // In the order of their ids nobody finds anything.
+    let reachable = reachable_endpoints(global).await?;
+    // Sort by name, because ID order is meaningless to the user.
     list.members.sort_by(|a, b| a.name.cmp(&b.name));
     let members = list.members.into_iter().map(|listed| {
-        // One that is reached here may be advertised under a name that only other machines know.
-        let endpoint = reached.get(&listed.id).or(listed.client_ur_ls.first()).cloned();
+        // Prefer an endpoint known to work: the advertised host name may resolve only on other machines.
+        let endpoint = reachable.get(&listed.id).or(listed.client_ur_ls.first()).cloned();
         let client = endpoint.as_ref().map(|endpoint| global.client_of(&[endpoint]));
-        Ok(One {
-            client: client.transpose()?.map(|client| client.with_deadline(ANSWER_WITHIN)),
+        Ok(MemberClient {
+            client: client.transpose()?.map(|client| client.with_deadline(RESPONSE_TIMEOUT)),
             endpoint: endpoint.unwrap_or_default(),
             listed,
         })
@@ -57,20 +62,20 @@ pub async fn everyone(global: &Global) -> Result<Vec<One>, Failure> {
     members.collect()
 }
 
-/// Which members answer at the given endpoints.
-async fn reached(global: &Global) -> Result<BTreeMap<u64, String>, Failure> {
+/// Maps the ID of each member that responds at one of `--endpoints` to that endpoint.
+async fn reachable_endpoints(global: &Global) -> Result<BTreeMap<u64, String>, Failure> {
     let mut clients = Vec::new();
     for endpoint in &global.endpoints {
-        clients.push((global.client_of(&[endpoint])?.with_deadline(ANSWER_WITHIN), endpoint));
+        clients.push((global.client_of(&[endpoint])?.with_deadline(RESPONSE_TIMEOUT), endpoint));
     }
-    let asked = clients.iter().map(|(client, endpoint)| async move {
+    let requests = clients.iter().map(|(client, endpoint)| async move {
         let header = client.status().await.ok()?.header?;
         Some((header.member_id, (*endpoint).clone()))
     });
-    Ok(join_all(asked).await.into_iter().flatten().collect())
+    Ok(join_all(requests).await.into_iter().flatten().collect())
 }
 
-/// Why somebody does not answer.
+/// Returns the underlying reason why a request failed.
 pub fn cause(error: Error) -> String {
     match error {
         Error::Timeout { cause } | Error::Unavailable { cause } => cause,

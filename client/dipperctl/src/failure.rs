@@ -1,8 +1,8 @@
-//! How a command ends badly: etcdctl's exit codes and its one line on standard error.
+//! Command failures: etcdctl's exit codes and its one-line message on standard error.
 
 use dipper_client::{Error, ServerError};
 
-/// etcdctl's exit codes (`pkg/cobrautl`): scripts test for them.
+/// etcdctl's exit codes (`pkg/cobrautl`), which scripts depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     Error = 1,
@@ -14,7 +14,7 @@ pub enum Exit {
     BadArguments = 128,
 }
 
-/// Printed as `Error: <message>`; an empty message prints nothing.
+/// A command failure, printed as `Error: <message>`. An empty message prints nothing.
 #[derive(Debug)]
 pub struct Failure {
     pub exit: Exit,
@@ -40,7 +40,7 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        // etcdctl logs in while it connects.
+        // etcdctl authenticates while connecting, so it reports a failed login as a connection error.
         let exit = match error.row() {
             Some(ServerError::AuthFailed) => Exit::BadConnection,
             _ => Exit::Error,
@@ -55,10 +55,10 @@ impl From<std::io::Error> for Failure {
     }
 }
 
-/// The text of an error as etcdctl has it; a deadline is all that etcdctl says about one.
+/// Returns etcdctl's text for an error. For timeouts and unreachable members that is only "context deadline exceeded".
 pub fn explain(error: &Error) -> String {
     match error {
-        // Waiting does not help against a wrong file.
+        // Show certificate errors, because waiting longer would not fix them.
         Error::Timeout { cause } | Error::Unavailable { cause } if cause.contains("ertificate") => cause.clone(),
         Error::Timeout { .. } | Error::Unavailable { .. } => "context deadline exceeded".to_owned(),
         other => other.to_string(),

@@ -1,5 +1,4 @@
-//! The flags that every command takes, with etcdctl's names, defaults and `ETCDCTL_*` variables, and the
-//! client that they describe.
+//! Global flags, with etcdctl's names, defaults and `ETCDCTL_*` variables, and the client built from them.
 
 use std::{cell::OnceCell, fs, io::Write, time::Duration};
 
@@ -17,8 +16,8 @@ use crate::{
 /// etcdctl's default.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Flags before or after any command.
-#[allow(clippy::struct_excessive_bools)] // etcdctl's, as they are.
+/// Flags accepted before or after any command.
+#[allow(clippy::struct_excessive_bools)] // These mirror etcdctl's flags.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
     /// gRPC endpoints
@@ -38,25 +37,26 @@ pub struct Global {
     /// Print byte strings as hex encoded strings
     #[arg(long, env = "ETCDCTL_HEX", global = true)]
     hex: bool,
-    /// How long one attempt to connect may take
+    /// Timeout for each connection attempt
     #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", default_value = "2s", value_parser = duration, global = true)]
     dial_timeout: Duration,
-    /// How long a command may take [default: 5s] (watch, lock, elect and keep-alive have no limit, snapshot save has none by default)
+    /// Command timeout [default: 5s] (does not apply to watch, lock, elect and keep-alive; applies to snapshot save
+    /// only if set)
     #[arg(long, env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = duration, global = true)]
     pub command_timeout: Option<Duration>,
-    /// How often a connection in use is pinged; etcd allows no less than 5s
+    /// Interval between keepalive pings on an active connection; etcd requires at least 5s
     #[arg(long, env = "ETCDCTL_KEEPALIVE_TIME", default_value = "6s", value_parser = duration, global = true)]
     keepalive_time: Duration,
-    /// How long a ping may stay unanswered
+    /// Timeout for the response to a keepalive ping
     #[arg(long, env = "ETCDCTL_KEEPALIVE_TIMEOUT", default_value = "6s", value_parser = duration, global = true)]
     keepalive_timeout: Duration,
-    /// The largest request that is sent, in bytes (0: what the member takes)
+    /// Maximum request size in bytes (0: only the server's limit applies)
     #[arg(long, env = "ETCDCTL_MAX_REQUEST_BYTES", default_value_t = 0, global = true)]
     max_request_bytes: usize,
-    /// The largest reply that is printed, in bytes (0: any)
+    /// Maximum response size in bytes (0: unlimited)
     #[arg(long, env = "ETCDCTL_MAX_RECV_BYTES", default_value_t = 0, global = true)]
     max_recv_bytes: usize,
-    /// Username[:password] for authentication (the password is asked for if it is not given)
+    /// Username[:password] for authentication (prompts for the password if omitted)
     #[arg(long, env = "ETCDCTL_USER", hide_env_values = true, global = true)]
     user: Option<Secret>,
     /// Password for authentication (if this option is used, --user option shouldn't include password)
@@ -95,22 +95,22 @@ pub struct Global {
     /// Skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)
     #[arg(long, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", global = true)]
     insecure_skip_tls_verify: bool,
-    /// Disable transport security for client connections that name no scheme
+    /// Disable transport security for endpoints without a URL scheme
     #[arg(long, env = "ETCDCTL_INSECURE_TRANSPORT", default_value_t = true, default_missing_value = "true",
         num_args = 0..=1, require_equals = true, action = ArgAction::Set, global = true)]
     insecure_transport: bool,
-    /// Accepted for etcdctl's sake; there is nothing more to print
+    /// Accepted for etcdctl compatibility; has no effect
     #[arg(long, env = "ETCDCTL_DEBUG", global = true)]
     debug: bool,
-    /// The password that was typed.
+    /// The password entered at the prompt.
     #[arg(skip)]
-    typed: OnceCell<Secret>,
+    prompted_password: OnceCell<Secret>,
 }
 
-/// What another cluster than the one that a command is about is shown.
+/// TLS settings and credentials for the destination cluster of `make-mirror`, `follow` and `move`.
 #[derive(Debug, Args)]
 pub struct Destination {
-    // Each has an id of its own: under its field's name it would take the place of the source's flag.
+    // Each flag needs an explicit id. The default id, the field name, would collide with the source's global flag.
     /// Verify the destination's certificates using this CA bundle
     #[arg(
         long = "dest-cacert",
@@ -125,21 +125,21 @@ pub struct Destination {
     /// Identify this client at the destination using this TLS key file
     #[arg(long = "dest-key", id = "dest-key", default_value = "", hide_default_value = true)]
     key: String,
-    /// Disable transport security for a destination that names no scheme
+    /// Disable transport security for destination endpoints without a URL scheme
     #[arg(long = "dest-insecure-transport", id = "dest-insecure-transport", default_value_t = true, default_missing_value = "true", num_args = 0..=1,
         require_equals = true, action = ArgAction::Set)]
     insecure_transport: bool,
-    /// Username[:password] at the destination (the password is asked for if it is not given)
+    /// Username[:password] for the destination (prompts for the password if omitted)
     #[arg(long = "dest-user", id = "dest-user")]
     user: Option<Secret>,
-    /// Password at the destination (if this option is used, --dest-user shouldn't include a password)
+    /// Password for the destination (if this option is used, --dest-user shouldn't include a password)
     #[arg(long = "dest-password", id = "dest-password")]
     password: Option<Secret>,
 }
 
 impl Global {
-    /// The same for another cluster, which trusts nobody because this one does.
-    pub fn at(&self, endpoints: &str, destination: Destination) -> Result<Self, Failure> {
+    /// Returns these settings for a destination cluster. It inherits no credentials or TLS trust from the source.
+    pub fn for_destination(&self, endpoints: &str, destination: Destination) -> Result<Self, Failure> {
         let is_missing = |user: &Secret| destination.password.is_none() && user.name_and_password().1.is_none();
         let password = if destination.user.as_ref().is_some_and(is_missing) {
             Some(Secret(secret::ask("Destination Password: ")?))
@@ -157,30 +157,30 @@ impl Global {
             password,
             auth_jwt_token: None,
             discovery: Discovery::default(),
-            typed: OnceCell::new(),
+            prompted_password: OnceCell::new(),
             ..self.clone()
         })
     }
 
-    /// The same with the endpoints that `--discovery-srv` finds, if it is given.
-    pub fn discovered(mut self) -> Result<Self, Failure> {
+    /// Replaces the endpoints with those found through `--discovery-srv`, if that flag is set.
+    pub fn with_discovered_endpoints(mut self) -> Result<Self, Failure> {
         if let Some(endpoints) = self.discovery.endpoints()? {
             self.endpoints = endpoints;
         }
         Ok(self)
     }
 
-    /// Refuses a request that `--max-request-bytes` forbids.
+    /// Rejects a request larger than `--max-request-bytes`.
     pub fn check_request(&self, request: &impl Message) -> Result<(), Failure> {
-        within("trying to send message", request, self.max_request_bytes)
+        check_message_size("trying to send message", request, self.max_request_bytes)
     }
 
-    /// A client of the given endpoints; it connects with its first call.
+    /// Returns a client for `--endpoints`. It connects on its first request.
     pub fn client(&self) -> Result<Client, Failure> {
         self.client_of(&self.endpoints)
     }
 
-    /// A client of these endpoints instead.
+    /// Returns a client for `endpoints` instead of `--endpoints`.
     pub fn client_of<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<Client, Failure> {
         let builder = self
             .credentials(endpoints)?
@@ -189,10 +189,10 @@ impl Global {
         builder.lazy().map_err(|error| Failure::arguments(error.to_string()))
     }
 
-    /// A client that shows these endpoints what it was given to show, and does not know them yet.
+    /// Returns a builder with the credentials and TLS settings for `endpoints`. The caller adds the endpoints.
     pub fn credentials<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder();
-        let builder = match (self.asker()?, &self.auth_jwt_token) {
+        let builder = match (self.user_and_password()?, &self.auth_jwt_token) {
             (_, Some(token)) => builder.token(&token.0),
             (Some((name, password)), None) => builder.user(name, password),
             (None, None) => builder,
@@ -203,7 +203,7 @@ impl Global {
         })
     }
 
-    /// On which terms TLS is talked, if it is asked for at all.
+    /// Returns the TLS configuration, or `None` if neither a flag nor an endpoint's scheme calls for TLS.
     fn tls<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<Option<Tls>, Failure> {
         let is_given = |file: &String| !file.is_empty();
         let read = |flag: &str, file: &String| {
@@ -239,23 +239,28 @@ impl Global {
         tls.map(Some).map_err(|error| Failure::arguments(why(error)))
     }
 
-    /// The user's name and password.
-    fn asker(&self) -> Result<Option<(&str, &str)>, Failure> {
+    /// Returns the user name and password, prompting for the password if necessary.
+    fn user_and_password(&self) -> Result<Option<(&str, &str)>, Failure> {
         let Some(user) = self.user.as_ref().filter(|user| !user.0.is_empty()) else {
             return Ok(None);
         };
-        let asked = match (&self.password, user.name_and_password()) {
+        let credentials = match (&self.password, user.name_and_password()) {
             (Some(password), _) if !password.0.is_empty() => (user.0.as_str(), password.0.as_str()),
             (_, (name, Some(password))) => (name, password),
             (_, (name, None)) => {
-                // Once, however many clients there are.
-                if self.typed.get().is_none() {
-                    drop(self.typed.set(Secret(secret::ask("Password: ")?)));
+                // Prompt only once, even if the command creates several clients.
+                if self.prompted_password.get().is_none() {
+                    drop(self.prompted_password.set(Secret(secret::ask("Password: ")?)));
                 }
-                (name, self.typed.get().map_or("", |typed| &typed.0))
+                (
+                    name,
+                    self.prompted_password
+                        .get()
+                        .map_or("", |prompted_password| &prompted_password.0),
+                )
             }
         };
-        Ok(Some(asked))
+        Ok(Some(credentials))
     }
 
     pub fn options(&self) -> ConnectOptions {
@@ -264,13 +269,13 @@ impl Global {
             connect_timeout: self.dial_timeout,
             keepalive_interval: self.keepalive_time,
             keepalive_timeout: self.keepalive_timeout,
-            // A user who names endpoints wants these asked, not the leader behind them.
+            // Send writes to the endpoints that the user named, instead of routing them to the leader.
             writes: Writes::ToEndpoints,
             ..Default::default()
         }
     }
 
-    /// The printer for `--write-out` and `--hex`.
+    /// Returns the printer configured by `--write-out` and `--hex`.
     pub fn output(&self) -> Result<Output, Failure> {
         let format = match self.write_out.as_str() {
             "simple" => Format::Simple,
@@ -289,7 +294,7 @@ impl Global {
     }
 }
 
-/// `options`: the flags before or after any command.
+/// Prints the global flags, for the `options` command.
 pub fn show(command: &clap::Command) -> Result<(), Failure> {
     let flags = command.get_arguments().filter(|flag| flag.is_global_set()).cloned();
     let mut shown = clap::Command::new("dipperctl")
@@ -299,17 +304,17 @@ pub fn show(command: &clap::Command) -> Result<(), Failure> {
     Ok(std::io::stdout().write_all(shown.render_help().to_string().as_bytes())?)
 }
 
-/// gRPC's complaint about a message that is larger than `max`; 0 is no limit.
-pub fn within(doing: &str, message: &impl Message, max: usize) -> Result<(), Failure> {
+/// Fails with gRPC's error text if `message` is larger than `max` bytes. A `max` of 0 means unlimited.
+pub fn check_message_size(action: &str, message: &impl Message, max: usize) -> Result<(), Failure> {
     let length = message.encoded_len();
     if max == 0 || length <= max {
         return Ok(());
     }
-    let text = format!("rpc error: code = ResourceExhausted desc = {doing} larger than max ({length} vs. {max})");
+    let text = format!("rpc error: code = ResourceExhausted desc = {action} larger than max ({length} vs. {max})");
     Err(Failure::new(Exit::Error, text))
 }
 
-/// Go's durations with one unit or several: `500ms`, `2s`, `1m30s`.
+/// Parses a Go duration with one or more units: `500ms`, `2s`, `1m30s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let bad = || format!("time: invalid duration {text:?}");
     let mut total = 0.0;
@@ -340,12 +345,12 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Go's complaint about a number, word for word.
+/// Parses a signed integer. Errors have the exact text of Go's `strconv`.
 pub fn parse_i64(text: &str, radix: u32) -> Result<i64, String> {
     i64::from_str_radix(text, radix).map_err(|error| go_parse_error("ParseInt", text, &error))
 }
 
-/// As [`parse_i64`], without a sign.
+/// Like [`parse_i64`], for unsigned integers.
 pub fn parse_u64(text: &str, radix: u32) -> Result<u64, String> {
     u64::from_str_radix(text, radix).map_err(|error| go_parse_error("ParseUint", text, &error))
 }
@@ -364,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_as_go_reads_them() {
+    fn parses_go_durations() {
         assert_eq!(duration("1m30s"), Ok(Duration::from_secs(90)));
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
         for bad in ["", "5", "s", "5 s", "5x"] {

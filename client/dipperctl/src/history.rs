@@ -1,4 +1,4 @@
-//! `history`: who changed a key and when, and what differs. For many keys: what happened to them, in order.
+//! `history`: shows who changed a key and when, with a diff. With `--prefix`, lists the changes to many keys in order.
 
 use std::{ffi::OsString, fmt::Write as _, time::Duration};
 
@@ -21,22 +21,23 @@ use crate::{
     quote::quoted,
 };
 
-/// Lines around those that differ.
-const CONTEXT: usize = 2;
-/// Texts that differ everywhere take longer than the difference is worth.
-const COMPARED_FOR: Duration = Duration::from_millis(200);
+/// Number of unchanged lines shown around each change.
+const DIFF_CONTEXT_LINES: usize = 2;
+/// Time limit for computing a diff, which is slow and of little use for completely different texts.
+const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 pub struct History {
-    /// The key
+    /// Key, or key prefix with --prefix
     args: Vec<OsString>,
-    /// Show the changes of all keys that begin so
+    /// Show changes to all keys with this prefix
     #[arg(long)]
     prefix: bool,
-    /// Only changes since a time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    /// Show only changes since this time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is
+    /// given)
     #[arg(long)]
     since: Option<String>,
-    /// How many changes of a key are shown, the last ones
+    /// Number of most recent changes to show for a single key
     #[arg(long, default_value_t = 10)]
     limit: u32,
 }
@@ -58,33 +59,33 @@ impl History {
             prefix,
             from_key: false,
         };
-        let (key, range_end) = range.pair("history command needs one key")?;
+        let (key, range_end) = range.into_bounds("history command needs one key")?;
         let client = global.client()?;
         if prefix {
-            return of_range(&client, (key, range_end), since, format).await;
+            return print_range_history(&client, (key, range_end), since, format).await;
         }
         let mut changes = last_changes(&client, key, self.limit.max(1)).await?;
         changes.retain(|change| since.is_none_or(|since| change.time_ms >= since));
         for change in changes.iter().rev() {
             match format {
                 Format::Json => print_line(&as_json(change))?,
-                _ => print_line(&format!("{}\n{}", headline(change), difference(change)))?,
+                _ => print_line(&format!("{}\n{}", headline(change), diff(change)))?,
             }
         }
         Ok(())
     }
 }
 
-/// So many, the latest first. Large values come a few at a time.
+/// Returns up to `limit` changes to `key`, newest first. Large values may take several requests.
 async fn last_changes(client: &Client, key: Bytes, limit: u32) -> Result<Vec<Change>, Failure> {
     let mut changes: Vec<Change> = Vec::new();
     loop {
         let request = KeyHistoryRequest {
             key: key.clone(),
-            before_revision: changes.last().map_or(0, |change| now(change).mod_revision),
+            before_revision: changes.last().map_or(0, |change| current_kv(change).mod_revision),
             count: limit - changes.len() as u32,
         };
-        let page = client.key_history(&request).await.map_err(explained)?;
+        let page = client.key_history(&request).await.map_err(explain_unsupported)?;
         changes.extend(page.changes);
         if !page.more || changes.len() as u32 >= limit {
             return Ok(changes);
@@ -92,16 +93,16 @@ async fn last_changes(client: &Client, key: Bytes, limit: u32) -> Result<Vec<Cha
     }
 }
 
-/// A line for each change.
-async fn of_range(
+/// Prints one line for each change in a key range.
+async fn print_range_history(
     client: &Client,
     (key, range_end): (Bytes, Bytes),
     since: Option<u64>,
     format: Format,
 ) -> Result<(), Failure> {
     let mut from_revision = match since {
-        // What was made at that time is not since then.
-        Some(since) => client.revision_at(since).await.map_err(explained)?.revision,
+        // This revision may be older than `since`; `is_wanted` below filters it out.
+        Some(since) => client.revision_at(since).await.map_err(explain_unsupported)?.revision,
         None => 0,
     };
     loop {
@@ -110,12 +111,12 @@ async fn of_range(
             range_end: range_end.clone(),
             from_revision,
         };
-        let page = client.range_history(&request).await.map_err(explained)?;
+        let page = client.range_history(&request).await.map_err(explain_unsupported)?;
         let is_wanted = |change: &&Change| since.is_none_or(|since| change.time_ms >= since);
         for change in page.changes.iter().filter(is_wanted) {
             match format {
                 Format::Json => print_line(&as_json(change))?,
-                _ => print_line(&format!("{} {}", headline(change), quoted(&now(change).key)))?,
+                _ => print_line(&format!("{} {}", headline(change), quoted(&current_kv(change).key)))?,
             }
         }
         if page.next_revision == 0 {
@@ -125,23 +126,23 @@ async fn of_range(
     }
 }
 
-/// What an etcd does not know.
-pub fn explained(error: Error) -> Failure {
+/// Converts an error, explaining that `Unimplemented` means the server has no history API (etcd, for example).
+pub fn explain_unsupported(error: Error) -> Failure {
     match &error {
         Error::Server { code, .. } if *code == Code::Unimplemented => Failure::new(
             Exit::BadFeature,
-            "this cluster does not know who changed its keys: only Dipper does, from version 0.2 on",
+            "this cluster does not record key history: that requires Dipper 0.2 or later",
         ),
         _ => error.into(),
     }
 }
 
-fn now(change: &Change) -> KeyValue {
+fn current_kv(change: &Change) -> KeyValue {
     let event = change.event.as_ref();
     event.and_then(|event| event.kv.clone()).unwrap_or_default()
 }
 
-fn before(change: &Change) -> Option<&KeyValue> {
+fn previous_kv(change: &Change) -> Option<&KeyValue> {
     change.event.as_ref()?.prev_kv.as_ref()
 }
 
@@ -150,42 +151,42 @@ fn is_delete(change: &Change) -> bool {
     event.is_some_and(|event| event.r#type() == EventType::Delete)
 }
 
-/// When, and who did what.
+/// Formats the time, revision, action and author of a change.
 fn headline(change: &Change) -> String {
     let time = match change.time_ms {
         0 => "at an unknown time".to_owned(),
         ms => moment::shown(ms),
     };
-    let did = match (is_delete(change), change.is_expiry) {
-        (true, true) => "deleted with its lease, whose time was over".to_owned(),
+    let action = match (is_delete(change), change.is_expiry) {
+        (true, true) => "deleted (lease expired)".to_owned(),
         (true, false) => "deleted".to_owned(),
         (false, _) => "put".to_owned(),
     };
     let by = match &change.user[..] {
         [] => String::new(),
-        user => format!(" by {}", plain(&String::from_utf8_lossy(user))),
+        user => format!(" by {}", escape_control(&String::from_utf8_lossy(user))),
     };
     let from = match change.client.as_str() {
         "" => String::new(),
-        client => format!(" from {}", plain(client)),
+        client => format!(" from {}", escape_control(client)),
     };
-    format!("{time} revision {} {did}{by}{from}", now(change).mod_revision)
+    format!("{time} revision {} {action}{by}{from}", current_kv(change).mod_revision)
 }
 
-/// What a value became, line by line; those of JSON as people write it.
-fn difference(change: &Change) -> String {
-    let now = now(change);
-    let old = before(change).map_or(&[][..], |before| &before.value);
-    let (Some(old), Some(new)) = (lines(old), lines(&now.value)) else {
-        return format!("  {} bytes, which are no text, became {}\n", old.len(), now.value.len());
+/// Returns a line diff of the old and new values. JSON is pretty-printed first.
+fn diff(change: &Change) -> String {
+    let current = current_kv(change);
+    let old = previous_kv(change).map_or(&[][..], |kv| &kv.value);
+    let (Some(old), Some(new)) = (diffable_text(old), diffable_text(&current.value)) else {
+        return format!("  binary value: {} -> {} bytes\n", old.len(), current.value.len());
     };
-    let difference = TextDiff::configure()
-        .timeout(COMPARED_FOR)
+    let diff = TextDiff::configure()
+        .timeout(DIFF_TIMEOUT)
         .diff_lines(old.as_str(), new.as_str());
     let mut shown = String::new();
-    for (number, hunk) in difference
+    for (number, hunk) in diff
         .unified_diff()
-        .context_radius(CONTEXT)
+        .context_radius(DIFF_CONTEXT_LINES)
         .iter_hunks()
         .enumerate()
     {
@@ -193,18 +194,18 @@ fn difference(change: &Change) -> String {
             shown.push_str("  ...\n");
         }
         for line in hunk.iter_changes() {
-            let text = plain(line.value().trim_end_matches('\n'));
-            writeln!(shown, "{} {text}", line.tag()).expect("a String takes everything");
+            let text = escape_control(line.value().trim_end_matches('\n'));
+            writeln!(shown, "{} {text}", line.tag()).expect("writing to a String cannot fail");
         }
     }
     if shown.is_empty() {
-        shown.push_str("  the same value\n");
+        shown.push_str("  value unchanged\n");
     }
     shown
 }
 
-/// A value as text that ends each line, if it is one.
-fn lines(value: &[u8]) -> Option<String> {
+/// Returns the value as newline-terminated text, with JSON pretty-printed, or `None` if it is binary.
+fn diffable_text(value: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
     let is_structure = |json: &serde_json::Value| json.is_object() || json.is_array();
     let json = serde_json::from_str(text).ok().filter(is_structure);
@@ -216,8 +217,8 @@ fn lines(value: &[u8]) -> Option<String> {
     Some(text)
 }
 
-/// Without what a terminal would obey.
-fn plain(text: &str) -> String {
+/// Escapes control characters, which a terminal would interpret.
+fn escape_control(text: &str) -> String {
     let shown = |char: char| {
         if char.is_control() && char != '\t' {
             char.escape_default().to_string()
@@ -230,7 +231,7 @@ fn plain(text: &str) -> String {
 
 fn as_json(change: &Change) -> String {
     json::Object::new()
-        .raw("revision", now(change).mod_revision)
+        .raw("revision", current_kv(change).mod_revision)
         .some(
             "time",
             (change.time_ms > 0).then(|| json::string(&moment::shown(change.time_ms))),
@@ -239,8 +240,8 @@ fn as_json(change: &Change) -> String {
         .text("user", &String::from_utf8_lossy(&change.user))
         .text("client", &change.client)
         .number("expired", change.is_expiry)
-        .raw("kv", json::key_value(&now(change)))
-        .some("prev_kv", before(change).map(json::key_value))
+        .raw("kv", json::key_value(&current_kv(change)))
+        .some("prev_kv", previous_kv(change).map(json::key_value))
         .end()
 }
 
@@ -276,26 +277,23 @@ mod tests {
     }
 
     #[test]
-    fn says_who_and_what_differs() {
+    fn shows_author_and_json_diff() {
         let change = change(Some(br#"{"a":1,"b":2}"#), Some(br#"{"a":1,"b":3}"#));
         assert_eq!(
             headline(&change),
             "2025-12-20T10:00:00.000Z revision 7 put by ann from 10.0.0.7"
         );
-        assert_eq!(
-            difference(&change),
-            "  {\n    \"a\": 1,\n-   \"b\": 2\n+   \"b\": 3\n  }\n"
-        );
+        assert_eq!(diff(&change), "  {\n    \"a\": 1,\n-   \"b\": 2\n+   \"b\": 3\n  }\n");
     }
 
     #[test]
-    fn text_stays_text_and_bytes_are_counted() {
-        assert_eq!(difference(&change(None, Some(b"\x1b[2J"))), "+ \\u{1b}[2J\n");
+    fn diff_escapes_text_and_summarizes_binary_values() {
+        assert_eq!(diff(&change(None, Some(b"\x1b[2J"))), "+ \\u{1b}[2J\n");
         assert_eq!(
-            difference(&change(Some(b"\xff"), Some(b"\0\0"))),
-            "  1 bytes, which are no text, became 2\n"
+            diff(&change(Some(b"\xff"), Some(b"\0\0"))),
+            "  binary value: 1 -> 2 bytes\n"
         );
-        assert_eq!(difference(&change(Some(b"gone\r\n"), None)), "- gone\\r\n");
-        assert_eq!(difference(&change(Some(b"a"), Some(b"a"))), "  the same value\n");
+        assert_eq!(diff(&change(Some(b"gone\r\n"), None)), "- gone\\r\n");
+        assert_eq!(diff(&change(Some(b"a"), Some(b"a"))), "  value unchanged\n");
     }
 }

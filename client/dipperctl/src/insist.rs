@@ -1,4 +1,4 @@
-//! Calls of commands that run for long, and outlast a cluster that is away.
+//! Retries for long-running commands that must survive a cluster outage.
 
 use std::{mem, time::Duration};
 
@@ -6,26 +6,26 @@ use dipper_client::{Client, Code, Error, ServerError};
 
 use crate::failure::explain;
 
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Calls a cluster until it answers. The call may be done twice.
-pub async fn insist<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Result<T, Error>) -> Result<T, Error> {
-    let mut was_told = false;
+/// Retries `call` until it succeeds or fails permanently. It may be executed more than once, so it must be idempotent.
+pub async fn retry<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Result<T, Error>) -> Result<T, Error> {
+    let mut has_warned = false;
     loop {
         match call(client).await {
-            Err(error) if passes(&error) => {
-                if !mem::replace(&mut was_told, true) {
+            Err(error) if is_transient(&error) => {
+                if !mem::replace(&mut has_warned, true) {
                     let endpoints = client.endpoints().collect::<Vec<_>>().join(",");
-                    eprintln!("{endpoints} does not answer, and is asked again: {}", explain(&error));
+                    eprintln!("{endpoints} is unavailable, retrying: {}", explain(&error));
                 }
-                tokio::time::sleep(TRY_AGAIN_AFTER).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            answered => return answered,
+            result => return result,
         }
     }
 }
 
-fn passes(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     match error {
         Error::Unavailable { .. } | Error::Timeout { .. } | Error::UnknownOutcome { .. } => true,
         Error::Server { code, row, .. } => {

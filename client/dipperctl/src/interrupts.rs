@@ -1,10 +1,10 @@
-//! Signals, for commands that have something to take back before they end.
+//! Signal handling for commands that must clean up before they exit.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
-/// SIGINT and SIGTERM: from when this is made they end nothing by themselves.
+/// A listener for SIGINT and SIGTERM. Once it has been created, these signals no longer terminate the process.
 pub struct Interrupts {
     interrupt: Signal,
     terminate: Signal,

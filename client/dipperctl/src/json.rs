@@ -1,8 +1,8 @@
-//! JSON as Go's `encoding/json` writes the protobuf structs: fields in the order of the message, numbers as
-//! numbers, bytes in base64, zero values left out.
+//! Encodes responses the way Go's `encoding/json` encodes the protobuf structs: fields in message order, integers as
+//! JSON numbers, bytes in base64, and zero values omitted.
 //!
-//! Written by hand because the order and the omissions are the format: scripts compare these lines. Not
-//! here: which command prints what (`output`).
+//! The encoding is written out explicitly because scripts compare the output, including field order and omissions.
+//! `output` decides what each command prints.
 
 use std::fmt::{Display, Write};
 
@@ -15,7 +15,7 @@ use dipper_client::{
     mvccpb::{Event, KeyValue},
 };
 
-/// An object that is being written.
+/// A builder for a JSON object.
 #[derive(Debug)]
 pub struct Object {
     text: String,
@@ -26,14 +26,14 @@ impl Object {
         Self { text: "{".to_owned() }
     }
 
-    /// A field whose value is JSON already.
+    /// Adds a field whose value is already JSON.
     pub fn raw(mut self, name: &str, json: impl Display) -> Self {
         let comma = if self.text.len() > 1 { "," } else { "" };
-        write!(self.text, "{comma}\"{name}\":{json}").expect("a String takes everything");
+        write!(self.text, "{comma}\"{name}\":{json}").expect("writing to a String cannot fail");
         self
     }
 
-    /// A field that is left out when `json` is `None`.
+    /// Adds a field unless `json` is `None`.
     pub fn some(self, name: &str, json: Option<impl Display>) -> Self {
         match json {
             Some(json) => self.raw(name, json),
@@ -41,28 +41,28 @@ impl Object {
         }
     }
 
-    /// A number or bool that is left out when it is zero.
+    /// Adds a number or bool unless it is zero or false.
     pub fn number<N: Display + Default + PartialEq>(self, name: &str, value: N) -> Self {
         let given = (value != N::default()).then_some(value);
         self.some(name, given)
     }
 
-    /// A text that is left out when it is empty.
+    /// Adds a string unless it is empty.
     pub fn text(self, name: &str, value: &str) -> Self {
         self.some(name, (!value.is_empty()).then(|| string(value)))
     }
 
-    /// Bytes that are left out when there are none.
+    /// Adds base64-encoded bytes unless they are empty.
     pub fn bytes(self, name: &str, value: &[u8]) -> Self {
         self.some(name, (!value.is_empty()).then(|| base64(value)))
     }
 
-    /// A list that is left out when it is empty.
+    /// Adds an array unless it is empty.
     pub fn list(self, name: &str, items: &[String]) -> Self {
         self.some(name, (!items.is_empty()).then(|| array(items)))
     }
 
-    /// The fields of a header, where Go embeds it in the response.
+    /// Adds the header's fields inline, for responses in which Go embeds the header.
     pub fn header_fields(self, header: Option<&ResponseHeader>) -> Self {
         let header = header.copied().unwrap_or_default();
         self.number("cluster_id", header.cluster_id)
@@ -71,7 +71,7 @@ impl Object {
             .number("raft_term", header.raft_term)
     }
 
-    /// The usual first field.
+    /// Adds the `header` field, which comes first in most responses.
     pub fn header(self, header: Option<&ResponseHeader>) -> Self {
         self.some(
             "header",
@@ -89,7 +89,7 @@ pub fn array(items: &[String]) -> String {
     format!("[{}]", items.join(","))
 }
 
-/// A JSON string with Go's escapes: it is careful about HTML.
+/// Encodes a JSON string with Go's escaping, which also covers the HTML characters `<`, `>` and `&`.
 pub fn string(text: &str) -> String {
     let mut out = String::from("\"");
     for char in text.chars() {
@@ -100,7 +100,7 @@ pub fn string(text: &str) -> String {
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' | '\0'..' ' => {
-                write!(out, "\\u{:04x}", char as u32).expect("a String takes everything");
+                write!(out, "\\u{:04x}", char as u32).expect("writing to a String cannot fail");
             }
             char => out.push(char),
         }
@@ -109,7 +109,7 @@ pub fn string(text: &str) -> String {
     out
 }
 
-/// Bytes as a JSON string.
+/// Encodes bytes as a base64 JSON string.
 pub fn base64(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::from("\"");
@@ -172,7 +172,7 @@ pub fn txn(response: &TxnResponse) -> String {
         .end()
 }
 
-/// Go keeps a oneof in an interface field `Response`; the names within are those of etcd from 3.5 on.
+/// Encodes one transaction result. Go stores the oneof in a field `Response`; the inner names are those of etcd 3.5+.
 fn response_op(op: &ResponseOp) -> String {
     let inner = match &op.response {
         Some(Response::ResponseRange(response)) => Object::new().raw("response_range", range(response)).end(),
@@ -194,7 +194,7 @@ pub fn event(event: &Event) -> String {
         .end()
 }
 
-/// A watch response; Go's client has its own struct for it, with capitals and without omissions.
+/// Encodes a watch response. The Go client has its own struct for it, with capitalized names and no omitted fields.
 pub fn watch(header: &ResponseHeader, events: &[Event], compact_revision: i64, canceled: bool) -> String {
     let events: Vec<_> = events.iter().map(event).collect();
     Object::new()
@@ -217,7 +217,7 @@ fn member(member: &Member) -> String {
         .end()
 }
 
-/// The answer to a question about members, or to a change of them; `added` is the new one.
+/// Encodes the response to a member list or a membership change. `added` is the new member, if any.
 pub fn members(header: Option<&ResponseHeader>, added: Option<&Member>, members: &[Member]) -> String {
     let members: Vec<_> = members.iter().map(member).collect();
     Object::new()
@@ -227,12 +227,12 @@ pub fn members(header: Option<&ResponseHeader>, added: Option<&Member>, members:
         .end()
 }
 
-/// The answer to a change that has nothing to tell.
+/// Encodes a response that has only a header.
 pub fn header_only(header: Option<&ResponseHeader>) -> String {
     Object::new().header(header).end()
 }
 
-/// A list of users or of roles.
+/// Encodes a list of user or role names.
 pub fn names(header: Option<&ResponseHeader>, name: &str, names: &[String]) -> String {
     let names: Vec<_> = names.iter().map(|name| string(name)).collect();
     Object::new().header(header).list(name, &names).end()

@@ -1,5 +1,5 @@
-//! put, get, del and compaction. The same arguments appear as lines of a transaction, so turning them into
-//! a request is separate from sending it.
+//! `put`, `get`, `del` and `compaction`. Building a request is separate from sending it, because `txn` parses the same
+//! arguments from its input lines.
 
 use std::{
     ffi::OsString,
@@ -26,12 +26,12 @@ use crate::{
     quote::quoted,
 };
 
-/// How long a range delete without `--range` waits for second thoughts.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
+/// Time that a range delete without `--range` gives the user to cancel it.
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub struct Put {
-    /// Key, and value unless it comes from standard input
+    /// Key and value; the value is read from standard input if omitted
     args: Vec<OsString>,
     /// Lease ID (in hexadecimal) to attach to the key
     #[arg(long, default_value = "0")]
@@ -66,11 +66,11 @@ impl Put {
         output.put(&put.send().await?)
     }
 
-    /// The request; reads standard input when the value is not given.
+    /// Builds the request, reading the value from standard input if it was omitted.
     pub fn request(self) -> Result<PutRequest, Failure> {
-        let needs = "put command needs 1 argument and input from stdin or 2 arguments";
+        let usage = "put command needs 1 argument and input from stdin or 2 arguments";
         let mut args = self.args.into_iter().map(into_bytes);
-        let key = args.next().ok_or_else(|| Failure::arguments(needs))?;
+        let key = args.next().ok_or_else(|| Failure::arguments(usage))?;
         let value = match (args.next(), self.ignore_value) {
             (Some(_), true) => {
                 return Err(Failure::arguments(
@@ -79,7 +79,7 @@ impl Put {
             }
             (None, true) => Bytes::new(),
             (Some(value), false) => value,
-            (None, false) => read_stdin()?.ok_or_else(|| Failure::arguments(needs))?,
+            (None, false) => read_stdin()?.ok_or_else(|| Failure::arguments(usage))?,
         };
         let lease = parse_i64(&self.lease, 16)
             .map_err(|error| Failure::arguments(format!("bad lease ID ({error}), expecting ID in Hex")))?;
@@ -111,9 +111,9 @@ fn into_bytes(argument: OsString) -> Bytes {
 }
 
 #[derive(Debug, Args)]
-#[allow(clippy::struct_excessive_bools)] // The flags of etcdctl.
+#[allow(clippy::struct_excessive_bools)] // These mirror etcdctl's flags.
 pub struct Get {
-    /// Key and, for a range, the excluded end
+    /// Key and optional range end (exclusive)
     args: Vec<OsString>,
     /// Linearizable(l) or Serializable(s)
     #[arg(long, default_value = "l")]
@@ -148,16 +148,16 @@ pub struct Get {
     /// Only write values when using the "simple" output format
     #[arg(long)]
     print_value_only: bool,
-    /// Minimum revision of creation
+    /// Minimum create revision
     #[arg(long, default_value_t = 0)]
     min_create_rev: i64,
-    /// Maximum revision of creation
+    /// Maximum create revision
     #[arg(long, default_value_t = 0)]
     max_create_rev: i64,
-    /// Minimum revision of the last write
+    /// Minimum modification revision
     #[arg(long, default_value_t = 0)]
     min_mod_rev: i64,
-    /// Maximum revision of the last write
+    /// Maximum modification revision
     #[arg(long, default_value_t = 0)]
     max_mod_rev: i64,
     /// Use the `RangeStream` RPC
@@ -179,7 +179,7 @@ impl Get {
         }
         let get = get_with(&client, request);
         let response = if is_stream {
-            // No message of a stream is as large as the whole.
+            // The limit applies per message, and a stream's messages are smaller than the combined response.
             output.reply_bytes_max = 0;
             get.send_streamed().await?
         } else {
@@ -197,7 +197,7 @@ impl Get {
     pub fn request(self) -> Result<RangeRequest, Failure> {
         if self.at.is_some() {
             return Err(Failure::arguments(
-                "--at is for `get` alone: a transaction reads what is there now",
+                "--at is not supported in a transaction; use it with `dipperctl get`",
             ));
         }
         if self.keys_only && self.count_only {
@@ -205,13 +205,13 @@ impl Get {
                 "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
             ));
         }
-        let needs = "get command needs one argument as key and an optional argument as range_end";
+        let usage = "get command needs one argument as key and an optional argument as range_end";
         let range = Range {
             args: self.args,
             prefix: self.prefix,
             from_key: self.from_key,
         };
-        let (key, range_end) = range.pair(needs)?;
+        let (key, range_end) = range.into_bounds(usage)?;
         let serializable = match self.consistency.as_str() {
             "s" => true,
             "l" => false,
@@ -252,7 +252,7 @@ fn sorting(order: &str, target: &str) -> Result<(i32, i32), Failure> {
         _ => return Err(unknown("target", target)),
     };
     let sort_order = match order.to_uppercase().as_str() {
-        // Keys come ascending anyway; saying so would make the server sort.
+        // Keys are already in ascending order, and requesting it would make the server sort them.
         "ASCEND" if sort_target == SortTarget::Key => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
@@ -262,21 +262,21 @@ fn sorting(order: &str, target: &str) -> Result<(i32, i32), Failure> {
     Ok((sort_order.into(), sort_target.into()))
 }
 
-/// The revision that shows the keys of a time.
+/// Returns the revision that was current at `at`, in Unix milliseconds.
 async fn revision_at(client: &Client, at: u64) -> Result<i64, Failure> {
-    let found = client.revision_at(at).await.map_err(history::explained)?;
+    let found = client.revision_at(at).await.map_err(history::explain_unsupported)?;
     if found.revision > 0 {
         return Ok(found.revision);
     }
-    let begins = match found.time_ms {
-        0 => "no revision whose time is known".to_owned(),
-        ms => format!("nothing from before {}", moment::shown(ms)),
+    let missing = match found.time_ms {
+        0 => "no revision with a timestamp".to_owned(),
+        ms => format!("no history before {}", moment::shown(ms)),
     };
-    let text = format!("the cluster keeps {begins}: what is older is in its backups");
+    let text = format!("the cluster has {missing}; restore a backup to read older data");
     Err(Failure::new(Exit::Error, text))
 }
 
-/// The read that `request` describes.
+/// Converts `request` to the client's `Get` builder.
 fn get_with(client: &Client, request: RangeRequest) -> dipper_client::Get<'_> {
     let (order, target) = (request.sort_order(), request.sort_target());
     let mut get = client
@@ -299,7 +299,7 @@ fn get_with(client: &Client, request: RangeRequest) -> dipper_client::Get<'_> {
     get
 }
 
-/// Which keys a command means.
+/// The key range selected by a command's arguments.
 pub struct Range {
     pub args: Vec<OsString>,
     pub prefix: bool,
@@ -307,15 +307,15 @@ pub struct Range {
 }
 
 impl Range {
-    /// The pair of etcd's requests; `needs` is the complaint about a missing key.
-    pub fn pair(self, needs: &str) -> Result<(Bytes, Bytes), Failure> {
+    /// Returns the request's `key` and `range_end`. `usage` is the error message for a missing key.
+    pub fn into_bounds(self, usage: &str) -> Result<(Bytes, Bytes), Failure> {
         if self.prefix && self.from_key {
             return Err(Failure::arguments(
                 "`--prefix` and `--from-key` cannot be set at the same time, choose one",
             ));
         }
         let mut args = self.args.into_iter().map(into_bytes);
-        let key = args.next().ok_or_else(|| Failure::arguments(needs))?;
+        let key = args.next().ok_or_else(|| Failure::arguments(usage))?;
         let end = args.next();
         if end.is_some() && (self.prefix || self.from_key) {
             return Err(Failure::arguments(
@@ -334,9 +334,9 @@ impl Range {
 }
 
 #[derive(Debug, Args)]
-#[allow(clippy::struct_excessive_bools)] // The flags of etcdctl.
+#[allow(clippy::struct_excessive_bools)] // These mirror etcdctl's flags.
 pub struct Del {
-    /// Key and, for a range, the excluded end
+    /// Key and optional range end (exclusive)
     args: Vec<OsString>,
     /// Delete keys with matching prefix
     #[arg(long)]
@@ -365,7 +365,7 @@ impl Del {
                 quoted(&request.key),
                 quoted(&request.range_end)
             );
-            tokio::time::sleep(SECOND_THOUGHTS).await;
+            tokio::time::sleep(RANGE_DELETE_DELAY).await;
         }
         let mut delete = client.delete(request.key).range_end(request.range_end);
         if request.prev_kv {
@@ -375,16 +375,16 @@ impl Del {
     }
 
     pub fn request(self) -> Result<DeleteRangeRequest, Failure> {
-        let needs = "del command needs one argument as key and an optional argument as range_end";
+        let usage = "del command needs one argument as key and an optional argument as range_end";
         if self.args.len() > 2 {
-            return Err(Failure::arguments(needs));
+            return Err(Failure::arguments(usage));
         }
         let range = Range {
             args: self.args,
             prefix: self.prefix,
             from_key: self.from_key,
         };
-        let (key, range_end) = range.pair(needs)?;
+        let (key, range_end) = range.into_bounds(usage)?;
         Ok(DeleteRangeRequest {
             key,
             range_end,
@@ -395,9 +395,9 @@ impl Del {
 
 #[derive(Debug, Args)]
 pub struct Compaction {
-    /// Revision
+    /// Revision to compact to
     args: Vec<String>,
-    /// Let etcd answer only when the old versions are gone; Dipper frees their space in the background
+    /// Wait until etcd has physically removed old revisions; Dipper reclaims their space in the background
     #[arg(long)]
     physical: bool,
 }
@@ -415,7 +415,7 @@ impl Compaction {
                 physical: self.physical,
             })
             .await?;
-        // etcdctl prints this line in every format.
+        // etcdctl prints this line regardless of the output format.
         print_line(&format!("compacted revision {revision}"))
     }
 }

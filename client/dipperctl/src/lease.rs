@@ -1,4 +1,5 @@
-//! lease: grant, revoke, timetolive, list and keep-alive. Ids are hexadecimal here and decimal in JSON.
+//! `lease grant`, `revoke`, `timetolive`, `list` and `keep-alive`. Lease IDs are hexadecimal, except in JSON output,
+//! where they are decimal.
 
 use clap::{Args, Subcommand};
 use dipper_client::{
@@ -52,7 +53,7 @@ pub struct TimeToLive {
 pub struct KeepAlive {
     #[command(flatten)]
     id: Id,
-    /// Resets the keep-alive time to its original value and exits at once
+    /// Renew the lease once and exit
     #[arg(long)]
     once: bool,
 }
@@ -71,9 +72,9 @@ impl Lease {
 }
 
 impl Id {
-    fn parse(&self, needs: &str) -> Result<i64, Failure> {
+    fn parse(&self, usage: &str) -> Result<i64, Failure> {
         let [id] = self.args.as_slice() else {
-            return Err(Failure::arguments(needs));
+            return Err(Failure::arguments(usage));
         };
         parse_i64(id, 16)
             .map_err(|error| Failure::arguments(format!("bad lease ID arg ({error}), expecting ID in Hex")))
@@ -127,20 +128,20 @@ impl TimeToLive {
     async fn run(&self, global: &Global, output: Output) -> Result<(), Failure> {
         let id = self.id.parse("lease timetolive command needs lease ID as argument")?;
         let request = LeaseTimeToLiveRequest { id, keys: self.keys };
-        let left = global
+        let response = global
             .client()?
             .lease_time_to_live(request)
             .await
             .map_err(|error| bad_connection(&error))?;
-        output.line(&self.line(&left), &time_to_live_json(&left))
+        output.line(&self.line(&response), &time_to_live_json(&response))
     }
 
-    fn line(&self, left: &LeaseTimeToLiveResponse) -> String {
-        let (id, granted, ttl) = (left.id, left.granted_ttl, left.ttl);
+    fn line(&self, response: &LeaseTimeToLiveResponse) -> String {
+        let (id, granted, ttl) = (response.id, response.granted_ttl, response.ttl);
         if granted == 0 && ttl == -1 {
             return format!("lease {id:016x} already expired");
         }
-        let keys: Vec<_> = left.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+        let keys: Vec<_> = response.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
         let keys = if self.keys {
             format!(", attached keys([{}])", keys.join(" "))
         } else {
@@ -150,19 +151,19 @@ impl TimeToLive {
     }
 }
 
-fn time_to_live_json(left: &LeaseTimeToLiveResponse) -> String {
-    let keys: Vec<_> = left.keys.iter().map(|key| json::base64(key)).collect();
-    // A nil slice in Go, and this field is not left out.
+fn time_to_live_json(response: &LeaseTimeToLiveResponse) -> String {
+    let keys: Vec<_> = response.keys.iter().map(|key| json::base64(key)).collect();
+    // Go encodes a nil slice as `null`, and this field is never omitted.
     let keys = if keys.is_empty() {
         "null".to_owned()
     } else {
         json::array(&keys)
     };
     json::Object::new()
-        .header_fields(left.header.as_ref())
-        .raw("id", left.id)
-        .raw("ttl", left.ttl)
-        .raw("granted-ttl", left.granted_ttl)
+        .header_fields(response.header.as_ref())
+        .raw("id", response.id)
+        .raw("ttl", response.ttl)
+        .raw("granted-ttl", response.granted_ttl)
         .raw("keys", keys)
         .end()
 }
@@ -192,17 +193,17 @@ impl KeepAlive {
         let id = self.id.parse("lease keep-alive command needs lease ID as argument")?;
         let client = global.client()?;
         if self.once {
-            let answer = client
+            let response = client
                 .lease_keep_alive_once(id)
                 .await
                 .map_err(|error| bad_connection(&error))?;
-            return renewed(&answer, output);
+            return print_renewal(&response, output);
         }
         let mut keep_alive = client.lease_keep_alive(id);
         while let Some(state) = keep_alive.changed().await {
             match state {
                 KeepAliveState::Starting => {}
-                KeepAliveState::Alive(answer) => renewed(&answer, output)?,
+                KeepAliveState::Alive(response) => print_renewal(&response, output)?,
                 KeepAliveState::Lost(_) => break,
             }
         }
@@ -214,14 +215,14 @@ impl KeepAlive {
     }
 }
 
-fn renewed(answer: &LeaseKeepAliveResponse, output: Output) -> Result<(), Failure> {
+fn print_renewal(response: &LeaseKeepAliveResponse, output: Output) -> Result<(), Failure> {
     let json = json::Object::new()
-        .header_fields(answer.header.as_ref())
-        .raw("ID", answer.id)
-        .raw("TTL", answer.ttl)
+        .header_fields(response.header.as_ref())
+        .raw("ID", response.id)
+        .raw("TTL", response.ttl)
         .end();
     output.line(
-        &format!("lease {:016x} keepalived with TTL({})", answer.id, answer.ttl),
+        &format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl),
         &json,
     )
 }

@@ -1,6 +1,7 @@
-//! `dipperctl`: etcdctl's commands, output and exit codes over the client library, and a load generator.
+//! `dipperctl`: an etcdctl-compatible command line client (same commands, output and exit codes) and a load generator,
+//! built on `dipper-client`.
 //!
-//! Each command has a file that reads its arguments and makes the call; `output` prints what came back.
+//! Each command has a module that parses its arguments and sends the request; `output` prints the response.
 
 mod alarm;
 mod archive;
@@ -41,7 +42,7 @@ mod txn;
 mod user;
 mod watch;
 
-/// The C library's takes a fifth of what a call costs its caller.
+/// With the C library's allocator, allocation takes about 20% of the client's CPU time per request.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -57,7 +58,7 @@ use crate::{
     global::Global,
 };
 
-/// The version of etcd's command line that this one follows.
+/// The etcdctl version whose command line this program is compatible with.
 const API_VERSION: &str = "3.7";
 
 #[derive(Debug, Parser)]
@@ -65,7 +66,7 @@ const API_VERSION: &str = "3.7";
     name = "dipperctl",
     about = "A command line client for Dipper and etcd",
     disable_version_flag = true,
-    // Scripts add a flag to what a variable of theirs has already: the last one counts.
+    // Scripts may repeat a flag that a shell variable already contains. The last occurrence wins.
     args_override_self = true
 )]
 struct Arguments {
@@ -77,90 +78,90 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Puts the given key; the value is read from standard input when it is not given
+    /// Put a key; the value is read from standard input if omitted
     Put(keys::Put),
-    /// Gets a key or a range of keys
+    /// Get a key or a range of keys
     Get(keys::Get),
-    /// Removes a key or a range of keys
+    /// Delete a key or a range of keys
     Del(keys::Del),
-    /// Runs a transaction read from standard input
+    /// Run a transaction read from standard input
     Txn(txn::Txn),
-    /// Prints events of a key or range as they happen
+    /// Watch a key or a range of keys and print events
     Watch(watch::Watch),
-    /// Shows who changed a key, when, and what differs
+    /// Show who changed a key and when, with a diff of each change
     History(history::History),
-    /// Forgets the history below a revision
+    /// Compact the history before a revision
     #[command(alias = "compact")]
     Compaction(keys::Compaction),
-    /// Grants, revokes, lists and renews leases
+    /// Grant, revoke, list and renew leases
     #[command(subcommand)]
     Lease(lease::Lease),
-    /// Takes a lock, and holds it until it is interrupted or a command has ended
+    /// Acquire a lock and hold it until interrupted or until a command exits
     Lock(lock::Lock),
-    /// Stands in an election, or shows who leads
+    /// Campaign in an election, or observe its leader
     Elect(lock::Elect),
-    /// Lists, adds, removes and replaces members
+    /// List, add, remove and replace members
     #[command(subcommand)]
     Member(member::Member),
-    /// Enables or disables authentication
+    /// Enable or disable authentication
     #[command(subcommand)]
     Auth(auth::Auth),
-    /// Adds, changes, lists and removes users
+    /// Manage users
     #[command(subcommand)]
     User(user::User),
-    /// Adds, changes, lists and removes roles
+    /// Manage roles and their permissions
     #[command(subcommand)]
     Role(role::Role),
-    /// Asks each endpoint for its health, status or hash
+    /// Query each endpoint for its health, status or hash
     Endpoint(cluster::Endpoint),
-    /// Lists alarms, or ends them
+    /// List or disarm alarms
     #[command(subcommand)]
     Alarm(alarm::Alarm),
-    /// Lets each endpoint give back the space of deleted keys; Dipper does so by itself
+    /// Defragment each endpoint (Dipper reclaims space automatically)
     Defrag(Defrag),
-    /// Says whether another version can go on with the directory of a member
+    /// Check whether another version can use a member's data directory
     Migrate(offline::Migrate),
-    /// Tells the hash of all changes in a snapshot
+    /// Print the hash of the key-value history in a snapshot
     Hashkv(offline::HashKv),
-    /// Lets an etcd go back to an earlier version
+    /// Downgrade an etcd cluster to an earlier version
     #[command(subcommand)]
     Downgrade(downgrade::Downgrade),
-    /// Hands leadership to another member
+    /// Transfer leadership to another member
     MoveLeader(cluster::MoveLeader),
-    /// Saves a snapshot of a cluster, looks at one, and makes a new cluster of it
+    /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
-    /// Copies keys to another cluster, and every change as it happens
+    /// Copy keys to another cluster and keep mirroring their changes
     MakeMirror(mirror::MakeMirror),
-    /// Keeps another cluster equal to this one, revision by revision
+    /// Replicate this cluster to another one, preserving revisions
     Follow(follow::Follow),
-    /// Lets another cluster catch up, closes this one, and opens the other for writes
+    /// Switch over to another cluster: catch it up, stop writes here, and enable writes there
     Move(follow::Move),
-    /// Checks what a cluster bears
+    /// Run a load test against the cluster
     #[command(subcommand)]
     Check(check::Check),
-    /// Says what is wrong with a cluster, and what mends it
+    /// Diagnose the cluster and suggest fixes
     Doctor(doctor::Doctor),
-    /// Shows who asks a cluster for what, as it happens
+    /// Show live request statistics by client, user, method and key
     Top(top::Top),
-    /// Measures a cluster under load
+    /// Benchmark the cluster's throughput and latency
     Bench(bench::Bench),
-    /// Prints a script that completes commands and flags in a shell
+    /// Generate a shell completion script
     Completion(completion::Completion),
-    /// Writes a manual page for each command into a directory
+    /// Write a man page for each command to a directory
     #[command(hide = true)]
     Man(man::Man),
-    /// Shows the flags that every command takes
+    /// Show the global flags
     Options,
-    /// Prints the version
+    /// Print the version
     Version,
 }
 
 #[derive(Debug, Args)]
 struct Defrag {
     #[command(flatten)]
-    asked: cluster::Asked,
-    /// Accepted for etcdutl's sake: the directory of a member that does not run needs nothing
+    selection: cluster::EndpointSelection,
+    /// Accepted for etcdutl compatibility; a stopped member's data directory needs no defragmentation
     #[arg(long)]
     data_dir: Option<PathBuf>,
 }
@@ -179,7 +180,7 @@ impl Command {
 }
 
 fn main() -> ExitCode {
-    warn_of_variables();
+    warn_about_unknown_variables();
     match parse().and_then(run) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -191,41 +192,39 @@ fn main() -> ExitCode {
     }
 }
 
-/// A variable that looks like a flag and is none changes nothing: whoever set it meant something, and has to know.
-fn warn_of_variables() {
-    // The version of the API, which older versions of etcdctl need to be told; and etcdctl's own way to name keys.
-    let others = ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
+/// Warns about `ETCDCTL_*` variables that match no flag, so that a mistyped setting is not silently ignored.
+fn warn_about_unknown_variables() {
+    // These are valid without a global flag: older etcdctl versions need `ETCDCTL_API`, and `watch` reads the other
+    // two.
+    let exempt = ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
     let set = std::env::vars_os().map(|(name, _)| name);
-    let ours = |name: &OsString| {
+    let is_candidate = |name: &OsString| {
         name.to_str()
-            .is_some_and(|name| name.starts_with("ETCDCTL_") && !others.contains(&name))
+            .is_some_and(|name| name.starts_with("ETCDCTL_") && !exempt.contains(&name))
     };
-    let mut set = set.filter(ours).peekable();
+    let mut set = set.filter(is_candidate).peekable();
     if set.peek().is_none() {
         return;
     }
     let command = Arguments::command();
     let known: Vec<_> = command.get_arguments().filter_map(clap::Arg::get_env).collect();
     for name in set.filter(|name| !known.contains(&name.as_os_str())) {
-        eprintln!(
-            "Warning: {} belongs to no flag of dipperctl, and changes nothing",
-            name.display()
-        );
+        eprintln!("Warning: ignoring {}: it matches no dipperctl flag", name.display());
     }
 }
 
-/// clap's own exit code is 2; etcdctl's for a flag or command it does not know is 1.
+/// Parses the command line. Usage errors exit with code 1 as in etcdctl, instead of clap's 2.
 fn parse() -> Result<Arguments, Failure> {
     let read = switches::read(Arguments::command(), std::env::args_os());
     let read = read.and_then(|matches| Arguments::from_arg_matches(&matches));
     read.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
-        kind => Failure::new(Exit::Error, complaint(&error, kind)),
+        kind => Failure::new(Exit::Error, parse_error_message(&error, kind)),
     })
 }
 
-/// The two that scripts meet are worded as etcdctl words them.
-fn complaint(error: &clap::Error, kind: ErrorKind) -> String {
+/// Formats a clap error. Unknown flags and commands use etcdctl's wording, because scripts may match it.
+fn parse_error_message(error: &clap::Error, kind: ErrorKind) -> String {
     let unknown = |context| error.get(context).map(ToString::to_string);
     match kind {
         ErrorKind::UnknownArgument => unknown(ContextKind::InvalidArg).map(|flag| format!("unknown flag: {flag}")),
@@ -245,7 +244,7 @@ fn complaint(error: &clap::Error, kind: ErrorKind) -> String {
 
 fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
     let global = if command.needs_cluster() {
-        global.discovered()?
+        global.with_discovered_endpoints()?
     } else {
         global
     };
@@ -286,7 +285,7 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
             Command::Alarm(alarm) => alarm.run(&global).await,
             Command::Defrag(defrag) => match defrag.data_dir {
                 Some(data_dir) => offline::defragment(&data_dir),
-                None => alarm::defragment(&defrag.asked, &global).await,
+                None => alarm::defragment(&defrag.selection, &global).await,
             },
             Command::Hashkv(hash) => hash.run(&global),
             Command::Downgrade(downgrade) => downgrade.run(&global).await,
@@ -304,7 +303,7 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
             | Command::Migrate(_)
             | Command::Options
             | Command::Version => {
-                unreachable!("they need no runtime and have returned above")
+                unreachable!("commands that need no runtime returned above")
             }
         }
     })

@@ -1,5 +1,4 @@
-//! man: the manual pages of the packages, made of the same definitions that read the arguments. Hidden, because only
-//! the build of the packages needs it.
+//! `man`: generates man pages from the clap definitions. The command is hidden because only the package build uses it.
 
 use std::path::PathBuf;
 
@@ -9,13 +8,13 @@ use crate::failure::Failure;
 
 #[derive(Debug, Args)]
 pub struct Man {
-    /// Where the pages go; it must exist
+    /// Output directory, which must exist
     directory: PathBuf,
 }
 
 impl Man {
     pub fn run(self, command: Command) -> Result<(), Failure> {
-        // The flags of all commands stand on the first page alone; clap would repeat them on all sixty.
+        // List the global flags only on the top-level page; clap would repeat them on each of about 60 pages.
         let command = command.mut_args(|argument| argument.global(false));
         Ok(clap_mangen::generate_to(with_references(command), self.directory)?)
     }
@@ -23,6 +22,6 @@ impl Man {
 
 fn with_references(command: Command) -> Command {
     command.mut_subcommands(|command| {
-        with_references(command).after_help("dipperctl(1) lists the flags that every command has, and the variables.")
+        with_references(command).after_help("dipperctl(1) lists the global flags and environment variables.")
     })
 }

@@ -1,6 +1,6 @@
-//! member list/add/remove/update/promote as etcdctl has them.
+//! `member list`, `add`, `remove`, `update` and `promote`, compatible with etcdctl.
 //!
-//! Not here: `member replace`, which does all of it in one step (`replace`).
+//! `member replace`, which combines these steps, is in `replace`.
 
 use clap::{Args, Subcommand};
 use dipper_client::{
@@ -27,52 +27,52 @@ pub enum Member {
     },
     /// Adds a member into the cluster
     Add {
-        /// Its name
+        /// Member name
         args: Vec<String>,
         #[command(flatten)]
-        place: Place,
-        /// It takes part without a vote
+        peers: PeerUrls,
+        /// Add the member as a non-voting learner
         #[arg(long)]
         learner: bool,
     },
     /// Removes a member from the cluster
     Remove {
-        /// Its ID, in hexadecimal
+        /// Member ID, in hexadecimal
         args: Vec<String>,
     },
     /// Updates a member in the cluster
     Update {
-        /// Its ID, in hexadecimal
+        /// Member ID, in hexadecimal
         args: Vec<String>,
         #[command(flatten)]
-        place: Place,
+        peers: PeerUrls,
     },
     /// Promotes a non-voting member in the cluster
     Promote {
-        /// Its ID, in hexadecimal
+        /// Member ID, in hexadecimal
         args: Vec<String>,
     },
-    /// Puts a new machine in the place of a member, lost or not
+    /// Replaces a running or failed member with a new one
     Replace {
-        /// Its name, or its ID in hexadecimal
+        /// Name or hexadecimal ID of the member to replace
         member: String,
         #[command(flatten)]
-        place: Place,
-        /// End when the new member can be started; the cluster does the rest by itself
+        peers: PeerUrls,
+        /// Exit once the new member can be started; the cluster completes the replacement automatically
         #[arg(long)]
         no_wait: bool,
     },
 }
 
 #[derive(Debug, Args)]
-pub struct Place {
+pub struct PeerUrls {
     /// Comma separated peer URLs
     #[arg(long, value_delimiter = ',')]
     peer_urls: Vec<String>,
 }
 
-impl Place {
-    fn given(&self) -> Result<&[String], Failure> {
+impl PeerUrls {
+    fn required(&self) -> Result<&[String], Failure> {
         match &self.peer_urls[..] {
             [] => Err(Failure::arguments("member peer urls not provided")),
             urls => Ok(urls),
@@ -85,34 +85,40 @@ impl Member {
         let (output, client) = (global.output()?, global.client()?);
         match self {
             Self::List { consistency } => list(&client, output, &consistency).await,
-            Self::Add { args, place, learner } => {
+            Self::Add { args, peers, learner } => {
                 let name = match &args[..] {
                     [name] => name,
                     [] => return Err(Failure::arguments("member name not provided")),
                     _ => return Err(Failure::arguments("too many arguments")),
                 };
-                let urls = place.given()?;
+                let urls = peers.required()?;
                 let added = client.member_add(urls, learner).await?;
-                let text = format!("{}\n\n{}", added_line(&added), variables(name, urls, &added));
+                let text = format!("{}\n\n{}", added_line(&added), startup_variables(name, urls, &added));
                 let json = json::members(added.header.as_ref(), added.member.as_ref(), &added.members);
                 output.reply(&added, |output| output.line(&text, &json))
             }
             Self::Remove { args } => {
                 let id = id_of(&args)?;
-                let left = client.member_remove(id).await?;
-                changed(output, id, "removed from", &left, (left.header.as_ref(), &left.members))
+                let remaining = client.member_remove(id).await?;
+                print_change(
+                    output,
+                    id,
+                    "removed from",
+                    &remaining,
+                    (remaining.header.as_ref(), &remaining.members),
+                )
             }
-            Self::Update { args, place } => {
+            Self::Update { args, peers } => {
                 let id = id_of(&args)?;
-                let all = client.member_update(id, place.given()?).await?;
-                changed(output, id, "updated in", &all, (all.header.as_ref(), &all.members))
+                let all = client.member_update(id, peers.required()?).await?;
+                print_change(output, id, "updated in", &all, (all.header.as_ref(), &all.members))
             }
             Self::Promote { args } => {
                 let id = id_of(&args)?;
                 let all = client.member_promote(id).await?;
-                changed(output, id, "promoted in", &all, (all.header.as_ref(), &all.members))
+                print_change(output, id, "promoted in", &all, (all.header.as_ref(), &all.members))
             }
-            Self::Replace { member, place, no_wait } => replace(global, &member, &place.peer_urls, no_wait).await,
+            Self::Replace { member, peers, no_wait } => replace(global, &member, &peers.peer_urls, no_wait).await,
         }
     }
 }
@@ -152,7 +158,7 @@ fn cluster(header: Option<&ResponseHeader>) -> u64 {
     header.map_or(0, |header| header.cluster_id)
 }
 
-// Sixteen places, as etcdctl prints ids here.
+// etcdctl pads the IDs in this line to 16 characters.
 fn added_line(added: &MemberAddResponse) -> String {
     let new = added.member.clone().unwrap_or_default();
     let how = if new.is_learner { " as learner " } else { " " };
@@ -163,7 +169,7 @@ fn added_line(added: &MemberAddResponse) -> String {
     )
 }
 
-fn changed(
+fn print_change(
     output: Output,
     id: u64,
     how: &str,
@@ -176,16 +182,16 @@ fn changed(
     })
 }
 
-/// `name=url,...` with the name that a new member is to have.
+/// Formats the `--initial-cluster` value (`name=url,...`), using `name` for the member with ID `new`.
 pub fn initial_cluster<'a>(members: impl Iterator<Item = &'a Listed>, new: u64, name: &str) -> String {
-    let places = members.flat_map(|member| {
+    let entries = members.flat_map(|member| {
         let name = if member.id == new { name } else { &member.name };
         member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
     });
-    places.collect::<Vec<_>>().join(",")
+    entries.collect::<Vec<_>>().join(",")
 }
 
-fn variables(name: &str, urls: &[String], added: &MemberAddResponse) -> String {
+fn startup_variables(name: &str, urls: &[String], added: &MemberAddResponse) -> String {
     let new = added.member.as_ref().map_or(0, |new| new.id);
     format!(
         "ETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={:?}\nETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\n\

@@ -1,9 +1,9 @@
-//! make-mirror: copies the keys below a prefix to another cluster, and then every change as it happens.
+//! `make-mirror`: copies the keys under a prefix to another cluster, then mirrors every change to them.
 //!
-//! What one revision changed changes together there, too, unless it is more than one transaction takes. Revisions that have piled up
-//! share a transaction as long as each key is in it once.
+//! The changes of one revision are applied atomically, unless they exceed the limits of one transaction. Queued
+//! revisions share a transaction as long as no key appears in it twice.
 //!
-//! Not here: a copy that is complete, with leases, users and revisions: that is a snapshot.
+//! Leases, users and revision numbers are not copied. Use a snapshot for a complete copy.
 
 use std::{
     collections::BTreeSet,
@@ -26,32 +26,32 @@ use dipper_client::{
 use crate::{
     failure::Failure,
     global::{Destination, Global},
-    insist::insist,
+    insist::retry,
     output::print_line,
 };
 
-/// Keys that are read at once.
+/// Number of keys per page of the initial copy.
 const PAGE_KEYS: i64 = 1000;
-/// A member refuses larger requests, unless it is told to take them: 1.5 MiB.
+/// Maximum transaction size, chosen to stay below a member's default request limit of 1.5 MiB.
 const TXN_BYTES_MAX: usize = 1 << 20;
-/// Of an operation besides its key and value.
-const OP_BYTES: usize = 32;
-const TELL_EVERY: Duration = Duration::from_secs(30);
+/// Estimated size of an operation, excluding its key and value.
+const OP_OVERHEAD_BYTES: usize = 32;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 pub struct MakeMirror {
-    /// The endpoint of the destination
+    /// Endpoint of the destination cluster
     args: Vec<String>,
     /// Key-value prefix to mirror
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Mirror only changes from this revision on (0: first all keys)
+    /// Mirror only changes from this revision on (0: copy all keys first)
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Operations in one transaction at the destination, at most
+    /// Maximum number of operations per transaction at the destination
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(1..))]
     max_txn_ops: u64,
-    /// The prefix at the destination [default: the same]
+    /// Key prefix at the destination [default: same as --prefix]
     #[arg(long, default_value = "", hide_default_value = true)]
     dest_prefix: String,
     /// Mirror to the root of the destination
@@ -62,7 +62,7 @@ pub struct MakeMirror {
 }
 
 impl MakeMirror {
-    /// Ends only with a failure.
+    /// Mirrors until an error occurs.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let [endpoint] = self.args.as_slice() else {
             return Err(Failure::arguments("make-mirror takes one destination argument"));
@@ -78,19 +78,19 @@ impl MakeMirror {
         };
         let mut mirror = Mirror {
             source: global.client()?,
-            destination: global.at(endpoint, self.destination)?.client()?,
+            destination: global.for_destination(endpoint, self.destination)?.client()?,
             from: self.prefix.into(),
             to: to.into(),
             ops_max: usize::try_from(self.max_txn_ops).unwrap_or(usize::MAX),
-            waiting: Waiting::default(),
+            pending: PendingTxn::default(),
             mirrored: Arc::default(),
         };
-        // Whatever is wrong with the way there is said now, and not tried again for ever.
+        // Report a misconfigured destination now, because later writes retry forever.
         mirror.destination.get("\0").count_only().send().await?;
         let mirrored = Arc::clone(&mirror.mirrored);
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(TELL_EVERY).await;
+                tokio::time::sleep(PROGRESS_INTERVAL).await;
                 drop(print_line(&mirrored.load(Ordering::Relaxed).to_string()));
             }
         });
@@ -103,7 +103,7 @@ impl MakeMirror {
     }
 }
 
-/// What becomes of one key at the destination.
+/// A put or delete of one key at the destination.
 struct Change {
     key: Bytes,
     /// `None` is a delete.
@@ -112,7 +112,7 @@ struct Change {
 
 impl Change {
     fn size(&self) -> usize {
-        OP_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        OP_OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 
     fn request(self) -> RequestOp {
@@ -138,21 +138,21 @@ struct Mirror {
     from: Bytes,
     to: Bytes,
     ops_max: usize,
-    waiting: Waiting,
-    /// Changes that the destination has.
+    pending: PendingTxn,
+    /// Number of changes applied at the destination.
     mirrored: Arc<AtomicU64>,
 }
 
-/// The next transaction.
+/// The changes collected for the next transaction.
 #[derive(Default)]
-struct Waiting {
+struct PendingTxn {
     changes: Vec<Change>,
     keys: BTreeSet<Bytes>,
     bytes: usize,
 }
 
 impl Mirror {
-    /// All keys as of one revision, which it returns.
+    /// Copies all keys at a single revision, and returns that revision.
     async fn copy(&mut self) -> Result<i64, Failure> {
         let source = self.source.clone();
         let mut pages = source.get(self.from.clone()).prefix().pages(PAGE_KEYS);
@@ -181,7 +181,7 @@ impl Mirror {
             .await?;
         while let Some(batch) = watcher.next().await {
             let events = batch?.events;
-            for revision in events.chunk_by(|one, next| changed_at(one) == changed_at(next)) {
+            for revision in events.chunk_by(|one, next| revision_of(one) == revision_of(next)) {
                 let change = |event: &Event| self.change(event.kv.clone().unwrap_or_default(), event.r#type());
                 let changes = revision.iter().map(change).collect();
                 self.add(changes).await?;
@@ -199,32 +199,32 @@ impl Mirror {
         }
     }
 
-    /// Adds what changed together to the next transaction, or begins another one with it.
+    /// Queues the changes of one revision, first sending the pending transaction if they cannot join it.
     async fn add(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
         let bytes = changes.iter().map(Change::size).sum();
-        let is_there = changes.iter().any(|change| self.waiting.keys.contains(&change.key));
-        if is_there || !self.has_room(changes.len(), bytes) {
+        let has_duplicate_key = changes.iter().any(|change| self.pending.keys.contains(&change.key));
+        if has_duplicate_key || !self.has_capacity(changes.len(), bytes) {
             self.send().await?;
         }
         for change in changes {
             let bytes = change.size();
-            if !self.has_room(1, bytes) {
+            if !self.has_capacity(1, bytes) {
                 self.send().await?;
             }
-            self.waiting.keys.insert(change.key.clone());
-            self.waiting.bytes += bytes;
-            self.waiting.changes.push(change);
+            self.pending.keys.insert(change.key.clone());
+            self.pending.bytes += bytes;
+            self.pending.changes.push(change);
         }
         Ok(())
     }
 
-    fn has_room(&self, changes: usize, bytes: usize) -> bool {
-        self.waiting.changes.len() + changes <= self.ops_max && self.waiting.bytes + bytes <= TXN_BYTES_MAX
+    fn has_capacity(&self, changes: usize, bytes: usize) -> bool {
+        self.pending.changes.len() + changes <= self.ops_max && self.pending.bytes + bytes <= TXN_BYTES_MAX
     }
 
-    /// Sends what is waiting, as often as it takes: to do the same once more changes nothing.
+    /// Sends the pending transaction, retrying on transient errors. It is idempotent.
     async fn send(&mut self) -> Result<(), Failure> {
-        let Waiting { changes, .. } = mem::take(&mut self.waiting);
+        let PendingTxn { changes, .. } = mem::take(&mut self.pending);
         if changes.is_empty() {
             return Ok(());
         }
@@ -233,12 +233,12 @@ impl Mirror {
             success: changes.into_iter().map(Change::request).collect(),
             ..TxnRequest::default()
         };
-        insist(&self.destination, async |client| client.txn_with(txn.clone()).await).await?;
+        retry(&self.destination, async |client| client.txn_with(txn.clone()).await).await?;
         self.mirrored.fetch_add(count, Ordering::Relaxed);
         Ok(())
     }
 }
 
-fn changed_at(event: &Event) -> i64 {
+fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }

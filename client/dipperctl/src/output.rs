@@ -1,7 +1,7 @@
-//! Prints responses: `simple` and `json` exactly as etcdctl does, `fields` for the key commands, `table`
-//! where etcdctl has one.
+//! Prints responses. `simple` and `json` match etcdctl exactly, `fields` is supported for the key commands, and `table`
+//! wherever etcdctl supports it.
 //!
-//! A response is rendered to bytes first and written once, so a closed pipe is one error, not half a line.
+//! Each response is rendered to a buffer and written once, so a closed pipe causes one error and no partial line.
 
 use std::io::{self, Write};
 
@@ -17,41 +17,41 @@ use prost::Message;
 
 use crate::{
     failure::{Exit, Failure},
-    global::within,
+    global::check_message_size,
     json,
     quote::{hex, quoted},
 };
 
-/// `--write-out`.
+/// An output format, selected with `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Simple,
     Json,
-    /// The bytes of the reply, as they came.
+    /// The protobuf encoding of the response.
     Protobuf,
     Fields,
     Table,
 }
 
-/// How responses are printed.
+/// A printer for responses.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
     pub format: Format,
     pub hex: bool,
-    /// `get --print-value-only`.
+    /// Set by `get --print-value-only`.
     pub value_only: bool,
-    /// `--max-recv-bytes`.
+    /// Set by `--max-recv-bytes`.
     pub reply_bytes_max: usize,
 }
 
 impl Output {
-    /// A reply of the API: as it came, or as `otherwise` prints it.
+    /// Enforces `--max-recv-bytes`, then prints the response as protobuf or, for any other format, calls `otherwise`.
     pub fn reply(
         self,
         reply: &impl Message,
         otherwise: impl FnOnce(Self) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        within("grpc: received message", reply, self.reply_bytes_max)?;
+        check_message_size("grpc: received message", reply, self.reply_bytes_max)?;
         match self.format {
             Format::Protobuf => print(&reply.encode_to_vec()),
             _ => otherwise(self),
@@ -136,7 +136,7 @@ impl Output {
         }
     }
 
-    /// The last response of a watch whose start is compacted.
+    /// Prints the final response of a watch whose start revision has been compacted.
     pub fn compacted(self, header: &ResponseHeader, compact_revision: i64) -> Result<(), Failure> {
         match self.format {
             Format::Json => print_line(&json::watch(header, &[], compact_revision, true)),
@@ -144,7 +144,7 @@ impl Output {
         }
     }
 
-    /// A line for people, or the JSON of the same response.
+    /// Prints `simple` or `json`, depending on the format.
     pub fn line(self, simple: &str, json: &str) -> Result<(), Failure> {
         match self.format {
             Format::Simple => print_line(simple),
@@ -153,7 +153,7 @@ impl Output {
         }
     }
 
-    /// Lines for people, perhaps none, or the JSON of the same response.
+    /// Prints the `simple` lines, which may be none, or `json`, depending on the format.
     pub fn lines(self, simple: &[String], json: &str) -> Result<(), Failure> {
         match self.format {
             Format::Simple => print(
@@ -167,7 +167,7 @@ impl Output {
         }
     }
 
-    /// Rows: as lines with commas, as a table, or the JSON of the same responses.
+    /// Prints `rows` as comma-separated lines or as a table, or prints `json`, depending on the format.
     pub fn rows(self, headers: &[&str], rows: &[Vec<String>], json: &str) -> Result<(), Failure> {
         match self.format {
             Format::Simple => {
@@ -243,7 +243,7 @@ impl Output {
     }
 }
 
-/// `PUT` or `DELETE`.
+/// Returns `PUT` or `DELETE`.
 pub fn type_name(event: &Event) -> &'static str {
     match event.r#type() {
         EventType::Put => "PUT",
@@ -276,7 +276,7 @@ fn fields_kv(prefix: &str, kv: &KeyValue) -> String {
     )
 }
 
-/// Writes one line at once.
+/// Prints a line with a single write.
 pub fn print_line(line: &str) -> Result<(), Failure> {
     print(format!("{line}\n").as_bytes())
 }

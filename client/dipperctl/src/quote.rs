@@ -1,9 +1,8 @@
-//! Go's ways of writing things down, as far as etcdctl's output shows them: `%q`, `--hex` and durations. Each function takes
-//! a value and gives the text.
+//! The Go formats that appear in etcdctl's output: `%q`, `--hex` and durations.
 
 use std::{fmt::Write, time::Duration};
 
-/// `%q`: a double-quoted Go string literal. Bytes that are not UTF-8 become `\xNN`.
+/// Formats bytes as a double-quoted Go string literal (`%q`). Invalid UTF-8 becomes `\xNN`.
 pub fn quoted(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -30,7 +29,7 @@ pub fn quoted(bytes: &[u8]) -> String {
     out
 }
 
-/// `--hex`: every byte as `\xNN`.
+/// Formats every byte as `\xNN`, for `--hex`.
 pub fn hex(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len() * 4);
     for byte in bytes {
@@ -39,7 +38,7 @@ pub fn hex(bytes: &[u8]) -> String {
     out
 }
 
-/// `strconv.Unquote` of a double-quoted literal, without the escapes that nobody types (octal, `\u`).
+/// Parses a double-quoted literal like Go's `strconv.Unquote`, except for the rarely used octal and `\u` escapes.
 pub fn unquoted(literal: &str) -> Option<Vec<u8>> {
     let inner = literal.strip_prefix('"')?.strip_suffix('"')?;
     let mut out = Vec::new();
@@ -70,7 +69,7 @@ pub fn unquoted(literal: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Go's `time.Duration` text: `1.18815ms`, `2.5s`, `1m0s`.
+/// Formats a duration like Go's `time.Duration`: `1.18815ms`, `2.5s`, `1m0s`.
 pub fn duration(duration: Duration) -> String {
     let nanos = duration.as_nanos();
     let with_unit = |unit_nanos: u128, unit: &str| {
@@ -98,7 +97,7 @@ pub fn duration(duration: Duration) -> String {
 }
 
 fn push(out: &mut String, text: std::fmt::Arguments<'_>) {
-    out.write_fmt(text).expect("a String takes everything");
+    out.write_fmt(text).expect("writing to a String cannot fail");
 }
 
 #[cfg(test)]
@@ -106,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_go_writes_it() {
+    fn formatting_matches_go() {
         assert_eq!(quoted(b"\xff\x01\"<\n"), "\"\\xff\\x01\\\"<\\n\"");
         assert_eq!(hex(b"a1"), "\\x61\\x31");
         assert_eq!(duration(Duration::from_nanos(1_188_150)), "1.18815ms");
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_literal_comes_back() {
+    fn quoting_round_trips() {
         assert_eq!(unquoted(&quoted(b"a\xff\"\n\x01")).unwrap(), b"a\xff\"\n\x01");
         assert_eq!(unquoted("a"), None);
         assert_eq!(unquoted("\"\\q\""), None);

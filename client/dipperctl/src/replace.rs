@@ -1,6 +1,6 @@
-//! `member replace`: asks for a new member in the place of another one, says what to type on its machine, and how far it is.
+//! `member replace`: starts a replacement, prints the command that starts the new member, and shows progress.
 //!
-//! The new machine may be the old one: then the old member, if it still runs, keeps its ports.
+//! The new member may be on the same machine as the old one, which keeps its ports for as long as it runs.
 
 use std::{
     collections::BTreeSet,
@@ -25,12 +25,12 @@ use crate::{
     output::print_line,
 };
 
-/// Between two looks at a replacement.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// After so long without a change the user may need advice.
-const ADVICE_AFTER: Duration = Duration::from_secs(20);
-/// Where clients reach a member that has not said anything else.
-const CLIENT_PORT: u16 = 2379;
+/// Interval between progress checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time without progress after which a troubleshooting hint is printed.
+const STALL_HINT_DELAY: Duration = Duration::from_secs(20);
+/// Client port to use if the old member advertises no client URL.
+const DEFAULT_CLIENT_PORT: u16 = 2379;
 
 pub async fn replace(global: &Global, wanted: &str, peer_urls: &[String], no_wait: bool) -> Result<(), Failure> {
     let (output, client) = (global.output()?, global.client()?);
@@ -38,8 +38,9 @@ pub async fn replace(global: &Global, wanted: &str, peer_urls: &[String], no_wai
     let added = client.member_replace(old.id, peer_urls).await?;
     let new = added.member.clone().unwrap_or_default();
     let mut text = format!(
-        "Member {:x} takes the place of {} ({:x}) as soon as it has caught up.\n\
-         Start it on its machine, with an empty data directory and the other flags that your members have:\n\n{}\n",
+        "Member {:x} will replace {} ({:x}) once it has caught up.\n\
+         Start it on its machine, with an empty data directory and the same additional flags as your other \
+         members:\n\n{}\n",
         new.id,
         old.name,
         old.id,
@@ -47,7 +48,7 @@ pub async fn replace(global: &Global, wanted: &str, peer_urls: &[String], no_wai
     );
     if old.peer_ur_ls == new.peer_ur_ls {
         let name = &old.name;
-        let hint = format!("\nIt has the addresses of {name}: if {name} still runs, stop it first.\n");
+        let hint = format!("\nIt uses the same addresses as {name}. If {name} is still running, stop it first.\n");
         text.push_str(&hint);
     }
     let json = json::members(added.header.as_ref(), added.member.as_ref(), &added.members);
@@ -55,27 +56,27 @@ pub async fn replace(global: &Global, wanted: &str, peer_urls: &[String], no_wai
     if no_wait {
         Ok(())
     } else {
-        follow(global, client, &old, new.id).await
+        show_progress(global, client, &old, new.id).await
     }
 }
 
 async fn find(client: &Client, wanted: &str) -> Result<Member, Failure> {
     let members = client.member_list().await?.members;
     let id = u64::from_str_radix(wanted, 16).ok();
-    // A learner that has the name already is the one that comes.
-    let is_meant = |member: &&Member| !member.is_learner && (member.name == wanted || Some(member.id) == id);
-    let meant: Vec<&Member> = members.iter().filter(is_meant).collect();
-    match meant[..] {
+    // Skip learners: one with the same name is the replacement that is already joining.
+    let is_match = |member: &&Member| !member.is_learner && (member.name == wanted || Some(member.id) == id);
+    let matching: Vec<&Member> = members.iter().filter(is_match).collect();
+    match matching[..] {
         [member] => Ok(member.clone()),
         [] => {
             let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
-            let text = format!("no member {wanted:?} with a vote; there are {}", names.join(", "));
+            let text = format!("no voting member {wanted:?}; the members are {}", names.join(", "));
             Err(Failure::new(Exit::Error, text))
         }
         _ => {
-            let ids: Vec<_> = meant.iter().map(|member| format!("{:x}", member.id)).collect();
+            let ids: Vec<_> = matching.iter().map(|member| format!("{:x}", member.id)).collect();
             let text = format!(
-                "several members are called {wanted:?}: give an ID, of {}",
+                "several members are named {wanted:?}; use one of these IDs instead: {}",
                 ids.join(", ")
             );
             Err(Failure::new(Exit::Error, text))
@@ -83,7 +84,7 @@ async fn find(client: &Client, wanted: &str) -> Result<Member, Failure> {
     }
 }
 
-/// `http://host:port` in its parts. A host of IPv6 has its brackets.
+/// The parts of `http://host:port`. An IPv6 host keeps its brackets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Url<'a> {
     scheme: &'a str,
@@ -92,8 +93,8 @@ struct Url<'a> {
 }
 
 impl<'a> Url<'a> {
-    /// Nothing of a socket.
-    fn read(text: &'a str) -> Option<Self> {
+    /// Parses a URL. Returns `None` if it has no port, as with a Unix socket path.
+    fn parse(text: &'a str) -> Option<Self> {
         let (scheme, authority) = text.split_once("://")?;
         let (host, port) = authority.rsplit_once(':')?;
         let port = port.parse().ok()?;
@@ -104,7 +105,7 @@ impl<'a> Url<'a> {
         format!("{}://{}:{}", self.scheme, self.host, self.port)
     }
 
-    /// Where to listen for what is advertised as this: a name cannot be bound.
+    /// Returns the listen URL for this advertised URL. A host name cannot be bound, so it becomes `0.0.0.0`.
     fn bindable(&self) -> String {
         let is_address = self.host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let host = if is_address { self.host } else { "0.0.0.0" };
@@ -113,14 +114,14 @@ impl<'a> Url<'a> {
 }
 
 fn urls(texts: &[String]) -> Vec<Url<'_>> {
-    texts.iter().filter_map(|text| Url::read(text)).collect()
+    texts.iter().filter_map(|text| Url::parse(text)).collect()
 }
 
-fn listed(urls: impl Iterator<Item = String>) -> String {
+fn join_urls(urls: impl Iterator<Item = String>) -> String {
     urls.collect::<Vec<_>>().join(",")
 }
 
-/// What to type on the new machine.
+/// Returns the command that starts the new member.
 fn command_line(old: &Member, new: &Member, members: &[Member]) -> String {
     let name = if old.name.is_empty() {
         format!("{:x}", old.id)
@@ -133,7 +134,7 @@ fn command_line(old: &Member, new: &Member, members: &[Member]) -> String {
     let others = members.iter().filter(|member| member.id != old.id);
     let mut flags = vec![format!("--name {name}")];
     if port(&new.peer_ur_ls) != port(&old.peer_ur_ls) {
-        // On the same host the default may be that of the old member.
+        // On the same host, the old member may be using the default data directory.
         flags.push(format!("--data-dir {name}-{:x}.dipper", new.id));
     }
     flags.extend([
@@ -142,33 +143,34 @@ fn command_line(old: &Member, new: &Member, members: &[Member]) -> String {
         format!(
             "--initial-advertise-peer-urls {} --listen-peer-urls {}",
             new.peer_ur_ls.join(","),
-            listed(peers.iter().map(Url::bindable))
+            join_urls(peers.iter().map(Url::bindable))
         ),
         format!(
             "--advertise-client-urls {} --listen-client-urls {}",
-            listed(clients.iter().map(Url::text)),
-            listed(clients.iter().map(Url::bindable))
+            join_urls(clients.iter().map(Url::text)),
+            join_urls(clients.iter().map(Url::bindable))
         ),
     ]);
     format!("  dipper \\\n    {}", flags.join(" \\\n    "))
 }
 
 fn port(urls: &[String]) -> Option<u16> {
-    Some(Url::read(urls.first()?)?.port)
+    Some(Url::parse(urls.first()?)?.port)
 }
 
-/// Where clients will reach the new member: where they reached the old one, on the new host. A new port for peers moves that for
-/// clients as far, because the old member may run on the same host; whatever its name is there, no port of a member is taken
-/// twice.
+/// Returns the new member's client URLs: those of the old member, moved to the new host.
+///
+/// If the peer port changes, the client ports shift by the same offset, because the old member may be running on the
+/// same host. Ports used by any member are skipped regardless of host, since one host can have several names.
 fn client_urls(old: &Member, new: &Member, members: &[Member]) -> Vec<String> {
     let peer = |member: &'_ Member| member.peer_ur_ls.first().cloned().unwrap_or_default();
     let (from, to) = (peer(old), peer(new));
-    let (from, to) = (Url::read(&from), Url::read(&to));
+    let (from, to) = (Url::parse(&from), Url::parse(&to));
     let known = [old, new].into_iter().chain(members);
     let known = known.flat_map(|member| member.peer_ur_ls.iter().chain(&member.client_ur_ls));
-    let mut taken: BTreeSet<u16> = known.filter_map(|url| Url::read(url)).map(|url| url.port).collect();
+    let mut taken: BTreeSet<u16> = known.filter_map(|url| Url::parse(url)).map(|url| url.port).collect();
     let default = from.or(to).map(|url| Url {
-        port: CLIENT_PORT,
+        port: DEFAULT_CLIENT_PORT,
         ..url
     });
     let mut clients = urls(&old.client_ur_ls);
@@ -184,7 +186,7 @@ fn client_urls(old: &Member, new: &Member, members: &[Member]) -> Vec<String> {
             return Url { host, ..url }.text();
         }
         let wanted = url.port.wrapping_add(to.port.wrapping_sub(from.port));
-        // Ports below 1024 are not for everybody.
+        // Ports below 1024 are privileged.
         let free = (wanted.max(1024)..=u16::MAX)
             .chain(1024..wanted)
             .find(|port| !taken.contains(port));
@@ -195,16 +197,16 @@ fn client_urls(old: &Member, new: &Member, members: &[Member]) -> Vec<String> {
     moved.collect()
 }
 
-/// Says how far a replacement is, until it is over. Ending this ends nothing else.
-async fn follow(global: &Global, mut client: Client, old: &Member, new: u64) -> Result<(), Failure> {
-    let (mut said, mut since, mut is_advised) = (String::new(), Instant::now(), false);
-    let mut stay: Vec<String> = Vec::new();
+/// Prints progress until the replacement completes. Interrupting this does not cancel the replacement.
+async fn show_progress(global: &Global, mut client: Client, old: &Member, new: u64) -> Result<(), Failure> {
+    let (mut last_line, mut since, mut has_hinted) = (String::new(), Instant::now(), false);
+    let mut fallback_endpoints: Vec<String> = Vec::new();
     loop {
         let members = match client.member_list().await {
             Ok(list) => list.members,
-            // The endpoints that were given may be those of the member that has gone.
-            Err(_) if !stay.is_empty() => {
-                client = global.client_of(&std::mem::take(&mut stay))?;
+            // `--endpoints` may have pointed only at the removed member, so switch to the remaining ones.
+            Err(_) if !fallback_endpoints.is_empty() => {
+                client = global.client_of(&std::mem::take(&mut fallback_endpoints))?;
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -217,46 +219,46 @@ async fn follow(global: &Global, mut client: Client, old: &Member, new: u64) -> 
         };
         let is_gone = members.iter().all(|member| member.id != old.id);
         let line = match (member.client_ur_ls.is_empty(), is_gone, member.is_learner) {
-            (_, true, false) => return print_line(&format!("Member {new:x} has taken the place of {:x}.", old.id)),
-            (true, ..) => before_its_start(global, old, member).await,
-            (_, true, _) => format!("Member {:x} is removed; the new one gets its vote ...", old.id),
-            _ => caught_up(global, &client, member).await,
+            (_, true, false) => return print_line(&format!("Member {new:x} has replaced {:x}.", old.id)),
+            (true, ..) => startup_status(global, old, member).await,
+            (_, true, _) => format!("Member {:x} was removed; promoting the new member ...", old.id),
+            _ => catch_up_status(global, &client, member).await,
         };
-        if line != said {
+        if line != last_line {
             eprintln!("{line}");
-            (said, since, is_advised) = (line, Instant::now(), false);
-        } else if since.elapsed() > ADVICE_AFTER && !is_advised {
-            is_advised = true;
+            (last_line, since, has_hinted) = (line, Instant::now(), false);
+        } else if since.elapsed() > STALL_HINT_DELAY && !has_hinted {
+            has_hinted = true;
             eprintln!(
-                "Nothing has changed for {} s. The log of the new member says what it waits for. Ctrl-C ends only this \
-                 display; 'dipperctl member remove {new:x}' calls the replacement off.",
-                ADVICE_AFTER.as_secs()
+                "No progress for {} s. Check the new member's log to see what it is waiting for. Ctrl-C stops only \
+                 this display; 'dipperctl member remove {new:x}' cancels the replacement.",
+                STALL_HINT_DELAY.as_secs()
             );
         }
         let others = members.iter().filter(|member| member.id != old.id && member.id != new);
-        stay = others.flat_map(|member| member.client_ur_ls.clone()).collect();
-        sleep(LOOK_EVERY).await;
+        fallback_endpoints = others.flat_map(|member| member.client_ur_ls.clone()).collect();
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Of a member that has no client URLs in the list, which come there once it has the state. That it runs shows at its port for
-/// peers, if this machine may use that.
-async fn before_its_start(global: &Global, old: &Member, new: &Member) -> String {
-    let places = new.peer_ur_ls.join(",");
-    if old.peer_ur_ls == new.peer_ur_ls && runs(global, old).await {
+/// Describes a new member that has no client URLs yet; it publishes them once it has received the state. Until then, a
+/// connection to its peer port shows whether it is running, provided that this machine can reach that port.
+async fn startup_status(global: &Global, old: &Member, new: &Member) -> String {
+    let peer_urls = new.peer_ur_ls.join(",");
+    if old.peer_ur_ls == new.peer_ur_ls && is_running(global, old).await {
         let name = &old.name;
-        return format!("Waiting: {name} still runs at {places}. Stop it, and start the new member in its place ...");
+        return format!("Waiting: {name} is still running at {peer_urls}. Stop it and start the new member ...");
     }
     for url in urls(&new.peer_ur_ls) {
         let connected = TcpStream::connect(format!("{}:{}", url.host, url.port));
         if matches!(timeout(global.options().connect_timeout, connected).await, Ok(Ok(_))) {
-            return "The new member runs, and gets the state ...".to_owned();
+            return "The new member is running and receiving a snapshot ...".to_owned();
         }
     }
-    format!("Waiting for the new member: nobody answers at {places}. Start it as shown above ...")
+    format!("Waiting for the new member: {peer_urls} is unreachable. Start it as shown above ...")
 }
 
-async fn runs(global: &Global, member: &Member) -> bool {
+async fn is_running(global: &Global, member: &Member) -> bool {
     let Ok(client) = global.client_of(&member.client_ur_ls) else {
         return false;
     };
@@ -264,18 +266,18 @@ async fn runs(global: &Global, member: &Member) -> bool {
     header.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == member.id))
 }
 
-async fn caught_up(global: &Global, client: &Client, new: &Member) -> String {
+async fn catch_up_status(global: &Global, client: &Client, new: &Member) -> String {
     let own = async { global.client_of(&new.client_ur_ls).ok()?.status().await.ok() };
     let (own, others): (Option<StatusResponse>, _) = (own.await, client.status().await.ok());
     match (own, others) {
         (Some(own), Some(others)) if others.raft_index > 0 => {
             let behind = others.raft_index.saturating_sub(own.raft_applied_index);
             format!(
-                "It has started, and lacks {behind} of {} entries ...",
+                "The new member has started and has {behind} of {} entries left to apply ...",
                 others.raft_index
             )
         }
-        _ => "It has started ...".to_owned(),
+        _ => "The new member has started ...".to_owned(),
     }
 }
 
@@ -294,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_new_machine_gets_the_old_ones_name_and_ports() {
+    fn new_member_inherits_name_and_ports() {
         let old = member(2, "b", "b.example", 2380, 2379);
         let other = member(1, "a", "10.0.0.1", 2380, 2379);
         let new = Member {
@@ -311,7 +313,7 @@ mod tests {
         );
     }
 
-    /// Where clients reach `b`, which was at this URL, when peers reach it at `to` from now on.
+    /// Returns the new client URL of member `b`, given its old client URL and its new peer URL `to`.
     fn moved(client: &str, to: &str) -> String {
         let mut old = member(2, "b", "127.0.0.1", 2380, 2379);
         old.client_ur_ls = vec![client.to_owned()];
@@ -325,9 +327,9 @@ mod tests {
     }
 
     #[test]
-    fn no_port_of_the_old_member_is_given_away_on_its_host() {
+    fn client_ports_avoid_conflicts_on_the_same_host() {
         for (client, to, wanted) in [
-            // Its disk was lost: clients need not notice.
+            // Same peer URL, as after a lost disk: the client URL stays the same.
             (
                 "http://127.0.0.1:2379",
                 "http://127.0.0.1:2380",
@@ -354,7 +356,7 @@ mod tests {
                 "http://127.0.0.1:22381",
                 "https://127.0.0.1:22382",
             ),
-            // Clients are on another network.
+            // Clients use a different network than peers.
             (
                 "https://b.example:2379",
                 "http://127.0.0.1:12380",
@@ -371,12 +373,12 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_be_bound() {
+    fn host_names_listen_on_all_interfaces() {
         for (url, wanted) in [
             ("https://x:2", "https://0.0.0.0:2"),
             ("http://[::1]:1", "http://[::1]:1"),
         ] {
-            assert_eq!(Url::read(url).unwrap().bindable(), wanted);
+            assert_eq!(Url::parse(url).unwrap().bindable(), wanted);
         }
     }
 }

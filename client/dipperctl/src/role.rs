@@ -1,4 +1,4 @@
-//! role add/delete/get/list/grant-permission/revoke-permission as etcdctl has them.
+//! `role add`, `delete`, `get`, `list`, `grant-permission` and `revoke-permission`, compatible with etcdctl.
 
 use clap::{Args, Subcommand};
 use dipper_client::{
@@ -12,7 +12,7 @@ use crate::{
     global::Global,
     json,
     output::Output,
-    user::{done, none, one},
+    user::{none, one, print_done},
 };
 
 #[derive(Debug, Subcommand)]
@@ -43,20 +43,20 @@ pub enum Role {
 
 #[derive(Debug, Args)]
 pub struct Range {
-    /// All keys with this prefix
+    /// Apply to all keys with this prefix
     #[arg(long)]
     prefix: bool,
-    /// All keys that are greater than or equal to the given key using byte compare
+    /// Apply to all keys that are greater than or equal to the given key using byte compare
     #[arg(long)]
     from_key: bool,
 }
 
-/// What a role has no limit on, and an open end.
+/// The `\0` key, which marks an unbounded start or end of a range.
 const OPEN: &[u8] = &[0];
 
 impl Range {
-    /// The key and the end that a permission names.
-    fn of(&self, args: &[String]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+    /// Returns the permission's `key` and `range_end`.
+    fn bounds(&self, args: &[String]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
         let refused = |why| Err(Failure::arguments(why));
         if self.prefix && self.from_key {
             return refused("--from-key and --prefix flags are mutually exclusive");
@@ -66,12 +66,12 @@ impl Range {
             [_, _, ..] if self.prefix => return refused("unexpected endkey argument with --prefix flag"),
             [_, _, ..] if self.from_key => return refused("unexpected endkey argument with --from-key flag"),
             [key, end, ..] => (key.as_bytes(), Some(end.as_bytes())),
-            [] => return refused("a key is needed"),
+            [] => return refused("a key is required"),
         };
         let key = if key.is_empty() { OPEN } else { key };
         let end = match end {
             Some(end) => end.to_vec(),
-            // The empty prefix is every key.
+            // The empty prefix matches every key.
             None if self.from_key || (self.prefix && key == OPEN) => OPEN.to_vec(),
             None if self.prefix => prefix_end(key).to_vec(),
             None => Vec::new(),
@@ -97,13 +97,13 @@ impl Role {
                 let name = one(&args, "role add command requires role name as its argument")?;
                 let added = client.role_add(name).await?;
                 let text = format!("Role {name} created");
-                done(output, &text, &added, added.header.as_ref())
+                print_done(output, &text, &added, added.header.as_ref())
             }
             Self::Delete { args } => {
                 let name = one(&args, "role delete command requires role name as its argument")?;
                 let deleted = client.role_delete(name).await?;
                 let text = format!("Role {name} deleted");
-                done(output, &text, &deleted, deleted.header.as_ref())
+                print_done(output, &text, &deleted, deleted.header.as_ref())
             }
             Self::Get { args } => {
                 let name = one(&args, "role get command requires role name as its argument")?;
@@ -117,13 +117,13 @@ impl Role {
             }
             Self::GrantPermission { args, range } => {
                 let [role, kind, keys @ ..] = &args[..] else {
-                    return Err(Failure::arguments(GRANT_NEEDS));
+                    return Err(Failure::arguments(GRANT_USAGE));
                 };
                 if keys.is_empty() {
-                    return Err(Failure::arguments(GRANT_NEEDS));
+                    return Err(Failure::arguments(GRANT_USAGE));
                 }
                 let perm_type = type_of(kind)?.into();
-                let (key, end) = range.of(keys)?;
+                let (key, end) = range.bounds(keys)?;
                 let permission = Permission {
                     perm_type,
                     key: key.into(),
@@ -131,16 +131,16 @@ impl Role {
                 };
                 let granted = client.role_grant_permission(role, permission).await?;
                 let text = format!("Role {role} updated");
-                done(output, &text, &granted, granted.header.as_ref())
+                print_done(output, &text, &granted, granted.header.as_ref())
             }
             Self::RevokePermission { args, range } => {
                 let [role, keys @ ..] = &args[..] else {
-                    return Err(Failure::arguments(REVOKE_NEEDS));
+                    return Err(Failure::arguments(REVOKE_USAGE));
                 };
                 if keys.is_empty() {
-                    return Err(Failure::arguments(REVOKE_NEEDS));
+                    return Err(Failure::arguments(REVOKE_USAGE));
                 }
-                let (key, end) = range.of(keys)?;
+                let (key, end) = range.bounds(keys)?;
                 let revoked = client.role_revoke_permission(role, &key, &end).await?;
                 let what = match (&end[..], keys[0].as_str()) {
                     ([], key) => format!("key {key}"),
@@ -148,16 +148,16 @@ impl Role {
                     (end, key) => format!("range [{key}, {})", String::from_utf8_lossy(end)),
                 };
                 let text = format!("Permission of {what} is revoked from role {role}");
-                done(output, &text, &revoked, revoked.header.as_ref())
+                print_done(output, &text, &revoked, revoked.header.as_ref())
             }
         }
     }
 }
 
-const GRANT_NEEDS: &str = "role grant command requires role name, permission type, and key [endkey] as its argument";
-const REVOKE_NEEDS: &str = "role revoke-permission command requires role name and key [endkey] as its argument";
+const GRANT_USAGE: &str = "role grant command requires role name, permission type, and key [endkey] as its argument";
+const REVOKE_USAGE: &str = "role revoke-permission command requires role name and key [endkey] as its argument";
 
-/// What a role allows.
+/// Prints a role's permissions.
 pub fn print(output: Output, name: &str, role: &AuthRoleGetResponse) -> Result<(), Failure> {
     let everything = [Permission {
         perm_type: Type::Readwrite.into(),

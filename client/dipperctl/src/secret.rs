@@ -1,10 +1,10 @@
-//! Passwords on their way through the program, and asking for one.
+//! Password handling: a wrapper that redacts debug output, and password prompts.
 
 use std::{convert::Infallible, fmt, io, str::FromStr};
 
 use crate::failure::Failure;
 
-/// A text that does not show in what is printed for debugging.
+/// A string that is redacted in `Debug` output.
 #[derive(Clone, Default)]
 pub struct Secret(pub String);
 
@@ -32,13 +32,13 @@ impl Secret {
     }
 }
 
-/// Asks at the terminal, which does not show what is typed.
+/// Prompts for a password on the terminal, without echo.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
     let failed = |error| Failure::arguments(format!("failed to ask password: {error}"));
     rpassword::prompt_password(prompt).map_err(failed)
 }
 
-/// Asks twice for the new password of a user.
+/// Prompts for a user's new password, and again for confirmation.
 pub fn ask_new(user: &str) -> Result<String, Failure> {
     let password = ask(&format!("Password of {user}: "))?;
     if password.is_empty() {
@@ -50,7 +50,7 @@ pub fn ask_new(user: &str) -> Result<String, Failure> {
     Ok(password)
 }
 
-/// The first word of standard input.
+/// Reads a password from standard input: the first word of the first line.
 pub fn read() -> Result<String, Failure> {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;

@@ -1,19 +1,20 @@
-//! Switches as etcdctl reads them: each may have a value, as in `--prefix=true`.
+//! Parses boolean flags (switches) like etcdctl, where each may have a value, as in `--prefix=true`.
 //!
-//! Of most the value is taken out before clap reads the line, so that help shows no value. Where a variable may say yes, the line
-//! must be able to say no: those take a value.
+//! For most flags the value is stripped before clap sees it, so that `--help` shows no value. Flags backed by an
+//! environment variable take a real value, so that `--flag=false` can override the variable.
 
 use std::ffi::{OsStr, OsString};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-/// Reads what was typed.
-pub fn read(program: Command, typed: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
-    let plain = plain(typed, &program);
-    program.mut_args(valued).try_get_matches_from(plain)
+/// Parses the command line.
+pub fn read(program: Command, args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
+    let args = strip_values(args, &program);
+    program.mut_args(accept_value).try_get_matches_from(args)
 }
 
-fn valued(flag: Arg) -> Arg {
+/// Makes a switch that is backed by an environment variable accept `=true` or `=false`.
+fn accept_value(flag: Arg) -> Arg {
     if !is_switch(&flag) || flag.get_env().is_none() {
         return flag;
     }
@@ -23,49 +24,49 @@ fn valued(flag: Arg) -> Arg {
         .default_value("false")
         .hide_default_value(true)
         .default_missing_value("true")
-        .value_parser(truth)
+        .value_parser(parse_bool)
 }
 
 fn is_switch(flag: &Arg) -> bool {
     matches!(flag.get_action(), ArgAction::SetTrue)
 }
 
-/// In the words that Go takes. A variable that is set to nothing says nothing.
-fn truth(text: &str) -> Result<bool, String> {
+/// Parses a boolean with Go's spellings. An empty value, such as a variable set to "", is false.
+fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "" | "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("it is neither true nor false".to_owned()),
+        _ => Err("expected true or false".to_owned()),
     }
 }
 
-/// The arguments without the values of switches that no variable sets.
-fn plain(typed: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
-    // The program, its command, and that one's command.
-    let (mut commands, mut is_text) = (vec![program], false);
-    let plain = |argument: OsString| {
-        is_text |= argument == "--";
-        if is_text {
+/// Rewrites `--flag=true` to `--flag` and drops `--flag=false`, for switches without an environment variable.
+fn strip_values(args: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
+    // `commands` holds the program and the subcommands seen so far.
+    let (mut commands, mut after_separator) = (vec![program], false);
+    let strip = |argument: OsString| {
+        after_separator |= argument == "--";
+        if after_separator {
             return Some(argument);
         }
         let command = commands.last().and_then(|command| command.find_subcommand(&argument));
         commands.extend(command);
-        match value(&argument, &commands) {
+        match switch_value(&argument, &commands) {
             Some((flag, true)) => Some(format!("--{flag}").into()),
             Some((_, false)) => None,
             None => Some(argument),
         }
     };
-    typed.into_iter().filter_map(plain).collect()
+    args.into_iter().filter_map(strip).collect()
 }
 
-/// The switch of these commands and what it is set to.
-fn value(argument: &OsStr, commands: &[&Command]) -> Option<(String, bool)> {
+/// Returns the name and value if `argument` is `--name=value` for such a switch of one of `commands`.
+fn switch_value(argument: &OsStr, commands: &[&Command]) -> Option<(String, bool)> {
     let (name, value) = argument.to_str()?.strip_prefix("--")?.split_once('=')?;
-    let is_meant = |flag: &Arg| flag.get_long() == Some(name) && is_switch(flag) && flag.get_env().is_none();
+    let is_match = |flag: &Arg| flag.get_long() == Some(name) && is_switch(flag) && flag.get_env().is_none();
     let mut flags = commands.iter().flat_map(|command| command.get_arguments());
-    let is_on = truth(value).ok()?;
-    flags.any(is_meant).then(|| (name.to_owned(), is_on))
+    let is_on = parse_bool(value).ok()?;
+    flags.any(is_match).then(|| (name.to_owned(), is_on))
 }
 
 #[cfg(test)]
@@ -73,14 +74,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_of_switches_go_and_others_stay() {
+    fn strips_values_only_from_boolean_flags() {
         let switch = Arg::new("prefix").long("prefix").action(ArgAction::SetTrue);
         let get = Command::new("get").arg(switch).arg(Arg::new("rev").long("rev"));
-        let valued = Arg::new("prefix").long("prefix").action(ArgAction::Set);
+        let with_value = Arg::new("prefix").long("prefix").action(ArgAction::Set);
         let command = Command::new("ctl")
             .subcommand(get)
-            .subcommand(Command::new("put").arg(valued));
-        let typed = [
+            .subcommand(Command::new("put").arg(with_value));
+        let args = [
             "get",
             "--prefix=true",
             "--prefix=0",
@@ -90,22 +91,28 @@ mod tests {
             "--prefix=true",
         ];
         let left = ["get", "--prefix", "--prefix=x", "--rev=1", "--", "--prefix=true"];
-        assert_eq!(plain(typed.map(OsString::from), &command), left.map(OsString::from));
-        let typed = ["put", "--prefix=true"].map(OsString::from);
-        assert_eq!(plain(typed.clone(), &command), typed);
+        assert_eq!(
+            strip_values(args.map(OsString::from), &command),
+            left.map(OsString::from)
+        );
+        let args = ["put", "--prefix=true"].map(OsString::from);
+        assert_eq!(strip_values(args.clone(), &command), args);
     }
 
     #[test]
-    fn the_line_says_no_where_a_variable_said_yes() {
-        // Every machine has one, and it says neither.
+    fn command_line_overrides_environment() {
+        // PATH is always set, and its value is not a boolean.
         let skip = Arg::new("skip").long("skip").env("PATH").action(ArgAction::SetTrue);
         let program = Command::new("ctl").arg(skip);
-        let read = |typed: &[&str]| read(program.clone(), typed.iter().map(OsString::from));
-        for (typed, is_on) in [("--skip", true), ("--skip=true", true), ("--skip=false", false)] {
-            let found = read(&["ctl", typed]).expect("it is understood");
-            assert_eq!(found.get_one("skip"), Some(&is_on), "{typed}");
+        let read = |args: &[&str]| read(program.clone(), args.iter().map(OsString::from));
+        for (args, is_on) in [("--skip", true), ("--skip=true", true), ("--skip=false", false)] {
+            let found = read(&["ctl", args]).expect("the flag parses");
+            assert_eq!(found.get_one("skip"), Some(&is_on), "{args}");
         }
         assert!(read(&["ctl", "--skip=flase"]).is_err());
-        assert!(read(&["ctl"]).is_err(), "a variable that is not understood is refused");
+        assert!(
+            read(&["ctl"]).is_err(),
+            "an invalid boolean in the variable is rejected"
+        );
     }
 }

@@ -1,6 +1,6 @@
-//! Tables drawn as etcdctl draws them: a box of plus signs, centred capitals, cells on the right.
+//! Draws tables in etcdctl's style: ASCII borders, centered uppercase headers and right-aligned cells.
 
-/// The table as lines, with a last line break.
+/// Renders the table, including a trailing newline.
 pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = headers.iter().map(|header| header.chars().count()).collect();
     for row in rows {
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_widest_cell_decides() {
+    fn columns_fit_the_widest_cell() {
         let table = draw(
             &["id", "name"],
             &[vec!["1".into(), "m1".into()], vec!["23".into(), "member".into()]],

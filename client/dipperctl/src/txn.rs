@@ -1,5 +1,5 @@
-//! txn: compares, then the operations if they hold, then the operations if they do not; three blocks of
-//! lines, each ended by an empty line. The grammar is etcdctl's, quirks included.
+//! `txn`: reads three blocks, each terminated by an empty line: the comparisons, the operations to run if all of them
+//! hold, and the operations to run otherwise. The grammar is etcdctl's, including its quirks.
 //!
 //! ```text
 //! mod("key1") > "0"
@@ -64,7 +64,7 @@ struct Lines<I> {
 }
 
 impl<I: BufRead> Lines<I> {
-    /// The lines up to the next empty one. The input must not end before it.
+    /// Reads lines up to the next empty line. Fails if the input ends first.
     fn block(&mut self, prompt: &str) -> Result<Vec<String>, Failure> {
         if self.prompt {
             println!("{prompt}");
@@ -85,7 +85,7 @@ impl<I: BufRead> Lines<I> {
     }
 }
 
-/// `target("key") op "value"`.
+/// Parses a comparison of the form `target("key") op "value"`.
 fn compare(line: &str) -> Result<Compare, Failure> {
     let malformed = || Failure::input(format!("malformed comparison: {line}"));
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
@@ -150,7 +150,7 @@ fn operation(line: &str) -> Result<Request, Failure> {
     })
 }
 
-/// Splits at spaces; `"..."` is a Go literal and `'...'` is taken as it stands.
+/// Splits a line at whitespace. `"..."` is a Go string literal, and `'...'` is taken verbatim.
 pub fn words(line: &str) -> Option<Vec<std::ffi::OsString>> {
     use std::os::unix::ffi::OsStringExt;
     let mut words = Vec::new();
@@ -194,14 +194,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_know_both_quotes() {
+    fn words_supports_single_and_double_quotes() {
         let words = words(r#"put "a \"b" 'c d' e"#).unwrap();
         assert_eq!(words, ["put", "a \"b", "c d", "e"]);
         assert!(super::words("put \"a").is_none());
     }
 
     #[test]
-    fn comparisons_name_their_fault() {
+    fn invalid_comparisons_report_the_error() {
         assert_eq!(
             compare("m(\"k\") > \"3\"").unwrap(),
             Compare::mod_revision("k").greater(3)

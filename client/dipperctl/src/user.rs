@@ -1,4 +1,4 @@
-//! user add/delete/get/list/passwd/grant-role/revoke-role as etcdctl has them.
+//! `user add`, `delete`, `get`, `list`, `passwd`, `grant-role` and `revoke-role`, compatible with etcdctl.
 
 use clap::{ArgAction, Args, Subcommand};
 use dipper_client::{Client, etcdserverpb::ResponseHeader};
@@ -17,14 +17,14 @@ use crate::{
 pub enum User {
     /// Adds a new user
     Add {
-        /// Its name, or name:password
+        /// User name, or name:password
         args: Vec<Secret>,
         #[command(flatten)]
-        asks: Asks,
+        input: PasswordInput,
         /// Supply password from the command line flag
         #[arg(long)]
         new_user_password: Option<Secret>,
-        /// Create a user without password (known by its certificate only)
+        /// Create a user without a password (certificate authentication only)
         #[arg(long)]
         no_password: bool,
     },
@@ -43,7 +43,7 @@ pub enum User {
     Passwd {
         args: Vec<String>,
         #[command(flatten)]
-        asks: Asks,
+        input: PasswordInput,
     },
     /// Grants a role to a user
     GrantRole { args: Vec<String> },
@@ -52,13 +52,13 @@ pub enum User {
 }
 
 #[derive(Debug, Args)]
-pub struct Asks {
-    /// Ask for the password at the terminal; with =false it is read from standard input
+pub struct PasswordInput {
+    /// Prompt for the password; with --interactive=false, read it from standard input
     #[arg(long, default_value_t = true, default_missing_value = "true", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
     interactive: bool,
 }
 
-impl Asks {
+impl PasswordInput {
     fn password(&self, user: &str) -> Result<String, Failure> {
         if self.interactive {
             secret::ask_new(user)
@@ -74,7 +74,7 @@ impl User {
         match self {
             Self::Add {
                 args,
-                asks,
+                input,
                 new_user_password,
                 no_password,
             } => {
@@ -86,7 +86,7 @@ impl User {
                 let (name, password) = if no_password {
                     (given.0.as_str(), None)
                 } else {
-                    let (name, password) = newcomer(given, new_user_password, &asks)?;
+                    let (name, password) = new_user_credentials(given, new_user_password, &input)?;
                     (name, Some(password))
                 };
                 let client = global.client()?;
@@ -94,13 +94,13 @@ impl User {
                     Some(password) => client.user_add(name, &password).await?,
                     None => client.user_add_without_password(name).await?,
                 };
-                done(output, &format!("User {name} created"), &added, added.header.as_ref())
+                print_done(output, &format!("User {name} created"), &added, added.header.as_ref())
             }
             Self::Delete { args } => {
                 let name = one(&args, "user delete command requires user name as its argument")?;
                 let deleted = global.client()?.user_delete(name).await?;
                 let text = format!("User {name} deleted");
-                done(output, &text, &deleted, deleted.header.as_ref())
+                print_done(output, &text, &deleted, deleted.header.as_ref())
             }
             Self::Get { args, detail } => {
                 let name = one(&args, "user get command requires user name as its argument")?;
@@ -112,18 +112,18 @@ impl User {
                 let json = json::names(list.header.as_ref(), "users", &list.users);
                 output.reply(&list, |output| output.lines(&list.users, &json))
             }
-            Self::Passwd { args, asks } => {
+            Self::Passwd { args, input } => {
                 let name = one(&args, "user passwd command requires user name as its argument")?;
-                let password = asks.password(name)?;
+                let password = input.password(name)?;
                 let changed = global.client()?.user_change_password(name, &password).await?;
-                done(output, "Password updated", &changed, changed.header.as_ref())
+                print_done(output, "Password updated", &changed, changed.header.as_ref())
             }
             Self::GrantRole { args } => {
                 let why = "user grant command requires user name and role name as its argument";
                 let [user, role] = two(&args, why)?;
                 let granted = global.client()?.user_grant_role(user, role).await?;
                 let text = format!("Role {role} is granted to user {user}");
-                done(output, &text, &granted, granted.header.as_ref())
+                print_done(output, &text, &granted, granted.header.as_ref())
             }
             Self::RevokeRole { args } => {
                 let [user, role] = two(
@@ -132,24 +132,33 @@ impl User {
                 )?;
                 let revoked = global.client()?.user_revoke_role(user, role).await?;
                 let text = format!("Role {role} is revoked from user {user}");
-                done(output, &text, &revoked, revoked.header.as_ref())
+                print_done(output, &text, &revoked, revoked.header.as_ref())
             }
         }
     }
 }
 
-/// Says that something was done; the reply has nothing but its header.
-pub fn done(output: Output, text: &str, reply: &impl Message, header: Option<&ResponseHeader>) -> Result<(), Failure> {
+/// Prints a confirmation for a response that has only a header.
+pub fn print_done(
+    output: Output,
+    text: &str,
+    reply: &impl Message,
+    header: Option<&ResponseHeader>,
+) -> Result<(), Failure> {
     output.reply(reply, |output| output.line(text, &json::header_only(header)))
 }
 
-/// A name, and the password from wherever it was given.
-fn newcomer<'a>(given: &'a Secret, password: Option<Secret>, asks: &Asks) -> Result<(&'a str, String), Failure> {
+/// Returns the new user's name and password. The password comes from the flag, `name:password` or `input`.
+fn new_user_credentials<'a>(
+    given: &'a Secret,
+    password: Option<Secret>,
+    input: &PasswordInput,
+) -> Result<(&'a str, String), Failure> {
     match (given.name_and_password(), password) {
         (_, Some(password)) => Ok((&given.0, password.0)),
         (("", Some(_)), None) => Err(Failure::arguments("empty user name is not allowed")),
         ((name, Some(password)), None) => Ok((name, password.to_owned())),
-        ((name, None), None) => Ok((name, asks.password(name)?)),
+        ((name, None), None) => Ok((name, input.password(name)?)),
     }
 }
 
@@ -169,20 +178,20 @@ async fn get(client: &Client, output: Output, name: &str, detail: bool) -> Resul
     Ok(())
 }
 
-pub fn one<'a>(args: &'a [String], otherwise: &str) -> Result<&'a str, Failure> {
+pub fn one<'a>(args: &'a [String], usage: &str) -> Result<&'a str, Failure> {
     match args {
         [one] => Ok(one),
-        _ => Err(Failure::arguments(otherwise)),
+        _ => Err(Failure::arguments(usage)),
     }
 }
 
-pub fn none(args: &[String], otherwise: &str) -> Result<(), Failure> {
+pub fn none(args: &[String], usage: &str) -> Result<(), Failure> {
     match args {
         [] => Ok(()),
-        _ => Err(Failure::arguments(otherwise)),
+        _ => Err(Failure::arguments(usage)),
     }
 }
 
-fn two<'a>(args: &'a [String], otherwise: &str) -> Result<&'a [String; 2], Failure> {
-    args.try_into().map_err(|_| Failure::arguments(otherwise))
+fn two<'a>(args: &'a [String], usage: &str) -> Result<&'a [String; 2], Failure> {
+    args.try_into().map_err(|_| Failure::arguments(usage))
 }

@@ -1,5 +1,7 @@
-//! watch: prints events until it is interrupted, or runs a command for each. In interactive mode every line
-//! `watch [options] <key> [range_end]` starts one more watch and `progress` asks all for their revision.
+//! `watch`: prints events until interrupted, optionally running a command for each.
+//!
+//! In interactive mode, each line `watch [options] <key> [range_end]` starts another watch, and `progress` requests a
+//! progress notification on all of them.
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
@@ -21,7 +23,7 @@ use crate::{
     txn::words,
 };
 
-/// Watches of one interactive session: more is a script gone wrong.
+/// Maximum number of watches per interactive session, as a guard against runaway scripts.
 const WATCHES_MAX: usize = 1000;
 
 #[derive(Debug, Args)]
@@ -35,7 +37,7 @@ pub struct Watch {
 
 #[derive(Clone, Debug, Args)]
 struct Options {
-    /// Key and, for a range, the excluded end
+    /// Key and optional range end (exclusive)
     #[arg(env = "ETCDCTL_WATCH_KEY")]
     args: Vec<OsString>,
     /// A command to run for each event
@@ -71,7 +73,7 @@ impl Watch {
             return interactive(&client, output).await;
         }
         let watcher = self.options.open(&client).await?;
-        // Nobody asks for progress outside interactive mode: the sender is dropped at once.
+        // Progress is only requested in interactive mode, so the sender is dropped immediately.
         let (_, progress) = watch::channel(());
         follow(watcher, output, &self.options.exec, progress).await
     }
@@ -86,7 +88,7 @@ impl Options {
             prefix: self.prefix,
             from_key: false,
         }
-        .pair("bad number of arguments")?;
+        .into_bounds("bad number of arguments")?;
         let mut watch = client.watch(key).range_end(range_end).start_revision(self.rev);
         if self.prev_kv {
             watch = watch.prev_kv();
@@ -98,26 +100,26 @@ impl Options {
     }
 }
 
-/// What etcdctl says when the server ends a watch.
+/// Reports a watch canceled by the server, in etcdctl's wording.
 fn canceled(error: &Error) -> Failure {
     eprintln!("watch was canceled ({})", explain(error));
     Failure::new(Exit::Interrupted, "watch is canceled by the server")
 }
 
-/// Prints a watch until it ends; its end is always a failure.
+/// Prints events until the watch ends, which is always an error.
 async fn follow(
     mut watcher: Watcher,
     output: Output,
     exec: &[OsString],
     mut progress: watch::Receiver<()>,
 ) -> Result<(), Failure> {
-    let mut asked = true;
+    let mut progress_open = true;
     loop {
         let batch = tokio::select! {
             batch = watcher.next() => batch,
-            changed = progress.changed(), if asked => {
-                asked = changed.is_ok();
-                if asked {
+            changed = progress.changed(), if progress_open => {
+                progress_open = changed.is_ok();
+                if progress_open {
                     watcher.request_progress();
                 }
                 continue;
@@ -171,7 +173,7 @@ async fn show(batch: &Batch, output: Output, exec: &[OsString]) -> Result<(), Fa
     Ok(())
 }
 
-/// Reads lines until the input ends; then the watches go on until one fails.
+/// Reads commands until the end of input, then keeps the watches running until one fails.
 async fn interactive(client: &Client, output: Output) -> Result<(), Failure> {
     let mut lines = BufReader::new(stdin()).lines();
     let mut watches = JoinSet::new();

@@ -1,4 +1,5 @@
-//! Leases that are kept alive: each client has one lease and one stream, and waits for an answer before it asks again.
+//! Lease renewal benchmark. Each client has one lease and one stream, and waits for each response before renewing
+//! again.
 
 use std::time::{Duration, Instant};
 
@@ -15,26 +16,25 @@ use crate::{
     global::Global,
 };
 
-/// Longer than any run.
+/// Lease TTL in seconds, longer than any run.
 const TTL: i64 = 3600;
 
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
-    /// Clients, each with a lease and a stream
+    /// Number of clients, each with one lease and one stream
     #[arg(long, default_value_t = 100)]
     pub clients: usize,
-    /// Connections that the streams share, spread over the endpoints
+    /// Number of connections shared by the streams, spread over the endpoints
     #[arg(long, default_value_t = 10)]
     pub conns: usize,
-    /// How long
+    /// Duration of the run
     #[arg(long, default_value = "10", value_parser = seconds)]
     pub seconds: Duration,
-    /// Processes of the servers, to measure their CPU per renewal
+    /// Server process IDs, for measuring their CPU time per renewal
     #[arg(long, value_delimiter = ',')]
     pub server_pids: Vec<u32>,
 }
 
-/// Runs to the end.
 pub fn run(settings: &Settings, global: &Global) -> Result<Measured, Failure> {
     if settings.clients == 0 || settings.conns == 0 {
         return Err(Failure::arguments("--clients and --conns must not be 0"));
@@ -87,17 +87,17 @@ async fn renew_until(lease: i64, channel: Channel, until: Instant, outcome: &mut
     let (requests, outgoing) = mpsc::channel(1);
     let ended = || Status::unavailable("the stream ended early");
     let request = LeaseKeepAliveRequest { id: lease };
-    // The first one is on its way before the answers begin.
+    // Queue the first request before waiting for the response stream to open.
     requests.send(request).await.map_err(|_| ended())?;
     let mut client = LeaseClient::new(channel);
     let mut sent = Instant::now();
-    let mut answers = client
+    let mut responses = client
         .lease_keep_alive(ReceiverStream::new(outgoing))
         .await?
         .into_inner();
     loop {
-        let answer = answers.message().await?.ok_or_else(ended)?;
-        if answer.ttl <= 0 {
+        let response = responses.message().await?.ok_or_else(ended)?;
+        if response.ttl <= 0 {
             return Err(Status::not_found(format!("lease {lease:x} is gone")));
         }
         outcome.latency.saturating_record(sent.elapsed().as_micros() as u64);

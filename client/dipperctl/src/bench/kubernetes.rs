@@ -1,6 +1,6 @@
-//! Writes as an API server makes them: if nobody has changed the key since, write, else read it and try again.
+//! Imitates a Kubernetes API server's writes: write if the key is unchanged, otherwise read it and retry.
 //!
-//! Not here: who writes when (`load`).
+//! `load` schedules the operations.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -13,14 +13,15 @@ use dipper_client::{
 use super::Settings;
 use crate::failure::Failure;
 
-/// Each takes eight bytes here.
+/// Maximum number of simulated nodes. Each takes 8 bytes of memory.
 const NODES_MAX: u64 = 100_000_000;
-/// A prime above that. Steps of it come to every number once, and scatter them as the names of nodes and pods are.
+/// A prime larger than `NODES_MAX`. Stepping by it visits every index once, in a scattered order like that of real node
+/// and pod names.
 const STEP: u64 = 2_654_435_761;
-/// Keys that are read at once before a run.
+/// Number of keys per page when loading revisions before a run.
 const PAGE_KEYS: i64 = 10_000;
 
-/// The revision of each node's lease; 0 if it has none.
+/// The mod revision of each node's lease key, or 0 if the key does not exist.
 #[derive(Debug)]
 pub struct Nodes(Vec<AtomicI64>);
 
@@ -34,8 +35,8 @@ impl Nodes {
         Ok(Self((0..count).map(|_| AtomicI64::new(0)).collect()))
     }
 
-    /// Reads what earlier runs have left, so that no renewal has to be tried twice.
-    pub async fn find(&self, client: &Client, settings: &Settings) -> Result<(), Error> {
+    /// Loads the revisions of keys left by earlier runs, so that the first renewal of each key needs no retry.
+    pub async fn load_revisions(&self, client: &Client, settings: &Settings) -> Result<(), Error> {
         let numbered = client
             .get(settings.key(0))
             .range_end(format!("{}:", settings.key_prefix));
@@ -51,7 +52,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Renewal number `number` of a run.
+    /// Performs operation `number` of the run: renews one node's lease key.
     pub async fn renew(&self, client: &Client, settings: &Settings, number: u64, value: &Bytes) -> Result<(), Error> {
         let count = self.0.len() as u64;
         let node = number % count * STEP % count;
@@ -62,7 +63,7 @@ impl Nodes {
     }
 }
 
-/// The pod that a client is busy with: its key and revision.
+/// The state of a client's current pod, with its key and mod revision.
 #[derive(Default)]
 pub enum Pod {
     #[default]
@@ -72,7 +73,7 @@ pub enum Pod {
 }
 
 impl Pod {
-    /// Operation number `number` of a run: the next thing that happens to the pod, or a new one.
+    /// Performs operation `number` of the run: advances the pod to its next state, or creates a new pod.
     pub async fn step(
         &mut self,
         client: &Client,
@@ -82,7 +83,7 @@ impl Pod {
     ) -> Result<(), Error> {
         *self = match self {
             Self::Deleted => {
-                // Between the keys of `bench put`, and none of them.
+                // Pod keys sort between the keys of `bench put` without overwriting them.
                 let neighbour = settings.key(number.wrapping_mul(STEP) % settings.key_space_size);
                 let key = Bytes::from([&neighbour[..], b"-", number.to_string().as_bytes()].concat());
                 Self::Created(key.clone(), update(client, &key, 0, Some(value)).await?)
@@ -97,7 +98,7 @@ impl Pod {
     }
 }
 
-/// Puts a value or deletes the key, and says at which revision. It tries again only when another write has succeeded.
+/// Puts or deletes the key with compare-and-swap, and returns the new revision. Retries only after a conflicting write.
 async fn update(client: &Client, key: &Bytes, mut known: i64, value: Option<&Bytes>) -> Result<i64, Error> {
     loop {
         let txn = client.txn().when(Compare::mod_revision(key.clone()).equal(known));
@@ -113,7 +114,7 @@ async fn update(client: &Client, key: &Bytes, mut known: i64, value: Option<&Byt
     }
 }
 
-/// The revision of the key that a transaction has written, or has read instead.
+/// Returns the key's mod revision after a transaction that either wrote or read it.
 pub fn revision_after(reply: &TxnResponse) -> i64 {
     match reply.responses.first().and_then(|first| first.response.as_ref()) {
         Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),

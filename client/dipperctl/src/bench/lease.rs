@@ -1,7 +1,7 @@
-//! Leases that all end within a moment: how long after the last one was due the last key is gone.
+//! Mass lease expiry benchmark: measures the delay from the last lease's deadline until the last key is deleted.
 //!
-//! Each lease holds one key. They are granted as fast as the cluster takes them, so they are due within the time that
-//! this took, one TTL later.
+//! Each lease has one key. Leases are granted as fast as the cluster allows, so their deadlines fall one TTL later, in
+//! a window as long as the granting took.
 
 use std::{
     sync::{
@@ -21,29 +21,28 @@ use crate::{
     global::Global,
 };
 
-const KEYS: &str = "bench-lease-";
-const POLL_EVERY: Duration = Duration::from_millis(20);
+const KEY_PREFIX: &str = "bench-lease-";
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
-    /// Leases, with a key each
+    /// Number of leases, each with one key
     #[arg(long, default_value_t = 10_000)]
     pub leases: u64,
-    /// Seconds that each lasts; longer than all grants take
+    /// Lease TTL in seconds; must be longer than it takes to grant all leases
     #[arg(long, default_value_t = 60)]
     pub ttl: i64,
-    /// Clients that grant
+    /// Number of clients granting leases
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// The run fails when the keys are not gone this many seconds after the last was due
+    /// Fail if keys remain this many seconds after the last lease's deadline
     #[arg(long, default_value_t = 300)]
     pub patience: u64,
-    /// Processes of the servers, to measure their CPU per lease from the first due to the last gone
+    /// Server process IDs, for measuring their CPU time per lease from the first deadline to the last deletion
     #[arg(long, value_delimiter = ',')]
     pub server_pids: Vec<u32>,
 }
 
-/// Runs to the end.
 pub fn run(settings: &Settings, global: &Global) -> Result<Measured, Failure> {
     if settings.leases == 0 || settings.clients == 0 {
         return Err(Failure::arguments("--leases and --clients must not be 0"));
@@ -71,7 +70,7 @@ pub fn run(settings: &Settings, global: &Global) -> Result<Measured, Failure> {
         let servers = &settings.server_pids;
         let before = (Usage::of_self()?, Usage::of_all(servers)?);
         tokio::time::sleep_until((granted + ttl).into()).await;
-        let late = await_gone(&client, granted + ttl, settings.patience).await?;
+        let late = wait_for_expiry(&client, granted + ttl, settings.patience).await?;
         let mut outcome = Outcome::new();
         outcome.elapsed = granted - began + late;
         let record = outcome.latency.record_n(late.as_micros() as u64, settings.leases);
@@ -96,7 +95,11 @@ async fn grant_all(client: &Client, settings: &Settings) -> Result<(), Failure> 
                     return Ok(());
                 }
                 let lease = client.lease_grant(ttl).await?.id;
-                client.put(format!("{KEYS}{number:08}"), "").lease(lease).send().await?;
+                client
+                    .put(format!("{KEY_PREFIX}{number:08}"), "")
+                    .lease(lease)
+                    .send()
+                    .await?;
             }
         });
     }
@@ -108,10 +111,10 @@ async fn grant_all(client: &Client, settings: &Settings) -> Result<(), Failure> 
     Ok(())
 }
 
-/// How long after `due` the last key was gone.
-async fn await_gone(client: &Client, due: Instant, patience: u64) -> Result<Duration, Failure> {
+/// Waits until all keys are deleted, and returns the time elapsed since `due`.
+async fn wait_for_expiry(client: &Client, due: Instant, patience: u64) -> Result<Duration, Failure> {
     loop {
-        let found = client.get(KEYS).prefix().count_only().send().await;
+        let found = client.get(KEY_PREFIX).prefix().count_only().send().await;
         let left = found
             .map_err(|error| Failure::new(Exit::Error, error.to_string()))?
             .count;
@@ -119,9 +122,9 @@ async fn await_gone(client: &Client, due: Instant, patience: u64) -> Result<Dura
             return Ok(due.elapsed());
         }
         if due.elapsed() > Duration::from_secs(patience) {
-            let text = format!("{left} keys are still there {patience} s after their leases were due");
+            let text = format!("{left} keys still exist {patience} s after their leases should have expired");
             return Err(Failure::new(Exit::Error, text));
         }
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

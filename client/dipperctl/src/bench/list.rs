@@ -1,5 +1,7 @@
-//! One list of a prefix by `RangeStream`. Its pieces are counted and dropped, where the library would gather them: a list may be
-//! larger than the memory here. The latency of a key is the time from the request to its piece.
+//! Lists a prefix once with `RangeStream`.
+//!
+//! Chunks are counted and dropped instead of collected as the client library would, because the list may not fit in
+//! memory. A key's latency is the time from the request until its chunk arrives.
 
 use std::time::Instant;
 
@@ -17,14 +19,13 @@ use crate::{
 
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
-    /// What the keys begin with
+    /// Key prefix to list
     pub prefix: String,
-    /// Processes of the servers, to measure their CPU per key
+    /// Server process IDs, for measuring their CPU time per key
     #[arg(long, value_delimiter = ',')]
     pub server_pids: Vec<u32>,
 }
 
-/// Runs to the end.
 pub fn run(settings: &Settings, global: &Global) -> Result<Measured, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let before = (Usage::of_self()?, Usage::of_all(&settings.server_pids)?);
@@ -49,9 +50,9 @@ async fn list(channel: Channel, prefix: &str) -> Result<Outcome, Status> {
     };
     let (mut outcome, began, progress) = (Outcome::new(), Instant::now(), ProgressBar::new_spinner());
     let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
-    let mut pieces = client.range_stream(request).await?.into_inner();
-    while let Some(piece) = pieces.message().await? {
-        let keys = piece.range_response.map_or(0, |range| range.kvs.len());
+    let mut chunks = client.range_stream(request).await?.into_inner();
+    while let Some(chunk) = chunks.message().await? {
+        let keys = chunk.range_response.map_or(0, |range| range.kvs.len());
         outcome.elapsed = began.elapsed();
         outcome
             .latency

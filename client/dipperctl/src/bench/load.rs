@@ -1,15 +1,15 @@
-//! The load: clients that each wait for one answer before they send the next request.
+//! Closed-loop load generator: each client waits for a response before it sends its next request.
 //!
 //! ```text
 //! thread 1   runtime   client 1, 1+T, ..     each on connection (client mod conns),
 //! thread 2   runtime   client 2, 2+T, ..     each connection on endpoint (conn mod endpoints)
 //! ```
 //!
-//! The clock starts when all connections are open: ten thousand of them take seconds.
+//! Timing starts once all connections are open, because opening 10,000 of them takes seconds.
 //!
-//! Operations are numbered from one shared counter: the number decides when to stop, the key of a
-//! sequential run, and the due time of a run with a rate. With a rate, latency counts from the due time, so
-//! a stall is not hidden by the requests that were never sent during it.
+//! Operations are numbered from a shared counter. The number determines when to stop, the key in a sequential run, and
+//! the due time in a rate-limited run. With `--rate`, latency is measured from the due time to avoid coordinated
+//! omission: a stall also counts against the requests that it delayed.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -35,17 +35,17 @@ use crate::{
     global::Global,
 };
 
-/// Different error texts that are counted apart; the rest is counted together.
+/// Maximum number of distinct error messages counted separately. The rest are counted as "others".
 const ERROR_TEXTS_MAX: usize = 8;
 
-/// The longest latency that the histogram tells apart, in microseconds: a day. Lists and the ends of leases take minutes.
+/// Upper bound of the latency histogram: 1 day. Large lists and lease expiry can take minutes.
 const LATENCY_MAX_MICROS: u64 = 86_400_000_000;
 
-const SCREEN_EVERY: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What happened.
+/// The results of a run.
 pub struct Outcome {
-    /// Microseconds of each successful operation.
+    /// Latency of each successful operation, in microseconds.
     pub latency: Histogram<u64>,
     pub errors: BTreeMap<String, u64>,
     pub elapsed: Duration,
@@ -53,7 +53,7 @@ pub struct Outcome {
 
 impl Outcome {
     pub fn new() -> Self {
-        let latency = Histogram::new_with_max(LATENCY_MAX_MICROS, 3).expect("three digits of a day are valid");
+        let latency = Histogram::new_with_max(LATENCY_MAX_MICROS, 3).expect("the histogram bounds are valid");
         Self {
             latency,
             errors: BTreeMap::new(),
@@ -61,13 +61,15 @@ impl Outcome {
         }
     }
 
-    /// Successful operations.
+    /// Returns the number of successful operations.
     pub fn done(&self) -> u64 {
         self.latency.len()
     }
 
     pub fn add(&mut self, other: &Self) {
-        self.latency.add(&other.latency).expect("both have the same range");
+        self.latency
+            .add(&other.latency)
+            .expect("the histograms have the same range");
         self.elapsed = self.elapsed.max(other.elapsed);
         for (text, count) in &other.errors {
             self.count_error(text, *count);
@@ -83,32 +85,33 @@ impl Outcome {
     }
 }
 
-/// What an operation is.
+/// The type of operation in a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Put,
     Range,
-    /// A share of reads, else puts.
+    /// Reads and puts, in the ratio given by `--reads`.
     Mix,
-    /// As Kubernetes writes: if nobody has changed the key since, put, else read it. Each client has keys of its own.
+    /// A Kubernetes-style compare-and-swap: put if the key is unchanged, otherwise read it. Each client has its own
+    /// keys.
     Txn,
-    /// The same of all keys in turn, until it succeeds.
+    /// A compare-and-swap on each key in turn, retried until it succeeds.
     Renew,
-    /// A step in the life of a pod.
+    /// One step of a pod's lifecycle.
     Pods,
 }
 
-/// A run that is about to begin.
+/// The configuration and shared state of a run.
 #[derive(Debug)]
 pub struct Plan {
     settings: Settings,
     kind: Kind,
     nodes: Nodes,
     endpoints: Vec<String>,
-    /// Of every client, which adds its endpoints.
+    /// Template for all clients, without endpoints.
     client: ClientBuilder,
-    /// Passed twice: when every connection is open, and when the clock runs.
-    gate: Barrier,
+    /// Waited on twice: when all connections are open, and when timing has started.
+    barrier: Barrier,
     start: OnceLock<Instant>,
     next: AtomicU64,
     stop: Arc<AtomicBool>,
@@ -116,8 +119,8 @@ pub struct Plan {
 
 impl Plan {
     pub fn new(settings: Settings, kind: Kind, global: &Global) -> Result<Self, Failure> {
-        // A connection stays with its endpoint, so that the load is spread as it was asked for. Streams are the
-        // library's own, and go where it sends them: to the leader.
+        // Pin each connection to its endpoint, so that the load is spread as requested. With `--stream`, use the
+        // library's own routing, which sends writes to the leader.
         let writes = if settings.stream {
             Writes::ToLeader
         } else {
@@ -130,7 +133,7 @@ impl Plan {
         };
         let endpoints = global.endpoints.clone();
         Ok(Self {
-            gate: Barrier::new(settings.threads + 1),
+            barrier: Barrier::new(settings.threads + 1),
             start: OnceLock::new(),
             nodes: Nodes::new(if kind == Kind::Renew {
                 settings.key_space_size
@@ -146,12 +149,12 @@ impl Plan {
         })
     }
 
-    /// Who sets it ends the run.
-    pub fn is_over(&self) -> Arc<AtomicBool> {
+    /// Returns a flag that stops the run when set.
+    pub fn stop_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.stop)
     }
 
-    /// Runs to the end and adds up what every client saw; `begin` is called right before the first operation.
+    /// Runs the workload and merges the results of all clients. Calls `begin` just before the first operation.
     pub fn run(self, begin: impl FnOnce()) -> Result<Outcome, Failure> {
         let plan = Arc::new(self);
         let threads: Vec<_> = (0..plan.settings.threads)
@@ -160,10 +163,10 @@ impl Plan {
                 thread::spawn(move || plan.run_thread(thread))
             })
             .collect();
-        plan.gate.wait();
+        plan.barrier.wait();
         begin();
         let start = *plan.start.get_or_init(Instant::now);
-        plan.gate.wait();
+        plan.barrier.wait();
         plan.show_progress(start, || threads.iter().all(thread::JoinHandle::is_finished));
         let mut total = Outcome::new();
         for thread in threads {
@@ -182,25 +185,25 @@ impl Plan {
             let connections = runtime.block_on(self.open(thread))?;
             Ok((runtime, connections))
         });
-        // Also who has failed: the others wait for everybody.
-        self.gate.wait();
-        self.gate.wait();
+        // Wait even if setup failed, or the other threads would block on the barrier forever.
+        self.barrier.wait();
+        self.barrier.wait();
         let start = *self.start.get_or_init(Instant::now);
         let (runtime, connections) = opened?;
         runtime.block_on(async {
             let mut clients = tokio::task::JoinSet::new();
-            // One for all clients of the thread: a histogram is a quarter of a megabyte.
-            let seen = Arc::new(Mutex::new(Outcome::new()));
+            // The thread's clients share one histogram, because each takes about 250 KB.
+            let outcome = Arc::new(Mutex::new(Outcome::new()));
             for number in self.clients_of(thread) {
                 let client = connections[&(number % self.settings.conns)].clone();
-                let (plan, seen) = (Arc::clone(&self), Arc::clone(&seen));
-                clients.spawn(async move { Worker::new(plan, client, number, seen).run(start).await });
+                let (plan, outcome) = (Arc::clone(&self), Arc::clone(&outcome));
+                clients.spawn(async move { Worker::new(plan, client, number, outcome).run(start).await });
             }
             while let Some(one) = clients.join_next().await {
                 one.map_err(|error| Failure::new(Exit::Error, error.to_string()))?;
             }
-            let seen = Arc::into_inner(seen).and_then(|seen| seen.into_inner().ok());
-            let mut total = seen.expect("the clients have ended, and none panicked");
+            let outcome = Arc::into_inner(outcome).and_then(|outcome| outcome.into_inner().ok());
+            let mut total = outcome.expect("all clients finished without panicking");
             total.elapsed = start.elapsed();
             Ok(total)
         })
@@ -211,7 +214,7 @@ impl Plan {
         (0..self.settings.clients).filter(move |client| client % threads == thread)
     }
 
-    /// The connections that a thread's clients need, each used once.
+    /// Opens the connections for a thread's clients, and warms up each with one request.
     async fn open(&self, thread: usize) -> Result<BTreeMap<usize, Client>, Failure> {
         let mut connections = BTreeMap::new();
         let mut opening = tokio::task::JoinSet::new();
@@ -219,13 +222,13 @@ impl Plan {
             let connection = number % self.settings.conns;
             if let Entry::Vacant(new) = connections.entry(connection) {
                 let client = new.insert(self.connect(connection)?).clone();
-                // Whatever is wrong is counted when it is an operation.
+                // Ignore errors here: they recur and are counted during the run.
                 opening.spawn(async move { drop(client.get("\0").serializable().count_only().send().await) });
             }
         }
         opening.join_all().await;
         if self.kind == Kind::Renew && thread == 0 {
-            self.nodes.find(&connections[&0], &self.settings).await?;
+            self.nodes.load_revisions(&connections[&0], &self.settings).await?;
         }
         Ok(connections)
     }
@@ -239,14 +242,14 @@ impl Plan {
         client.lazy().map_err(|error| Failure::arguments(error.to_string()))
     }
 
-    /// The number of the next operation, or `None` at the end.
+    /// Returns the number of the next operation, or `None` if the run is over.
     fn take_number(&self) -> Option<u64> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let over = self.settings.seconds.is_none() && number >= self.settings.total;
         (!over && !self.stop.load(Ordering::Relaxed)).then_some(number)
     }
 
-    /// Draws on standard error until the run is over, and ends a run that has a time.
+    /// Draws a progress bar on standard error until the run is over, and stops the run after `--seconds`.
     fn show_progress(&self, start: Instant, over: impl Fn() -> bool) {
         let length = self
             .settings
@@ -256,7 +259,7 @@ impl Plan {
         let style = ProgressStyle::with_template("{bar:40} {percent:>3}% {msg} {elapsed}");
         bar.set_style(style.expect("the template is a constant"));
         while !over() {
-            thread::sleep(SCREEN_EVERY);
+            thread::sleep(PROGRESS_INTERVAL);
             let sent = self.next.load(Ordering::Relaxed);
             let elapsed = start.elapsed();
             bar.set_position(
@@ -279,16 +282,16 @@ struct Worker {
     plan: Arc<Plan>,
     client: Client,
     number: u64,
-    /// Of the keys that it wrote by transactions.
+    /// Last known mod revision of each key that this client wrote in a transaction.
     revisions: BTreeMap<u64, i64>,
     pod: Pod,
     random: u64,
     value: Bytes,
-    seen: Arc<Mutex<Outcome>>,
+    outcome: Arc<Mutex<Outcome>>,
 }
 
 impl Worker {
-    fn new(plan: Arc<Plan>, client: Client, number: usize, seen: Arc<Mutex<Outcome>>) -> Self {
+    fn new(plan: Arc<Plan>, client: Client, number: usize, outcome: Arc<Mutex<Outcome>>) -> Self {
         let mut worker = Self {
             plan,
             client,
@@ -297,13 +300,13 @@ impl Worker {
             pod: Pod::default(),
             random: 0,
             value: Bytes::new(),
-            seen,
+            outcome,
         };
-        // Seeded by its number: two runs ask for the same keys. The odd constant spreads neighbours apart.
+        // Seed with the client number, so that runs use the same keys. The odd multiplier separates adjacent seeds.
         worker.random = (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        // Not compressible, as data is.
+        // Use random bytes, so that the value is incompressible.
         let size = worker.plan.settings.val_size;
-        worker.value = (0..size).map(|_| worker.draw() as u8).collect::<Vec<_>>().into();
+        worker.value = (0..size).map(|_| worker.next_random() as u8).collect::<Vec<_>>().into();
         worker
     }
 
@@ -311,28 +314,29 @@ impl Worker {
         let client = self.client.clone();
         let mut pages = None;
         while let Some(number) = self.plan.take_number() {
-            let due = self.wait_for_turn(number, start).await;
+            let due = self.wait_until_due(number, start).await;
             let sent = Instant::now();
             let done = if self.plan.kind == Kind::Range && self.plan.settings.pages {
-                self.turn_page(number, &client, &mut pages).await
+                self.next_page(number, &client, &mut pages).await
             } else {
                 self.operate(number).await
             };
             if self.plan.settings.slow.is_some_and(|slow| due.elapsed() > slow) {
                 let [due, sent, answered] = [due, sent, Instant::now()].map(unix_ms);
-                // Standard error has no buffer: each piece of a format would be a system call, while the other clients wait.
+                // Standard error is unbuffered. Format first, or each fragment would be a system call that delays the
+                // other clients.
                 let line = format!("slow: due {due} sent {sent} answered {answered}\n");
                 eprint!("{line}");
             }
-            let mut seen = self.seen.lock().expect("nothing that holds it panics");
+            let mut outcome = self.outcome.lock().expect("no holder of the lock panics");
             match done {
-                Ok(()) => seen.latency.saturating_record(due.elapsed().as_micros() as u64),
-                Err(error) => seen.count_error(&error.to_string(), 1),
+                Ok(()) => outcome.latency.saturating_record(due.elapsed().as_micros() as u64),
+                Err(error) => outcome.count_error(&error.to_string(), 1),
             }
         }
     }
 
-    async fn wait_for_turn(&self, number: u64, start: Instant) -> Instant {
+    async fn wait_until_due(&self, number: u64, start: Instant) -> Instant {
         let rate = self.plan.settings.rate;
         if rate == 0 {
             return Instant::now();
@@ -345,14 +349,14 @@ impl Worker {
     async fn operate(&mut self, number: u64) -> Result<(), Error> {
         let Plan { settings, nodes, .. } = &*self.plan;
         match self.plan.kind {
-            Kind::Txn => return self.swap().await,
+            Kind::Txn => return self.compare_and_swap().await,
             Kind::Renew => return nodes.renew(&self.client, settings, number, &self.value).await,
             Kind::Pods => return self.pod.step(&self.client, settings, number, &self.value).await,
             Kind::Put | Kind::Range | Kind::Mix => {}
         }
         let key = self.key(number);
         let writes = match self.plan.kind {
-            Kind::Mix => self.draw() % 100 >= self.plan.settings.reads,
+            Kind::Mix => self.next_random() % 100 >= self.plan.settings.reads,
             kind => kind == Kind::Put,
         };
         if writes {
@@ -361,8 +365,8 @@ impl Worker {
         self.get(&self.client, key).send().await.map(drop)
     }
 
-    /// The next page, or the first one once the range is at its end.
-    async fn turn_page<'a>(
+    /// Fetches the next page, restarting from the first after the end of the range.
+    async fn next_page<'a>(
         &mut self,
         number: u64,
         client: &'a Client,
@@ -398,7 +402,7 @@ impl Worker {
         get
     }
 
-    async fn swap(&mut self) -> Result<(), Error> {
+    async fn compare_and_swap(&mut self) -> Result<(), Error> {
         let Settings {
             key_space_size: space,
             clients,
@@ -406,20 +410,20 @@ impl Worker {
             ..
         } = self.plan.settings;
         let clients = clients as u64;
-        let index = self.draw() % (space / clients).max(1) * clients + self.number;
+        let index = self.next_random() % (space / clients).max(1) * clients + self.number;
         let key = self.plan.settings.key(index);
         let known = self.revisions.get(&index).copied().unwrap_or(0);
         let mut txn = self.client.txn().when(Compare::mod_revision(key.clone()).equal(known));
         txn = txn.then_put(key.clone(), self.value.clone());
         for further in 1..ops {
-            // Keys that nobody compares, and no other client writes.
+            // The extra keys are not compared, and no other client writes them.
             txn = txn.then_put(
                 [&key[..], b"/", further.to_string().as_bytes()].concat(),
                 self.value.clone(),
             );
         }
         let reply = txn.or_else_get(key).send().await?;
-        // A key of a run before this one is known from now on.
+        // If the comparison failed on a key from an earlier run, this records its actual revision.
         self.revisions.insert(index, kubernetes::revision_after(&reply));
         Ok(())
     }
@@ -428,13 +432,13 @@ impl Worker {
         let index = if self.plan.settings.sequential_keys {
             number
         } else {
-            self.draw()
+            self.next_random()
         };
         self.plan.settings.key(index % self.plan.settings.key_space_size)
     }
 
-    /// xorshift64*: enough to spread keys, and the same everywhere.
-    fn draw(&mut self) -> u64 {
+    /// Returns the next xorshift64* number, which is random enough to spread keys and identical on every platform.
+    fn next_random(&mut self) -> u64 {
         self.random ^= self.random >> 12;
         self.random ^= self.random << 25;
         self.random ^= self.random >> 27;

@@ -1,11 +1,10 @@
-//! `bench put|range|mix|txn|renew|pods|list|watch|lease|keep-alive`: closed-loop clients, watchers, or leases that end, against a
-//! cluster; rate, percentiles, and what an operation (of watchers: a delivered event) costs in CPU here and in the
-//! servers.
+//! `bench`: load generators that report throughput, latency percentiles, and client and server CPU time per operation.
 //!
-//! `load` makes the requests, `kubernetes` those of an API server, `list` reads a prefix,
-//! `watch` fans events out, `lease` lets leases expire, `keep_alive` renews them,
-//! `processes` reads what the kernel counted, `report` prints. Not here: a verdict. Compare two systems in one run on
-//! one machine, alternating.
+//! `load` runs closed-loop clients, `kubernetes` imitates an API server's writes, `list` streams a prefix, `watch`
+//! measures event fan-out, `lease` measures lease expiry, and `keep_alive` measures lease renewal. `processes` reads
+//! resource usage from `/proc`, and `report` prints the results.
+//!
+//! There is no pass or fail verdict. To compare two systems, alternate between them on the same machine.
 
 mod keep_alive;
 mod kubernetes;
@@ -29,7 +28,7 @@ use crate::{
     global::{Global, duration},
 };
 
-/// What a run did, and what it cost here and in the servers.
+/// The outcome of a run, the client's resource usage, and the servers' resource usage.
 type Measured = (Outcome, Usage, Usage);
 
 #[derive(Debug, Args)]
@@ -40,121 +39,123 @@ pub struct Bench {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Operation {
-    /// Writes keys
+    /// Write keys
     Put(Settings),
-    /// Reads keys that `bench put` wrote, or one given range
+    /// Read the keys written by `bench put`, or a given range
     Range(Settings),
-    /// Reads --reads percent of the time, else writes
+    /// Mix reads and writes, with --reads percent reads
     Mix(Settings),
-    /// Compares and puts keys, as Kubernetes does
+    /// Run compare-and-swap transactions, like Kubernetes
     Txn(Settings),
-    /// Renews all keys in turn, as the nodes of a Kubernetes do with their leases
+    /// Update all keys round-robin, like Kubernetes node lease renewals
     Renew(Settings),
-    /// Creates, binds and deletes keys, as happens to the pods of a Kubernetes; each step is an operation
+    /// Create, update and delete keys, like the Kubernetes pod lifecycle; each step counts as one operation
     Pods(Settings),
-    /// Reads a prefix by RangeStream, as an API server does when it starts; an operation is one key
+    /// Read a prefix with RangeStream, like a starting Kubernetes API server; each key counts as one operation
     List(list::Settings),
-    /// Grants leases with a key each and waits until they are gone; the latency counts from when the last was due
+    /// Grant leases with one key each and wait for them to expire; latency is measured from the last lease's deadline
     Lease(lease::Settings),
-    /// Renews leases, each client one of its own over one stream
+    /// Renew leases, with one lease and one stream per client
     KeepAlive(keep_alive::Settings),
-    /// Writes one key that many watch; an operation is one event that reached one watch
+    /// Write one key that has many watches; each event delivered to a watch counts as one operation
     Watch(watch::Settings),
 }
 
 #[derive(Clone, Debug, Default, Args)]
-#[allow(clippy::struct_excessive_bools, reason = "flags of a command line")]
+#[allow(clippy::struct_excessive_bools, reason = "these are command line flags")]
 pub struct Settings {
-    /// `range` only: a key, and the excluded end of a range ("\0": no end)
+    /// `range` only: key and optional range end (exclusive; "\0" for no end)
     pub range: Vec<String>,
-    /// Closed-loop clients
+    /// Number of closed-loop clients
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Connections, spread over the endpoints; at most one per client
+    /// Number of connections, spread over the endpoints; at most one per client
     #[arg(long, default_value_t = 16)]
     pub conns: usize,
-    /// Threads that the clients share
+    /// Number of threads shared by the clients
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Operations go over long-lived streams instead of a call each, writes to the leader: as the library does it.
-    /// --conns are clients of the library, each with a stream to each member that it asks
+    /// Send operations over long-lived streams instead of unary RPCs, and writes to the leader, as dipper-client does.
+    /// --conns is then the number of library clients, each with one stream per member that it uses
     #[arg(long)]
     pub stream: bool,
-    /// Operations to do
+    /// Total number of operations
     #[arg(long, default_value_t = 10_000, conflicts_with = "seconds")]
     pub total: u64,
-    /// Go on for this long instead
+    /// Run for this duration instead of --total operations
     #[arg(long, value_parser = seconds)]
     pub seconds: Option<Duration>,
-    /// Operations per second at most, all clients together (0: as many as possible)
+    /// Maximum operations/s across all clients (0: unlimited)
     #[arg(long, default_value_t = 0)]
     pub rate: u64,
-    /// Bytes of each key
+    /// Key size in bytes, excluding --key-prefix
     #[arg(long, default_value_t = 32)]
     pub key_size: usize,
-    /// Bytes of each value
+    /// Value size in bytes
     #[arg(long, default_value_t = 256)]
     pub val_size: usize,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 100_000)]
     pub key_space_size: u64,
-    /// What each key begins with, before those bytes
+    /// Prefix for all keys
     #[arg(long, default_value = "")]
     pub key_prefix: String,
-    /// One key after another instead of random ones; `renew` and `pods` have an order of their own
+    /// Use sequential instead of random keys; `renew` and `pods` use their own order
     #[arg(long)]
     pub sequential_keys: bool,
-    /// `range` only: at most so many keys per reply
+    /// `range` only: maximum number of keys per response
     #[arg(long, default_value_t = 0)]
     pub limit: i64,
-    /// `range` only: each client reads the whole range in pages of --limit keys, all as of the first one's revision, and again
+    /// `range` only: each client repeatedly reads the whole range in pages of --limit keys, at the first page's
+    /// revision
     #[arg(long, requires = "limit", conflicts_with_all = ["revision", "stream"])]
     pub pages: bool,
     /// `range` only: Linearizable(l) or Serializable(s)
     #[arg(long, default_value = "l")]
     pub consistency: String,
-    /// `range` only: as --consistency s
+    /// `range` only: same as --consistency s
     #[arg(long)]
     pub serializable: bool,
-    /// `range` only: just the count
+    /// `range` only: get only the count
     #[arg(long)]
     pub count_only: bool,
-    /// `range` only: keys without their values
+    /// `range` only: get only the keys
     #[arg(long)]
     pub keys_only: bool,
-    /// `range` only: as of this revision (0: the latest)
+    /// `range` only: read at this revision (0: latest)
     #[arg(long, default_value_t = 0)]
     pub revision: i64,
-    /// `mix` only: percent of the operations that read
+    /// `mix` only: percentage of operations that are reads
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(0..=100))]
     pub reads: u64,
-    /// `txn` only: keys that each transaction puts
+    /// `txn` only: number of puts per transaction
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     pub ops: u64,
-    /// Tells of each operation that takes longer on standard error: when it was due, sent and answered, in ms since 1970
+    /// Log operations slower than this to standard error, with their due, send and response times in Unix milliseconds
     #[arg(long, value_parser = duration)]
     pub slow: Option<Duration>,
-    /// Processes of the servers, to measure their CPU and writes per operation
+    /// Server process IDs, for measuring their CPU time and writes per operation
     #[arg(long, value_delimiter = ',')]
     pub server_pids: Vec<u32>,
 }
 
 impl Settings {
-    /// The key of a number: behind its prefix of exactly the wanted size, as long as the number fits into it.
+    /// Returns the key prefix followed by `index`, zero-padded to `key_size` bytes.
     fn key(&self, index: u64) -> Bytes {
-        // A formatter would write the zeros one by one, which is a tenth of what an operation costs here.
+        // `format!` pads one zero at a time, which would be about 10% of the client's CPU time per operation.
         let digits = index.to_string();
         let zeros = "0".repeat(self.key_size.saturating_sub(digits.len()));
         [&self.key_prefix[..], &zeros, &digits].concat().into()
     }
 }
 
-/// `10`, or a duration such as `1m`.
+/// Parses a number of seconds such as `10`, or a duration such as `1m`.
 fn seconds(text: &str) -> Result<Duration, String> {
     text.parse().map(Duration::from_secs).or_else(|_| duration(text))
 }
 
-/// gRPC's own channel number `connection`, for loads that the library would shape; each on one of the endpoints.
+/// Creates a raw gRPC channel, for workloads that the client library would distort. Connections are assigned to
+/// endpoints round-robin.
 fn connect(endpoints: &[String], connection: usize) -> Result<Channel, Failure> {
     let endpoint = &endpoints[connection % endpoints.len()];
     let url = if endpoint.contains("://") {
@@ -163,7 +164,7 @@ fn connect(endpoints: &[String], connection: usize) -> Result<Channel, Failure> 
         format!("http://{endpoint}")
     };
     if url.starts_with("https://") {
-        let why = "TLS is for bench put, range, mix, txn, renew and pods; use http:// endpoints";
+        let why = "only bench put, range, mix, txn, renew and pods support TLS; use http:// endpoints";
         return Err(Failure::arguments(why));
     }
     let endpoint = Channel::from_shared(url).map_err(|error| Failure::arguments(error.to_string()))?;

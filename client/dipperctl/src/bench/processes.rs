@@ -1,21 +1,21 @@
-//! What the kernel counted for a process: CPU time from `/proc/PID/stat`, writes from `/proc/PID/io`.
+//! Reads a process's resource usage: CPU time from `/proc/PID/stat` and writes from `/proc/PID/io`.
 //!
-//! CPU time comes in ticks of 10 ms, so short runs are coarse.
+//! CPU time has a resolution of 10 ms, so results for short runs are imprecise.
 
 use std::{fs, io};
 
 use crate::failure::{Exit, Failure};
 
-/// Linux reports times to user space in hundredths of a second on every architecture.
+/// Length of a clock tick in `/proc`: Linux reports 100 ticks/s to user space on every architecture.
 const TICK_MICROS: u64 = 10_000;
 
-/// Counters of one process, or of several added up.
+/// Resource counters of one process, or their sum over several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub cpu_micros: u64,
-    /// Bytes that were sent towards the disk. 0 when the kernel does not let us see them.
+    /// Bytes written to storage, or 0 if `/proc/PID/io` is unreadable.
     pub written_bytes: u64,
-    /// Calls of write(2) and its kind; on a server most go to sockets.
+    /// Number of write system calls. On a server, most of them are socket writes.
     pub write_calls: u64,
 }
 
@@ -47,7 +47,7 @@ impl Usage {
         let failed = |error: io::Error| Failure::new(Exit::Io, format!("process {pid}: {error}"));
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(failed)?;
         let cpu_micros = cpu_ticks(&stat).unwrap_or_default() * TICK_MICROS;
-        // Another user's io file is closed to us; CPU time is what matters.
+        // The `io` file of another user's process is unreadable. Carry on, because CPU time matters most.
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         Ok(Self {
             cpu_micros,
@@ -57,7 +57,8 @@ impl Usage {
     }
 }
 
-/// User plus system time. The second field is the program's name in parentheses and may hold anything.
+/// Returns user plus system time in ticks. The second field is the program name in parentheses, and may contain any
+/// character.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
@@ -74,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_parentheses_does_not_shift_the_fields() {
+    fn parses_stat_with_parentheses_in_process_name() {
         let stat = "7 (a) b) S 1 2 3 4 5 6 7 8 9 10 100 23 0 0";
         assert_eq!(cpu_ticks(stat), Some(123));
         assert_eq!(field("rchar: 1\nwrite_bytes: 42\n", "write_bytes:"), 42);

@@ -1,4 +1,4 @@
-//! The result of a run, for people and for scripts.
+//! Prints the results of a benchmark run as text or JSON.
 
 use super::{load::Outcome, processes::Usage};
 use crate::{
@@ -7,14 +7,14 @@ use crate::{
     output::{Format, print_line},
 };
 
-/// What a run did and what it cost.
+/// The results and resource usage of a run.
 pub struct Report {
     pub outcome: Outcome,
     pub client: Usage,
     pub servers: Option<Usage>,
 }
 
-/// Percentiles that are reported, with their names in JSON.
+/// The reported percentiles and their JSON keys.
 const PERCENTILES: [(f64, &str); 4] = [(50.0, "p50_us"), (90.0, "p90_us"), (99.0, "p99_us"), (99.9, "p999_us")];
 
 impl Report {

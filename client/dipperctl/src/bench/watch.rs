@@ -1,12 +1,12 @@
-//! Watchers of one key and one writer: what it costs to tell many of one event, and how long that takes.
+//! Watch fan-out benchmark: one writer and many watches on one key. Measures delivery latency and CPU cost.
 //!
 //! ```text
-//! writer           put at its due time, value = when it was sent, in nanoseconds of this run
-//! stream 1, 2, ..  each with its share of the watches; an event counts once for each watch that it reaches
+//! writer           puts at each due time; the value starts with that time, in ns since the start of the run
+//! stream 1, 2, ..  each carries a share of the watches; an event counts once per watch that receives it
 //! ```
 //!
-//! The streams are gRPC's own, not the library's watchers: those take one stream for each watch. Nothing is
-//! measured before every watch is confirmed. Latency counts from when the put was due to when the event had come.
+//! This uses raw gRPC streams, because the client library opens one stream per watch. Measurement starts once every
+//! watch is confirmed. Latency runs from the put's due time to the event's arrival.
 
 use std::{
     collections::BTreeMap,
@@ -38,59 +38,59 @@ use crate::{
     output::print_line,
 };
 
-/// Without one more event for this long, the run is over: something was lost.
-const SILENCE: Duration = Duration::from_secs(20);
-/// Requests of one stream that wait to be sent.
+/// The run fails if no event arrives for this long, on the assumption that one was lost.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Capacity of each stream's request queue.
 const REQUESTS_MAX: usize = 64;
-const POLL_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
-    /// The key that is watched and written
+    /// Key to watch and write
     #[arg(default_value = "bench-watch")]
     pub key: String,
-    /// Every key that begins with it is watched
+    /// Watch all keys with this prefix
     #[arg(long)]
     pub prefix: bool,
-    /// Watches of the key
+    /// Number of watches
     #[arg(long, default_value_t = 1_000)]
     pub watchers: usize,
-    /// Streams that the watches share
+    /// Number of streams shared by the watches
     #[arg(long, default_value_t = 10)]
     pub streams: usize,
-    /// Connections that the streams share, spread over the endpoints
+    /// Number of connections shared by the streams, spread over the endpoints
     #[arg(long, default_value_t = 10)]
     pub conns: usize,
-    /// Threads that the streams share
+    /// Number of threads shared by the streams
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Puts to make
+    /// Total number of puts
     #[arg(long, default_value_t = 100, conflicts_with = "seconds")]
     pub total: u64,
-    /// Put for this long instead
+    /// Run for this duration instead of --total puts
     #[arg(long, value_parser = seconds)]
     pub seconds: Option<Duration>,
     /// Puts per second
     #[arg(long, default_value_t = 20)]
     pub rate: u64,
-    /// Bytes of each value; at least 8, which hold the time
+    /// Value size in bytes; at least 8, for the timestamp
     #[arg(long, default_value_t = 256)]
     pub val_size: usize,
-    /// Puts nothing: the watches begin at revision 1, and the run is over when each has found so many events
+    /// Do not write; start the watches at revision 1 and finish when each has received this many events
     #[arg(long, conflicts_with_all = ["total", "seconds"])]
     pub catch_up: Option<u64>,
-    /// Puts nothing, and waits to be ended: says "confirmed" when every watch is open
+    /// Do not write; print "confirmed" once all watches are open, then wait until killed
     #[arg(long, conflicts_with_all = ["total", "seconds", "catch_up"])]
     pub idle: bool,
-    /// With the value that each put replaced
+    /// Request the previous key-value pair with each event
     #[arg(long)]
     pub prev_kv: bool,
-    /// Processes of the servers, to measure their CPU per delivered event
+    /// Server process IDs, for measuring their CPU time per delivered event
     #[arg(long, value_delimiter = ',')]
     pub server_pids: Vec<u32>,
 }
 
-/// What the threads of a run share.
+/// State shared by the threads of a run.
 struct Run {
     settings: Settings,
     endpoints: Vec<String>,
@@ -99,7 +99,6 @@ struct Run {
     delivered: AtomicU64,
 }
 
-/// Runs to the end.
 pub fn run(settings: Settings, global: &Global) -> Result<Measured, Failure> {
     let shares = [settings.watchers, settings.streams, settings.conns, settings.threads];
     if shares.contains(&0) || settings.rate == 0 {
@@ -129,7 +128,7 @@ pub fn run(settings: Settings, global: &Global) -> Result<Measured, Failure> {
     }));
     let mut total = Outcome::new();
     for (end, thread) in readers {
-        // A thread that failed has dropped its end, and says why below.
+        // Sending fails if the thread has already failed; `join` below returns its error.
         let _ = end.send(());
         let outcome = thread
             .join()
@@ -142,7 +141,7 @@ pub fn run(settings: Settings, global: &Global) -> Result<Measured, Failure> {
 }
 
 impl Run {
-    /// Opens this thread's streams and reads them until told that it is over.
+    /// Opens this thread's streams and reads them until `ended` fires.
     fn read(self: Arc<Self>, thread: usize, mut ended: oneshot::Receiver<()>) -> Result<Outcome, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -158,9 +157,9 @@ impl Run {
                         .or_insert(connect(&self.endpoints, connection)?)
                         .clone(),
                 };
-                let (tell, outcome) = mpsc::channel(1);
+                let (sender, outcome) = mpsc::channel(1);
                 outcomes.push(outcome);
-                streams.spawn(Arc::clone(&self).read_stream(number, channel, tell));
+                streams.spawn(Arc::clone(&self).read_stream(number, channel, sender));
             }
             tokio::select! {
                 _ = &mut ended => {}
@@ -180,10 +179,10 @@ impl Run {
         })
     }
 
-    async fn read_stream(self: Arc<Self>, number: usize, channel: Channel, tell: mpsc::Sender<Outcome>) {
-        let mut telling = Telling(Outcome::new(), tell);
-        if let Err(status) = self.follow(number, channel, &mut telling.0).await {
-            telling.0.count_error(&status.to_string(), 1);
+    async fn read_stream(self: Arc<Self>, number: usize, channel: Channel, sender: mpsc::Sender<Outcome>) {
+        let mut guard = OutcomeGuard(Outcome::new(), sender);
+        if let Err(status) = self.follow(number, channel, &mut guard.0).await {
+            guard.0.count_error(&status.to_string(), 1);
             eprintln!("stream {number}: {status}");
         }
     }
@@ -207,7 +206,7 @@ impl Run {
             })),
         };
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let asking = async move {
+        let sending = async move {
             for _ in 0..watches {
                 if requests.send(create.clone()).await.is_err() {
                     break;
@@ -217,14 +216,14 @@ impl Run {
         };
         let reading = async {
             let mut responses = client.watch(ReceiverStream::new(outgoing)).await?.into_inner();
-            self.take_all(&mut responses, outcome).await
+            self.record_responses(&mut responses, outcome).await
         };
-        // What sends stays open: etcd ends the watches of a client that has said everything.
-        let (_requests, read) = futures_util::future::join(asking, reading).await;
+        // Keep the sender alive: etcd cancels a client's watches when it closes the request stream.
+        let (_requests, read) = futures_util::future::join(sending, reading).await;
         read
     }
 
-    async fn take_all(
+    async fn record_responses(
         &self,
         responses: &mut Streaming<WatchResponse>,
         outcome: &mut Outcome,
@@ -239,7 +238,7 @@ impl Run {
                 let value = event.kv.as_ref().map(|kv| kv.value.as_ref()).unwrap_or_default();
                 if let Some(sent) = value.first_chunk() {
                     let sent = Duration::from_nanos(u64::from_be_bytes(*sent));
-                    // What was written before this run has no time that means anything.
+                    // Timestamps written before this run are meaningless, so measure from the start of the run.
                     let sent = if self.settings.catch_up.is_some() {
                         Duration::ZERO
                     } else {
@@ -255,7 +254,8 @@ impl Run {
         Ok(())
     }
 
-    /// Waits for the watches, puts, and waits for the last event: how long that took, and what it cost.
+    /// Waits for the watches, sends the puts, and waits for the last event. Returns the elapsed time and the client's
+    /// and servers' resource usage.
     async fn write(
         &self,
         options: ConnectOptions,
@@ -266,18 +266,18 @@ impl Run {
         let before = (Usage::of_self()?, Usage::of_all(servers)?);
         if let Some(events) = self.settings.catch_up {
             let delivered = || self.delivered.load(Ordering::Relaxed);
-            self.until("events delivered", events * watchers as u64, delivered, &reader_failed)
+            self.wait_for_count("events delivered", events * watchers as u64, delivered, &reader_failed)
                 .await?;
             let client = Usage::of_self()?.since(before.0);
             return Ok((self.start.elapsed(), client, Usage::of_all(servers)?.since(before.1)));
         }
         let confirmed = || self.confirmed.load(Ordering::Relaxed) as u64;
-        self.until("watches confirmed", watchers as u64, confirmed, &reader_failed)
+        self.wait_for_count("watches confirmed", watchers as u64, confirmed, &reader_failed)
             .await?;
         if self.settings.idle {
             print_line("confirmed")?;
             while !reader_failed() {
-                tokio::time::sleep(SILENCE).await;
+                tokio::time::sleep(STALL_TIMEOUT).await;
             }
         }
         let options = ConnectOptions {
@@ -304,14 +304,14 @@ impl Run {
             puts += 1;
         }
         let delivered = || self.delivered.load(Ordering::Relaxed);
-        self.until("events delivered", puts * watchers as u64, delivered, &reader_failed)
+        self.wait_for_count("events delivered", puts * watchers as u64, delivered, &reader_failed)
             .await?;
         let elapsed = began.elapsed();
         let client = Usage::of_self()?.since(before.0);
         Ok((elapsed, client, Usage::of_all(servers)?.since(before.1)))
     }
 
-    async fn until(
+    async fn wait_for_count(
         &self,
         what: &str,
         expected: u64,
@@ -323,23 +323,23 @@ impl Run {
             if count() > seen {
                 (seen, since) = (count(), Instant::now());
             }
-            if since.elapsed() > SILENCE || reader_failed() {
-                let text = format!("{} of {expected} {what}, and no more come", count());
+            if since.elapsed() > STALL_TIMEOUT || reader_failed() {
+                let text = format!("stalled at {} of {expected} {what}", count());
                 return Err(Failure::new(Exit::Error, text));
             }
-            tokio::time::sleep(POLL_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 }
 
-/// What a stream saw, told when it is dropped: streams end by being aborted.
-struct Telling(Outcome, mpsc::Sender<Outcome>);
+/// A guard that sends a stream's results when dropped, because stream tasks are stopped by aborting them.
+struct OutcomeGuard(Outcome, mpsc::Sender<Outcome>);
 
-impl Drop for Telling {
+impl Drop for OutcomeGuard {
     fn drop(&mut self) {
         let outcome = std::mem::replace(&mut self.0, Outcome::new());
-        // Nobody asks after a failure.
+        // The receiver is gone if the run has failed.
         let _ = self.1.try_send(outcome);
     }
 }

@@ -1,6 +1,6 @@
-//! `doctor`: looks at every member, says in words what is wrong, and gives the command that mends it.
+//! `doctor`: checks every member, describes each problem, and suggests a command to fix it.
 //!
-//! Not here: what of it is wrong, which the console shows, too (`raft-node/doctor`).
+//! The checks themselves are in `raft-node/doctor`, which the web console uses too.
 
 mod seen;
 
@@ -18,7 +18,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub struct Doctor {
-    /// How long to watch the members
+    /// How long to observe the members
     #[arg(long, default_value = "3s", value_parser = global::duration)]
     watch: Duration,
 }
@@ -26,7 +26,7 @@ pub struct Doctor {
 impl Doctor {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let output = global.output()?;
-        let cluster = seen::look(global, self.watch).await?;
+        let cluster = seen::sample_cluster(global, self.watch).await?;
         let findings = doctor::findings(&cluster);
         print(&findings, output)?;
         if findings.iter().any(|finding| finding.verdict == Verdict::Bad) {
@@ -43,12 +43,12 @@ fn print(findings: &[Finding], output: Output) -> Result<(), Failure> {
             .iter()
             .filter(|finding| finding.verdict == Verdict::Bad)
             .count();
-        let sum = match bad {
-            0 => "\nNothing is wrong.".to_owned(),
-            1 => "\n1 thing is wrong.".to_owned(),
-            more => format!("\n{more} things are wrong."),
+        let summary = match bad {
+            0 => "\nNo problems found.".to_owned(),
+            1 => "\n1 problem found.".to_owned(),
+            more => format!("\n{more} problems found."),
         };
-        lines.push(sum);
+        lines.push(summary);
         return output.lines(&lines, "");
     }
     let row = |finding: &Finding| {

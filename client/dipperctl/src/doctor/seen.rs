@@ -1,5 +1,5 @@
-//! What each member tells who asks from outside: its status, its metrics at the beginning and at the end, and what it was started
-//! with.
+//! Collects the input for `doctor` from each member: its status, its startup configuration, and its metrics at the
+//! start and end of the observation period.
 
 use std::time::Duration;
 
@@ -8,37 +8,37 @@ use doctor::{Cluster, Member, Metrics, Start, Status, Told, unix_ms};
 use futures_util::future::join_all;
 
 use crate::{
-    everyone::{One, cause, everyone},
+    everyone::{MemberClient, cause, member_clients},
     failure::Failure,
     global::Global,
 };
 
-/// Asks all members, twice.
-pub async fn look(global: &Global, watch: Duration) -> Result<Cluster, Failure> {
-    let members = everyone(global).await?;
+/// Samples all members twice, `watch` apart.
+pub async fn sample_cluster(global: &Global, watch: Duration) -> Result<Cluster, Failure> {
+    let members = member_clients(global).await?;
     let before = join_all(members.iter().map(|member| metrics(member.client.as_ref()))).await;
     tokio::time::sleep(watch).await;
-    let asked = members.iter().zip(before);
-    let told = join_all(asked.map(|(member, before)| ask(member.client.as_ref(), before))).await;
+    let pairs = members.iter().zip(before);
+    let told = join_all(pairs.map(|(member, before)| sample_member(member.client.as_ref(), before))).await;
     let alarms = global.client()?.alarms().await;
     Ok(Cluster {
         members: members
             .into_iter()
             .zip(told)
-            .map(|(one, told)| named(one, told))
+            .map(|(member, told)| to_doctor_member(member, told))
             .collect(),
         alarms: alarms.map(|reply| reply.alarms).unwrap_or_default(),
         watched: watch,
     })
 }
 
-fn named(one: One, told: Result<Told, String>) -> Member {
+fn to_doctor_member(member: MemberClient, told: Result<Told, String>) -> Member {
     Member {
-        id: one.listed.id,
-        name: one.name(),
-        has_started: !one.listed.name.is_empty(),
-        is_learner: one.listed.is_learner,
-        endpoint: one.endpoint,
+        id: member.listed.id,
+        name: member.name(),
+        has_started: !member.listed.name.is_empty(),
+        is_learner: member.listed.is_learner,
+        endpoint: member.endpoint,
         told,
     }
 }
@@ -51,18 +51,18 @@ async fn metrics(client: Option<&Client>) -> Metrics {
     page.map(|page| Metrics::read(&page)).unwrap_or_default()
 }
 
-async fn ask(client: Option<&Client>, before: Metrics) -> Result<Told, String> {
-    let client = client.ok_or("it has told nobody where clients reach it")?;
+async fn sample_member(client: Option<&Client>, before: Metrics) -> Result<Told, String> {
+    let client = client.ok_or("it advertises no client URL")?;
     let status = client.status().await.map_err(cause)?;
     Ok(Told {
-        status: read(&status),
+        status: to_doctor_status(&status),
         before,
         now: metrics(Some(client)).await,
-        start: start(client).await,
+        start: startup_info(client).await,
     })
 }
 
-fn read(status: &StatusResponse) -> Status {
+fn to_doctor_status(status: &StatusResponse) -> Status {
     Status {
         leader: status.leader,
         term: status.raft_term,
@@ -72,7 +72,7 @@ fn read(status: &StatusResponse) -> Status {
     }
 }
 
-async fn start(client: &Client) -> Option<Start> {
+async fn startup_info(client: &Client) -> Option<Start> {
     let sent = unix_ms();
     let page = client.page("/debug/vars").await.ok()?;
     let received = unix_ms();

@@ -1,4 +1,4 @@
-//! Following an archive, which also has the users, and who made each change.
+//! Follows an archive. Unlike a watch, an archive also carries changes to users and the author of each change.
 
 use std::time::Duration;
 
@@ -8,26 +8,27 @@ use tokio::time::sleep;
 
 use super::{Progress, target::Target};
 use crate::{
-    archive::{chosen, opened},
+    archive::{open, select_cluster},
     failure::{Exit, Failure},
     moment,
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Ends only with a failure.
+/// Replays new archive entries at the destination until an error occurs.
 pub async fn follow(
-    place: &str,
+    location: &str,
     cluster: Option<&str>,
     destination: Client,
     progress: &mut Progress,
 ) -> Result<(), Failure> {
-    let archive = opened(place)?;
-    let cluster = chosen(&archive, place, cluster).await?;
+    let archive = open(location)?;
+    let cluster = select_cluster(&archive, location, cluster).await?;
     let mut target = Target::find(destination).await?;
-    let Some(from) = target.place_in_archive() else {
+    let Some(from) = target.archive_position() else {
         let text = format!(
-            "only a cluster that `dipperctl snapshot restore --follow --from {place}` made can follow that archive"
+            "the destination cannot follow this archive; create it with \
+             `dipperctl snapshot restore --follow --from {location}`"
         );
         return Err(Failure::new(Exit::Error, text));
     };
@@ -35,22 +36,19 @@ pub async fn follow(
     loop {
         let entries = match tail.next().await {
             Err(Error::Storage(why)) => {
-                progress.tell(format!("at revision {}, trying again: {why}", target.revision()));
-                sleep(LOOK_EVERY).await;
+                progress.report(format!("at revision {}, retrying: {why}", target.revision()));
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
             read => read?,
         };
         let Some(last) = entries.last().and_then(|entry| entry.journal.as_ref()) else {
-            progress.tell(format!(
-                "at revision {}, the last one in the archive",
-                target.revision()
-            ));
-            sleep(LOOK_EVERY).await;
+            progress.report(format!("at revision {}, caught up with the archive", target.revision()));
+            sleep(POLL_INTERVAL).await;
             continue;
         };
-        let made = moment::shown(last.time_ms);
-        target.redo_entries(entries).await?;
-        progress.tell(format!("at revision {} of {made}", target.revision()));
+        let time = moment::shown(last.time_ms);
+        target.replay_entries(entries).await?;
+        progress.report(format!("at revision {} ({time})", target.revision()));
     }
 }

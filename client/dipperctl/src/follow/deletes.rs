@@ -1,13 +1,13 @@
-//! A short form for a revision that deleted more keys than a request can name.
+//! Compresses a revision that deleted more keys than one request can list.
 //!
-//! A watch tells each deleted key, but the request that deleted them was short: it ended a lease, or named a few ranges. Which of
-//! these it was shows in the destination, which is at the revision before.
+//! A watch reports every deleted key, but the original request was small: it revoked a lease or deleted a few ranges.
+//! This module reconstructs it by querying the destination, which is still at the previous revision.
 
 use bytes::Bytes;
 use dipper_client::{Client, Error, etcdserverpb::LeaseTimeToLiveRequest, follow::ArchivedEvent};
 
-/// The same changes in the same order, with deletes of many keys as one.
-pub async fn shortened(destination: &Client, revision: &[ArchivedEvent]) -> Result<Vec<ArchivedEvent>, Error> {
+/// Returns equivalent changes in the same order, with runs of deletes merged into a lease revocation or ranges.
+pub async fn coalesce_deletes(destination: &Client, revision: &[ArchivedEvent]) -> Result<Vec<ArchivedEvent>, Error> {
     if let Some(lease) = ended_lease(destination, revision).await? {
         return Ok(vec![ArchivedEvent {
             lease,
@@ -16,19 +16,19 @@ pub async fn shortened(destination: &Client, revision: &[ArchivedEvent]) -> Resu
     }
     let puts = revision.iter().filter(|event| !event.is_delete);
     let puts: Vec<&Bytes> = puts.map(|event| &event.key).collect();
-    let mut short = Vec::new();
+    let mut coalesced = Vec::new();
     for mut run in revision.chunk_by(is_next_delete) {
         while !run.is_empty() {
-            let (range, rest) = run.split_at(neighbours(destination, run, &puts).await?);
+            let (range, rest) = run.split_at(count_contiguous(destination, run, &puts).await?);
             let range_end = if range.len() > 1 { end(range) } else { Bytes::new() };
-            short.push(ArchivedEvent {
+            coalesced.push(ArchivedEvent {
                 range_end,
                 ..range[0].clone()
             });
             run = rest;
         }
     }
-    Ok(short)
+    Ok(coalesced)
 }
 
 fn is_next_delete(one: &ArchivedEvent, next: &ArchivedEvent) -> bool {
@@ -39,7 +39,7 @@ fn end(range: &[ArchivedEvent]) -> Bytes {
     [&range[range.len() - 1].key[..], &[0]].concat().into()
 }
 
-/// The lease whose keys are exactly those that the revision deleted.
+/// Returns the lease whose keys are exactly those that the revision deleted, if there is one.
 async fn ended_lease(destination: &Client, revision: &[ArchivedEvent]) -> Result<Option<i64>, Error> {
     if !revision.iter().all(|event| event.is_delete) {
         return Ok(None);
@@ -56,20 +56,20 @@ async fn ended_lease(destination: &Client, revision: &[ArchivedEvent]) -> Result
     Ok(keys.iter().eq(revision.iter().map(|event| &event.key)).then_some(id))
 }
 
-/// How many deletes at the start of a run have no other key between them.
-async fn neighbours(destination: &Client, run: &[ArchivedEvent], puts: &[&Bytes]) -> Result<usize, Error> {
-    // Mostly it is all of them, which is tried first.
-    let (mut known, mut most, mut tried) = (1, run.len(), run.len());
-    while known < most {
+/// Returns how many deletes at the start of `run` have no other key between them.
+async fn count_contiguous(destination: &Client, run: &[ArchivedEvent], puts: &[&Bytes]) -> Result<usize, Error> {
+    // Binary search, starting with the whole run because that is the common case.
+    let (mut low, mut high, mut tried) = (1, run.len(), run.len());
+    while low < high {
         let keys = run[0].key.clone()..end(&run[..tried]);
         let before = destination.get(keys.start.clone()).range_end(keys.end.clone());
         let count = before.revision(run[0].revision - 1).count_only().await?.count;
         if count == tried as i64 && !puts.iter().any(|put| keys.contains(*put)) {
-            known = tried;
+            low = tried;
         } else {
-            most = tried - 1;
+            high = tried - 1;
         }
-        tried = (known + most).div_ceil(2);
+        tried = (low + high).div_ceil(2);
     }
-    Ok(known)
+    Ok(low)
 }

@@ -1,5 +1,7 @@
-//! An etcd as the destination. It knows nothing of following: each revision is one request, and its leases are kept alive from
-//! here. Nothing keeps others from writing there, but the next revision shows that somebody did.
+//! Replication to an etcd destination.
+//!
+//! etcd has no follow mode, so each revision is replayed as one request and this tool keeps the leases alive. Nothing
+//! stops other clients from writing to it, but such a write shows up as a mismatch at the next revision.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +11,8 @@ use dipper_client::{
     follow::{ArchivedEvent, ChangedLease},
 };
 
-use super::{link::revision_of, parted};
-use crate::{failure::Failure, insist::insist};
+use super::{diverged, link::revision_of};
+use crate::{failure::Failure, insist::retry};
 
 pub struct Etcd {
     client: Client,
@@ -18,9 +20,9 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// From now on none of its leases ends.
-    pub async fn hold(client: Client) -> Result<Self, Error> {
-        let leases = insist(&client, Client::lease_list).await?.leases;
+    /// Starts renewing all of the destination's leases, so that none expires.
+    pub async fn new(client: Client) -> Result<Self, Error> {
+        let leases = retry(&client, Client::lease_list).await?.leases;
         let leases = leases
             .iter()
             .map(|lease| (lease.id, client.lease_keep_alive(lease.id)))
@@ -28,15 +30,15 @@ impl Etcd {
         Ok(Self { client, leases })
     }
 
-    /// Grants a lease, or ends one that has no keys.
+    /// Grants the lease or, if `ttl` is 0, revokes it provided that it has no keys.
     pub async fn set_lease(&mut self, ChangedLease { id, ttl }: ChangedLease) -> Result<(), Error> {
         if ttl > 0 && !self.leases.contains_key(&id) {
             let grant = async |client: &Client| client.lease_grant_with(LeaseGrantRequest { ttl, id }).await;
-            unless(&ServerError::LeaseExist, insist(&self.client, grant).await)?;
+            ignore_error(&ServerError::LeaseExist, retry(&self.client, grant).await)?;
             self.leases.insert(id, self.client.lease_keep_alive(id));
         } else if ttl == 0 {
             let request = LeaseTimeToLiveRequest { id, keys: true };
-            let lease = insist(&self.client, async |client| client.lease_time_to_live(request).await).await?;
+            let lease = retry(&self.client, async |client| client.lease_time_to_live(request).await).await?;
             if lease.keys.is_empty() {
                 self.revoke(id).await?;
             }
@@ -46,29 +48,31 @@ impl Etcd {
 
     async fn revoke(&mut self, id: i64) -> Result<(), Error> {
         self.leases.remove(&id);
-        let revoked = insist(&self.client, async |client| client.lease_revoke(id).await).await;
-        unless(&ServerError::LeaseNotFound, revoked)
+        let revoked = retry(&self.client, async |client| client.lease_revoke(id).await).await;
+        ignore_error(&ServerError::LeaseNotFound, revoked)
     }
 
-    /// Makes one revision.
-    pub async fn redo(&mut self, events: &[ArchivedEvent]) -> Result<(), Failure> {
-        let made = match events {
+    /// Replays the events of one revision and checks that they produce the same revision number.
+    pub async fn replay(&mut self, events: &[ArchivedEvent]) -> Result<(), Failure> {
+        let actual = match events {
             [all] if all.is_delete && all.lease != 0 => self.delete_attached(all.lease).await?,
-            _ => insist(&self.client, async |client| transact(client, events).await).await?,
+            _ => retry(&self.client, async |client| transact(client, events).await).await?,
         };
-        let wanted = events[0].revision;
-        if made != wanted {
-            return Err(parted(&format!(
-                "revision {wanted} of the source became {made} at the destination: somebody else wrote there, or a lease ended"
+        let expected = events[0].revision;
+        if actual != expected {
+            return Err(diverged(&format!(
+                "source revision {expected} became revision {actual} at the destination: another client wrote to it, \
+                 or a lease expired"
             )));
         }
         Ok(())
     }
 
-    /// The lease is granted again, because the source may still have it.
+    /// Deletes a lease's keys by revoking it, then grants it again because the source may still have it. Returns the
+    /// resulting revision.
     async fn delete_attached(&mut self, id: i64) -> Result<i64, Error> {
         let request = LeaseTimeToLiveRequest { id, keys: false };
-        let ttl = insist(&self.client, async |client| client.lease_time_to_live(request).await)
+        let ttl = retry(&self.client, async |client| client.lease_time_to_live(request).await)
             .await?
             .granted_ttl;
         self.revoke(id).await?;
@@ -77,7 +81,7 @@ impl Etcd {
     }
 }
 
-/// The revision of the cluster behind the changes. A second attempt changes nothing.
+/// Applies `events` in one idempotent transaction and returns the resulting revision.
 async fn transact(client: &Client, events: &[ArchivedEvent]) -> Result<i64, Error> {
     let mut txn = client.txn();
     if let Some(put) = events.iter().find(|event| !event.is_delete) {
@@ -93,10 +97,10 @@ async fn transact(client: &Client, events: &[ArchivedEvent]) -> Result<i64, Erro
     Ok(txn.await?.header.unwrap_or_default().revision)
 }
 
-/// An earlier attempt has done it, if the refusal is this one.
-fn unless<T>(done: &ServerError, result: Result<T, Error>) -> Result<(), Error> {
+/// Treats the error `ignored` as success, because it means that an earlier attempt took effect.
+fn ignore_error<T>(ignored: &ServerError, result: Result<T, Error>) -> Result<(), Error> {
     match result {
-        Err(error) if error.row() != Some(done) => Err(error),
+        Err(error) if error.row() != Some(ignored) => Err(error),
         _ => Ok(()),
     }
 }

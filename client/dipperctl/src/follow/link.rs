@@ -1,4 +1,4 @@
-//! The way of changes from a live cluster to the destination, and back again to be compared.
+//! Streams changes from a live cluster to the destination, and verifies them by watching the destination.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -17,40 +17,41 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::{
-    compare::{self, Keys},
-    parted,
+    compare::{self, KeyComparison},
+    diverged,
     target::{REQUEST_BYTES, Target},
 };
 use crate::{
     failure::{Exit, Failure},
-    insist::insist,
+    insist::retry,
 };
 
-/// Of a lease that has ended before anybody could ask: its keys go with the changes that follow.
-const ENDED_TTL: i64 = 60;
-/// Leases that the source is asked about at once.
-const LEASES_AT_ONCE: usize = 32;
-/// How long a step waits for a change.
-const QUIET: Duration = Duration::from_secs(1);
-/// How often the source is asked for what its watch does not tell.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Placeholder TTL in seconds for a lease that ended before its TTL could be read. Later events delete its keys.
+const EXPIRED_LEASE_TTL: i64 = 60;
+/// Maximum number of concurrent TTL requests to the source.
+const LEASE_LOOKUP_CONCURRENCY: usize = 32;
+/// Maximum time that [`Link::step`] waits for a change.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between lease list comparisons. Watches do not report lease changes.
+const LEASE_SYNC_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A replication link from a live source cluster to the destination.
 pub struct Link {
     pub source: Client,
     pub target: Target,
     changes: Watcher,
-    /// What the destination tells its watches.
-    done: Watcher,
-    /// Of that, what was not compared yet.
-    told: VecDeque<Event>,
-    /// The leases of the destination.
+    /// Watch on the destination, used to verify the replayed changes.
+    applied: Watcher,
+    /// Events from `applied` that have not been compared with the source's yet.
+    unverified: VecDeque<Event>,
+    /// IDs of the leases that exist at the destination.
     leases: BTreeSet<i64>,
     source_revision: i64,
-    looked: Instant,
+    last_lease_sync: Instant,
 }
 
 impl Link {
-    /// Goes on from where the destination is.
+    /// Opens a link that resumes from the destination's current revision.
     pub async fn open(source: Client, destination: Client) -> Result<Self, Failure> {
         if source
             .alarms()
@@ -59,35 +60,36 @@ impl Link {
             .iter()
             .any(|alarm| alarm.alarm() == AlarmType::Corrupt)
         {
-            let text = "the source has the alarm CORRUPT. If a move raised it, `dipperctl alarm disarm` opens the source again: \
-                do that only while the destination still refuses writes or is stopped, or the two will part";
+            let text = "the source has the alarm CORRUPT. If a move raised it, `dipperctl alarm disarm` re-enables \
+                        writes on the source. Do that only while the destination still rejects writes or is stopped, \
+                        or the clusters will diverge";
             return Err(Failure::new(Exit::Error, text));
         }
         let target = Target::find(destination).await?;
-        compare::are_two(&source, &target.client).await?;
+        compare::check_distinct(&source, &target.client).await?;
         let (revision, source_revision) = (target.revision(), revision_of(&source).await?);
         if source_revision < revision {
-            return Err(parted(&format!(
+            return Err(diverged(&format!(
                 "the destination is at revision {revision}, ahead of the source at {source_revision}"
             )));
         }
-        // A wrong source shows before anything is written.
-        if !Keys::default().compare_page(&source, &target).await? {
+        // Compare the first page of keys to detect a wrong source before anything is written.
+        if !KeyComparison::default().compare_page(&source, &target).await? {
             return Err(compacted(revision));
         }
         Ok(Self {
             changes: watch(&source, revision + 1).await?,
-            done: watch(&target.client, revision + 1).await?,
+            applied: watch(&target.client, revision + 1).await?,
             leases: leases_of(&target.client).await?,
-            told: VecDeque::new(),
-            looked: Instant::now(),
+            unverified: VecDeque::new(),
+            last_lease_sync: Instant::now(),
             source,
             target,
             source_revision,
         })
     }
 
-    /// How far the destination is, in words.
+    /// Describes the destination's revision and replication lag.
     pub fn lag(&self) -> String {
         let revision = self.target.revision();
         format!(
@@ -96,16 +98,16 @@ impl Link {
         )
     }
 
-    /// Waits a moment for changes, does them, and compares what the destination made of them.
+    /// Waits briefly for changes, replays them at the destination, and verifies the resulting events.
     pub async fn step(&mut self) -> Result<(), Failure> {
         let (mut events, mut bytes) = (Vec::new(), 0);
-        let mut next = timeout(QUIET, self.changes.next()).await.ok();
+        let mut next = timeout(IDLE_TIMEOUT, self.changes.next()).await.ok();
         while let Some(Some(batch)) = next {
             let batch = self.unless_compacted(batch)?;
             self.source_revision = self.source_revision.max(batch.header.revision);
             bytes += batch.events.iter().map(Message::encoded_len).sum::<usize>();
             events.extend(batch.events);
-            // What is here already goes with it.
+            // Add any further events that have already arrived to the same batch.
             next = (bytes < REQUEST_BYTES)
                 .then(|| self.changes.next().now_or_never())
                 .flatten();
@@ -114,21 +116,21 @@ impl Link {
         let attached = changes.iter().map(|change| change.lease);
         let new = attached.filter(|lease| *lease != 0 && !self.leases.contains(lease));
         self.copy_leases(new.collect()).await?;
-        self.target.redo(&changes).await?;
+        self.target.replay(&changes).await?;
         self.compare(&events).await
     }
 
-    /// Now and then settles the leases. A source that is gone shows here: its watch only falls silent.
-    pub async fn look_after(&mut self) -> Result<(), Failure> {
-        if self.looked.elapsed() >= LOOK_EVERY {
-            self.settle_leases().await?;
-            self.looked = Instant::now();
+    /// Synchronizes leases periodically. This also detects an unreachable source, whose watch would just go quiet.
+    pub async fn sync_leases_if_due(&mut self) -> Result<(), Failure> {
+        if self.last_lease_sync.elapsed() >= LEASE_SYNC_INTERVAL {
+            self.sync_leases().await?;
+            self.last_lease_sync = Instant::now();
         }
         Ok(())
     }
 
-    /// Leases without keys begin and end without an event.
-    pub async fn settle_leases(&mut self) -> Result<(), Failure> {
+    /// Makes the destination's leases match the source's. Granting or ending a lease without keys produces no event.
+    pub async fn sync_leases(&mut self) -> Result<(), Failure> {
         let source = leases_of(&self.source).await?;
         self.leases = leases_of(&self.target.client).await?;
         let ended: Vec<_> = self
@@ -141,27 +143,27 @@ impl Link {
         self.copy_leases(&source - &self.leases).await
     }
 
-    /// Reads the TTL of each lease again: its id may have been granted anew.
+    /// Copies the TTL of every lease again, because an ID may have been reused for a new lease.
     pub async fn refresh_leases(&mut self) -> Result<(), Failure> {
         self.copy_leases(leases_of(&self.source).await?).await
     }
 
     async fn copy_leases(&mut self, ids: BTreeSet<i64>) -> Result<(), Failure> {
-        let asked = stream::iter(&ids).map(|id| lease(&self.source, *id));
-        let leases: Vec<_> = asked.buffered(LEASES_AT_ONCE).try_collect().await?;
+        let lookups = stream::iter(&ids).map(|id| lease(&self.source, *id));
+        let leases: Vec<_> = lookups.buffered(LEASE_LOOKUP_CONCURRENCY).try_collect().await?;
         self.leases.extend(ids);
         self.target.set_leases(&leases).await
     }
 
     async fn compare(&mut self, events: &[Event]) -> Result<(), Failure> {
         for event in events {
-            while self.told.is_empty() {
-                let Some(batch) = self.done.next().await else { break };
-                self.told.extend(batch?.events);
+            while self.unverified.is_empty() {
+                let Some(batch) = self.applied.next().await else { break };
+                self.unverified.extend(batch?.events);
             }
-            let told = self.told.pop_front().unwrap_or_default();
-            if told != *event {
-                return Err(compare::differ(event.kv.as_ref(), told.kv.as_ref()));
+            let actual = self.unverified.pop_front().unwrap_or_default();
+            if actual != *event {
+                return Err(compare::mismatch(event.kv.as_ref(), actual.kv.as_ref()));
             }
         }
         Ok(())
@@ -176,8 +178,8 @@ impl Link {
 }
 
 fn compacted(revision: i64) -> Failure {
-    parted(&format!(
-        "the source has compacted what followed revision {revision}, where the destination is"
+    diverged(&format!(
+        "the source has compacted its history past the destination's revision {revision}"
     ))
 }
 
@@ -193,36 +195,37 @@ fn change(event: &Event) -> ArchivedEvent {
     }
 }
 
-/// The revision that a cluster has now.
+/// Returns the cluster's current revision.
 pub async fn revision_of(client: &Client) -> Result<i64, Error> {
-    let answer = insist(client, async |client| client.get("\0").count_only().await).await?;
-    Ok(answer.header.unwrap_or_default().revision)
+    let response = retry(client, async |client| client.get("\0").count_only().await).await?;
+    Ok(response.header.unwrap_or_default().revision)
 }
 
 async fn watch(client: &Client, from: i64) -> Result<Watcher, Error> {
-    insist(client, async |client| {
+    retry(client, async |client| {
         client.watch("").from_key().start_revision(from).await
     })
     .await
 }
 
-/// The header of a linearizable answer, which a closed cluster gives too.
-pub async fn present(client: &Client) -> Result<ResponseHeader, Error> {
+/// Returns the header of a linearizable response. This works even while the CORRUPT alarm is active.
+pub async fn linearizable_header(client: &Client) -> Result<ResponseHeader, Error> {
     match client.alarms().await?.header {
         Some(header) => Ok(header),
-        // etcd 3.4 lists alarms without a header, but it serves reads when it is closed.
+        // etcd 3.4 lists alarms without a header, but it still serves reads under the CORRUPT alarm.
         None => Ok(client.get("\0").count_only().await?.header.unwrap_or_default()),
     }
 }
 
-/// A member lists the leases that it has applied, so the same member gives a linearizable answer first.
+/// Lists the cluster's leases. A member lists only the leases that it has applied, so a linearizable request to the
+/// same member comes first.
 async fn leases_of(client: &Client) -> Result<BTreeSet<i64>, Error> {
-    insist(client, async |client| {
-        let (caught_up, listed) = (present(client).await?, client.lease_list().await?);
+    retry(client, async |client| {
+        let (caught_up, listed) = (linearizable_header(client).await?, client.lease_list().await?);
         if listed.header.unwrap_or_default().member_id != caught_up.member_id {
             return Err(Error::Server {
                 code: Code::Unavailable,
-                text: "two calls reached different members; name the members themselves, and no proxy".to_owned(),
+                text: "two requests reached different members; connect to members directly, not via a proxy".to_owned(),
                 row: None,
             });
         }
@@ -233,11 +236,11 @@ async fn leases_of(client: &Client) -> Result<BTreeSet<i64>, Error> {
 
 async fn lease(source: &Client, id: i64) -> Result<ChangedLease, Error> {
     let request = LeaseTimeToLiveRequest { id, keys: false };
-    let ttl = insist(source, async |client| client.lease_time_to_live(request).await)
+    let ttl = retry(source, async |client| client.lease_time_to_live(request).await)
         .await?
         .granted_ttl;
     Ok(ChangedLease {
         id,
-        ttl: if ttl > 0 { ttl } else { ENDED_TTL },
+        ttl: if ttl > 0 { ttl } else { EXPIRED_LEASE_TTL },
     })
 }

@@ -1,12 +1,12 @@
-//! `follow` and `move`: a cluster does what another one did, until clients go there.
+//! `follow` and `move`: replicate a source cluster to a destination, then switch clients over to it.
 //!
 //! ```text
-//!   source --watch--> link --Follow, or a transaction for each revision--> destination
-//!                      ^                                                       |
-//!                      +------------------ the same events? ------watch--------+
+//!   source --watch--> link --Follow RPC, or one transaction per revision--> destination
+//!                      ^                                                         |
+//!                      +------------------ compare events -------watch-----------+
 //! ```
-//! The destination was restored from a snapshot of the source. Revisions stay equal, so clients go on where they were, and so
-//! does this tool after a break: it keeps nothing itself.
+//! The destination starts from a snapshot of the source. Revision numbers stay identical, so clients can resume where
+//! they left off. This tool is stateless: after an interruption it resumes from the destination's revision.
 
 mod archived;
 mod compare;
@@ -29,49 +29,51 @@ use crate::{
     output::print_line,
 };
 
-/// How often a log is told how far the destination is.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+/// Interval between progress lines when standard error is not a terminal.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct Follow {
-    /// Follow what --backup-to names, such as s3://bucket/prefix, and not the cluster at --endpoints
+    /// Follow the archive at this --backup-to location, such as s3://bucket/prefix, instead of the cluster at
+    /// --endpoints
     #[arg(long)]
     from: Option<String>,
-    /// With --from: the id of the cluster, if there are several
+    /// Cluster ID, if the archive at --from contains several clusters
     #[arg(long, requires = "from")]
     cluster: Option<String>,
-    /// Open the destination for writes as it is, because its source is lost
+    /// Stop following and enable writes on the destination in its current state; use this when the source is lost
     #[arg(long, conflicts_with = "from")]
     end: bool,
     #[command(flatten)]
-    to: To,
+    to: DestinationArgs,
 }
 
 #[derive(Debug, Args)]
 pub struct Move {
-    /// Give up, and let the source take writes again, if the switch takes longer
+    /// Maximum write pause; if the switchover takes longer, abort it and re-enable writes on the source
     #[arg(long, default_value = "4s", value_parser = duration)]
     max_pause: Duration,
     #[command(flatten)]
-    to: To,
+    to: DestinationArgs,
 }
 
 #[derive(Debug, Args)]
-struct To {
-    /// Endpoints of a cluster that `snapshot restore --follow` made, or of an etcd restored from a snapshot of the source
+struct DestinationArgs {
+    /// Endpoints of a cluster created with `snapshot restore --follow`, or of an etcd restored from a snapshot of the
+    /// source
     destination: String,
     #[command(flatten)]
     credentials: Destination,
 }
 
-impl To {
+impl DestinationArgs {
     fn client(self, global: &Global) -> Result<Client, Failure> {
-        global.at(&self.destination, self.credentials)?.client()
+        global.for_destination(&self.destination, self.credentials)?.client()
     }
 }
 
 impl Follow {
-    /// Without `--end` it ends only with a failure.
+    /// Follows the source until an error occurs or, with `--end`, enables writes on the destination and returns.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let destination = self.to.client(global)?;
         if self.end {
@@ -80,17 +82,17 @@ impl Follow {
                 ends: true,
             };
             let revision = destination.follow(&end).await?.header.unwrap_or_default().revision;
-            return print_line(&format!("the destination takes writes, behind revision {revision}"));
+            return print_line(&format!("the destination now accepts writes after revision {revision}"));
         }
         let mut progress = Progress::new();
-        if let Some(place) = &self.from {
-            return archived::follow(place, self.cluster.as_deref(), destination, &mut progress).await;
+        if let Some(location) = &self.from {
+            return archived::follow(location, self.cluster.as_deref(), destination, &mut progress).await;
         }
         let mut link = Link::open(global.client()?, destination).await?;
         loop {
             link.step().await?;
-            link.look_after().await?;
-            progress.tell(link.lag());
+            link.sync_leases_if_due().await?;
+            progress.report(link.lag());
         }
     }
 }
@@ -102,32 +104,32 @@ impl Move {
     }
 }
 
-/// How far the work is, on a terminal or in a log.
+/// A progress display: a spinner on a terminal, otherwise periodic log lines.
 struct Progress {
     bar: ProgressBar,
-    told: Option<Instant>,
+    last_logged: Option<Instant>,
 }
 
 impl Progress {
     fn new() -> Self {
         Self {
             bar: ProgressBar::new_spinner(),
-            told: None,
+            last_logged: None,
         }
     }
 
-    fn tell(&mut self, text: String) {
-        if self.bar.is_hidden() && self.told.is_none_or(|told| told.elapsed() >= TELL_EVERY) {
+    fn report(&mut self, text: String) {
+        if self.bar.is_hidden() && self.last_logged.is_none_or(|time| time.elapsed() >= LOG_INTERVAL) {
             eprintln!("{text}");
-            self.told = Some(Instant::now());
+            self.last_logged = Some(Instant::now());
         }
         self.bar.set_message(text);
         self.bar.tick();
     }
 }
 
-/// The destination cannot become equal to the source any more.
-fn parted(why: &str) -> Failure {
+/// Returns the failure for a destination that can no longer converge with the source.
+fn diverged(why: &str) -> Failure {
     Failure::new(
         Exit::Error,
         format!("{why}. Restore the destination from a new snapshot of the source"),

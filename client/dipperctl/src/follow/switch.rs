@@ -1,14 +1,15 @@
-//! The switch of a move. At no moment do both clusters take writes.
+//! The switchover of `move`. The two clusters never accept writes at the same time.
 //!
 //! ```text
-//!   step                              source        destination   if it fails or is interrupted
-//!   catch up, compare all keys        takes writes  follows       nothing has happened
-//!   close the source                  closed        follows       the source is opened again
-//!   the last changes, leases, users   closed        follows       the source is opened again
-//!   open the destination              closed        takes writes  the source stays closed: the outcome is unknown
+//!   step                             source    destination  on failure or interrupt
+//!   catch up, compare all keys       writable  following    nothing has changed
+//!   close the source                 closed    following    the source is reopened
+//!   copy last changes and leases,    closed    following    the source is reopened
+//!     check users
+//!   open the destination for writes  closed    writable     the source stays closed: the outcome is unknown
 //! ```
-//! The source is closed with the alarm CORRUPT, the one thing that makes every version of etcd refuse all changes, and that outlives
-//! a restart. Under NOSPACE keys are still deleted and leases still end.
+//! Closing the source means raising the CORRUPT alarm. It is the only mechanism that makes every etcd version reject
+//! all changes and that survives a restart. Under NOSPACE, deletes still succeed and leases still expire.
 
 use std::time::Duration;
 
@@ -20,36 +21,36 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     Progress,
-    compare::{self, Keys, auth_status},
-    link::{Link, present, revision_of},
-    parted,
+    compare::{self, KeyComparison, auth_status},
+    diverged,
+    link::{Link, linearizable_header, revision_of},
 };
 use crate::{
     failure::{Exit, Failure, explain},
-    insist::insist,
+    insist::retry,
     interrupts::Interrupts,
     output::print_line,
 };
 
-/// The source is closed once the destination catches up within this time.
-const CLOSE_ENOUGH: Duration = Duration::from_millis(500);
-/// How long a source that does not answer is asked to open again.
-const REOPEN_WITHIN: Duration = Duration::from_secs(30);
+/// The source is closed once a round of catching up takes no longer than this.
+const CATCH_UP_THRESHOLD: Duration = Duration::from_millis(500);
+/// How long to keep trying to reopen an unresponsive source.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(mut link: Link, pause_max: Duration) -> Result<(), Failure> {
-    let users = insist(&link.source, auth_status).await?;
+    let users = retry(&link.source, auth_status).await?;
     let keys = prepare(&mut link).await?;
     print_line(&format!("{keys} keys are the same in both clusters"))?;
     let mut interrupts = Interrupts::new()?;
     let closed = Instant::now();
-    // Not given up on its way: the alarm could arrive behind the request that ends it.
+    // Never cancel this request: it could then arrive after the request that clears the alarm.
     if let Err(error) = alarm(&link.source, AlarmAction::Activate).await {
         return Err(reopen(&link.source, error.into()).await);
     }
     let finished = tokio::select! {
         biased;
         () = sleep_until(closed + pause_max) => {
-            Err(Failure::new(Exit::Error, format!("the switch took more than --max-pause ({pause_max:?})")))
+            Err(Failure::new(Exit::Error, format!("the switchover took longer than --max-pause ({pause_max:?})")))
         }
         finished = finish(&mut link, users) => finished,
         () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
@@ -62,78 +63,83 @@ pub async fn run(mut link: Link, pause_max: Duration) -> Result<(), Failure> {
         () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
     };
     opened.map_err(|failure| {
-        and(
+        with_advice(
             failure,
-            "The source is closed, and the destination has all of it: `dipperctl follow --end DESTINATION` opens that",
+            "The source is closed to writes and the destination has all of its data. Run \
+             `dipperctl follow --end DESTINATION` to enable writes on the destination",
         )
     })?;
     print_line(&format!(
-        "moved at revision {}; writes paused for {} ms\nStop the source, and let its clients reach the destination.",
+        "moved at revision {}; writes paused for {} ms\nStop the source and point its clients at the destination.",
         link.target.revision(),
         closed.elapsed().as_millis()
     ))
 }
 
-/// All that can be done while the source takes writes; how many keys were compared.
+/// Does all the work that is possible while the source accepts writes. Returns the number of keys compared.
 async fn prepare(link: &mut Link) -> Result<usize, Failure> {
-    let (mut progress, mut keys) = (Progress::new(), Keys::default());
+    let (mut progress, mut keys) = (Progress::new(), KeyComparison::default());
     compare::users(&link.source, &link.target.client).await?;
     while !keys.is_done() {
         catch_up(link, &keys, &mut progress).await?;
         keys.compare_page(&link.source, &link.target).await?;
     }
     link.refresh_leases().await?;
-    link.settle_leases().await?;
-    while catch_up(link, &keys, &mut progress).await? > CLOSE_ENOUGH {}
+    link.sync_leases().await?;
+    while catch_up(link, &keys, &mut progress).await? > CATCH_UP_THRESHOLD {}
     Ok(keys.compared)
 }
 
-/// Does all that the source has done by now; how long that took.
-async fn catch_up(link: &mut Link, keys: &Keys, progress: &mut Progress) -> Result<Duration, Failure> {
+/// Replays changes up to the source's current revision, and returns how long that took.
+async fn catch_up(link: &mut Link, keys: &KeyComparison, progress: &mut Progress) -> Result<Duration, Failure> {
     let (began, revision) = (Instant::now(), revision_of(&link.source).await?);
     loop {
-        progress.tell(format!("{}; {} keys compared", link.lag(), keys.compared));
+        progress.report(format!("{}; {} keys compared", link.lag(), keys.compared));
         if link.target.revision() >= revision {
             return Ok(began.elapsed());
         }
         link.step().await?;
-        link.look_after().await?;
+        link.sync_leases_if_due().await?;
     }
 }
 
-/// Makes the destination equal to a source that is closed.
+/// Replays the last changes of the closed source and checks that the destination matches it.
 async fn finish(link: &mut Link, users: Option<(bool, u64)>) -> Result<(), Failure> {
-    let last = insist(&link.source, present).await?.revision;
+    let last = retry(&link.source, linearizable_header).await?.revision;
     while link.target.revision() < last {
         link.step().await?;
     }
-    link.settle_leases().await?;
-    if insist(&link.source, auth_status).await? != users {
+    link.sync_leases().await?;
+    if retry(&link.source, auth_status).await? != users {
         return Err(Failure::new(Exit::Error, "users or roles have changed during the move"));
     }
     match revision_of(&link.target.client).await? {
         same if same == last => Ok(()),
-        other => Err(parted(&format!(
-            "the source ends at revision {last}, and the destination at {other}"
+        other => Err(diverged(&format!(
+            "the source's final revision is {last}, but the destination is at {other}"
         ))),
     }
 }
 
+/// Tries to re-enable writes on the source after `failure`, and adds the result to its message.
 async fn reopen(source: &Client, failure: Failure) -> Failure {
     let why = tokio::select! {
-        reopened = insist(source, async |source| alarm(source, AlarmAction::Deactivate).await) => match reopened {
-            Ok(()) => return and(failure, "Nothing has moved: the source takes writes"),
+        reopened = retry(source, async |source| alarm(source, AlarmAction::Deactivate).await) => match reopened {
+            Ok(()) => return with_advice(failure, "The move was aborted; the source accepts writes"),
             Err(error) => explain(&error),
         },
-        () = sleep(REOPEN_WITHIN) => "it does not answer".to_owned(),
+        () = sleep(REOPEN_TIMEOUT) => "it is unreachable".to_owned(),
     };
-    and(
+    with_advice(
         failure,
-        &format!("Nothing has moved, but the source may be closed ({why}): `dipperctl alarm disarm` opens it"),
+        &format!(
+            "The move was aborted, but the source may still reject writes ({why}). Run `dipperctl alarm disarm` \
+             on it to re-enable them"
+        ),
     )
 }
 
-/// Raises or ends the alarm of the whole cluster.
+/// Raises or clears the cluster-wide CORRUPT alarm.
 async fn alarm(source: &Client, action: AlarmAction) -> Result<(), Error> {
     let request = AlarmRequest {
         action: action.into(),
@@ -143,6 +149,6 @@ async fn alarm(source: &Client, action: AlarmAction) -> Result<(), Error> {
     source.alarm_with(request).await.map(drop)
 }
 
-fn and(Failure { exit, message }: Failure, then: &str) -> Failure {
-    Failure::new(exit, format!("{message}. {then}"))
+fn with_advice(Failure { exit, message }: Failure, advice: &str) -> Failure {
+    Failure::new(exit, format!("{message}. {advice}"))
 }

@@ -1,4 +1,4 @@
-//! The destination, and changes cut into requests that it takes.
+//! The destination of `follow` and `move`. Splits changes into requests that are small enough for it.
 
 use std::mem;
 
@@ -8,14 +8,15 @@ use dipper_client::{
 };
 use prost::Message;
 
-use super::{deletes::shortened, etcd::Etcd, link::revision_of};
-use crate::{failure::Failure, insist::insist};
+use super::{deletes::coalesce_deletes, etcd::Etcd, link::revision_of};
+use crate::{failure::Failure, insist::retry};
 
-/// What is sent at once: gRPC's allowance, which a member takes whatever its `--max-request-bytes` is.
+/// Target request size. It fits in the allowance for gRPC overhead, so a member accepts it with any
+/// `--max-request-bytes`.
 pub const REQUEST_BYTES: usize = 400 << 10;
-/// Changes of one revision that are sent as they are: what a transaction of etcd takes by default.
+/// Maximum number of events in a revision that is sent without merging deletes: etcd's default `--max-txn-ops`.
 const REVISION_EVENTS_MAX: usize = 128;
-/// Leases in one request.
+/// Maximum number of leases per request.
 const REQUEST_LEASES: usize = 10_000;
 
 pub struct Target {
@@ -25,40 +26,40 @@ pub struct Target {
 }
 
 enum Kind {
-    /// With where it was in an archive when it was found.
+    /// A Dipper cluster, with its archive position at the time of connecting.
     Dipper(Place),
     Etcd(Etcd),
 }
 
 impl Target {
-    /// Waits for the destination, and asks what it is and how far.
+    /// Waits for the destination, then detects whether it is Dipper or etcd and reads its revision.
     pub async fn find(client: Client) -> Result<Self, Failure> {
-        let kind = match insist(&client, async |client| client.follow(&FollowRequest::default()).await).await {
-            Ok(answer) => Kind::Dipper(answer.place.unwrap_or_default()),
+        let kind = match retry(&client, async |client| client.follow(&FollowRequest::default()).await).await {
+            Ok(response) => Kind::Dipper(response.place.unwrap_or_default()),
             Err(Error::Server {
                 code: Code::Unimplemented,
                 ..
-            }) => Kind::Etcd(Etcd::hold(client.clone()).await?),
+            }) => Kind::Etcd(Etcd::new(client.clone()).await?),
             Err(error) => return Err(error.into()),
         };
         let revision = revision_of(&client).await?;
         Ok(Self { client, revision, kind })
     }
 
-    /// The destination has all up to this one.
+    /// Returns the last revision that the destination has applied.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Where it goes on, if it was restored from an archive.
-    pub fn place_in_archive(&self) -> Option<Place> {
+    /// Returns the archive position to resume from, if the destination was restored from an archive.
+    pub fn archive_position(&self) -> Option<Place> {
         match self.kind {
             Kind::Dipper(place) if place != Place::default() => Some(place),
             _ => None,
         }
     }
 
-    /// Grants leases, and ends those with a TTL of 0 that have no keys.
+    /// Grants leases. A TTL of 0 instead revokes the lease, provided that it has no keys.
     pub async fn set_leases(&mut self, leases: &[ChangedLease]) -> Result<(), Failure> {
         if let Kind::Etcd(etcd) = &mut self.kind {
             for lease in leases {
@@ -72,32 +73,32 @@ impl Target {
         Ok(())
     }
 
-    /// Makes whole revisions, whose leases it has.
-    pub async fn redo(&mut self, events: &[ArchivedEvent]) -> Result<(), Failure> {
+    /// Replays complete revisions. Their leases must already exist at the destination.
+    pub async fn replay(&mut self, events: &[ArchivedEvent]) -> Result<(), Failure> {
         let events = &events[events.partition_point(|event| event.revision <= self.revision)..];
-        let (mut waiting, mut waiting_bytes) = (Vec::new(), 0);
+        let (mut pending, mut pending_bytes) = (Vec::new(), 0);
         for revision in events.chunk_by(is_same_revision) {
             let bytes: usize = revision.iter().map(Message::encoded_len).sum();
-            let is_long = revision.len() > REVISION_EVENTS_MAX || bytes > REQUEST_BYTES;
-            if is_long || waiting_bytes + bytes > REQUEST_BYTES {
-                self.redo_piece(mem::take(&mut waiting)).await?;
-                waiting_bytes = 0;
+            let is_large = revision.len() > REVISION_EVENTS_MAX || bytes > REQUEST_BYTES;
+            if is_large || pending_bytes + bytes > REQUEST_BYTES {
+                self.replay_batch(mem::take(&mut pending)).await?;
+                pending_bytes = 0;
             }
-            if is_long {
-                let short = insist(&self.client, async |client| shortened(client, revision).await).await?;
-                self.redo_piece(short).await?;
+            if is_large {
+                let coalesced = retry(&self.client, async |client| coalesce_deletes(client, revision).await).await?;
+                self.replay_batch(coalesced).await?;
             } else {
-                waiting.extend_from_slice(revision);
-                waiting_bytes += bytes;
+                pending.extend_from_slice(revision);
+                pending_bytes += bytes;
             }
         }
-        self.redo_piece(waiting).await
+        self.replay_batch(pending).await
     }
 
-    async fn redo_piece(&mut self, events: Vec<ArchivedEvent>) -> Result<(), Failure> {
+    async fn replay_batch(&mut self, events: Vec<ArchivedEvent>) -> Result<(), Failure> {
         if let Kind::Etcd(etcd) = &mut self.kind {
             for revision in events.chunk_by(is_same_revision) {
-                etcd.redo(revision).await?;
+                etcd.replay(revision).await?;
                 self.revision = revision[0].revision;
             }
         } else if !events.is_empty() {
@@ -106,29 +107,29 @@ impl Target {
         Ok(())
     }
 
-    /// Does what entries of an archive did.
-    pub async fn redo_entries(&mut self, entries: Vec<ArchivedEntry>) -> Result<(), Failure> {
-        let (mut waiting, mut waiting_bytes) = (Vec::new(), 0);
+    /// Replays archive entries.
+    pub async fn replay_entries(&mut self, entries: Vec<ArchivedEntry>) -> Result<(), Failure> {
+        let (mut pending, mut pending_bytes) = (Vec::new(), 0);
         for mut entry in entries {
             let bytes = entry.encoded_len();
-            if waiting_bytes + bytes > REQUEST_BYTES {
-                self.send(mem::take(&mut waiting)).await?;
-                waiting_bytes = 0;
+            if pending_bytes + bytes > REQUEST_BYTES {
+                self.send(mem::take(&mut pending)).await?;
+                pending_bytes = 0;
             }
             if bytes > REQUEST_BYTES {
-                // Its revisions go ahead in pieces. The entry then brings the rest.
+                // Too large for one request: send its leases and revisions first, then the entry without its events.
                 let leases = entry.journal.iter().flat_map(|journal| &journal.leases);
                 let granted: Vec<_> = leases.filter(|lease| lease.ttl > 0).copied().collect();
                 self.set_leases(&granted).await?;
-                self.redo(&mem::take(&mut entry.events)).await?;
+                self.replay(&mem::take(&mut entry.events)).await?;
             }
-            waiting.push(entry);
-            waiting_bytes += bytes;
+            pending.push(entry);
+            pending_bytes += bytes;
         }
-        self.send(waiting).await
+        self.send(pending).await
     }
 
-    /// Lets it take writes of clients, which an etcd does anyway.
+    /// Enables client writes on the destination. Does nothing for etcd, which always accepts them.
     pub async fn open_for_writes(&self) -> Result<(), Failure> {
         if matches!(self.kind, Kind::Etcd(_)) {
             return Ok(());
@@ -137,14 +138,14 @@ impl Target {
             entries: Vec::new(),
             ends: true,
         };
-        match insist(&self.client, async |client| client.follow(&end).await).await {
-            // An attempt whose answer was lost has done it.
+        match retry(&self.client, async |client| client.follow(&end).await).await {
+            // An earlier attempt succeeded, but its response was lost.
             Err(Error::Server { text, .. }) if text == kv::FOLLOWS_NOBODY.text() => Ok(()),
-            answered => Ok(answered.map(drop)?),
+            result => Ok(result.map(drop)?),
         }
     }
 
-    /// An entry without an index or authors, which a watch does not tell.
+    /// Builds an archive entry without a Raft index or authors, because a watch reports neither.
     fn entry(&self, leases: Vec<ChangedLease>, events: Vec<ArchivedEvent>) -> ArchivedEntry {
         let revision = events.last().map_or(self.revision, |last| last.revision);
         ArchivedEntry {
@@ -163,7 +164,7 @@ impl Target {
             return Ok(());
         };
         let request = FollowRequest { entries, ends: false };
-        insist(&self.client, async |client| client.follow(&request).await).await?;
+        retry(&self.client, async |client| client.follow(&request).await).await?;
         self.revision = self.revision.max(last.revision);
         Ok(())
     }

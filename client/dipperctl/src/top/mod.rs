@@ -1,4 +1,4 @@
-//! `top`: who asks the cluster for what, as it happens. Every member counts for itself; here the counts come together.
+//! `top`: live request statistics. Each member counts its own requests, and this command aggregates the counts.
 
 mod report;
 
@@ -18,46 +18,46 @@ use tokio::time::{Instant, timeout};
 
 use self::report::Report;
 use crate::{
-    everyone::{One, cause, everyone},
+    everyone::{MemberClient, cause, member_clients},
     failure::{Exit, Failure},
     global::{self, Global},
     output::{Format, print_line},
 };
 
-/// A member that does not answer is asked again after this.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Beyond the time when its answer is due.
-const LATE_AFTER: Duration = Duration::from_secs(1);
-/// Rows of a list where nobody looks how high the screen is.
-const ROWS: usize = 5;
-/// What is on a screen beside the rows of its lists.
+/// Delay before retrying a member that failed to respond.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long to keep waiting for a response after it is due.
+const RESPONSE_GRACE: Duration = Duration::from_secs(1);
+/// Rows per list when the output is not drawn on a terminal.
+const DEFAULT_ROWS: usize = 5;
+/// Screen lines needed for everything other than the rows of the lists.
 const OTHER_LINES: usize = 14;
 const LISTS: usize = 5;
 
 #[derive(Debug, Args)]
 pub struct Top {
-    /// Time between two reports
+    /// Interval between reports
     #[arg(long, default_value = "1s", value_parser = global::duration)]
     interval: Duration,
-    /// End after so many reports (0: never)
+    /// Exit after this many reports (0: run until interrupted)
     #[arg(long, default_value_t = 0)]
     reports: u64,
-    /// Rows of each list [default: what fits on the screen, or 5]
+    /// Rows per list [default: as many as fit on the screen, or 5]
     #[arg(long)]
     rows: Option<usize>,
-    /// What comes first
+    /// Sort order
     #[arg(long, value_enum, default_value_t = Sort::Operations)]
     sort: Sort,
-    /// Only what this client asks for, by its address
+    /// Count only requests from this client address
     #[arg(long, default_value = "", hide_default_value = true)]
     client: String,
-    /// Only what this user asks for
+    /// Count only requests from this user
     #[arg(long = "of-user", default_value = "", hide_default_value = true)]
     of_user: String,
-    /// Only this kind of request, such as Range
+    /// Count only this request type, such as Range
     #[arg(long, default_value = "", hide_default_value = true)]
     method: String,
-    /// Only requests for keys that begin so
+    /// Count only requests for keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
 }
@@ -69,11 +69,12 @@ enum Sort {
     Time,
 }
 
-/// One member, and what it tells as long as it does.
+/// A member and its stream of statistics.
 struct Source {
-    one: One,
+    member: MemberClient,
     stream: Option<Stream>,
-    silent: Option<(String, Instant)>,
+    /// The last error, and the time at which to retry.
+    failure: Option<(String, Instant)>,
 }
 
 impl Top {
@@ -83,22 +84,27 @@ impl Top {
             return Err(Failure::new(Exit::BadFeature, "unsupported output format"));
         }
         let screen = (format == Format::Simple && stdout().is_terminal()).then(Term::stdout);
-        let members = everyone(global).await?;
-        let source = |one| Source {
-            one,
+        let members = member_clients(global).await?;
+        let source = |member| Source {
+            member,
             stream: None,
-            silent: None,
+            failure: None,
         };
         let mut sources: Vec<_> = members.into_iter().map(source).collect();
         for number in 1.. {
             let rows = self.rows.unwrap_or_else(|| rows_of(screen.as_ref()));
             let request = self.request(rows);
-            let told = join_all(sources.iter_mut().map(|source| source.next(&request, self.interval))).await;
-            let silent = sources.iter().filter_map(|source| {
-                let (why, _) = source.silent.as_ref()?;
-                Some(format!("{} does not tell: {why}", source.one.name()))
+            let responses = join_all(sources.iter_mut().map(|source| source.next(&request, self.interval))).await;
+            let failures = sources.iter().filter_map(|source| {
+                let (why, _) = source.failure.as_ref()?;
+                Some(format!("{} does not tell: {why}", source.member.name()))
             });
-            let report = Report::of(told.into_iter().flatten(), silent.collect(), request.order(), rows);
+            let report = Report::of(
+                responses.into_iter().flatten(),
+                failures.collect(),
+                request.order(),
+                rows,
+            );
             match &screen {
                 Some(screen) => redraw(screen, &report)?,
                 None if format == Format::Json => print_line(&report.json())?,
@@ -119,7 +125,7 @@ impl Top {
         };
         TopRequest {
             interval_ms: self.interval.as_millis().try_into().unwrap_or(u32::MAX),
-            // What is first in the cluster need not be first at each member.
+            // Fetch extra rows, because the cluster's top entries need not be at the top on every member.
             rows: (rows * 4).try_into().unwrap_or(u32::MAX),
             order: order.into(),
             client: self.client.clone(),
@@ -133,50 +139,52 @@ impl Top {
 
 fn rows_of(screen: Option<&Term>) -> usize {
     let height = screen.map(|screen| usize::from(screen.size().0));
-    height.map_or(ROWS, |height| (height.saturating_sub(OTHER_LINES) / LISTS).max(1))
+    height.map_or(DEFAULT_ROWS, |height| {
+        (height.saturating_sub(OTHER_LINES) / LISTS).max(1)
+    })
 }
 
 fn redraw(screen: &Term, report: &Report) -> Result<(), Failure> {
     let (height, width) = screen.size();
     let mut lines = report.lines(width.into());
     lines.truncate(usize::from(height).saturating_sub(1));
-    // Each line over the old one: a screen that is cleared first flickers.
+    // Overwrite the lines in place, because clearing the screen first causes flicker.
     let drawn: String = lines.iter().map(|line| format!("{line}\x1b[K\n")).collect();
     Ok(screen.write_str(&format!("\x1b[H{drawn}\x1b[J"))?)
 }
 
 impl Source {
     async fn next(&mut self, request: &TopRequest, interval: Duration) -> Option<TopResponse> {
-        if self.silent.as_ref().is_some_and(|(_, until)| Instant::now() < *until) {
+        if self.failure.as_ref().is_some_and(|(_, until)| Instant::now() < *until) {
             return None;
         }
-        match self.ask(request, interval).await {
-            Ok(answer) => {
-                self.silent = None;
-                Some(answer)
+        match self.receive(request, interval).await {
+            Ok(response) => {
+                self.failure = None;
+                Some(response)
             }
             Err(why) => {
                 self.stream = None;
-                self.silent = Some((why, Instant::now() + AGAIN_AFTER));
+                self.failure = Some((why, Instant::now() + RETRY_DELAY));
                 None
             }
         }
     }
 
-    async fn ask(&mut self, request: &TopRequest, interval: Duration) -> Result<TopResponse, String> {
+    async fn receive(&mut self, request: &TopRequest, interval: Duration) -> Result<TopResponse, String> {
         let stream = if let Some(stream) = &mut self.stream {
             stream
         } else {
-            let client = self.one.client.as_ref().ok_or("no client reaches it")?;
-            self.stream.insert(client.top(request).await.map_err(why)?)
+            let client = self.member.client.as_ref().ok_or("no client reaches it")?;
+            self.stream.insert(client.top(request).await.map_err(describe_error)?)
         };
-        let answer = timeout(interval + LATE_AFTER, stream.next()).await;
-        let answer = answer.map_err(|_| "its answer is late")?;
-        answer.ok_or("it has stopped")?.map_err(why)
+        let response = timeout(interval + RESPONSE_GRACE, stream.next()).await;
+        let response = response.map_err(|_| "its answer is late")?;
+        response.ok_or("it has stopped")?.map_err(describe_error)
     }
 }
 
-fn why(error: Error) -> String {
+fn describe_error(error: Error) -> String {
     match &error {
         Error::Server { code, .. } if *code == dipper_client::Code::Unimplemented => {
             "only Dipper counts, from version 0.2 on".to_owned()

@@ -1,4 +1,4 @@
-//! What all members told of one interval, as one: for a screen, a file or a program.
+//! Aggregates all members' statistics for one interval, and formats them as text or JSON.
 
 use std::time::Duration;
 
@@ -6,21 +6,21 @@ use dipper_client::usage::{Asked, Behind, Order, TopResponse};
 
 use crate::{json, quote};
 
-/// Columns beside the name.
+/// Total width of the numeric columns.
 const NUMBERS_WIDTH: usize = 56;
 const NAME_WIDTH_MAX: usize = 60;
 const NAME_WIDTH_MIN: usize = 16;
 
 pub struct Report {
     sum: TopResponse,
-    /// Who says nothing, and why.
+    /// One message for each member that did not respond, with the reason.
     silent: Vec<String>,
 }
 
 impl Report {
-    pub fn of(told: impl Iterator<Item = TopResponse>, silent: Vec<String>, order: Order, rows: usize) -> Self {
+    pub fn of(responses: impl Iterator<Item = TopResponse>, silent: Vec<String>, order: Order, rows: usize) -> Self {
         Self {
-            sum: TopResponse::sum(told, order, rows),
+            sum: TopResponse::sum(responses, order, rows),
             silent,
         }
     }
@@ -43,7 +43,7 @@ impl Report {
         ]
     }
 
-    /// For people, no line wider than `width`.
+    /// Formats the report as text lines of at most `width` characters.
     pub fn lines(&self, width: usize) -> Vec<String> {
         let name_width = width
             .saturating_sub(NUMBERS_WIDTH)
@@ -55,21 +55,26 @@ impl Report {
             lines.extend([String::new(), heading(title, name_width)]);
             lines.extend(
                 list.iter()
-                    .map(|asked| self.row(&shown(&asked.name), asked, name_width)),
+                    .map(|asked| self.row(&escape(&asked.name), asked, name_width)),
             );
         }
         lines.push(String::new());
         lines.push(match self.sum.behind.len() {
-            0 => format!("{} watches, none behind", self.sum.watches),
+            0 => format!("{} watches, none lagging", self.sum.watches),
             _ => format!(
-                "{} watches; behind are those of clients that do not read:",
+                "{} watches; these are lagging because their clients are not reading:",
                 self.sum.watches
             ),
         });
         let behind = self.sum.behind.iter().map(
             |Behind {
                  client, key, revisions, ..
-             }| { format!("{} {client}: {revisions} revisions", cut(&shown(key), name_width)) },
+             }| {
+                format!(
+                    "{} {client}: {revisions} revisions",
+                    fit_to_width(&escape(key), name_width)
+                )
+            },
         );
         lines.extend(behind);
         lines.push(format!("{} leases", self.sum.leases));
@@ -84,7 +89,7 @@ impl Report {
         let mean = Duration::from_micros(asked.micros.checked_div(asked.operations).unwrap_or_default());
         format!(
             "{} {:>9.0} {:>9.0} {:>10} {:>10} {:>12}",
-            cut(name, name_width),
+            fit_to_width(name, name_width),
             per_second(asked.operations),
             per_second(asked.failures),
             doctor::bytes(per_second(asked.received_bytes) as u64),
@@ -93,11 +98,11 @@ impl Report {
         )
     }
 
-    /// One line for a program.
+    /// Formats the report as one line of JSON.
     pub fn json(&self) -> String {
         let object = |asked: &Asked| {
             json::Object::new()
-                .raw("name", json::string(&shown(&asked.name)))
+                .raw("name", json::string(&escape(&asked.name)))
                 .raw("operations", asked.operations)
                 .raw("failures", asked.failures)
                 .raw("received_bytes", asked.received_bytes)
@@ -108,7 +113,7 @@ impl Report {
         let behind = |behind: &Behind| {
             json::Object::new()
                 .raw("client", json::string(&behind.client))
-                .raw("key", json::string(&shown(&behind.key)))
+                .raw("key", json::string(&escape(&behind.key)))
                 .raw("revisions", behind.revisions)
                 .end()
         };
@@ -134,18 +139,18 @@ fn heading(title: &str, name_width: usize) -> String {
     let title = title.to_uppercase();
     format!(
         "{title:<name_width$} {:>9} {:>9} {:>10} {:>10} {:>12}",
-        "A SECOND", "FAILED", "IN", "OUT", "MEAN TIME"
+        "OPS/S", "ERRORS/S", "IN/S", "OUT/S", "MEAN LATENCY"
     )
 }
 
-/// Keys are anybody's bytes, and a terminal obeys some of them.
-fn shown(name: &[u8]) -> String {
+/// Escapes a name. Keys are arbitrary bytes and may contain terminal control sequences.
+fn escape(name: &[u8]) -> String {
     let quoted = quote::quoted(name);
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-/// Exactly so wide.
-fn cut(name: &str, width: usize) -> String {
+/// Pads or truncates `name` to exactly `width` characters.
+fn fit_to_width(name: &str, width: usize) -> String {
     if name.chars().count() <= width {
         return format!("{name:<width$}");
     }
