@@ -1,4 +1,4 @@
-//! `--backup-to` and `snapshot restore --from`: a cluster as of moments that somebody remembers.
+//! Point-in-time restore with `--backup-to` and `snapshot restore --from`.
 
 use std::{
     collections::BTreeMap,
@@ -15,10 +15,10 @@ use serde_json::Value;
 use super::members::{Members, dipper, dipperctl};
 
 const ROUNDS: usize = 6;
-/// What a busy machine may need beyond the five seconds that are promised.
-const ARCHIVED_WITHIN: Duration = Duration::from_secs(30);
+/// Changes are promised to be archived within 5 s; this leaves slack for a busy machine.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// All keys with their values, and the revision.
+/// A revision, and all keys and values at that revision.
 pub type State = (i64, BTreeMap<String, String>);
 
 async fn state(client: &Client) -> State {
@@ -28,7 +28,7 @@ async fn state(client: &Client) -> State {
     (all.header.unwrap().revision, keys.collect())
 }
 
-/// A member on a directory that was restored.
+/// A member running on a restored data directory.
 pub struct Restored(Child);
 
 impl Drop for Restored {
@@ -54,41 +54,44 @@ impl Restored {
         let _member = Self(child.unwrap());
         let deadline = Instant::now() + Duration::from_mins(1);
         let endpoint = loop {
-            let said = fs::read_to_string(&log).unwrap();
-            if let Some((_, behind)) = said.split_once("\"listening\":\"") {
-                break behind.split(['"', ',']).next().unwrap().to_owned();
+            let text = fs::read_to_string(&log).unwrap();
+            if let Some((_, rest)) = text.split_once("\"listening\":\"") {
+                break rest.split(['"', ',']).next().unwrap().to_owned();
             }
-            assert!(Instant::now() < deadline, "{said}");
+            assert!(Instant::now() < deadline, "{text}");
             sleep(Duration::from_millis(20));
         };
         state(&Client::builder().endpoints([endpoint]).connect().await.unwrap()).await
     }
 }
 
-/// Waits until the archive has all up to a revision, without a gap.
+/// Waits until the archive covers everything up to `revision` without a gap.
 pub fn await_revision(archive: &str, revision: i64) {
-    let deadline = Instant::now() + ARCHIVED_WITHIN;
+    let deadline = Instant::now() + ARCHIVE_TIMEOUT;
     loop {
         let listed = dipperctl(&["-w", "json", "snapshot", "list", "--from", archive]);
         let spans: Vec<Value> = serde_json::from_str(&listed).unwrap_or_default();
-        assert!(spans.len() <= 1, "something is missing: {listed}");
+        assert!(spans.len() <= 1, "the archive has a gap: {listed}");
         if spans.iter().any(|span| span["to_revision"].as_i64() >= Some(revision)) {
             return;
         }
-        assert!(Instant::now() < deadline, "revision {revision} is not there: {listed}");
+        assert!(
+            Instant::now() < deadline,
+            "revision {revision} was not archived: {listed}"
+        );
         sleep(Duration::from_millis(200));
     }
 }
 
 #[tokio::test]
-async fn a_cluster_is_restored_as_of_any_moment() {
+async fn restores_to_any_time_or_revision() {
     let directory = tempfile::tempdir().unwrap();
     let archive = directory.path().join("archive").display().to_string();
     let flag: &'static str = format!("--backup-to={archive}").leak();
     let mut members = Members::start_with(|_| flag);
     let client = Client::builder().endpoints(&members.urls).connect().await.unwrap();
     await_revision(&archive, 1);
-    let mut moments = Vec::new();
+    let mut checkpoints = Vec::new();
     for round in 0..ROUNDS {
         let lease = client.lease_grant(1000).await.unwrap().id;
         for key in 0..20 {
@@ -97,7 +100,7 @@ async fn a_cluster_is_restored_as_of_any_moment() {
         }
         client.delete(format!("key/1{round}")).prefix().await.unwrap();
         if round == 2 {
-            // Whoever leads then goes on with the archive.
+            // Kill the leader. The new leader must continue the archive.
             let leader = client.status().await.unwrap().leader;
             let list = client.member_list().await.unwrap().members;
             let name = &list.iter().find(|member| member.id == leader).unwrap().name;
@@ -105,14 +108,14 @@ async fn a_cluster_is_restored_as_of_any_moment() {
         }
         sleep(Duration::from_millis(300));
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        moments.push((
+        checkpoints.push((
             format!("@{}.{:03}", now.as_secs(), now.subsec_millis()),
             state(&client).await,
         ));
         sleep(Duration::from_millis(300));
     }
-    await_revision(&archive, moments.last().unwrap().1.0);
-    for (round, (time, expected)) in moments.iter().enumerate() {
+    await_revision(&archive, checkpoints.last().unwrap().1.0);
+    for (round, (time, expected)) in checkpoints.iter().enumerate() {
         let data_dir = directory.path().join(format!("restored-{round}"));
         let to = data_dir.display().to_string();
         let by_revision = expected.0.to_string();
@@ -122,8 +125,8 @@ async fn a_cluster_is_restored_as_of_any_moment() {
             ["--revision", &by_revision]
         };
         let restore = ["snapshot", "restore", "--from", &archive, "--data-dir", &to];
-        let said = dipperctl(&[&restore[..], &as_of].concat());
-        assert!(said.contains(&format!("at revision {} of 20", expected.0)), "{said}");
+        let text = dipperctl(&[&restore[..], &as_of].concat());
+        assert!(text.contains(&format!("at revision {} of 20", expected.0)), "{text}");
         assert_eq!(Restored::state(&data_dir).await, *expected, "as of {as_of:?}");
     }
 }

@@ -1,24 +1,24 @@
-//! `dipperctl bench` with the loads of Kubernetes: each operation that it counts is one that the store has done.
+//! The Kubernetes workloads of `dipperctl bench`: every reported operation must have been applied by the store.
 
 use serde_json::Value;
 
 use super::members::{Members, dipperctl, refusal};
 
-/// How many operations a run counts, and what it says on standard error.
+/// Runs a benchmark, and returns its operation count and its standard error.
 fn bench(members: &Members, args: &str) -> (u64, String) {
     let line = format!("--endpoints {} -w json bench {args}", members.endpoints());
-    let said = dipperctl(&line.split(' ').collect::<Vec<_>>());
-    let (report, rest) = said.split_once('\n').unwrap();
+    let output = dipperctl(&line.split(' ').collect::<Vec<_>>());
+    let (report, rest) = output.split_once('\n').unwrap();
     let report: Value = serde_json::from_str(report).unwrap();
     assert_eq!(report["errors"].to_string(), "{}");
     (report["operations"].as_u64().unwrap(), rest.to_owned())
 }
 
 #[tokio::test]
-async fn renewals_come_to_each_key_in_turn_and_pods_leave_nothing_behind() {
+async fn kubernetes_workloads_match_the_stored_state() {
     let members = Members::start();
     let client = members.client();
-    // More clients than keys: some find that another one was faster.
+    // With more clients than keys, some compare-and-swaps conflict and are retried.
     let renew = "renew --key-prefix /leases/ --key-space-size 50 --total 150 --clients 64";
     for version in [3, 6] {
         assert_eq!(bench(&members, renew), (150, String::new()));
@@ -28,7 +28,7 @@ async fn renewals_come_to_each_key_in_turn_and_pods_leave_nothing_behind() {
     }
     let (steps, slow) = bench(&members, "pods --key-prefix /pods/ --total 32 --clients 1 --slow 0s");
     assert_eq!((steps, slow.matches("slow: due ").count()), (32, 32));
-    // Ten have come and gone, and one is bound.
+    // After 32 steps, 10 pods have been created, bound and deleted, and one more is bound.
     let pods = client.get("/pods/").prefix().send().await.unwrap();
     assert_eq!(pods.header.unwrap().revision, 1 + 300 + 32);
     assert_eq!(pods.kvs.iter().map(|pod| pod.version).collect::<Vec<_>>(), [2]);

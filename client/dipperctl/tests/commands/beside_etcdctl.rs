@@ -1,17 +1,17 @@
-//! dipperctl and Debian's etcdctl, side by side on the same etcd: the same arguments in the same state must
-//! print the same lines and end with the same code.
+//! Differential tests of dipperctl and Debian's etcdctl against etcd. Given the same arguments and state, both must
+//! print the same output and exit with the same code.
 //!
-//! Known differences of etcdctl 3.4 (masked below, each with its reason): names in the JSON of a
-//! transaction's oneof, the columns that 3.6 added to `endpoint status` and `hashkv`.
+//! Known differences of etcdctl 3.4 are masked below: the JSON names of a transaction's oneof, and the columns that 3.6
+//! added to `endpoint status` and `hashkv`.
 
 use super::cluster::{Cluster, run};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
-/// One command of the script: arguments, and what is typed.
+/// One command of the script: its arguments and its standard input.
 struct Step(&'static [&'static str], &'static str);
 
-/// Two fresh etcds of one member see the same script, one from each program.
+/// The commands that each program runs against its own fresh single-member etcd.
 const SCRIPT: &[Step] = &[
     Step(&["put", "a", "1"], ""),
     Step(&["put", "a", "2", "--prev-kv"], ""),
@@ -207,7 +207,7 @@ const SCRIPT: &[Step] = &[
     Step(&["get", "p1"], ""),
 ];
 
-/// A program, its etcd, and the lease that its script was given.
+/// One side of the comparison: a program, its etcd, and the lease ID that replaces `LEASE` in the script.
 struct Side {
     program: &'static str,
     endpoint: String,
@@ -227,7 +227,7 @@ impl Side {
         }
     }
 
-    /// What the step printed and its exit code, masked.
+    /// Runs a step and returns its masked output and exit code.
     fn step(&mut self, Step(args, input): &Step) -> String {
         let args: Vec<_> = args.iter().map(|arg| arg.replace("LEASE", &self.lease)).collect();
         let args: Vec<_> = args.iter().map(String::as_str).collect();
@@ -237,7 +237,7 @@ impl Side {
             id.clone_into(&mut self.lease);
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
-        // 3.4 says on standard error what later versions say on standard output.
+        // etcdctl 3.4 prints the health line to standard error; later versions print it to standard output.
         let healthy = stderr
             .lines()
             .filter(|line| line.contains(" is healthy: "))
@@ -246,7 +246,7 @@ impl Side {
             .lines()
             .filter(|line| line.starts_with("Error: ") && !line.contains("unknown"));
         let errors = errors.fold(String::new(), |errors, line| errors + line + "\n");
-        // 3.4 prints its usage when a flag is unknown; only the code is compared then.
+        // etcdctl 3.4 prints its usage for an unknown flag, so only the exit code is compared in that case.
         let stdout = if stdout.starts_with("NAME:") {
             String::new()
         } else {
@@ -273,7 +273,7 @@ impl Side {
     }
 }
 
-/// Replaces what no two clusters have in common: ids, ports, times and sizes.
+/// Masks values that differ between any two clusters: IDs, ports and durations.
 fn mask_line(line: &str) -> String {
     let mut out = String::new();
     let mut rest = line;
@@ -299,9 +299,9 @@ fn is_masked(word: &str, before: &str) -> bool {
     long_id || port || time || (digits > 0 && word.ends_with("µs"))
 }
 
-/// Numbers that depend on the moment: seconds left, sizes, indexes, and hashes of different ids.
-fn blur(args: &[&str], text: &str) -> String {
-    let blurred: &[&str] = match args {
+/// Masks numbers that vary between runs: remaining TTLs, sizes, Raft indexes and hashes.
+fn mask_volatile_numbers(args: &[&str], text: &str) -> String {
+    let fields: &[&str] = match args {
         ["lease", "timetolive", ..] => &["remaining(", "\"ttl\":"],
         ["endpoint", ..] => &[
             "\"dbSize\":",
@@ -313,7 +313,7 @@ fn blur(args: &[&str], text: &str) -> String {
         _ => &[],
     };
     let mut text = text.to_owned();
-    for name in blurred {
+    for name in fields {
         if let Some(at) = text.find(name) {
             let start = at + name.len();
             let end = text[start..]
@@ -322,16 +322,19 @@ fn blur(args: &[&str], text: &str) -> String {
             text.replace_range(start..end, "N");
         }
     }
-    // Tables are as wide as their ports.
+    // Table widths depend on the number of digits in the ports.
     text.replace('-', "").replace("  ", " ")
 }
 
 #[tokio::test]
-async fn prints_what_etcdctl_prints() {
+async fn output_and_exit_codes_match_etcdctl() {
     let (mut theirs, mut ours) = (Side::start("etcdctl").await, Side::start(DIPPERCTL).await);
     let mut different = Vec::new();
     for step in SCRIPT {
-        let (expected, found) = (blur(step.0, &theirs.step(step)), blur(step.0, &ours.step(step)));
+        let (expected, found) = (
+            mask_volatile_numbers(step.0, &theirs.step(step)),
+            mask_volatile_numbers(step.0, &ours.step(step)),
+        );
         if expected != found {
             different.push(format!("{:?}\n--- etcdctl\n{expected}--- dipperctl\n{found}", step.0));
         }
@@ -346,8 +349,8 @@ async fn prints_what_etcdctl_prints() {
     );
 }
 
-/// etcd's background commits move these between two calls.
-fn without_moving_sizes(json: &str) -> String {
+/// Masks the sizes and indexes that etcd's background commits can change between two requests.
+fn mask_sizes_and_indexes(json: &str) -> String {
     ["dbSize", "dbSizeInUse", "raftIndex", "raftAppliedIndex"]
         .iter()
         .fold(json.to_owned(), |json, name| {
@@ -365,14 +368,14 @@ fn without_moving_sizes(json: &str) -> String {
 }
 
 #[tokio::test]
-async fn both_read_the_same_state_alike() {
+async fn reads_of_one_cluster_match_etcdctl() {
     let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints().remove(0);
     for value in ["1", "2", "three"] {
         assert!(run(DIPPERCTL, &endpoint, &["put", "key", value], "").status.success());
     }
     assert!(run(DIPPERCTL, &endpoint, &["del", "key"], "").status.success());
-    // Ids, hashes and revisions are the same here; etcd's sizes and indexes move by themselves.
+    // On a shared cluster, IDs, hashes and revisions must match. Only sizes and indexes change in the background.
     for args in [
         &["get", "key", "--rev", "4", "-w", "json"][..],
         &["member", "list"],
@@ -383,23 +386,23 @@ async fn both_read_the_same_state_alike() {
     ] {
         let theirs = run("etcdctl", &endpoint, args, "").stdout;
         let ours = run(DIPPERCTL, &endpoint, args, "").stdout;
-        let still = |output: &[u8]| without_moving_sizes(&String::from_utf8_lossy(output));
-        assert_eq!(still(&theirs), still(&ours), "{args:?}");
+        let masked = |output: &[u8]| mask_sizes_and_indexes(&String::from_utf8_lossy(output));
+        assert_eq!(masked(&theirs), masked(&ours), "{args:?}");
     }
-    // 3.4 has fewer columns: those that it has must be there.
+    // etcdctl 3.4 prints fewer columns. Each of them must appear in dipperctl's output.
     let theirs = run("etcdctl", &endpoint, &["endpoint", "status"], "").stdout;
     let ours = run(DIPPERCTL, &endpoint, &["endpoint", "status"], "").stdout;
     let (theirs, ours) = (String::from_utf8(theirs).unwrap(), String::from_utf8(ours).unwrap());
     let ours: Vec<_> = ours.trim_end_matches('\n').split(", ").collect();
     for column in theirs.trim_end_matches('\n').split(", ") {
-        let moves = column.ends_with("kB") || column.parse::<u64>().is_ok();
-        assert!(moves || ours.contains(&column), "{column:?} in {ours:?}");
+        let is_volatile = column.ends_with("kB") || column.parse::<u64>().is_ok();
+        assert!(is_volatile || ours.contains(&column), "{column:?} in {ours:?}");
     }
 }
 
-/// Watches do not end by themselves: `head` would hide the code, so each is ended by its pid.
+/// A watch never exits, so each process is killed explicitly. Piping it to `head` would hide the exit code.
 #[tokio::test]
-async fn watches_print_alike() {
+async fn watch_output_matches_etcdctl() {
     use std::{
         io::{BufRead, BufReader},
         process::{Command, Stdio},
@@ -441,7 +444,7 @@ async fn watches_print_alike() {
 }
 
 #[tokio::test]
-async fn bench_counts_and_reports() {
+async fn bench_reports_counts_and_latency() {
     let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints().remove(0);
     let pid = std::process::id().to_string();
@@ -485,7 +488,7 @@ async fn bench_counts_and_reports() {
 }
 
 #[tokio::test]
-async fn leadership_moves_when_the_leader_is_among_the_endpoints() {
+async fn move_leader_requires_the_leaders_endpoint() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
@@ -517,7 +520,7 @@ async fn leadership_moves_when_the_leader_is_among_the_endpoints() {
 }
 
 #[test]
-fn an_endpoint_that_is_not_there_ends_with_the_deadline() {
+fn unreachable_endpoint_times_out() {
     let output = run(
         DIPPERCTL,
         "127.0.0.1:1",

@@ -1,5 +1,7 @@
-//! `--backup-to` a bucket of a real S3 server, which is killed, stands still and is full meanwhile. DIPPER_S3 names the server
-//! (`.ci/s3`), DIPPER_RESTORES how often the cluster is restored; `make test-full` does it fifty times.
+//! Tests `--backup-to` against a real S3 server that is killed, paused and filled up during the run.
+//!
+//! `DIPPER_S3` is the path of the server binary (see `.ci/s3`). `DIPPER_RESTORES` is the number of restores to check;
+//! `make test-full` uses 50.
 
 use std::{
     collections::BTreeMap,
@@ -25,17 +27,17 @@ use super::{
 };
 
 const WRITERS: u64 = 40;
-/// All of them together: 2,000 a second.
-const WRITE_EVERY: Duration = Duration::from_millis(20);
-const LOAD: Duration = Duration::from_mins(1);
-const LOST_MAX_MS: u64 = 5_000;
+/// Interval between each writer's puts, for a total of 2,000 writes/s.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+const LOAD_DURATION: Duration = Duration::from_mins(1);
+const DATA_LOSS_MAX_MS: u64 = 5_000;
 const DISK_MEBIBYTES: u64 = 400;
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// A server over a small disk of its own, which outlives it.
+/// An S3 server on its own small tmpfs, which survives restarts of the server.
 struct Bucket {
     program: PathBuf,
     port: u16,
@@ -57,11 +59,11 @@ impl Bucket {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut said = String::new();
+        let mut printed = String::new();
         BufReader::new(disk.stdout.take().unwrap())
-            .read_line(&mut said)
+            .read_line(&mut printed)
             .unwrap();
-        assert_eq!(said, "mounted\n", "no small disk can be mounted: this test needs root");
+        assert_eq!(printed, "mounted\n", "cannot mount a tmpfs: this test needs root");
         let port = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
@@ -101,7 +103,7 @@ impl Bucket {
         self.server = Some(server.unwrap());
         let deadline = Instant::now() + Duration::from_secs(30);
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
-            assert!(Instant::now() < deadline, "the S3 server does not listen");
+            assert!(Instant::now() < deadline, "the S3 server did not start listening");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -117,13 +119,13 @@ impl Bucket {
         kill_process(Pid::from_child(self.server.as_ref().unwrap()), signal).unwrap();
     }
 
-    /// Takes all that is left of its disk, or gives it back.
+    /// Fills the server's disk, or frees the space again.
     fn fill(&self, is_full: bool) {
         let root = PathBuf::from(format!("/proc/{}/root", self.disk.id()));
         let ballast = root.join(self.directory.strip_prefix("/").unwrap()).join("ballast");
         if is_full {
             let filled = fs::write(&ballast, vec![0; DISK_MEBIBYTES as usize * (1 << 20)]);
-            assert!(filled.is_err(), "the disk is small");
+            assert!(filled.is_err(), "the write should have filled the disk");
         } else {
             fs::remove_file(ballast).unwrap();
         }
@@ -149,7 +151,7 @@ impl Drop for Bucket {
     }
 }
 
-/// An acknowledged write: its revision, key and value, and when it was begun and ended.
+/// An acknowledged write, with the times at which it was sent and acknowledged.
 struct Write {
     revision: i64,
     key: String,
@@ -158,24 +160,24 @@ struct Write {
     ended_ms: u64,
 }
 
-async fn write(client: Client, writer: u64, is_over: Arc<AtomicBool>) -> Vec<Write> {
-    let (mut writes, mut ticks) = (Vec::new(), interval(WRITE_EVERY));
+async fn write(client: Client, writer: u64, stop: Arc<AtomicBool>) -> Vec<Write> {
+    let (mut writes, mut ticks) = (Vec::new(), interval(WRITE_INTERVAL));
     for number in 0_u64.. {
         ticks.tick().await;
-        if is_over.load(Ordering::Relaxed) {
+        if stop.load(Ordering::Relaxed) {
             break;
         }
         let (key, value) = (format!("{writer:02}/{}", number % 50), number.to_string());
         let begun_ms = now_ms();
         match client.put(key.clone(), value.clone()).await {
-            Ok(answer) => writes.push(Write {
-                revision: answer.header.unwrap().revision,
+            Ok(response) => writes.push(Write {
+                revision: response.header.unwrap().revision,
                 key,
                 value,
                 begun_ms,
                 ended_ms: now_ms(),
             }),
-            // When all members are killed.
+            // Expected once all members have been killed.
             Err(Error::UnknownOutcome { .. } | Error::Unavailable { .. } | Error::Timeout { .. }) => break,
             Err(error) => panic!("{error}"),
         }
@@ -191,31 +193,31 @@ fn restore(bucket: &Bucket, data_dir: &Path, as_of: &[&str]) -> i64 {
         .args(as_of)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    let revision = said
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let revision = printed
         .split_once("at revision ")
         .and_then(|(_, rest)| rest.split_once(' '));
-    let revision = revision.unwrap_or_else(|| panic!("{as_of:?}: {said}")).0;
+    let revision = revision.unwrap_or_else(|| panic!("{as_of:?}: {printed}")).0;
     revision.parse().unwrap()
 }
 
 #[tokio::test]
-#[ignore = "make test-archive runs it: it takes a minute, root and an S3 server"]
-async fn any_second_comes_back_from_a_bucket_that_fails() {
+#[ignore = "run by make test-archive: takes 1 minute and needs root and an S3 server"]
+async fn point_in_time_restore_survives_s3_faults() {
     let program = std::env::var_os("DIPPER_S3").filter(|program| !program.is_empty());
-    let program = program.expect("DIPPER_S3 names an S3 server: make test-archive compiles one");
+    let program = program.expect("set DIPPER_S3 to an S3 server binary; make test-archive builds one");
     let restores = std::env::var("DIPPER_RESTORES").map_or(5, |count| count.parse().unwrap());
     let directory = tempfile::tempdir().unwrap();
     let mut bucket = Bucket::new(program.into(), &directory.path().join("s3"));
     let mut members = Members::start_in(|_| "--backup-to=s3://backups/of/it", &bucket.variables());
     let client = Client::builder().endpoints(&members.urls).connect().await.unwrap();
-    let is_over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
-        .map(|writer| tokio::spawn(write(client.clone(), writer, Arc::clone(&is_over))))
+        .map(|writer| tokio::spawn(write(client.clone(), writer, Arc::clone(&stop))))
         .collect();
     let begun_ms = now_ms();
-    // A third of the time without faults, so that the first snapshot is there.
-    sleep(LOAD / 3).await;
+    // Run the first third without faults, so that the first snapshot is uploaded.
+    sleep(LOAD_DURATION / 3).await;
     bucket.kill();
     sleep(Duration::from_secs(3)).await;
     bucket.start();
@@ -227,14 +229,14 @@ async fn any_second_comes_back_from_a_bucket_that_fails() {
     bucket.fill(true);
     sleep(Duration::from_secs(3)).await;
     bucket.fill(false);
-    sleep(LOAD / 3).await;
-    // All members and their disks are lost.
+    sleep(LOAD_DURATION / 3).await;
+    // Simulate the loss of all members and their disks.
     let lost_ms = now_ms();
     for member in 0..3 {
         members.kill(member);
     }
     drop(members);
-    is_over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let mut writes = Vec::new();
     for writer in writers {
         writes.extend(writer.await.unwrap());
@@ -248,18 +250,24 @@ async fn any_second_comes_back_from_a_bucket_that_fails() {
     };
     let data_dir = |name: String| directory.path().join(name);
     let last = restore(&bucket, &data_dir("last".into()), &[]);
-    let safe = writes.iter().filter(|write| write.ended_ms + LOST_MAX_MS < lost_ms);
+    let safe = writes
+        .iter()
+        .filter(|write| write.ended_ms + DATA_LOSS_MAX_MS < lost_ms);
     let safe = safe.map(|write| write.revision).max().unwrap();
     assert!(
         last >= safe,
-        "revision {safe} was acknowledged long before all was lost, and {last} is the last one"
+        "revision {safe} was acknowledged well before the cluster was lost, but the archive ends at {last}"
     );
     for number in 0..restores {
-        let span = lost_ms - LOST_MAX_MS - begun_ms - 2_000;
-        // Spread over the whole time, and not in step with anything.
+        let span = lost_ms - DATA_LOSS_MAX_MS - begun_ms - 2_000;
+        // Spread the restore points over the whole run, without aligning them to any periodic activity.
         let at = begun_ms + 2_000 + span * (2 * number + 1) / (2 * restores);
-        let place = data_dir(format!("{number}"));
-        let revision = restore(&bucket, &place, &["--at", &format!("@{}.{:03}", at / 1000, at % 1000)]);
+        let restored_dir = data_dir(format!("{number}"));
+        let revision = restore(
+            &bucket,
+            &restored_dir,
+            &["--at", &format!("@{}.{:03}", at / 1000, at % 1000)],
+        );
         let acknowledged = writes
             .iter()
             .filter(|write| write.ended_ms < at)
@@ -270,9 +278,9 @@ async fn any_second_comes_back_from_a_bucket_that_fails() {
             .map(|write| write.revision);
         assert!(
             acknowledged.max() <= Some(revision) && begun_later.min().is_none_or(|later| revision < later),
-            "revision {revision} is not that of {at}"
+            "revision {revision} was not current at {at}"
         );
-        assert_eq!(Restored::state(&place).await, (revision, state(revision)));
-        fs::remove_dir_all(place).unwrap();
+        assert_eq!(Restored::state(&restored_dir).await, (revision, state(revision)));
+        fs::remove_dir_all(restored_dir).unwrap();
     }
 }

@@ -1,11 +1,11 @@
-//! What shells and `man` get from dipperctl: bash completes with the script, and every command has a page.
+//! Shell completion and man page generation.
 
 use std::{fs, process::Command};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
-/// What bash offers after these words, the last one unfinished.
-fn offered(words: &str) -> String {
+/// Returns bash's completions for the last of `words`.
+fn completions(words: &str) -> String {
     let script = format!(
         r#"source <("$0" completion bash)
         COMP_WORDS=({words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
@@ -19,13 +19,13 @@ fn offered(words: &str) -> String {
 
 #[test]
 fn bash_completes_commands_and_flags() {
-    assert_eq!(offered("dipperctl comp"), "compaction completion");
-    assert_eq!(offered("dipperctl member rep"), "replace");
-    assert_eq!(offered("dipperctl get --keys"), "--keys-only");
+    assert_eq!(completions("dipperctl comp"), "compaction completion");
+    assert_eq!(completions("dipperctl member rep"), "replace");
+    assert_eq!(completions("dipperctl get --keys"), "--keys-only");
 }
 
 #[test]
-fn every_command_has_a_page_with_its_own_flags() {
+fn man_pages_list_only_their_commands_flags() {
     let directory = tempfile::tempdir().unwrap();
     let done = Command::new(DIPPERCTL)
         .arg("man")

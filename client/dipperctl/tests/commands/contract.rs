@@ -1,5 +1,7 @@
-//! Writes docs/contract.md, which says of each call, flag, command and metric of etcd 3.7 whether Dipper has it, by asking a
-//! cluster and the programs. `DIPPER_WRITE_DOCS=1` lets it write the page; otherwise it compares.
+//! Generates docs/contract.md, which lists whether Dipper supports each RPC, flag, command and metric of etcd 3.7, by
+//! probing a running cluster and the binaries.
+//!
+//! With `DIPPER_WRITE_DOCS=1` the test writes the page. Otherwise it checks that the page is up to date.
 
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path, process::Command};
 
@@ -10,7 +12,7 @@ use raft_node::config::{Effect, FLAGS};
 const COMMANDS: &str = include_str!("contract/commands");
 const METRICS: &str = include_str!("contract/metrics");
 
-/// The rows of a file: what stands there, and why it is not here.
+/// Parses a list file into names, each with the reason why it is unsupported, if it is.
 fn rows(text: &'static str) -> impl Iterator<Item = (&'static str, Option<&'static str>)> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| {
@@ -20,8 +22,8 @@ fn rows(text: &'static str) -> impl Iterator<Item = (&'static str, Option<&'stat
 }
 
 fn row(page: &mut String, name: &str, why_not: Option<&str>) {
-    let said = why_not.map_or("yes".to_owned(), |why| format!("no: {why}"));
-    writeln!(page, "| {name} | {said} |").unwrap();
+    let support = why_not.map_or("yes".to_owned(), |why| format!("no: {why}"));
+    writeln!(page, "| {name} | {support} |").unwrap();
 }
 
 fn table(page: &mut String, heading: &str, column: &str) {
@@ -31,16 +33,17 @@ fn table(page: &mut String, heading: &str, column: &str) {
 fn calls(page: &mut String, members: &Members) {
     table(page, "Calls", "gRPC");
     for rpc in Rpc::ALL.iter().filter(|rpc| !rpc.service().starts_with("dipper.")) {
-        // Streams, locks and elections are served, and would wait; a call that is not says why.
-        let is_quick = !rpc.gives_stream() && rpc.service().starts_with("etcdserverpb.");
-        let asked = rpc
+        // Skip streams, locks and elections: they are supported, and would block. An unsupported RPC returns its
+        // reason.
+        let is_unary = !rpc.gives_stream() && rpc.service().starts_with("etcdserverpb.");
+        let response = rpc
             .paths()
             .first()
-            .filter(|_| is_quick)
+            .filter(|_| is_unary)
             .map(|path| members.post(path, "{}"));
-        let refusal = asked.filter(|answer| answer.status == 501).map(|answer| {
-            let said: serde_json::Value = serde_json::from_str(&answer.lines[0]).unwrap();
-            said["message"].as_str().unwrap().to_owned()
+        let refusal = response.filter(|response| response.status == 501).map(|response| {
+            let body: serde_json::Value = serde_json::from_str(&response.lines[0]).unwrap();
+            body["message"].as_str().unwrap().to_owned()
         });
         row(
             page,
@@ -51,13 +54,13 @@ fn calls(page: &mut String, members: &Members) {
 }
 
 fn flags(page: &mut String) {
-    table(page, "Flags of the server", "Flag");
+    table(page, "Server flags", "Flag");
     for flag in FLAGS.iter().filter(|flag| !flag.name.starts_with("backup-")) {
         let name = format!("`--{}`", flag.name);
         match flag.effect {
             Effect::Read => row(page, &name, None),
             Effect::Nothing => writeln!(page, "| {name} | accepted: {} |", flag.about).unwrap(),
-            Effect::Refused => writeln!(page, "| {name} | its default only: {} |", flag.about).unwrap(),
+            Effect::Refused => writeln!(page, "| {name} | default value only: {} |", flag.about).unwrap(),
         }
     }
 }
@@ -81,14 +84,14 @@ fn commands(page: &mut String) {
         assert!(missing.is_empty(), "dipperctl's {name} has no {missing:?}");
         assert!(
             known != why_not.is_some(),
-            "dipperctl has {name}: {known}, the file says {why_not:?}"
+            "dipperctl supports {name}: {known}, but contract/commands says {why_not:?}"
         );
         row(page, &format!("`{name}`"), why_not);
     }
 }
 
 fn metrics(page: &mut String, members: &Members) {
-    // Some are there once there is something to tell.
+    // Some metrics appear only after their first observation.
     members.post("kv/put", r#"{"key":"YQ=="}"#);
     members.post("kv/range", r#"{"key":"YQ=="}"#);
     members.post(
@@ -102,20 +105,20 @@ fn metrics(page: &mut String, members: &Members) {
     let known: BTreeSet<_> = types.filter_map(|line| line.split(' ').next()).collect();
     table(page, "Metrics", "Metric");
     for (name, why_not) in rows(METRICS) {
-        let is_there = known.contains(name);
+        let is_exported = known.contains(name);
         assert!(
-            is_there != why_not.is_some(),
-            "{name} is there: {is_there}, the file says {why_not:?}"
+            is_exported != why_not.is_some(),
+            "{name} is exported: {is_exported}, but contract/metrics says {why_not:?}"
         );
         row(page, &format!("`{name}`"), why_not);
     }
 }
 
 #[test]
-fn the_page_says_what_dipper_has_of_etcd() {
+fn contract_page_is_up_to_date() {
     let members = Members::start();
-    let mut page = "# What Dipper has of etcd 3.7\n\nA test writes this page from a running cluster and the programs. \
-        [Compatibility](compatibility.md) tells what differs\nin what is there.\n"
+    let mut page = "# etcd 3.7 feature support\n\nA test generates this page from a running cluster and the binaries. \
+        [Compatibility](compatibility.md) describes how\nthe supported features differ from etcd.\n"
         .to_owned();
     calls(&mut page, &members);
     flags(&mut page);
@@ -128,6 +131,6 @@ fn the_page_says_what_dipper_has_of_etcd() {
     let written = fs::read_to_string(&file).unwrap_or_default();
     assert!(
         written == page,
-        "docs/contract.md is old: run this test with DIPPER_WRITE_DOCS=1"
+        "docs/contract.md is out of date: run this test with DIPPER_WRITE_DOCS=1"
     );
 }

@@ -1,4 +1,4 @@
-//! `dipperctl doctor`: what is wrong is named, with the member, and nothing else is.
+//! `dipperctl doctor` reports real problems with the affected member, and no false positives.
 
 use std::process::{Command, Output};
 
@@ -15,25 +15,25 @@ fn doctor(endpoint: &str) -> (Output, Vec<serde_json::Value>) {
     (output, findings)
 }
 
-/// What is wrong, as lines.
-fn wrong(findings: &[serde_json::Value]) -> Vec<&str> {
+/// Returns the texts of the findings with the verdict `BAD`.
+fn problems(findings: &[serde_json::Value]) -> Vec<&str> {
     let bad = findings.iter().filter(|finding| finding["verdict"] == "BAD");
     bad.map(|finding| finding["text"].as_str().unwrap()).collect()
 }
 
 #[test]
-fn a_flag_that_differs_and_a_dead_member_are_named() {
+fn reports_flag_mismatch_and_dead_member() {
     let mut members =
         Members::start_with(|at| ["--election-timeout=700", "--heartbeat-interval=30"][usize::from(at > 0)]);
     let (output, findings) = doctor(&members.urls[0]);
     assert_eq!(output.status.code(), Some(1));
     let differs = "--election-timeout differs: 500 at m1, m2; 700 at m0";
-    assert_eq!(wrong(&findings), [differs], "{findings:#?}");
+    assert_eq!(problems(&findings), [differs], "{findings:#?}");
     let about: Vec<_> = findings
         .iter()
         .map(|finding| finding["about"].as_str().unwrap())
         .collect();
-    for looked_at in [
+    for topic in [
         "members",
         "leader",
         "version",
@@ -46,25 +46,25 @@ fn a_flag_that_differs_and_a_dead_member_are_named() {
         "space",
         "backups",
     ] {
-        assert!(about.contains(&looked_at), "{looked_at} is not in {about:?}");
+        assert!(about.contains(&topic), "{topic} is not in {about:?}");
     }
     members.kill(2);
     let (_, findings) = doctor(&members.urls[0]);
-    let wrong = wrong(&findings);
+    let problems = problems(&findings);
     assert!(
-        wrong
+        problems
             .iter()
             .any(|text| text.starts_with("m2 does not answer at http://127.0.0.1:")),
-        "{wrong:?}"
+        "{problems:?}"
     );
     assert!(
-        !wrong.iter().any(|text| text.starts_with("only")),
-        "two of three are a majority: {wrong:?}"
+        !problems.iter().any(|text| text.starts_with("only")),
+        "2 of 3 members are a quorum: {problems:?}"
     );
 }
 
 #[tokio::test]
-async fn a_server_for_tests_is_well_and_leaves_nothing() {
+async fn test_server_is_healthy_and_cleans_up() {
     let (server, client) = one().await;
     client.put("ship", "argo").await.unwrap();
     assert_eq!(client.get("ship").await.unwrap().kvs[0].value, "argo");

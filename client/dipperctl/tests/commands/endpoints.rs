@@ -1,5 +1,5 @@
-//! How dipperctl, and with it the client library, finds a member: by a socket of the machine, or by the SRV records of a domain.
-//! And that no variable is ignored without a word.
+//! Connecting through Unix sockets and DNS SRV records, in both dipperctl and the client library. Also covers protobuf
+//! output, message size limits, and the warning about unknown `ETCDCTL_*` variables.
 
 use std::{
     fs,
@@ -17,17 +17,17 @@ use simple_dns::{
 use tempfile::TempDir;
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
-/// Set where this program runs a second time, in a network of its own.
+/// Set when this test binary re-executes itself in its own network namespace.
 const INSIDE: &str = "DIPPER_TEST_INSIDE";
 
-/// A cluster of one.
+/// A single-member cluster.
 struct Member {
     child: Child,
     directory: TempDir,
 }
 
 impl Member {
-    /// Clients are served at `urls`, in which `DIR` is its directory.
+    /// Starts a member that serves clients at `urls`, with `DIR` replaced by its temporary directory.
     fn start(urls: &str, more: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let urls = urls.replace("DIR", directory.path().to_str().unwrap());
@@ -47,16 +47,16 @@ impl Member {
         let member = Self { child, directory };
         let first = urls.split(',').next().unwrap();
         let until = Instant::now() + Duration::from_mins(1);
-        while !member.ask(first, &["endpoint", "health"]).status.success() {
-            assert!(Instant::now() < until, "nobody answers at {first}");
+        while !member.run(first, &["endpoint", "health"]).status.success() {
+            assert!(Instant::now() < until, "{first} did not become healthy");
             thread::sleep(Duration::from_millis(50));
         }
         member
     }
 
-    fn ask(&self, endpoint: &str, words: &[&str]) -> Output {
+    fn run(&self, endpoint: &str, args: &[&str]) -> Output {
         let endpoint = endpoint.replace("DIR", self.directory.path().to_str().unwrap());
-        dipperctl(&[("ETCDCTL_ENDPOINTS", &endpoint)], words)
+        dipperctl(&[("ETCDCTL_ENDPOINTS", &endpoint)], args)
     }
 }
 
@@ -67,9 +67,9 @@ impl Drop for Member {
     }
 }
 
-fn dipperctl(variables: &[(&str, &str)], words: &[&str]) -> Output {
+fn dipperctl(variables: &[(&str, &str)], args: &[&str]) -> Output {
     let mut command = Command::new(DIPPERCTL);
-    command.envs(variables.iter().copied()).args(words).stdin(Stdio::null());
+    command.envs(variables.iter().copied()).args(args).stdin(Stdio::null());
     command.output().unwrap()
 }
 
@@ -78,28 +78,28 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 #[test]
-fn a_member_is_found_at_its_sockets() {
+fn connects_over_unix_sockets() {
     let member = Member::start("unix:DIR/s,unixs://DIR/s", &["--auto-tls"]);
-    let put = member.ask("unix://DIR/s", &["put", "a", "1"]);
+    let put = member.run("unix://DIR/s", &["put", "a", "1"]);
     assert_eq!(text(&put.stdout), "OK", "{put:?}");
-    let got = member.ask(
+    let got = member.run(
         "unixs://DIR/s",
         &["--insecure-skip-tls-verify", "get", "a", "--print-value-only"],
     );
     assert_eq!(text(&got.stdout), "1", "{got:?}");
-    // What the member says of itself leads there, too.
+    // The advertised client URLs must work too.
     let all = ["--insecure-skip-tls-verify", "endpoint", "health", "--cluster"];
-    let healthy = member.ask("unix:DIR/s", &all);
+    let healthy = member.run("unix:DIR/s", &all);
     assert_eq!(text(&healthy.stdout).matches("is healthy").count(), 2, "{healthy:?}");
 }
 
 #[test]
-fn a_reply_can_be_printed_as_it_came() {
+fn protobuf_output_and_message_size_limits() {
     let member = Member::start("unix://DIR/s", &[]);
-    member.ask("unix://DIR/s", &["put", "key", "value"]);
-    for words in [&["get", "key"][..], &["get", "key", "--stream"]] {
-        let got = member.ask("unix://DIR/s", &[words, &["-w", "protobuf"]].concat());
-        // Of the reply: a key-value pair, its key in field 1 and its value in field 5; and in the end the count.
+    member.run("unix://DIR/s", &["put", "key", "value"]);
+    for args in [&["get", "key"][..], &["get", "key", "--stream"]] {
+        let got = member.run("unix://DIR/s", &[args, &["-w", "protobuf"]].concat());
+        // The encoded response has the key in field 1 and the value in field 5 of a pair, and ends with the count.
         let pair = [&b"\x0a\x03key"[..], &b"\x2a\x05value"[..]];
         assert!(
             pair.iter()
@@ -107,10 +107,10 @@ fn a_reply_can_be_printed_as_it_came() {
             "{got:?}"
         );
         assert!(got.stdout.ends_with(b"\x20\x01"), "{got:?}");
-        let got = member.ask("unix://DIR/s", words);
+        let got = member.run("unix://DIR/s", args);
         assert_eq!(text(&got.stdout), "key\nvalue", "{got:?}");
     }
-    for (words, why) in [
+    for (args, why) in [
         (
             ["--max-recv-bytes=10", "get", "key", "--hex"],
             "received message larger than max (",
@@ -120,7 +120,7 @@ fn a_reply_can_be_printed_as_it_came() {
             "trying to send message larger than max (12 vs. 10)",
         ),
     ] {
-        let refused = member.ask("unix://DIR/s", &words);
+        let refused = member.run("unix://DIR/s", &args);
         assert!(
             !refused.status.success() && text(&refused.stderr).contains(why),
             "{refused:?}"
@@ -129,8 +129,8 @@ fn a_reply_can_be_printed_as_it_came() {
 }
 
 #[test]
-fn a_variable_that_changes_nothing_is_named() {
-    let said = dipperctl(
+fn warns_about_unknown_variables() {
+    let output = dipperctl(
         &[
             ("ETCDCTL_PEERS", "x"),
             ("ETCDCTL_API", "3"),
@@ -139,13 +139,13 @@ fn a_variable_that_changes_nothing_is_named() {
         &["version"],
     );
     assert_eq!(
-        text(&said.stderr),
-        "Warning: ETCDCTL_PEERS belongs to no flag of dipperctl, and changes nothing"
+        text(&output.stderr),
+        "Warning: ignoring ETCDCTL_PEERS: it matches no dipperctl flag"
     );
-    assert!(said.status.success());
+    assert!(output.status.success());
 }
 
-/// A DNS server that knows one name; it ends with this process.
+/// Starts a DNS server with a single SRV record. It runs until this process exits.
 fn serve_dns(known: &'static str, port: u16) {
     let socket = UdpSocket::bind("127.0.0.1:53").unwrap();
     thread::spawn(move || {
@@ -175,9 +175,9 @@ fn serve_dns(known: &'static str, port: u16) {
     });
 }
 
-/// Runs itself again where port 53 and `/etc/resolv.conf` are its own.
+/// Re-executes itself in namespaces with a private port 53 and `/etc/resolv.conf`.
 #[test]
-fn the_records_of_a_domain_name_the_members() {
+fn discovers_endpoints_from_srv_records() {
     if std::env::var_os(INSIDE).is_none() {
         let directory = tempfile::tempdir().unwrap();
         let resolvers = directory.path().join("resolv.conf");
@@ -190,7 +190,7 @@ fn the_records_of_a_domain_name_the_members() {
             .arg(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "endpoints::the_records_of_a_domain_name_the_members",
+                "endpoints::discovers_endpoints_from_srv_records",
                 "--nocapture",
             ])
             .env(INSIDE, "1")
@@ -205,7 +205,7 @@ fn the_records_of_a_domain_name_the_members() {
         return;
     }
     serve_dns("_etcd-client-a._tcp.dipper.test", 2390);
-    // The second one is dipperctl's default: nobody may write there.
+    // The second member is at dipperctl's default endpoint and must receive no writes.
     let _member = Member::start("http://127.0.0.1:2390", &[]);
     let _other = Member::start("http://127.0.0.1:2379", &[]);
     let found = [
@@ -228,17 +228,17 @@ fn the_records_of_a_domain_name_the_members() {
     assert_eq!(text(&got.stdout), "1", "{got:?}");
     let got = dipperctl(&[], &["get", "a", "--print-value-only"]);
     assert_eq!(text(&got.stdout), "", "{got:?}");
-    for (words, why) in [
+    for (args, why) in [
         (
             ["--insecure-discovery=false", "put", "b", "1"],
-            "no secure endpoint is in its records",
+            "the SRV records contain no secure endpoint",
         ),
         (
             ["--discovery-srv=x.test", "put", "b", "1"],
             "_etcd-client-ssl-a._tcp.x.test",
         ),
     ] {
-        let refused = dipperctl(&found, &words);
+        let refused = dipperctl(&found, &args);
         assert!(
             !refused.status.success() && text(&refused.stderr).contains(why),
             "{refused:?}"

@@ -1,4 +1,4 @@
-//! A cluster that follows a live one or an archive, and what is refused on the way.
+//! Following a live cluster or an archive, and the cases in which `follow` and `move` must fail.
 
 use std::{
     process::{Child, Command},
@@ -13,7 +13,7 @@ use super::{
     members::{DIPPERCTL, Members, dipper, dipperctl, refusal},
 };
 
-/// `dipperctl follow`, which is killed when this is dropped.
+/// A `dipperctl follow` process that is killed on drop.
 pub struct Following(Child);
 
 impl Following {
@@ -21,11 +21,11 @@ impl Following {
         Self(Command::new(DIPPERCTL).arg("follow").args(args).spawn().unwrap())
     }
 
-    /// Waits until the destination has what the source has now, and returns that revision.
-    pub async fn catches_up(&mut self, source: &Client, destination: &Client) -> i64 {
+    /// Waits until the destination reaches the source's current revision, and returns that revision.
+    pub async fn wait_for_catch_up(&mut self, source: &Client, destination: &Client) -> i64 {
         let wanted = revision(source).await;
-        until(async || {
-            assert_eq!(self.0.try_wait().unwrap(), None, "dipperctl follow has ended");
+        wait_until(async || {
+            assert_eq!(self.0.try_wait().unwrap(), None, "dipperctl follow exited");
             revision(destination).await >= wanted
         })
         .await;
@@ -40,10 +40,10 @@ impl Drop for Following {
     }
 }
 
-pub async fn until(mut holds: impl AsyncFnMut() -> bool) {
+pub async fn wait_until(mut holds: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_mins(3);
     while !holds().await {
-        assert!(Instant::now() < deadline, "it takes too long");
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -66,7 +66,7 @@ pub async fn assert_same_keys(one: &Client, other: &Client, revision: i64) {
     assert!(other.next().await.is_none());
 }
 
-/// Revisions that no request can name key by key, and a put as large as a member takes.
+/// Writes revisions that delete too many keys to list in one request, and a put of nearly the maximum request size.
 pub async fn write_large_revisions(client: &Client) {
     let lease = client.lease_grant(600).await.unwrap().id;
     let key = |number: usize| format!("many/{number:0200}");
@@ -86,7 +86,7 @@ pub async fn write_large_revisions(client: &Client) {
     client.lease_revoke(lease).await.unwrap();
     let range = |from, to| client.delete(key(from)).range_end(key(to));
     let delete = |from, to| Request::RequestDeleteRange(range(from, to).into_request());
-    // The put lies between the first two ranges, and a key that stays between the last two.
+    // The put falls between the first two ranges, and a surviving key between the last two.
     let mixed = client
         .txn()
         .then_put(key(500), "between")
@@ -98,7 +98,7 @@ pub async fn write_large_revisions(client: &Client) {
     client.put("large", vec![7; (3 << 19) - 200]).await.unwrap();
 }
 
-/// Three members made of a snapshot by `dipperctl snapshot restore --follow`.
+/// Starts three members from a snapshot of `source`, restored with `dipperctl snapshot restore --follow`.
 pub fn follower_of(source: &[&str]) -> Members {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("snapshot").display().to_string();
@@ -107,7 +107,7 @@ pub fn follower_of(source: &[&str]) -> Members {
 }
 
 #[tokio::test]
-async fn a_following_cluster_takes_no_write_and_ends_no_lease_until_it_is_opened() {
+async fn follower_rejects_writes_and_keeps_leases_until_opened() {
     let source = Members::start();
     let lease = source.client().lease_grant(3).await.unwrap().id;
     let renewals = source.client().lease_keep_alive(lease);
@@ -138,17 +138,17 @@ async fn a_following_cluster_takes_no_write_and_ends_no_lease_until_it_is_opened
     assert_eq!(client.get("held").await.unwrap().count, 1);
 
     let opened = Instant::now();
-    assert!(dipperctl(&["follow", "--end", &destination.endpoints()]).contains("behind revision 2"));
+    assert!(dipperctl(&["follow", "--end", &destination.endpoints()]).contains("after revision 2"));
     client.put("a", "1").await.unwrap();
-    until(async || client.get("held").await.unwrap().count == 0).await;
+    wait_until(async || client.get("held").await.unwrap().count == 0).await;
     assert!(
         opened.elapsed() >= Duration::from_millis(2900),
-        "the lease has its whole time again"
+        "the lease restarts with its full TTL"
     );
 }
 
 #[tokio::test]
-async fn an_archive_is_followed_with_its_users_and_authors() {
+async fn following_an_archive_copies_users_and_authors() {
     let directory = tempfile::tempdir().unwrap();
     let archive = directory.path().display().to_string();
     let flag: &'static str = format!("--backup-to={archive}").leak();
@@ -165,12 +165,12 @@ async fn an_archive_is_followed_with_its_users_and_authors() {
     let mut following = follow();
     client.user_add("root", "secret").await.unwrap();
     write_large_revisions(&client).await;
-    following.catches_up(&client, &destination.client()).await;
+    following.wait_for_catch_up(&client, &destination.client()).await;
 
     drop(following);
     client.user_grant_role("root", "root").await.unwrap();
     client.auth_enable().await.unwrap();
-    let [root, root_there] = [&source, &destination].map(|members| {
+    let [root, root_at_destination] = [&source, &destination].map(|members| {
         Client::builder()
             .endpoints(&members.urls)
             .user("root", "secret")
@@ -180,15 +180,15 @@ async fn an_archive_is_followed_with_its_users_and_authors() {
     let lease = root.lease_grant(600).await.unwrap().id;
     root.put("last", "1").await.unwrap();
     let mut following = follow();
-    following.catches_up(&root, &root_there).await;
+    following.wait_for_catch_up(&root, &root_at_destination).await;
     root.put("last", "2").await.unwrap();
-    let revision = following.catches_up(&root, &root_there).await;
-    assert_same_keys(&root, &root_there, revision).await;
+    let revision = following.wait_for_catch_up(&root, &root_at_destination).await;
+    assert_same_keys(&root, &root_at_destination, revision).await;
     assert!(
         destination.client().get("last").await.is_err(),
-        "authentication is on there, too"
+        "authentication is enabled at the destination too"
     );
-    let leases = root_there.lease_list().await.unwrap().leases;
+    let leases = root_at_destination.lease_list().await.unwrap().leases;
     assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [lease]);
     for key in ["last", "large"] {
         let history = |at: &str| dipperctl(&["--endpoints", at, "--user=root:secret", "-w=json", "history", key]);
@@ -200,42 +200,42 @@ async fn an_archive_is_followed_with_its_users_and_authors() {
 }
 
 #[tokio::test]
-async fn a_move_that_cannot_be_made_leaves_the_source_as_it_was() {
-    let (source, stranger) = (Members::start(), Members::start());
+async fn failed_move_leaves_the_source_writable() {
+    let (source, unrelated) = (Members::start(), Members::start());
     let (client, from) = (source.client(), source.endpoints());
     client.put("a", "1").await.unwrap();
     client.user_add("app", "one").await.unwrap();
-    stranger.client().put("a", "2").await.unwrap();
+    unrelated.client().put("a", "2").await.unwrap();
     let destination = follower_of(&["--endpoints", &from]);
     let to = destination.endpoints();
-    let is_refused = async |args: &[&str], words: &str| {
-        let said = refusal(&[&["move", "--endpoints"], args].concat());
-        assert!(said.contains(words), "{args:?}: {said}");
+    let assert_move_fails = async |args: &[&str], words: &str| {
+        let output = refusal(&[&["move", "--endpoints"], args].concat());
+        assert!(output.contains(words), "{args:?}: {output}");
         client.put("b", "1").await.unwrap();
         assert!(destination.client().put("b", "2").await.is_err());
     };
-    is_refused(&[&from, &stranger.endpoints()], "does not follow").await;
-    is_refused(
-        &[&stranger.endpoints(), &to],
+    assert_move_fails(&[&from, &unrelated.endpoints()], "does not follow").await;
+    assert_move_fails(
+        &[&unrelated.endpoints(), &to],
         "the clusters differ: the source has \"a\"",
     )
     .await;
-    is_refused(&[&to, &to], "the same cluster").await;
-    is_refused(
+    assert_move_fails(&[&to, &to], "the same cluster").await;
+    assert_move_fails(
         &[&from, &to, "--max-pause=0s"],
-        "Nothing has moved: the source takes writes",
+        "The move was aborted; the source accepts writes",
     )
     .await;
     client.user_change_password("app", "two").await.unwrap();
-    is_refused(&[&from, &to], "a password").await;
+    assert_move_fails(&[&from, &to], "a password").await;
     client.role_add("reader").await.unwrap();
-    is_refused(&[&from, &to], "role \"reader\"").await;
+    assert_move_fails(&[&from, &to], "role \"reader\"").await;
     client.compact(revision(&client).await).await.unwrap();
-    is_refused(&[&from, &to], "the source has compacted").await;
+    assert_move_fails(&[&from, &to], "the source has compacted").await;
 }
 
 #[tokio::test]
-async fn each_cluster_is_shown_its_own_credentials() {
+async fn source_and_destination_use_separate_credentials() {
     let source = Members::start();
     let (client, from) = (source.client(), source.endpoints());
     client.user_add("root", "secret").await.unwrap();
@@ -245,10 +245,10 @@ async fn each_cluster_is_shown_its_own_credentials() {
     let destination = follower_of(&as_root);
     let to = destination.endpoints();
     for command in ["move", "make-mirror"] {
-        let said = refusal(&[&[command, &to, "--dest-user=root:wrong"], &as_root[..]].concat());
-        assert!(said.contains("authentication failed"), "{command}: {said}");
+        let output = refusal(&[&[command, &to, "--dest-user=root:wrong"], &as_root[..]].concat());
+        assert!(output.contains("authentication failed"), "{command}: {output}");
     }
     dipperctl(&[&["put", "a", "1"], &as_root[..]].concat());
-    let said = dipperctl(&[&["move", &to, "--dest-user=root:secret"], &as_root[..]].concat());
-    assert!(said.contains("moved at revision 2"), "{said}");
+    let output = dipperctl(&[&["move", &to, "--dest-user=root:secret"], &as_root[..]].concat());
+    assert!(output.contains("moved at revision 2"), "{output}");
 }

@@ -1,4 +1,4 @@
-//! `dipperctl history` and `get --at`: who changed a key, and what it was before.
+//! `dipperctl history` and `get --at`: the authors of changes and past values.
 
 use std::process::Command;
 
@@ -12,16 +12,16 @@ fn run(endpoint: &str, args: &[&str]) -> String {
         .args(args)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(
-        output.status.success() || said.starts_with("Error: "),
-        "{args:?}: {said}"
+        output.status.success() || text.starts_with("Error: "),
+        "{args:?}: {text}"
     );
-    said
+    text
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn who_changed_a_key_and_what_it_was_before() {
+async fn shows_authors_diffs_and_past_values() {
     let (server, client) = one().await;
     let run = |args: &[&str]| tokio::task::block_in_place(|| run(server.endpoint(), args));
     client.put("app/size", "small").await.unwrap();
@@ -39,14 +39,14 @@ async fn who_changed_a_key_and_what_it_was_before() {
     by_root(&["del", "app/size"]);
     by_root(&["put", "app/other", "1"]);
 
-    let told = by_root(&["history", "app/size"]);
-    let lines: Vec<&str> = told.lines().filter(|line| !line.is_empty()).collect();
+    let history = by_root(&["history", "app/size"]);
+    let lines: Vec<&str> = history.lines().filter(|line| !line.is_empty()).collect();
     let [first, "+ small", second, "- small", "+ large", third, "- large"] = lines[..] else {
-        panic!("{told}");
+        panic!("{history}");
     };
-    assert!(first.contains(" put from 127.0.0.1:"), "{told}");
-    assert!(second.contains(" put by root from 127.0.0.1:"), "{told}");
-    assert!(third.contains(" deleted by root from 127.0.0.1:"), "{told}");
+    assert!(first.contains(" put from 127.0.0.1:"), "{history}");
+    assert!(second.contains(" put by root from 127.0.0.1:"), "{history}");
+    assert!(third.contains(" deleted by root from 127.0.0.1:"), "{history}");
 
     for size in 1..=3 {
         let value = "v".repeat(60_000 + size);
@@ -58,7 +58,7 @@ async fn who_changed_a_key_and_what_it_was_before() {
     assert_eq!(
         large.lines().count(),
         30,
-        "what does not fit into one answer comes in several"
+        "a history too large for one response is paginated"
     );
 
     let all = by_root(&["-w", "json", "history", "--prefix", "app/", "--since", &between]);
@@ -70,8 +70,8 @@ async fn who_changed_a_key_and_what_it_was_before() {
     assert_eq!(by_root(&["get", "app/size", "--at", &between]), "app/size\nsmall\n");
     assert_eq!(by_root(&["get", "app/size", "--at", "now"]), "");
     let too_early = by_root(&["get", "app/size", "--at", "a year ago"]);
-    assert!(too_early.contains("nothing from before"), "{too_early}");
-    let no_time = by_root(&["get", "app/size", "--at", "soon"]);
-    assert!(no_time.contains("\"soon\" is no time"), "{no_time}");
+    assert!(too_early.contains("no history before"), "{too_early}");
+    let invalid_time = by_root(&["get", "app/size", "--at", "soon"]);
+    assert!(invalid_time.contains("\"soon\" is not a valid time"), "{invalid_time}");
     assert!(run(&["history", "app/size"]).contains("user name is empty"));
 }

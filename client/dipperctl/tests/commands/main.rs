@@ -1,4 +1,4 @@
-//! `dipperctl` as its users run it. One program, because each links the servers again.
+//! End-to-end tests of `dipperctl`. They share one test binary, because each binary would link the server again.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod archive;
@@ -19,7 +19,7 @@ mod members;
 mod mirror;
 mod moving;
 mod offline;
-#[allow(dead_code, reason = "the tests of members use all of it")]
+#[allow(dead_code, reason = "the cluster tests in raft-node use the rest")]
 #[path = "../../../../raft-node/tests/cluster/harness/peers.rs"]
 mod peers;
 mod replace;

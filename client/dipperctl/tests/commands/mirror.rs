@@ -1,6 +1,5 @@
-//! `dipperctl make-mirror` between two etcds: of all that one holds and changes, nothing is missing in the other, which is away for a
-//! while.
-#![allow(clippy::disallowed_methods, reason = "other programs are waited for")]
+//! `dipperctl make-mirror` between two etcd clusters: no key or change is lost, even across a destination outage.
+#![allow(clippy::disallowed_methods, reason = "the test waits for child processes")]
 
 use std::{
     process::{Child, Command, Stdio},
@@ -11,7 +10,7 @@ use std::{
 use super::cluster::{Cluster, run};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
-const EQUAL_WITHIN: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Mirror(Child);
 
@@ -37,19 +36,19 @@ fn await_equal(source: &str, destination: &str) {
     let all = |endpoint| ctl(endpoint, &["get", "", "--prefix"]);
     while all(source) != all(destination) {
         assert!(
-            began.elapsed() < EQUAL_WITHIN,
-            "they are not equal within {EQUAL_WITHIN:?}"
+            began.elapsed() < CONVERGENCE_TIMEOUT,
+            "the clusters did not converge within {CONVERGENCE_TIMEOUT:?}"
         );
         thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[tokio::test]
-async fn a_mirror_misses_nothing_while_its_destination_is_away() {
+async fn mirror_survives_destination_outage() {
     let source = Cluster::start(1).await;
     let mut destination = Cluster::start(1).await;
     let (from, to) = (source.members[0].endpoint(), destination.members[0].endpoint());
-    // More than a page, and than a transaction takes.
+    // Write more keys than fit in one page or one transaction.
     let load = "bench put --total 2500 --key-space-size 2500 --sequential-keys --val-size 16";
     ctl(&from, &load.split(' ').collect::<Vec<_>>());
     let mirror = Command::new(DIPPERCTL)
@@ -65,7 +64,7 @@ async fn a_mirror_misses_nothing_while_its_destination_is_away() {
         &["put", "a", "2"],
         &["put", "b", "1"],
         &["del", "b"],
-        // More keys than a transaction takes go at one revision.
+        // This deletes more keys in one revision than fit in one transaction.
         &["del", &thousand, "--prefix"],
     ] {
         ctl(&from, change);
@@ -73,5 +72,5 @@ async fn a_mirror_misses_nothing_while_its_destination_is_away() {
     thread::sleep(Duration::from_secs(2));
     destination.members[0].start();
     await_equal(&from, &to);
-    assert!(mirror.0.try_wait().unwrap().is_none(), "it has ended");
+    assert!(mirror.0.try_wait().unwrap().is_none(), "make-mirror exited");
 }

@@ -1,4 +1,4 @@
-//! `dipperctl move` from a live etcd and back, while clients write: each acknowledged write is there afterwards, at its revision.
+//! `dipperctl move` from a live etcd and back under write load. Every acknowledged write must keep its revision.
 
 use std::{
     collections::BTreeMap,
@@ -18,31 +18,31 @@ use tokio::{
 };
 
 use super::{
-    follow::{Following, assert_same_keys, follower_of, until, write_large_revisions},
+    follow::{Following, assert_same_keys, follower_of, wait_until, write_large_revisions},
     members::{Members, dipperctl, refusal},
     peers,
 };
 
-/// Each writer puts so many keys a second.
+/// Puts per second for each writer.
 const WRITER_RATE: u32 = 10;
 
-/// Clients that write to the source until it is closed, and then to the destination.
+/// Clients that write to the source until it rejects writes, and then to the destination.
 struct Writers {
     tasks: JoinSet<Vec<(String, i64, Instant)>>,
     destination: Arc<SetOnce<Client>>,
-    is_over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
 }
 
 impl Writers {
     fn start(source: &Client, lease: i64, rate: u32) -> Self {
-        let (destination, is_over) = (Arc::new(SetOnce::<Client>::new()), Arc::new(AtomicBool::new(false)));
+        let (destination, stop) = (Arc::new(SetOnce::<Client>::new()), Arc::new(AtomicBool::new(false)));
         let mut tasks = JoinSet::new();
         for writer in 0..rate / WRITER_RATE {
-            let (mut client, destination, is_over) = (source.clone(), Arc::clone(&destination), Arc::clone(&is_over));
+            let (mut client, destination, stop) = (source.clone(), Arc::clone(&destination), Arc::clone(&stop));
             tasks.spawn(async move {
                 sleep(Duration::from_secs(1) * writer / rate).await;
                 let (mut written, mut ticks) = (Vec::new(), interval(Duration::from_secs(1) / WRITER_RATE));
-                for number in (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                for number in (0..100_000).take_while(|_| !stop.load(Ordering::Relaxed)) {
                     ticks.tick().await;
                     let key = format!("written/{lease:x}/{writer}/{number}");
                     match client
@@ -54,7 +54,7 @@ impl Writers {
                         Err(error) if error.row() == Some(&ServerError::Corrupt) => {
                             client = destination.wait().await.clone();
                         }
-                        // It was not acknowledged, so nothing is promised.
+                        // An unacknowledged write may or may not have been applied.
                         Err(_) => {}
                     }
                 }
@@ -64,23 +64,23 @@ impl Writers {
         Self {
             tasks,
             destination,
-            is_over,
+            stop,
         }
     }
 
-    /// Lets them go on at a destination that was opened at a revision, and looks for all that they wrote.
-    async fn end_at(self, destination: &Client, moved_at: i64) {
+    /// Redirects the writers to the destination, which took over at `moved_at`, and checks every acknowledged write.
+    async fn finish_and_verify(self, destination: &Client, moved_at: i64) {
         self.destination.set(destination.clone()).unwrap();
-        until(async || destination.get("any").await.unwrap().header.unwrap().revision > moved_at + 20).await;
-        self.is_over.store(true, Ordering::Relaxed);
+        wait_until(async || destination.get("any").await.unwrap().header.unwrap().revision > moved_at + 20).await;
+        self.stop.store(true, Ordering::Relaxed);
         let mut written = self.tasks.join_all().await.concat();
         written.sort_by_key(|(_, revision, _)| *revision);
-        let (mut pages, mut there) = (destination.get("written/").prefix().pages(5000), BTreeMap::new());
+        let (mut pages, mut stored) = (destination.get("written/").prefix().pages(5000), BTreeMap::new());
         while let Some(page) = pages.next().await {
-            there.extend(page.unwrap().kvs.into_iter().map(|kv| (kv.key, kv.mod_revision)));
+            stored.extend(page.unwrap().kvs.into_iter().map(|kv| (kv.key, kv.mod_revision)));
         }
         for (key, revision, _) in &written {
-            assert_eq!(there.get(key.as_bytes()), Some(revision), "{key}");
+            assert_eq!(stored.get(key.as_bytes()), Some(revision), "{key}");
         }
         let (before, after) = written.split_at(written.partition_point(|(_, revision, _)| *revision <= moved_at));
         let closed = before[before.len() - 1].2;
@@ -93,8 +93,8 @@ impl Writers {
     }
 }
 
-/// Moves under so many writes a second, to what `restored` makes of a snapshot.
-async fn move_under(rate: u32, source: &Members, restored: impl FnOnce(&str) -> Members) -> Members {
+/// Moves `source` under `rate` writes/s to the cluster that `restored` creates from its snapshot.
+async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str) -> Members) -> Members {
     let (client, from) = (
         source.client().with_deadline(Duration::from_secs(30)),
         source.endpoints(),
@@ -103,25 +103,25 @@ async fn move_under(rate: u32, source: &Members, restored: impl FnOnce(&str) -> 
     let ended = client.lease_grant(3600).await.unwrap().id;
     let writers = Writers::start(&client, lease, rate);
     let destination = restored(&from);
-    let (there, to) = (
+    let (destination_client, to) = (
         destination.client().with_deadline(Duration::from_secs(30)),
         destination.endpoints(),
     );
 
     let mut following = Following::start(&["--endpoints", &from, &to]);
     write_large_revisions(&client).await;
-    following.catches_up(&client, &there).await;
+    following.wait_for_catch_up(&client, &destination_client).await;
     drop(following);
-    // While nobody follows, one lease begins and ends with its key, one ends and one begins without keys.
+    // While `follow` is stopped: grant and revoke a lease with a key, revoke a lease without keys, and grant another.
     let brief = client.lease_grant(60).await.unwrap().id;
     client.put("brief", "1").lease(brief).await.unwrap();
     client.lease_revoke(brief).await.unwrap();
     client.lease_revoke(ended).await.unwrap();
     let unused = client.lease_grant(1234).await.unwrap().id;
 
-    let said = dipperctl(&["--endpoints", &from, "move", &to]);
-    println!("{said}");
-    let moved_at = said
+    let output = dipperctl(&["--endpoints", &from, "move", &to]);
+    println!("{output}");
+    let moved_at = output
         .split_once("moved at revision ")
         .unwrap()
         .1
@@ -130,7 +130,7 @@ async fn move_under(rate: u32, source: &Members, restored: impl FnOnce(&str) -> 
         .unwrap()
         .parse()
         .unwrap();
-    writers.end_at(&there, moved_at).await;
+    writers.finish_and_verify(&destination_client, moved_at).await;
     for refused in [
         client.delete("large").await.err(),
         client.lease_revoke(lease).await.err(),
@@ -139,13 +139,13 @@ async fn move_under(rate: u32, source: &Members, restored: impl FnOnce(&str) -> 
     }
     assert!(refusal(&["--endpoints", &from, "move", &to]).contains("alarm CORRUPT"));
     for (id, ttl) in [(lease, 3600), (unused, 1234), (ended, 0), (brief, 0)] {
-        let found = there
+        let found = destination_client
             .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false })
             .await;
         assert_eq!(found.unwrap().granted_ttl, ttl);
     }
     client.disarm_alarms().await.unwrap();
-    assert_same_keys(&client, &there, moved_at).await;
+    assert_same_keys(&client, &destination_client, moved_at).await;
     destination
 }
 
@@ -168,7 +168,7 @@ fn to_etcd(etcd: &Path, from: &str) -> Members {
     )
 }
 
-async fn there_and_back(etcd: &Path, megabytes: usize, rate: u32, rate_back: u32) {
+async fn move_to_dipper_and_back(etcd: &Path, megabytes: usize, rate: u32, rate_back: u32) {
     let source = Members::of(etcd, &[]);
     let client = source.client().with_deadline(Duration::from_secs(30));
     client.user_add("app", "secret").await.unwrap();
@@ -182,43 +182,46 @@ async fn there_and_back(etcd: &Path, megabytes: usize, rate: u32, rate_back: u32
         }
         txn.await.unwrap();
     }
-    let dipper = move_under(rate, &source, to_dipper).await;
+    let dipper = move_under_load(rate, &source, to_dipper).await;
     drop(source);
-    move_under(rate_back, &dipper, |from| to_etcd(etcd, from)).await;
+    move_under_load(rate_back, &dipper, |from| to_etcd(etcd, from)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_live_etcd_moves_to_dipper_and_back() {
+async fn moves_live_etcd_to_dipper_and_back() {
     let etcd = peers::etcd_37();
-    there_and_back(&etcd, 2, 200, 20).await;
+    move_to_dipper_and_back(&etcd, 2, 200, 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn earlier_versions_of_etcd_move_to_dipper() {
+async fn moves_older_etcd_versions_to_dipper() {
     for etcd in &[peers::etcd_35(), peers::etcd()] {
-        move_under(100, &Members::of(etcd, &[]), to_dipper).await;
+        move_under_load(100, &Members::of(etcd, &[]), to_dipper).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "make test-move runs it: it takes minutes, and 15 GB of disk"]
-async fn a_gigabyte_moves_under_a_thousand_writes_a_second() {
-    there_and_back(&peers::etcd_37(), 1000, 1000, 100).await;
+#[ignore = "run by make test-move: takes minutes and needs 15 GB of disk"]
+async fn moves_1_gb_under_1000_writes_per_second() {
+    move_to_dipper_and_back(&peers::etcd_37(), 1000, 1000, 100).await;
 }
 
 #[tokio::test]
-async fn a_write_at_an_etcd_that_follows_ends_the_move() {
+async fn stray_write_to_etcd_destination_aborts_move() {
     let etcd = peers::etcd_37();
     let source = Members::start();
     let (client, from) = (source.client(), source.endpoints());
-    // More keys than are compared before the first change is sent.
+    // Write more keys than the initial comparison covers, so that the mismatch is found only later.
     for key in 0..50 {
         client.put(format!("key/{key}"), "1").await.unwrap();
     }
     let destination = to_etcd(&etcd, &from);
     client.put("last", "ours").await.unwrap();
     destination.client().put("last", "else").await.unwrap();
-    let said = refusal(&["--endpoints", &from, "move", &destination.endpoints()]);
-    assert!(said.contains("the clusters differ: the source has \"last\""), "{said}");
+    let output = refusal(&["--endpoints", &from, "move", &destination.endpoints()]);
+    assert!(
+        output.contains("the clusters differ: the source has \"last\""),
+        "{output}"
+    );
     client.put("last", "still").await.unwrap();
 }

@@ -1,5 +1,4 @@
-//! `member replace` as somebody types it who has one machine: the new member starts beside the old one, by the command that
-//! is printed.
+//! `member replace` on a single machine: the printed command starts the new member next to the old one.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _},
@@ -14,7 +13,7 @@ fn port_of(url: &str) -> u16 {
     url.rsplit(':').next().unwrap().parse().unwrap()
 }
 
-/// A port for peers that is free, and so is the one that clients get with it.
+/// Returns a free peer port for which the client port that `member replace` derives is also free.
 fn free_port(old_client: u16, old_peer: u16) -> u16 {
     loop {
         let peer = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -27,7 +26,7 @@ fn free_port(old_client: u16, old_peer: u16) -> u16 {
 }
 
 #[test]
-fn the_printed_command_starts_the_new_member_beside_the_old_one() {
+fn printed_command_starts_replacement_on_same_host() {
     let members = Members::start();
     let endpoints = members.urls.join(",");
     let list = Command::new(DIPPERCTL)
@@ -57,17 +56,17 @@ fn the_printed_command_starts_the_new_member_beside_the_old_one() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut said = BufReader::new(replace.stdout.take().unwrap());
-    let mut waits = BufReader::new(replace.stderr.take().unwrap());
+    let mut stdout = BufReader::new(replace.stdout.take().unwrap());
+    let mut stderr = BufReader::new(replace.stderr.take().unwrap());
     let mut line = String::new();
-    waits.read_line(&mut line).unwrap();
+    stderr.read_line(&mut line).unwrap();
     assert_eq!(
         line,
-        format!("Waiting for the new member: nobody answers at {url}. Start it as shown above ...\n")
+        format!("Waiting for the new member: {url} is unreachable. Start it as shown above ...\n")
     );
     let mut command = String::new();
     while !(command.contains("dipper \\") && command.ends_with("\n\n")) {
-        assert_ne!(said.read_line(&mut command).unwrap(), 0, "{command}");
+        assert_ne!(stdout.read_line(&mut command).unwrap(), 0, "{command}");
     }
     let command = &command[command.find("dipper \\").unwrap()..];
     let directory = tempfile::tempdir().unwrap();
@@ -79,14 +78,11 @@ fn the_printed_command_starts_the_new_member_beside_the_old_one() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let (mut end, mut way) = (String::new(), String::new());
-    said.read_to_string(&mut end).unwrap();
-    waits.read_to_string(&mut way).unwrap();
+    let (mut end, mut progress) = (String::new(), String::new());
+    stdout.read_to_string(&mut end).unwrap();
+    stderr.read_to_string(&mut progress).unwrap();
     let status = replace.wait().unwrap();
     new.kill().unwrap();
     new.wait().unwrap();
-    assert!(
-        status.success() && end.contains(" has taken the place of "),
-        "{end}{way}"
-    );
+    assert!(status.success() && end.contains(" has replaced "), "{end}{progress}");
 }

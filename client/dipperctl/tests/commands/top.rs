@@ -1,4 +1,4 @@
-//! `dipperctl top`: a client that floods a member is first in its lists, and one that does not read its watch is named.
+//! `dipperctl top` ranks a flooding client first, and reports a client that does not read its watch.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::members::{DIPPERCTL, one};
 
-/// One report.
+/// Runs `top` for one interval and returns the report.
 fn top(endpoint: &str, more: &[&str]) -> Value {
     let output = Command::new(DIPPERCTL)
         .args([
@@ -40,7 +40,7 @@ impl Drop for Paused {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn who_floods_and_who_does_not_read_is_named() {
+async fn reports_flooding_client_and_lagging_watch() {
     let (server, client) = one().await;
     let watch = Command::new(DIPPERCTL)
         .args(["--endpoints", server.endpoint(), "watch", "--prefix", "large/"])
@@ -50,7 +50,7 @@ async fn who_floods_and_who_does_not_read_is_named() {
     let watch = Paused(watch);
     while top(server.endpoint(), &[])["watches"] == 0 {}
     kill_process(Pid::from_child(&watch.0), Signal::STOP).unwrap();
-    // More than connections and windows hold.
+    // Write more than the socket buffers and HTTP/2 flow-control windows can hold.
     for number in 0..60 {
         client.put(format!("large/{number}"), vec![7; 1 << 20]).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! A cluster of `dipper` for the tests of this folder.
+//! Test harness: starts `dipper` clusters and runs `dipperctl`.
 
 #[path = "../../../../../raft-node/tests/cluster/harness/http.rs"]
 pub mod http;
@@ -14,35 +14,35 @@ use http::{Answer, ask};
 
 pub const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
-/// The server, which is built beside it.
+/// Returns the path of the server binary, which is built next to `dipperctl`.
 pub fn dipper() -> PathBuf {
     Path::new(DIPPERCTL).with_file_name("dipper")
 }
 
-/// What `dipperctl` says, which has to succeed.
+/// Runs `dipperctl`, asserts that it succeeds, and returns its stdout followed by its stderr.
 pub fn dipperctl(args: &[&str]) -> String {
-    said(args, true)
+    output_of(args, true)
 }
 
-/// What it says when it has to fail.
+/// Like [`dipperctl`], but asserts that the command fails.
 pub fn refusal(args: &[&str]) -> String {
-    said(args, false)
+    output_of(args, false)
 }
 
-fn said(args: &[&str], succeeds: bool) -> String {
+fn output_of(args: &[&str], succeeds: bool) -> String {
     let output = Command::new("timeout")
         .args(["--kill-after=5", "240", DIPPERCTL])
         .args(args)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert_eq!(output.status.success(), succeeds, "{args:?}: {said}");
-    said
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.success(), succeeds, "{args:?}: {text}");
+    text
 }
 
-/// Three members, so that each has peers.
+/// A three-member cluster that is killed on drop.
 pub struct Members {
-    /// Where clients reach them.
+    /// The members' client URLs.
     pub urls: Vec<String>,
     children: Vec<Child>,
     _directory: tempfile::TempDir,
@@ -53,17 +53,18 @@ impl Members {
         Self::start_with(|_| "--log-level=error")
     }
 
-    /// Each with one more flag.
+    /// Starts a cluster, passing the extra flag `flag(i)` to member `i`.
     pub fn start_with(flag: impl Fn(usize) -> &'static str) -> Self {
         Self::start_in(flag, &[])
     }
 
-    /// The same with more variables in their environment.
+    /// Like [`Self::start_with`], with extra environment variables.
     pub fn start_in(flag: impl Fn(usize) -> &'static str, variables: &[(&str, String)]) -> Self {
         Self::launch(&dipper(), &[], flag, variables)
     }
 
-    /// Members of any server that takes etcd's flags. `restore` is the command that makes their directories, if any.
+    /// Starts a cluster of any server that accepts etcd's flags. If `restore` is not empty, it is the command that
+    /// creates each data directory.
     pub fn of(server: &Path, restore: &[&str]) -> Self {
         Self::launch(server, restore, |_| "--quota-backend-bytes=8589934592", &[])
     }
@@ -75,10 +76,10 @@ impl Members {
         variables: &[(&str, String)],
     ) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let held: Vec<_> = (0..6)
+        let reserved: Vec<_> = (0..6)
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
             .collect();
-        let urls: Vec<_> = held
+        let urls: Vec<_> = reserved
             .iter()
             .map(|port| format!("http://{}", port.local_addr().unwrap()))
             .collect();
@@ -102,7 +103,7 @@ impl Members {
                 assert!(restored.status.success(), "{restored:?}");
             }
         }
-        drop(held);
+        drop(reserved);
         let member = |at: usize| {
             Command::new(server)
                 .args(identity(at))
@@ -165,7 +166,7 @@ impl Drop for Members {
     }
 }
 
-/// A member alone, and a client of it.
+/// Starts a single-member server and connects a client to it.
 pub async fn one() -> (TestServer, Client) {
     let server = TestServer::of(&dipper()).await.unwrap();
     let client = Client::builder().endpoints([server.endpoint()]).connect().await;
