@@ -1,4 +1,4 @@
-//! What operators do: maintenance, members and users.
+//! Tests the operator APIs: maintenance, membership and users.
 
 use crate::{Outcome, assert_refused, connect, pairs, revision, urls};
 use etcd_client::{
@@ -7,7 +7,7 @@ use etcd_client::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// A client of each member.
+/// Returns one client per member.
 async fn each() -> Result<Vec<Client>, Error> {
     let mut clients = Vec::new();
     for url in urls() {
@@ -20,7 +20,7 @@ pub async fn status_and_hashes(mut client: Client) -> Outcome {
     let latest = revision(client.put("hashed", "value", None).await?.header());
     let (mut leaders, mut hashes) = (BTreeSet::new(), BTreeSet::new());
     for mut member in each().await? {
-        // Whoever has answered a read has this revision.
+        // After a linearizable read, the member has applied this revision.
         member.get("hashed", None).await?;
         let status = member.status().await?;
         assert!(status.version().starts_with("3.") && status.db_size() > 0, "{status:?}");
@@ -92,7 +92,7 @@ pub async fn another_leader(mut client: Client) -> Outcome {
     panic!("no member has the leader's id {leader}")
 }
 
-/// A learner that never starts comes and goes; it has no vote.
+/// Adds and removes a learner that never starts. A learner has no vote, so the quorum is not affected.
 pub async fn members(mut client: Client) -> Outcome {
     let listed = client.member_list().await?;
     let found: BTreeSet<_> = listed
@@ -125,7 +125,7 @@ pub async fn members(mut client: Client) -> Outcome {
     Ok(())
 }
 
-/// A cluster takes nobody in before all members have been connected for five seconds.
+/// Adds a learner. Retries because a cluster rejects new members until all members have been connected for 5 s.
 async fn add_learner(client: &mut Client, peer: &str) -> Result<MemberAddResponse, Error> {
     loop {
         let options = MemberAddOptions::new().with_is_learner();

@@ -1,4 +1,4 @@
-//! What processes agree with: leases, watches, locks and elections.
+//! Tests the coordination APIs: leases, watches, locks and elections.
 
 use crate::{Outcome, assert_refused, connect, pairs, revision};
 use etcd_client::{
@@ -7,7 +7,7 @@ use etcd_client::{
 };
 use std::time::Duration;
 
-/// The next answer of a watch; its stream never ends by itself.
+/// Returns the next watch response. The stream is expected to stay open.
 async fn next(stream: &mut WatchStream) -> Result<WatchResponse, etcd_client::Error> {
     Ok(stream.message().await?.expect("the watch goes on"))
 }
@@ -36,7 +36,7 @@ pub async fn leases(mut client: Client) -> Outcome {
     Ok(())
 }
 
-/// Of two equal leases, the one that is kept outlives the other.
+/// Grants two leases with the same TTL and checks that only the one without keep-alives expires.
 pub async fn leases_end(mut client: Client) -> Outcome {
     let kept = client.lease_grant(5, None).await?.id();
     let left = client.lease_grant(5, None).await?.id();
@@ -142,13 +142,13 @@ pub async fn locks(mut client: Client) -> Outcome {
     let mut watch = client.watch("lock/", Some(after)).await?;
     assert!(next(&mut watch).await?.created());
     let second = tokio::spawn(async move { other.lock("lock", Some(LockOptions::new().with_lease(theirs))).await });
-    // The second one waits as soon as it has a key.
+    // The second client is waiting for the lock once its key exists.
     assert_eq!(next(&mut watch).await?.events()[0].event_type(), EventType::Put);
     assert!(!second.is_finished());
     client.unlock(first.key()).await?;
     let second = second.await??;
     assert_ne!(second.key(), first.key());
-    // A lock ends with its lease.
+    // Revoking the lease releases the lock.
     client.lease_revoke(theirs).await?;
     assert_eq!(client.get(second.key(), None).await?.count(), 0);
     client.lease_revoke(mine).await?;

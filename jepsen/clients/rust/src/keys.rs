@@ -1,4 +1,4 @@
-//! Keys and their history: everything that needs no lease.
+//! Tests the key-value APIs, including historical reads and compaction.
 
 use crate::{Outcome, assert_refused, pairs, revision};
 use etcd_client::{

@@ -1,4 +1,4 @@
-//! Uses all parts of etcd-client against the members in ENDPOINTS.
+//! Exercises every API of the `etcd-client` crate against the members in `ENDPOINTS`.
 
 mod cluster;
 mod coordination;
@@ -24,7 +24,7 @@ pub fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.expect("every answer has a header").revision()
 }
 
-/// Rows as `key=value`.
+/// Formats key-values as `key=value`.
 pub fn pairs(rows: &[KeyValue]) -> Vec<String> {
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     rows.iter()
