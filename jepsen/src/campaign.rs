@@ -1,11 +1,12 @@
-//! `jepsen sim`: one seed, told in detail if wanted, or many at once, with the regressions first.
+//! `jepsen sim`: runs one simulation seed, or a range of seeds in parallel.
 //!
 //! ```text
-//!   jepsen sim --seed 7 --minutes 1          replays; the last line is `trace <16 hex digits>`
-//!   jepsen sim --seed 7 --history 7.jsonl    and writes what clients saw, for `jepsen check`
-//!   jepsen sim --seeds 0..1000 --jobs 2      runs many; a failing seed is printed as a line for regressions.txt
+//!   jepsen sim --seed 7 --minutes 1          replays one seed; the last line is `trace <16 hex digits>`
+//!   jepsen sim --seed 7 --history 7.jsonl    also writes the client history, for `jepsen check`
+//!   jepsen sim --seeds 0..1000 --jobs 2      runs a range; prints each failing seed as a line for regressions.txt
 //! ```
-//! Seeds that once failed are in `regressions.txt`, and run before any other, for ever.
+//!
+//! Seeds that have failed in the past stay in `regressions.txt` and run before every range.
 
 use crate::checkers::{Anomaly, check_all, expectations_of};
 use crate::history::Record;
@@ -28,46 +29,46 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Seeds that once failed: `seed seconds what it found`.
+/// Seeds that have failed in the past, one per line: `seed seconds description`.
 pub const REGRESSIONS: &str = include_str!("../regressions.txt");
 
-/// `jepsen sim`.
+/// Arguments of `jepsen sim`.
 #[derive(Args)]
 pub struct Sim {
-    /// Replays one seed.
+    /// Replay one seed.
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
-    /// Runs all seeds of A..B, the regressions first.
+    /// Run the regression seeds, then all seeds in A..B.
     #[arg(long, value_parser = parse_seeds)]
     seeds: Option<Range<u64>>,
-    /// How long things go wrong in each run, in simulated minutes.
+    /// Duration of fault injection in each run, in simulated minutes.
     #[arg(long, default_value_t = 1.0)]
     minutes: f64,
-    /// Threads.
+    /// Number of threads.
     #[arg(long, default_value_t = 1)]
     jobs: usize,
-    /// Prints what happens.
+    /// Print each simulation event.
     #[arg(long)]
     tell: bool,
-    /// Writes the history of --seed, one record a line.
+    /// Write the history of --seed to this file, one record per line.
     #[arg(long)]
     history: Option<PathBuf>,
-    /// With a seeded bug, by its number: see `jepsen mutants`.
+    /// Enable a seeded bug by its number (see `jepsen mutants`).
     #[arg(long)]
     mutant: Option<String>,
-    /// In the world of a named scenario, for as long as that takes: see `jepsen scenarios`.
+    /// Use the configuration and duration of a named scenario (see `jepsen scenarios`).
     #[arg(long)]
     scenario: Option<String>,
 }
 
 fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
-    let (from, to) = text.split_once("..").ok_or("A..B is expected")?;
+    let (from, to) = text.split_once("..").ok_or("expected a range A..B")?;
     let number = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
     Ok(number(from)?..number(to)?)
 }
 
 impl Sim {
-    /// Runs what was asked for.
+    /// Runs the selected seeds and prints the outcome.
     pub fn run(&self) -> ExitCode {
         let mutant = match self.mutant.as_deref().map(crate::world::sim::mutant::by_number) {
             Some(None) => {
@@ -113,10 +114,10 @@ impl Sim {
             Some(path) => write_history(path, ran).map_err(|error| format!("cannot write {}: {error}", path.display())),
             None => Ok(()),
         };
-        // Written before it is judged: what fails is what somebody wants to read.
-        let verdict = unless_broken(plan)
+        // Write the history before checking it, so that it is also available for a failing run.
+        let verdict = run_catching_panics(plan)
             .and_then(|ran| kept(&ran).map(|()| ran))
-            .and_then(sound);
+            .and_then(check_history);
         match verdict {
             Ok(ran) => {
                 println!("{:?}", ran.counts);
@@ -133,9 +134,9 @@ impl Sim {
     fn many(&self, plans: &[Plan]) -> ExitCode {
         let began = Instant::now();
         let bar = progress(plans.len());
-        let sum = run_all(plans, self.jobs, &bar);
+        let totals = run_all(plans, self.jobs, &bar);
         bar.finish_and_clear();
-        let hours = sum.simulated.as_secs_f64() / 3600.0;
+        let hours = totals.simulated.as_secs_f64() / 3600.0;
         let elapsed = began.elapsed().as_secs_f64() / 3600.0;
         let cpu = cpu_seconds() / 3600.0;
         println!(
@@ -145,16 +146,16 @@ impl Sim {
             hours / cpu,
             hours / elapsed
         );
-        println!("{:?}", sum.counts);
-        for (plan, why) in &sum.failures {
+        println!("{:?}", totals.counts);
+        for (plan, why) in &totals.failures {
             println!("{} {} {why}", plan.seed, plan.faulty.as_secs_f64());
         }
-        if sum.failures.is_empty() {
+        if totals.failures.is_empty() {
             return ExitCode::SUCCESS;
         }
         println!(
-            "{} of {} runs failed; the lines above belong into regressions.txt",
-            sum.failures.len(),
+            "{} of {} runs failed; add the lines above to regressions.txt",
+            totals.failures.len(),
             plans.len()
         );
         ExitCode::FAILURE
@@ -170,26 +171,26 @@ fn write_history(path: &PathBuf, ran: &Ran) -> std::io::Result<()> {
     file.flush()
 }
 
-/// What many runs came to.
+/// Totals over many runs.
 #[derive(Default)]
-pub struct Sum {
+pub struct Totals {
     pub counts: Counts,
     pub simulated: Duration,
-    /// Faults by kind.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// Operations of a workload in the runs in which a fault happened: workload, fault, operations.
+    /// Operation counts by workload, then by fault kind. A run counts for every fault kind that it injected.
     pub met: BTreeMap<String, BTreeMap<String, u64>>,
     pub failures: Vec<(Plan, String)>,
 }
 
-impl Sum {
+impl Totals {
     fn add(&mut self, ran: &Ran) {
         self.counts.add(&ran.counts);
         self.simulated += ran.simulated;
         let mut happened: BTreeMap<String, u64> = BTreeMap::new();
         for record in &ran.history {
             if let Record::Fault(fault) = record {
-                // Its first word is its kind.
+                // The first word of the description is the fault kind.
                 let kind = fault.what.split(' ').next().unwrap_or_default();
                 *happened.entry(kind.to_owned()).or_default() += 1;
             }
@@ -206,16 +207,16 @@ impl Sum {
     }
 }
 
-/// A bar on a terminal, nothing elsewhere.
+/// Returns a progress bar, which is hidden unless stderr is a terminal.
 pub fn progress(seeds: usize) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} seeds, {eta} left {msg}");
-    ProgressBar::new(seeds as u64).with_style(style.expect("the template is right"))
+    ProgressBar::new(seeds as u64).with_style(style.expect("the template is valid"))
 }
 
-/// The lines of the regression file: seeds and how long things go wrong.
+/// Returns the seed and the fault injection duration of each line in `regressions.txt`.
 pub fn regressions() -> Vec<(u64, Duration)> {
     let lines = REGRESSIONS
         .lines()
@@ -232,43 +233,43 @@ pub fn regressions() -> Vec<(u64, Duration)> {
     parsed.collect()
 }
 
-/// Runs plans on some threads.
-pub fn run_all(plans: &[Plan], jobs: usize, bar: &ProgressBar) -> Sum {
+/// Runs and checks the plans on `jobs` threads.
+pub fn run_all(plans: &[Plan], jobs: usize, bar: &ProgressBar) -> Totals {
     let next = AtomicU64::new(0);
-    let sum = Mutex::new(Sum::default());
+    let totals = Mutex::new(Totals::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
                 while let Some(plan) = plans.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                     let result = judged(plan);
-                    let mut sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut totals = totals.lock().unwrap_or_else(PoisonError::into_inner);
                     match result {
-                        Ok(ran) => sum.add(&ran),
-                        Err(why) => sum.failures.push((plan.clone(), why)),
+                        Ok(ran) => totals.add(&ran),
+                        Err(why) => totals.failures.push((plan.clone(), why)),
                     }
-                    if !sum.failures.is_empty() {
-                        bar.set_message(format!("{} failed", sum.failures.len()));
+                    if !totals.failures.is_empty() {
+                        bar.set_message(format!("{} failed", totals.failures.len()));
                     }
                     bar.inc(1);
                 }
             });
         }
     });
-    let mut sum = sum.into_inner().unwrap_or_else(PoisonError::into_inner);
-    sum.failures.sort_by_key(|(plan, _)| plan.seed);
-    sum
+    let mut totals = totals.into_inner().unwrap_or_else(PoisonError::into_inner);
+    totals.failures.sort_by_key(|(plan, _)| plan.seed);
+    totals
 }
 
-/// A run that kept every promise, or how it did not.
+/// A run that passed all checks, or a description of its failure.
 pub type Verdict = Result<Ran, String>;
 
-/// Runs a plan, its invariants judged while it runs, its history behind it.
+/// Runs a plan. Invariants are checked during the run, and the history is checked afterwards.
 pub fn judged(plan: &Plan) -> Verdict {
-    unless_broken(plan).and_then(sound)
+    run_catching_panics(plan).and_then(check_history)
 }
 
-/// The run, if the checkers find nothing in its history.
-fn sound(ran: Ran) -> Verdict {
+/// Runs all checkers on the history, and returns the run if they find no anomaly.
+fn check_history(ran: Ran) -> Verdict {
     let anomalies = check_all(&ran.history, &expectations_of(&ran.history));
     match anomalies.first() {
         None => Ok(ran),
@@ -282,15 +283,15 @@ fn sound(ran: Ran) -> Verdict {
     }
 }
 
-/// The history of a plan and what the checkers find in it; nothing if it ends at a broken invariant.
+/// Runs a plan and returns its history and anomalies, or `None` if the run stopped at a violated invariant.
 pub fn history_of(plan: &Plan) -> Option<(Vec<Record>, Vec<Anomaly>)> {
-    let history = unless_broken(plan).ok()?.history;
+    let history = run_catching_panics(plan).ok()?.history;
     let anomalies = check_all(&history, &expectations_of(&history));
     Some((history, anomalies))
 }
 
-fn unless_broken(plan: &Plan) -> Verdict {
-    // A broken invariant is a panic, here as in a member; its text is the verdict and needs no second print.
+fn run_catching_panics(plan: &Plan) -> Verdict {
+    // A violated invariant panics, as it does in a real member. The message is returned, so do not also print it.
     std::panic::set_hook(Box::new(|_| {}));
     catch_unwind(AssertUnwindSafe(|| run(plan))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -299,7 +300,7 @@ fn unless_broken(plan: &Plan) -> Verdict {
     })
 }
 
-/// The processor time of this process so far.
+/// Returns the CPU time that this process has used.
 pub fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let after_name = stat.rsplit(") ").next().unwrap_or_default();

@@ -1,30 +1,30 @@
-//! What the binary can be told to do, one variant a subcommand; each says by its exit code whether all is well.
+//! The subcommands of `jepsen`. Each reports success or failure through its exit code.
 
 use crate::{campaign, full, judge_file, report, scenarios, seeded, world::process::entry};
 use clap::Subcommand;
 use std::process::ExitCode;
 
-/// The subcommands.
+/// A subcommand of `jepsen`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Runs simulated clusters: one seed, or many.
+    /// Run simulated clusters for one seed or a range of seeds.
     Sim(campaign::Sim),
-    /// Runs real processes, Dipper's or etcd's, under real faults.
+    /// Run real Dipper or etcd processes under injected faults.
     Process(entry::Process),
-    /// Runs the named scenarios.
+    /// Run the named simulation scenarios.
     Scenarios(scenarios::Scenarios),
-    /// Judges a recorded history, and draws what is wrong with it.
+    /// Check a recorded history and draw its first anomaly.
     Check(judge_file::Check),
-    /// Shows that bugs which were put in on purpose are seen.
+    /// Verify that the seeded bugs are detected.
     Mutants(seeded::Mutants),
-    /// Runs all of the above within two hours, and writes down what was found.
+    /// Run the full test suite (up to 2 hours) and record the results.
     Full(full::Full),
-    /// Makes a page and a table from what `full` has written.
+    /// Generate HTML and Markdown reports from the results of `full`.
     Report(report::entry::Write),
 }
 
 impl Command {
-    /// Does it.
+    /// Runs the subcommand.
     pub fn run(self) -> ExitCode {
         match self {
             Self::Sim(sim) => sim.run(),

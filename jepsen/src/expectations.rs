@@ -1,30 +1,31 @@
-//! What is known about a run besides its history: who watched, what was promised, how patient to be.
+//! Checker settings for a run: what was recorded, the tolerances and limits, and the workload invariants.
 //!
 //! ```text
 //!   {"Expectations":{"members":3,"drained":true,"closed":true,...,
 //!                    "promises":[{"Bank":{"prefix":"bank/","total":1000}}]}}
 //! ```
-//! A world writes them into its history as one record, so that a file can be judged without it.
-//! Not here: what every etcd owes everybody. That is checked always.
+//!
+//! A backend writes them into the history as one record, so that a history file is self-contained. The general etcd
+//! guarantees need no setting and are always checked.
 
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Expectations {
-    /// The history holds a watch of everything from revision 1 on for each member in `0..members`.
+    /// Number of members. For each of them, the history has a watch of all keys from revision 1.
     pub members: u32,
-    /// Watches that are open at the end had the time to receive everything.
+    /// Whether watches that are still open at the end had time to receive all events.
     pub drained: bool,
-    /// Nobody wrote whose operations are not in the history.
+    /// Whether the history contains every write that was sent to the cluster.
     pub closed: bool,
-    /// A lease may end this much before its time: what clocks and the recorder may be off by.
+    /// How early a lease may expire, to allow for clock and recording error.
     pub lease_early_ms: u64,
-    /// And must have ended this much after it: failovers and the expiry loop. None: whenever.
+    /// How late a lease may expire, to allow for failovers and the expiry loop. `None` means no limit.
     pub lease_late_ms: Option<u64>,
-    /// Bounds of the search for a linearization.
+    /// Limits of the linearizability search.
     pub search: SearchLimits,
-    /// What the workloads of this run promise.
+    /// Invariants of this run's workloads.
     pub promises: Vec<Promise>,
 }
 
@@ -42,11 +43,11 @@ impl Default for Expectations {
     }
 }
 
-/// Beyond either, the verdict is Unknown, which counts as a failure. No steps at all: no search.
+/// Limits of the linearizability search. Exceeding one gives the verdict `Unknown`, which counts as a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SearchLimits {
-    /// 0: no search is asked for, only the complete checkers.
+    /// Maximum number of steps. 0 disables the search, while the other checkers still run.
     pub steps_max: u64,
     pub memory_bytes_max: usize,
 }
@@ -60,23 +61,23 @@ impl Default for SearchLimits {
     }
 }
 
-/// The convention by which one workload names its keys and writes its values, and so what can be checked.
+/// A workload's key and value conventions, which determine the invariant to check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Promise {
-    /// Accounts under `prefix` hold decimal numbers. From the revision at which they first sum to `total`, every
-    /// state and every read of the whole prefix does.
+    /// Accounts under `prefix` hold decimal balances. Once the balances first sum to `total`, they must do so in every
+    /// later state and in every read of the whole prefix.
     Bank { prefix: String, total: i64 },
     /// An element is a key under `prefix`, put once and never deleted; reads are ranges over the prefix.
     Set { prefix: String },
-    /// A payment `id` is one txn: compare create(`receipts` + id) == 0, put it with the value `from:to:amount`, and
-    /// put both balances `accounts` + from and `accounts` + to. Whoever does not know the outcome tries the same id
-    /// again. Balances change in no other way, once all exist.
+    /// A payment `id` is one transaction. It checks that the key `receipts` + id does not exist, puts it with the value
+    /// `from:to:amount`, and puts the balances `accounts` + from and `accounts` + to. After an unknown outcome, the
+    /// client retries with the same `id`. Once all accounts exist, only payments change them.
     Payments { receipts: String, accounts: String },
-    /// `lock` holds its owner's name while held; every element of the comma-joined list in `resource` is
-    /// `owner:something`, and is added by the owner at that time.
+    /// While the lock is held, the key `lock` contains its owner's name. `resource` is a comma-separated list of
+    /// `owner:something` elements, and each must be appended while that owner holds the lock.
     Lock { lock: String, resource: String },
-    /// Keys under `prefix` hold comma-joined lists. A txn appends by putting the list it has read and one element
-    /// more, guarded by a compare of the key's mod revision or value. Elements are unique per key.
+    /// Keys under `prefix` hold comma-separated lists. A transaction appends by putting the list that it read plus one
+    /// element, guarded by a compare of the key's mod revision or value. Elements are unique per key.
     Lists { prefix: String },
     /// Keys under `prefix` are registers: every value is written at most once.
     Registers { prefix: String },

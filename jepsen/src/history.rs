@@ -1,18 +1,18 @@
-//! What was asked, when, and what came back: one record a line, as JSON, in the order of their ends.
+//! The history format: requests and responses with their times, as one JSON record per line in completion order.
 //!
 //! ```text
 //!   {"Operation":{"process":3,"member":0,"incarnation":1,"invoked":1200,"returned":5100,
 //!                 "request":{"Put":{"key":"a","value":"1","lease":0,...}},
 //!                 "outcome":{"Ok":{"Put":{"revision":2,"prev_kv":null}}}}}
 //! ```
-//! Times are nanoseconds on one monotonic clock, whatever the world. The shapes follow etcd's proto; keys and
-//! values are text, because every workload writes text and a history is read by people.
-//! Deliberately not here: what is right and wrong (`checkers/`).
+//!
+//! Times are nanoseconds on one monotonic clock in both backends. The types follow etcd's proto messages. Keys and
+//! values are strings, because all workloads write text and histories should be readable.
 
 use crate::expectations::Expectations;
 use serde::{Deserialize, Serialize};
 
-/// The time of an operation whose end nobody saw.
+/// The end time of an operation whose completion was never observed.
 pub const NEVER: u64 = u64::MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,20 +21,20 @@ pub enum Record {
     Watch(Watch),
     Fault(Fault),
     Final(Final),
-    /// At most one: what whoever made the history knows about it. Without one, `Expectations::default()`.
+    /// Checker settings. A history has at most one such record, and `Expectations::default()` applies without it.
     Expectations(Expectations),
 }
 
-/// One request of a closed-loop client. Whoever gets an unknown outcome goes on under a new process number.
+/// One request of a closed-loop client. After an unknown outcome, the client continues under a new process number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub process: u32,
-    /// Which member was asked, by its place in the cluster.
+    /// Index of the member that received the request.
     pub member: u32,
-    /// How often that member had been started by then.
+    /// Number of times that member had been started.
     pub incarnation: u32,
     pub invoked: u64,
-    /// [`NEVER`] when the outcome is unknown.
+    /// Return time, or [`NEVER`] if the outcome is unknown.
     pub returned: u64,
     pub request: Request,
     pub outcome: Outcome,
@@ -57,9 +57,9 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     Ok(Reply),
-    /// The server said no: certainly without effect. The text is the server's.
+    /// The server rejected the request with this error message. It certainly had no effect.
     Failed(String),
-    /// It may have happened, once, at any time after `invoked`.
+    /// The request may have been applied, at most once, at any time after `invoked`.
     Unknown(String),
 }
 
@@ -91,7 +91,7 @@ pub enum Reply {
     LeaseRevoke {
         revision: i64,
     },
-    /// `ttl_s` 0: the lease is gone.
+    /// A `ttl_s` of 0 means that the lease does not exist.
     LeaseKeepAlive {
         revision: i64,
         ttl_s: i64,
@@ -105,13 +105,13 @@ pub enum Reply {
     MoveLeader,
 }
 
-/// `[key, range_end)`; no `range_end`: that key alone; `"\0"`: everything from `key` on.
+/// A read of `[key, range_end)`. An empty `range_end` selects only `key`, and `"\0"` selects all keys from `key` on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
     pub key: String,
     pub range_end: String,
     pub limit: i64,
-    /// 0: the newest.
+    /// Revision to read, or 0 for the latest.
     pub revision: i64,
     pub serializable: bool,
     pub keys_only: bool,
@@ -186,7 +186,7 @@ pub struct KeyValue {
     pub lease: i64,
 }
 
-/// One step in the life of a watch. A watcher that comes back after a broken stream keeps its number.
+/// One step of a watch. A watcher keeps its number when it resumes after a broken stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watch {
     pub watcher: u32,
@@ -202,7 +202,7 @@ pub enum WatchStep {
     Created {
         revision: i64,
     },
-    /// One response; a fragmented one is several of these, all but the last with `fragment`.
+    /// One response. A fragmented response is several of these, with `fragment` set on all but the last.
     Events {
         revision: i64,
         events: Vec<Event>,
@@ -211,13 +211,13 @@ pub enum WatchStep {
     Progress {
         revision: i64,
     },
-    /// By the server. `compact_revision` is not 0 when the start was compacted away.
+    /// The server canceled the watch. `compact_revision` is nonzero if the start revision was compacted.
     Canceled {
         revision: i64,
         compact_revision: i64,
         reason: String,
     },
-    /// The stream broke: the next `Asked` of this watcher resumes.
+    /// The stream broke. The next `Asked` of this watcher resumes the watch.
     Lost,
 }
 
@@ -226,7 +226,7 @@ pub enum WatchStep {
 pub struct WatchRequest {
     pub key: String,
     pub range_end: String,
-    /// 0: from now on.
+    /// First revision to watch, or 0 for new events only.
     pub start_revision: i64,
     pub prev_kv: bool,
     pub no_put: bool,
@@ -242,21 +242,22 @@ pub struct Event {
     pub prev_kv: Option<KeyValue>,
 }
 
-/// What the nemesis did, for the timeline; `until` is [`NEVER`] for what does not end by itself.
+/// An injected fault, shown on the timeline. `until` is [`NEVER`] for a fault that does not end on its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     pub from: u64,
     pub until: u64,
-    /// As a person would say it: "kill -9 of the leader (member 1)".
+    /// Human-readable description, such as "kill -9 of the leader (member 1)".
     pub what: String,
 }
 
-/// What a member held when everything was quiet again: all must be equal.
+/// The state of a member at the end of a run. All members must agree. A member that is allowed to be down, such as a
+/// halted one, has no such record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Final {
     pub member: u32,
     pub revision: i64,
     pub compact_revision: i64,
-    /// HashKV's answer at `revision`; a member that may legally be gone (a halted one) has no Final.
+    /// Result of `HashKV` at `revision`.
     pub hash: u32,
 }

@@ -1,6 +1,6 @@
-//! `jepsen check FILE`: judges a recorded history, and draws what is wrong with it.
+//! `jepsen check FILE`: checks a recorded history and draws its first anomaly.
 //!
-//! Not here: the checkers and the drawing; only files and exit codes.
+//! This module handles files and exit codes. `checkers` and `report` do the work.
 
 use crate::checkers::{check_all, expectations_of};
 use crate::history::Record;
@@ -12,24 +12,23 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Judges a history and says what is wrong: exit code 0 when nothing is, 1 when something is, 2 when it cannot be
-/// judged.
+/// Check a history. Exits with 0 if it is correct, 1 if it has anomalies, and 2 if it cannot be checked.
 #[derive(Args)]
 pub struct Check {
-    /// A history: one record a line, as JSON.
+    /// History file with one JSON record per line.
     file: PathBuf,
-    /// Where to draw the first anomaly, shrunk; the text form goes beside it, as .txt.
+    /// Write a shrunk timeline of the first anomaly to this HTML file, and a .txt version next to it.
     #[arg(long)]
     html: Option<PathBuf>,
 }
 
-/// So many anomalies of each kind are printed.
+/// Maximum number of anomalies printed per kind.
 const PRINTED_MAX: usize = 5;
 
 impl Check {
-    /// Does it.
+    /// Checks the file and returns the exit code.
     pub fn run(&self) -> ExitCode {
-        match self.judge() {
+        match self.check() {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::from(1),
             Err(why) => {
@@ -39,18 +38,18 @@ impl Check {
         }
     }
 
-    fn judge(&self) -> Result<bool, String> {
+    fn check(&self) -> Result<bool, String> {
         let history = read(&self.file)?;
         let operations = history
             .iter()
             .filter(|record| matches!(record, Record::Operation(_)))
             .count();
         if operations == 0 {
-            return Err("no operation: there is nothing to judge".to_owned());
+            return Err("the history has no operations to check".to_owned());
         }
         let expectations = expectations_of(&history);
         if expectations.search.steps_max == 0 {
-            println!("skipped: the search for linearizations, by the history's own expectations");
+            println!("skipped: the history's expectations disable the linearizability search");
         }
         let anomalies = check_all(&history, &expectations);
         println!(
@@ -67,7 +66,7 @@ impl Check {
             }
         }
         for (name, count) in printed.iter().filter(|(_, count)| **count > PRINTED_MAX) {
-            println!("{name}: {count} in all");
+            println!("{name}: {count} in total");
         }
         if let (Some(out), Some(first)) = (&self.html, anomalies.first()) {
             let shrunk = shrink(&history, first, &expectations);
@@ -76,7 +75,7 @@ impl Check {
             let text = out.with_extension("txt");
             save(out, &drawing.html)?;
             save(&text, &drawing.text)?;
-            println!("drawn in {} and {}", out.display(), text.display());
+            println!("timeline written to {} and {}", out.display(), text.display());
         }
         Ok(anomalies.is_empty())
     }
@@ -86,7 +85,7 @@ fn save(path: &Path, content: &str) -> Result<(), String> {
     write(path, content).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Reads a history, or says which line is none.
+/// Reads a history file. A parse error includes the line number.
 pub fn read(path: &Path) -> Result<Vec<Record>, String> {
     let file = File::open(path).map_err(|error| error.to_string())?;
     let mut history = Vec::new();

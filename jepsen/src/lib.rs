@@ -1,11 +1,13 @@
-//! The judge: the same workloads, faults and checkers in two worlds, a simulated one and a real one.
+//! A Jepsen-style test harness. It runs the same workloads, faults and checkers against two backends ("worlds"): a
+//! deterministic simulator and real processes.
 //!
 //! ```text
-//!   workload/ asks   ->  world/{sim, process}  ->  history  ->  checkers/  ->  report
-//!   nemesis/ breaks  ->  world/{sim, process}
+//!   workload/ requests   ->  world/{sim, process}  ->  history  ->  checkers/  ->  report
+//!   injected faults      ->  world/{sim, process}
 //! ```
-//! The checkers share no code with what they judge: they know etcd's rules from `model/`, which is written
-//! against the specification, and nothing of `kv` or `raft-node`.
+//!
+//! The checkers share no code with the system under test. They take etcd's semantics from `model`, which is written
+//! from the specification, and use nothing from `kv` or `raft-node`.
 
 pub mod campaign;
 pub mod checkers;

@@ -1,14 +1,14 @@
-//! The binary `jepsen`: simulates clusters, or judges what others recorded.
+//! The `jepsen` binary: runs fault injection tests and checks recorded histories.
 
 use clap::Parser;
 use jepsen::commands::Command;
 use std::process::ExitCode;
 
-/// The C library's takes a fifth of a simulation.
+/// The C library's allocator would take 20% of a simulation's time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The judge: runs workloads and faults against a cluster, and says whether anything was lost.
+/// Run workloads and faults against a cluster, and check for data loss and consistency violations.
 #[derive(Parser)]
 #[command(name = "jepsen", version)]
 struct Arguments {

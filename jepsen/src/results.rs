@@ -1,12 +1,13 @@
-//! What the judge found, one JSON line an item, written as soon as it is known: all that `jepsen report` reads.
+//! The results file of `jepsen full`, with one JSON line per item. It is the only input of `jepsen report`.
 //!
 //! ```text
 //!   {"Began":{"date":"2026-11-22T21:40Z","commit":"b4ccc5d","cores":2,...}}
 //!   {"Real":{"name":"kill-leader-all","fault":"Kill(Leader)","faults":7,...}}
 //!   {"Failover":{"case":"Kill","round":1,"rounds":20,"cluster_ms":402.1,...}}
 //! ```
-//! An item is in the file once it has ended, well or not, so an interrupted run goes on where it stopped and a
-//! failure is never run again until it passes. Not here: what the numbers have to be (`report/targets`).
+//!
+//! An item is appended as soon as it finishes, whether it passed or failed. An interrupted run therefore resumes where
+//! it stopped, and a failure cannot be retried until it passes. `report::targets` evaluates the results.
 
 use crate::{
     tally::Tally,
@@ -20,7 +21,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file's name in its directory.
+/// Name of the results file.
 pub const FILE: &str = "results.jsonl";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -32,14 +33,14 @@ pub enum Line {
     Real(Box<Real>),
     Failover(Failover),
     Steady(Steady),
-    /// Something of a part that ended without a result of its own.
+    /// An item that failed without producing a result.
     Broken(Broken),
 }
 
-/// One call of `jepsen full`.
+/// Metadata of one invocation of `jepsen full`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Began {
-    /// UTC, as in 2026-11-22T21:40Z.
+    /// Start time in UTC, such as 2026-11-22T21:40Z.
     pub date: String,
     pub version: String,
     pub commit: String,
@@ -48,12 +49,12 @@ pub struct Began {
     pub parts: Vec<Part>,
 }
 
-/// What can be run alone.
+/// A part of `jepsen full` that can run on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
 pub enum Part {
-    /// Ten minutes of full load without a fault
+    /// 10 minutes of full load without faults
     Steady,
-    /// How long clients wait when a leader fails
+    /// Client write gaps when the leader fails
     Failover,
     /// Scenarios with real processes
     Process,
@@ -64,10 +65,10 @@ pub enum Part {
 }
 
 impl Part {
-    /// In the order in which they are run.
+    /// All parts, in execution order.
     pub const ALL: [Self; 5] = [Self::Steady, Self::Failover, Self::Process, Self::Mutants, Self::Sim];
 
-    /// As the option has it.
+    /// Returns the name that `--part` uses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Steady => "steady",
@@ -79,47 +80,47 @@ impl Part {
     }
 }
 
-/// Some simulated seeds.
+/// The result of a batch of simulation seeds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Seeds {
-    /// Also judged by the search for a linearization, for which only short runs are small enough.
+    /// Whether the linearizability search also ran. It is feasible only for short runs.
     pub searched: bool,
     pub from: u64,
-    /// The first that is not among them.
+    /// End of the seed range (exclusive).
     pub until: u64,
-    /// Simulated seconds of faults in each.
+    /// Simulated seconds of fault injection per seed.
     pub seconds: f64,
     pub counts: Counts,
-    /// With the liveness phases.
+    /// Total simulated time, including the liveness phases.
     pub simulated_s: f64,
     pub cpu_s: f64,
     pub elapsed_s: f64,
-    /// Faults by kind.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// Operations of a workload in the seeds in which a fault happened: workload, fault, operations.
+    /// Operation counts by workload, then by fault kind. A seed counts for every fault kind that it injected.
     pub met: BTreeMap<String, BTreeMap<String, u64>>,
     pub failures: Vec<Failure>,
 }
 
-/// A seed that broke a promise.
+/// A seed that failed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Failure {
     pub seed: u64,
     pub seconds: f64,
     pub why: String,
-    /// The command that shows it again.
+    /// The command that reproduces the failure.
     pub replay: String,
-    /// The faults that its world draws from.
+    /// The fault kinds enabled for this seed.
     pub faults: Vec<String>,
-    /// The counter-example, relative to the results.
+    /// Path of the counter-example, relative to the results directory.
     pub kept: Option<String>,
 }
 
-/// A named scenario of the simulated world.
+/// The result of a named simulation scenario.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Scenario {
     pub name: String,
-    /// What it has to show.
+    /// The expected outcome.
     pub shows: String,
     pub seeds: u64,
     pub well: bool,
@@ -127,73 +128,73 @@ pub struct Scenario {
     pub elapsed_s: f64,
 }
 
-/// A seeded bug, and what became of it.
+/// The result of the search for a seeded bug.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Mutant {
     pub number: String,
     pub what: String,
     pub layer: String,
-    /// Seeds until it was seen, for each round; none where nobody saw it.
+    /// Number of seeds until detection in each round, or `None` if the round did not detect the bug.
     pub seeds: Vec<Option<u64>>,
-    /// Seeds after which a round gave up.
+    /// Maximum number of seeds per round.
     pub seeds_max: u64,
     pub first_seed: Option<u64>,
     pub found_as: String,
     pub elapsed_s: f64,
 }
 
-/// A scenario with real processes.
+/// The result of a scenario with real processes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Real {
     pub name: String,
     pub workloads: Vec<String>,
-    /// As in `Kill(Leader)`.
+    /// The injected fault, such as `Kill(Leader)`.
     pub fault: String,
     pub members: u64,
     pub seconds: u64,
     pub seed: u64,
-    /// How often the fault was done and proven.
+    /// Number of times the fault was injected and verified to take effect.
     pub faults: u64,
     pub total: Tally,
     pub by_workload: BTreeMap<String, Tally>,
-    /// It is the checkers who are on trial: no anomaly would be the failure.
+    /// Whether the scenario tests the checkers, in which case finding no anomaly is a failure.
     pub must_fail: bool,
     pub anomalies: u64,
-    /// Name, checker and text of the first of each name.
+    /// Name, checker and text of the first anomaly of each kind.
     pub first: Vec<String>,
     pub kept: Option<String>,
-    /// Why it did not come to a verdict.
+    /// The reason why the scenario ended without a verdict.
     pub error: Option<String>,
     pub skipped: Option<String>,
     pub elapsed_s: f64,
 }
 
-/// One failover.
+/// The result of one failover round.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Failover {
     pub case: String,
     pub round: u64,
-    /// So many were asked for.
+    /// Total number of rounds requested.
     pub rounds: u64,
     pub cluster_ms: f64,
     pub client_ms: f64,
-    /// Writes that were not acknowledged between the fault and its healing.
+    /// Number of writes that were not acknowledged between the fault and its repair.
     pub not_acknowledged: u64,
-    /// For the cluster and for every client.
+    /// Maximum allowed write gap, for the cluster and for every client.
     pub limit_ms: f64,
-    /// Whether a write that was not acknowledged breaks the promise.
+    /// Whether an unacknowledged write fails the round.
     pub limits_writes: bool,
 }
 
 impl Failover {
-    pub fn is_kept(&self) -> bool {
+    pub fn is_within_limit(&self) -> bool {
         self.cluster_ms <= self.limit_ms
             && self.client_ms <= self.limit_ms
             && (!self.limits_writes || self.not_acknowledged == 0)
     }
 }
 
-/// Full load without a fault.
+/// The result of running at full load without faults.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Steady {
     pub seconds: u64,
@@ -202,7 +203,7 @@ pub struct Steady {
     pub refused: u64,
 }
 
-/// What went wrong in a part, where there is nothing else to say.
+/// An item that failed without producing a result, and the reason.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Broken {
     pub part: Part,
@@ -211,7 +212,7 @@ pub struct Broken {
 }
 
 impl Line {
-    /// Which part it is a result of; a beginning is of none.
+    /// Returns the part that this line belongs to, or `None` for `Began`.
     pub fn part(&self) -> Option<Part> {
         match self {
             Self::Began(_) => None,
@@ -226,7 +227,7 @@ impl Line {
 }
 
 impl Mutant {
-    /// A seeded bug that was hunted; what became of it is added by the hunter.
+    /// Creates an empty result for a seeded bug.
     pub fn of(seeded: &Seeded) -> Self {
         Self {
             number: seeded.number.to_owned(),
@@ -236,7 +237,7 @@ impl Mutant {
         }
     }
 
-    /// The median over the rounds; `None` if the middle one saw nothing.
+    /// Returns the median number of seeds until detection, or `None` if the median round did not detect the bug.
     pub fn median(&self) -> Option<u64> {
         let mut sorted: Vec<u64> = self.seeds.iter().map(|seeds| seeds.unwrap_or(u64::MAX)).collect();
         sorted.sort_unstable();
@@ -245,21 +246,25 @@ impl Mutant {
     }
 }
 
-/// The file that is written.
-pub struct Book {
+/// An open results file and the lines that it contains.
+pub struct ResultsFile {
     directory: PathBuf,
     file: File,
     pub lines: Vec<Line>,
 }
 
-impl Book {
-    /// Opens a directory's results, with what is in them already.
+impl ResultsFile {
+    /// Opens or creates the results file in `directory` and loads its lines.
     pub fn open(directory: &Path) -> Result<Self, String> {
-        let said = |error: std::io::Error| format!("{}: {error}", directory.display());
-        std::fs::create_dir_all(directory).map_err(said)?;
+        let with_path = |error: std::io::Error| format!("{}: {error}", directory.display());
+        std::fs::create_dir_all(directory).map_err(with_path)?;
         let path = directory.join(FILE);
         let lines = if path.exists() { read(directory)? } else { Vec::new() };
-        let file = OpenOptions::new().create(true).append(true).open(&path).map_err(said)?;
+        let file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .map_err(with_path)?;
         Ok(Self {
             directory: directory.to_owned(),
             file,
@@ -271,7 +276,7 @@ impl Book {
         &self.directory
     }
 
-    /// Writes a line in one piece, so that an interruption leaves whole lines.
+    /// Appends a line with a single write, so that an interruption leaves no partial line.
     pub fn append(&mut self, line: Line) -> Result<(), String> {
         let mut text = serde_json::to_string(&line).map_err(|error| error.to_string())?;
         text.push('\n');
@@ -282,14 +287,14 @@ impl Book {
     }
 }
 
-/// All lines of a directory's results.
+/// Reads all lines of the results file in `directory`.
 pub fn read(directory: &Path) -> Result<Vec<Line>, String> {
     let path = directory.join(FILE);
-    let said = |why: String| format!("{}: {why}", path.display());
-    let file = File::open(&path).map_err(|error| said(error.to_string()))?;
+    let with_path = |why: String| format!("{}: {why}", path.display());
+    let file = File::open(&path).map_err(|error| with_path(error.to_string()))?;
     let mut lines = Vec::new();
     for (number, line) in BufReader::new(file).lines().enumerate() {
-        let at = |why: String| said(format!("line {}: {why}", number + 1));
+        let at = |why: String| with_path(format!("line {}: {why}", number + 1));
         let line = line.map_err(|error| at(error.to_string()))?;
         if !line.trim().is_empty() {
             lines.push(serde_json::from_str(&line).map_err(|error| at(error.to_string()))?);
@@ -303,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_of_rounds_that_saw_nothing_is_nothing() {
+    fn median_is_none_if_most_rounds_miss_the_bug() {
         let of = |seeds: &[Option<u64>]| Mutant {
             seeds: seeds.to_vec(),
             ..Mutant::default()
@@ -314,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_keeps_its_promise_or_not() {
+    fn failover_round_is_checked_against_its_limits() {
         let round = |cluster_ms, client_ms, not_acknowledged, limits_writes| Failover {
             cluster_ms,
             client_ms,
@@ -323,22 +328,22 @@ mod tests {
             limits_writes,
             ..Failover::default()
         };
-        assert!(round(999.0, 1000.0, 7, false).is_kept());
-        assert!(!round(1001.0, 1001.0, 0, false).is_kept());
-        assert!(!round(500.0, 1001.0, 0, false).is_kept());
-        assert!(!round(50.0, 60.0, 1, true).is_kept());
+        assert!(round(999.0, 1000.0, 7, false).is_within_limit());
+        assert!(!round(1001.0, 1001.0, 0, false).is_within_limit());
+        assert!(!round(500.0, 1001.0, 0, false).is_within_limit());
+        assert!(!round(50.0, 60.0, 1, true).is_within_limit());
     }
 
     #[test]
-    fn what_was_written_is_read_again() {
+    fn results_file_round_trips_across_reopen() {
         let directory = std::env::temp_dir().join(format!("jepsen-book-{}", std::process::id()));
-        let mut book = Book::open(&directory).unwrap();
+        let mut results = ResultsFile::open(&directory).unwrap();
         let steady = Line::Steady(Steady {
             seconds: 600,
             ..Steady::default()
         });
-        book.append(steady.clone()).unwrap();
-        let mut again = Book::open(&directory).unwrap();
+        results.append(steady.clone()).unwrap();
+        let mut again = ResultsFile::open(&directory).unwrap();
         let broken = Line::Broken(Broken {
             part: Part::Failover,
             name: "Kill".to_owned(),

@@ -1,15 +1,14 @@
-//! Randomness that a seed decides: one number in, the same choices for ever, on every machine and profile.
+//! A seeded random number generator (splitmix64) with the same output on every machine and build profile.
 //!
-//! Deliberately not a crate: a generator whose output changed with a version would make every recorded seed
-//! worthless. This is splitmix64.
+//! It is deliberately not a dependency: if an upgrade changed the output, no recorded seed would reproduce.
 
 use std::time::Duration;
 
-/// A stream of choices.
+/// A deterministic random number generator.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
-/// One round of splitmix64: spreads a number over all bits.
+/// Applies one round of splitmix64, which spreads the input over all bits.
 pub fn mix(value: u64) -> u64 {
     let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -18,39 +17,39 @@ pub fn mix(value: u64) -> u64 {
 }
 
 impl Rng {
-    /// The stream of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         Self(mix(seed))
     }
 
-    /// Any number.
+    /// Returns a random `u64`.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 
-    /// Below `bound`.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.number() % bound.max(1)
     }
 
-    /// True `chance` times in a thousand.
+    /// Returns true with probability `chance` / 1000.
     pub fn permille(&mut self, chance: u64) -> bool {
         self.below(1000) < chance
     }
 
-    /// A time in [low, high], to the microsecond.
+    /// Returns a duration in `low..=high`, with microsecond resolution.
     pub fn between(&mut self, low: Duration, high: Duration) -> Duration {
         let span = high.saturating_sub(low).as_micros() as u64;
         low + Duration::from_micros(self.below(span + 1))
     }
 
-    /// One of several.
+    /// Returns a random element.
     pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
         of[self.below(of.len() as u64) as usize]
     }
 
-    /// A stream of its own for a part, so that what the part draws changes nothing elsewhere.
+    /// Returns an independent generator, so that one component's draws do not affect the others.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self::new(self.number())

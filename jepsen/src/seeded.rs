@@ -1,8 +1,7 @@
-//! `jepsen mutants`: does the judge see the bugs that were put in on purpose?
+//! `jepsen mutants`: verifies that the simulator and the checkers detect deliberately injected ("seeded") bugs.
 //!
-//! For each seeded bug the seeds 0, 1, 2, ... run until one finds it; that is repeated from other first seeds, and
-//! the median is what a reader wants to know: how many seeds until such a bug is seen. A bug that nobody sees
-//! fails the command.
+//! For each bug, consecutive seeds run until one detects it. This is repeated from different starting seeds, and the
+//! median number of seeds is reported. The command fails if a bug goes undetected.
 
 use crate::{
     campaign::judged,
@@ -22,44 +21,44 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// `jepsen mutants`.
+/// Arguments of `jepsen mutants`.
 #[derive(Args)]
 pub struct Mutants {
-    /// How often the seeds until the first find are counted, for each bug.
+    /// Number of rounds per bug. Each round runs seeds until one detects the bug.
     #[arg(long, default_value_t = 5)]
     rounds: u64,
-    /// Seeds after which a round gives up.
+    /// Maximum number of seeds per round.
     #[arg(long, default_value_t = 200)]
     seeds_max: u64,
     /// Simulated seconds of faults in each run.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// Threads.
+    /// Number of threads.
     #[arg(long, default_value_t = 1)]
     jobs: usize,
-    /// Only these, by number: m1,m4.
+    /// Test only these bugs, by number (for example m1,m4).
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// A JSON line for each as soon as it is done, as in `results.jsonl`, instead of the table.
+    /// Instead of the table, print a JSON line per bug as it finishes, in the format of `results.jsonl`.
     #[arg(long)]
     json: bool,
 }
 
 impl Mutants {
-    /// Hunts them all and prints the table.
+    /// Tests the selected bugs and prints the results.
     pub fn run(&self) -> ExitCode {
         let wanted = |seeded: &&Seeded| self.only.is_empty() || self.only.iter().any(|only| only == seeded.number);
-        let hunted: Vec<&'static Seeded> = SEEDED.iter().filter(wanted).collect();
+        let selected: Vec<&'static Seeded> = SEEDED.iter().filter(wanted).collect();
         let next = AtomicUsize::new(0);
         let caught = Mutex::new(Vec::new());
         std::thread::scope(|scope| {
             for _ in 0..self.jobs.max(1) {
                 scope.spawn(|| {
-                    while let Some(seeded) = hunted.get(next.fetch_add(1, Ordering::Relaxed)) {
-                        // A thread of its own: what a simulation chose for its thread ends with it.
-                        let result = std::thread::scope(|own| own.spawn(|| self.hunt(seeded)).join());
-                        let result = result.expect("a run's panic is caught where it is judged");
-                        self.tell(&result);
+                    while let Some(seeded) = selected.get(next.fetch_add(1, Ordering::Relaxed)) {
+                        // The active bug is thread-local state, so use a new thread for each bug.
+                        let result = std::thread::scope(|own| own.spawn(|| self.detect(seeded)).join());
+                        let result = result.expect("`judged` catches the panics of a run");
+                        self.print_json(&result);
                         caught.lock().unwrap_or_else(PoisonError::into_inner).push(result);
                     }
                 });
@@ -69,7 +68,11 @@ impl Mutants {
         let missed = caught.iter().filter(|one| one.median().is_none()).count();
         if !self.json {
             self.print(&caught);
-            println!("{} of {} seeded bugs were seen", caught.len() - missed, caught.len());
+            println!(
+                "{} of {} seeded bugs were detected",
+                caught.len() - missed,
+                caught.len()
+            );
         }
         if missed == 0 {
             ExitCode::SUCCESS
@@ -78,14 +81,14 @@ impl Mutants {
         }
     }
 
-    fn tell(&self, caught: &Caught) {
+    fn print_json(&self, caught: &Caught) {
         if self.json {
             let line = serde_json::to_string(&Line::Mutant(caught.clone()));
-            println!("{}", line.expect("a bug's name is text"));
+            println!("{}", line.expect("a result serializes to JSON"));
         }
     }
 
-    fn hunt(&self, seeded: &'static Seeded) -> Caught {
+    fn detect(&self, seeded: &'static Seeded) -> Caught {
         let began = Instant::now();
         let mut first = None;
         let rounds = 0..self.rounds;
@@ -146,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_number_is_there_once() {
+    fn bug_numbers_are_unique_and_complete() {
         let mut numbers: Vec<_> = SEEDED.iter().map(|seeded| seeded.number).collect();
         numbers.sort_unstable();
         numbers.dedup();

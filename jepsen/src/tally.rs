@@ -1,8 +1,8 @@
-//! What a history comes to in numbers, and which workload did how much of it.
+//! Counts the operations of a history, in total and per workload.
 //!
-//! Workloads never share keys, so a key says whose it is; a request without one belongs to what its process asked
-//! for otherwise. Only the admin workload writes where another does (`kv/`): its processes are known by their
-//! compactions. Not here: whether any of it was right (`checkers`).
+//! Each workload has its own key prefix, so a key identifies its workload. A request without a key is attributed to the
+//! workload of its process. The exception is the admin workload, which shares `kv/` with another: its processes are
+//! recognized by their compactions.
 
 use crate::{
     history::{Operation, Outcome, Record, Request},
@@ -11,17 +11,17 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Requests by how they ended.
+/// Request counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     pub operations: u64,
-    /// Acknowledged, and may have changed something.
+    /// Acknowledged requests that may have changed the state.
     pub writes: u64,
-    /// Acknowledged ranges.
+    /// Acknowledged range and lease TTL requests.
     pub reads: u64,
-    /// Refused: certainly without effect.
+    /// Rejected requests, which certainly had no effect.
     pub refused: u64,
-    /// Their outcome is not known.
+    /// Requests with an unknown outcome.
     pub unknown: u64,
 }
 
@@ -46,14 +46,14 @@ impl Tally {
     }
 }
 
-/// All of a history.
+/// Counts all operations of a history.
 pub fn total(history: &[Record]) -> Tally {
     let mut tally = Tally::default();
     operations(history).for_each(|operation| tally.count(operation));
     tally
 }
 
-/// By the name of the workload; what belongs to none (the last requests of a run) is left out.
+/// Counts operations by workload name. Requests of no workload, such as the final ones of a run, are left out.
 pub fn by_workload(history: &[Record]) -> BTreeMap<String, Tally> {
     let mut kinds: BTreeMap<u32, Kind> = BTreeMap::new();
     for operation in operations(history) {
@@ -79,7 +79,7 @@ fn operations(history: &[Record]) -> impl Iterator<Item = &Operation> {
     })
 }
 
-/// The first key that a request names.
+/// Returns the first key in a request.
 fn key_of(request: &Request) -> Option<&str> {
     match request {
         Request::Range(range) => Some(&range.key),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_workload_asks_is_counted_as_its_own() {
+    fn operations_are_attributed_to_their_workload() {
         for kind in Kind::SOUND {
             let plan = Plan {
                 seed: 1,
@@ -157,14 +157,14 @@ mod tests {
                 is_told: false,
             };
             let history = judged(&plan).unwrap().history;
-            // The run has silenced panics; this test's own are to be read.
+            // The run silenced the panic hook. Restore it so that this test's failures are printed.
             drop(std::panic::take_hook());
             let (all, tallies) = (total(&history), by_workload(&history));
             let own: u64 = tallies.values().map(|tally| tally.operations).sum();
             assert!(own > 50, "{kind:?}: {tallies:?}");
-            // The rest is what the end of every run asks, and leases of processes that did not come to more.
+            // The rest are the final requests of the run, and lease requests of processes that never used a key.
             assert!(own * 10 > all.operations * 6, "{kind:?}: {all:?}: {tallies:?}");
-            // An admin's first requests, before its first compaction, look like those of another.
+            // Until its first compaction, an admin process looks like a `KvMix` process.
             let is_own = |name: &String| *name == format!("{kind:?}") || (kind == Kind::Admin && name == "KvMix");
             assert!(tallies.contains_key(&format!("{kind:?}")), "{kind:?}: {tallies:?}");
             assert!(tallies.keys().all(is_own), "{kind:?}: {tallies:?}");

@@ -1,14 +1,16 @@
-//! The canonical log: what happened, in the only order, as every member's watch from revision 1 tells it.
+//! Builds the canonical log: the events of every revision, as reported by a full watch on each member.
 //!
 //! ```text
 //!   member 0   2:put a   3:put b   4:del a
 //!   member 1   2:put a   3:put b   4:del a   5:put c        -> 2 3 4 5, all agree
 //!   member 2   2:put a   3:put X                            -> "members disagree" at 3
 //! ```
-//! A watcher may come back after a broken stream; whoever was cut off by a compaction leaves a hole that the
-//! others fill. Where members disagree most of them are believed, so that the rest can still be judged.
-//! Not here: whether a single watch kept its promises (`watch`), and whether anybody asked for these changes
-//! (`revision`).
+//!
+//! A full watch covers all keys from revision 1, and may resume after a broken stream. If a compaction cancels one, the
+//! other watches fill the gap. Where members disagree, the most frequently reported version is used so that the rest of
+//! the history can still be checked.
+//!
+//! `watch` checks the guarantees of individual watches, and `revision` checks that a request explains each change.
 
 use super::Anomaly;
 use crate::expectations::Expectations;
@@ -18,16 +20,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const CHECKER: &str = "canonical";
 
-/// Every revision's events, and every state between them.
+/// The events of every revision, and the state after each.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// Revision 2 first.
+    /// Events per revision, starting at revision 2.
     revisions: Vec<Vec<Event>>,
     timeline: Timeline,
 }
 
 impl Log {
-    /// Of known revisions, from 2 on.
+    /// Creates a log from the events of each revision, starting at revision 2.
     pub fn new(revisions: Vec<Vec<Event>>) -> Log {
         let mut timeline = Timeline::default();
         for events in &revisions {
@@ -36,12 +38,12 @@ impl Log {
         Log { revisions, timeline }
     }
 
-    /// The newest revision; 1 when nothing was ever written.
+    /// Returns the latest revision, which is 1 if nothing was written.
     pub fn last(&self) -> i64 {
         self.timeline.revision()
     }
 
-    /// What `revision` changed, in order; nothing for what is outside of the log.
+    /// Returns the events of `revision` in order, or an empty slice if it is outside the log.
     pub fn events(&self, revision: i64) -> &[Event] {
         usize::try_from(revision - 2)
             .ok()
@@ -49,7 +51,7 @@ impl Log {
             .map_or(&[], Vec::as_slice)
     }
 
-    /// All revisions with their events, from `revision` on.
+    /// Iterates over the revisions and their events, starting at `revision`.
     pub fn from(&self, revision: i64) -> impl Iterator<Item = (i64, &[Event])> {
         (revision.max(2)..=self.last()).map(|revision| (revision, self.events(revision)))
     }
@@ -59,46 +61,47 @@ impl Log {
     }
 }
 
-/// Whether this watch sees everything that ever happens.
+/// Returns whether the watch covers all keys and has no filters.
 pub fn is_full(request: &WatchRequest) -> bool {
     let everything = matches!(request.key.as_str(), "" | "\0") && request.range_end == "\0";
     everything && !request.no_put && !request.no_delete
 }
 
-/// The log that the full watches agree on, and what they do not agree on.
+/// Builds the log from the full watches, and reports disagreements, gaps and impossible changes.
 pub fn read(history: &[Record], expectations: &Expectations) -> (Log, Vec<Anomaly>) {
     let mut anomalies = Vec::new();
-    let mut witnesses = Witnesses::default();
-    for (place, record) in history.iter().enumerate() {
+    let mut watches = FullWatches::default();
+    for (index, record) in history.iter().enumerate() {
         if let Record::Watch(watch) = record {
-            witnesses.hear(place, watch);
+            watches.observe(index, watch);
         }
     }
     for member in 0..expectations.members {
-        if !witnesses.members.contains(&member) {
-            let text = format!("no watch of everything from revision 1 on member {member}: the run proves nothing");
-            anomalies.push(Anomaly::new(CHECKER, "no witness", text, &[]));
+        if !watches.members.contains(&member) {
+            let text =
+                format!("member {member} has no watch of all keys from revision 1, so the run cannot be checked");
+            anomalies.push(Anomaly::new(CHECKER, "no full watch", text, &[]));
         }
     }
     let mut log = Log::default();
-    let last = witnesses.heard.keys().next_back().copied().unwrap_or(1);
+    let last = watches.by_revision.keys().next_back().copied().unwrap_or(1);
     for revision in 2..=last {
-        let Some(versions) = witnesses.heard.get(&revision) else {
-            let text = format!("nobody has heard of revision {revision}, but of {last}");
+        let Some(versions) = watches.by_revision.get(&revision) else {
+            let text = format!("no watch reported revision {revision}, although the log reaches {last}");
             anomalies.push(Anomaly::new(CHECKER, "gap in the log", text, &[]));
             log.push(&[]);
             continue;
         };
-        let told = versions.iter().rev().max_by_key(|told| told.places.len());
-        let told = told.map_or(&[][..], |told| &told.events);
+        let reported = versions.iter().rev().max_by_key(|reported| reported.indexes.len());
+        let reported = reported.map_or(&[][..], |reported| &reported.events);
         if versions.len() > 1 {
             anomalies.push(disagreement(revision, versions));
         }
-        if let Some(wrong) = first_inconsistency(log.at(revision - 1), revision, told) {
-            let places: Vec<_> = versions.iter().flat_map(|told| told.places.clone()).collect();
-            anomalies.push(Anomaly::new(CHECKER, "impossible change", wrong, &places));
+        if let Some(wrong) = first_inconsistency(log.at(revision - 1), revision, reported) {
+            let indexes: Vec<_> = versions.iter().flat_map(|reported| reported.indexes.clone()).collect();
+            anomalies.push(Anomaly::new(CHECKER, "impossible change", wrong, &indexes));
         }
-        log.push(told);
+        log.push(reported);
     }
     (log, anomalies)
 }
@@ -110,36 +113,36 @@ impl Log {
     }
 }
 
-/// One account of a revision and where it is told.
-struct Told {
+/// One version of a revision's events, with the history indexes of the responses that reported it.
+struct Reported {
     events: Vec<Event>,
-    places: Vec<usize>,
+    indexes: Vec<usize>,
 }
 
 #[derive(Default)]
-struct Witnesses {
-    /// By watcher: whether it is a full one, and fragments that wait for their end.
+struct FullWatches {
+    /// Watch state by watcher number.
     sessions: BTreeMap<u32, Session>,
     members: BTreeSet<u32>,
-    heard: BTreeMap<i64, Vec<Told>>,
+    by_revision: BTreeMap<i64, Vec<Reported>>,
 }
 
 #[derive(Default)]
 struct Session {
-    /// It asked for everything from the beginning, and each time it came back, for everything.
+    /// Whether the watcher started at the first revision and every request since, including resumes, was a full watch.
     is_full: bool,
     pending: Vec<Event>,
 }
 
-impl Witnesses {
-    fn hear(&mut self, place: usize, watch: &Watch) {
+impl FullWatches {
+    fn observe(&mut self, index: usize, watch: &Watch) {
         match &watch.step {
             WatchStep::Asked(request) => {
-                let comes_back = self.sessions.contains_key(&watch.watcher);
+                let is_resumed = self.sessions.contains_key(&watch.watcher);
                 let from_the_beginning = (1..=2).contains(&request.start_revision);
                 let session = self.sessions.entry(watch.watcher).or_default();
                 session.pending.clear();
-                session.is_full = is_full(request) && (from_the_beginning || (comes_back && session.is_full));
+                session.is_full = is_full(request) && (from_the_beginning || (is_resumed && session.is_full));
                 if session.is_full && from_the_beginning {
                     self.members.insert(watch.member);
                 }
@@ -151,7 +154,7 @@ impl Witnesses {
                 session.pending.extend(events.iter().cloned());
                 if !fragment {
                     let whole = std::mem::take(&mut session.pending);
-                    self.note(place, &whole);
+                    self.note(index, &whole);
                 }
             }
             WatchStep::Lost | WatchStep::Canceled { .. } => {
@@ -163,23 +166,23 @@ impl Witnesses {
         }
     }
 
-    /// Takes note of a whole response: one account for each of its revisions.
-    fn note(&mut self, place: usize, events: &[Event]) {
+    /// Records a complete response, as one report per revision.
+    fn note(&mut self, index: usize, events: &[Event]) {
         for events in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
             let events: Vec<_> = events.iter().map(without_prev).collect();
-            let versions = self.heard.entry(events[0].kv.mod_revision).or_default();
-            match versions.iter_mut().find(|told| told.events == events) {
-                Some(told) => told.places.push(place),
-                None => versions.push(Told {
+            let versions = self.by_revision.entry(events[0].kv.mod_revision).or_default();
+            match versions.iter_mut().find(|reported| reported.events == events) {
+                Some(reported) => reported.indexes.push(index),
+                None => versions.push(Reported {
                     events,
-                    places: vec![place],
+                    indexes: vec![index],
                 }),
             }
         }
     }
 }
 
-/// Whether prev_kv is told depends on who asked.
+/// Strips `prev_kv`, whose presence depends on the watch request.
 fn without_prev(event: &Event) -> Event {
     Event {
         prev_kv: None,
@@ -187,43 +190,43 @@ fn without_prev(event: &Event) -> Event {
     }
 }
 
-fn disagreement(revision: i64, versions: &[Told]) -> Anomaly {
+fn disagreement(revision: i64, versions: &[Reported]) -> Anomaly {
     let accounts: Vec<_> = versions
         .iter()
-        .map(|told| format!("{} times {}", told.places.len(), describe(&told.events)))
+        .map(|reported| format!("{} times {}", reported.indexes.len(), describe(&reported.events)))
         .collect();
-    let places: Vec<_> = versions
+    let indexes: Vec<_> = versions
         .iter()
-        .filter_map(|told| told.places.first().copied())
+        .filter_map(|reported| reported.indexes.first().copied())
         .collect();
-    let text = format!("revision {revision} is told as {}", accounts.join(" and as "));
-    Anomaly::new(CHECKER, "members disagree", text, &places)
+    let text = format!("revision {revision} is reported as {}", accounts.join(" and as "));
+    Anomaly::new(CHECKER, "members disagree", text, &indexes)
 }
 
-/// More events than this are counted, not told: one response may hold a thousand.
+/// Maximum number of events listed in a description. The rest are only counted: a response may hold 1,000.
 const DESCRIBED_MAX: usize = 20;
 
-/// For people: `put a=1, delete b`.
+/// Formats events as `put a=1, delete b`.
 pub fn describe(events: &[Event]) -> String {
-    let told = events.iter().take(DESCRIBED_MAX).map(|Event { is_delete, kv, .. }| {
+    let reported = events.iter().take(DESCRIBED_MAX).map(|Event { is_delete, kv, .. }| {
         if *is_delete {
             format!("delete {}", kv.key)
         } else {
             format!("put {}={}", kv.key, kv.value)
         }
     });
-    let mut told: Vec<_> = told.collect();
-    if let Some(untold @ 1..) = events.len().checked_sub(DESCRIBED_MAX) {
-        told.push(format!("and {untold} more"));
+    let mut reported: Vec<_> = reported.collect();
+    if let Some(omitted @ 1..) = events.len().checked_sub(DESCRIBED_MAX) {
+        reported.push(format!("and {omitted} more"));
     }
-    if told.is_empty() {
+    if reported.is_empty() {
         "nothing".to_owned()
     } else {
-        told.join(", ")
+        reported.join(", ")
     }
 }
 
-/// What is wrong with `events` as the step from `before` to `revision`.
+/// Describes the first event that is not a valid change from the state `before` to `revision`.
 fn first_inconsistency(before: Snapshot<'_>, revision: i64, events: &[Event]) -> Option<String> {
     let mut seen = BTreeSet::new();
     for event in events {

@@ -1,27 +1,28 @@
-//! Which revisions may have been compacted, and which certainly were, at any time.
+//! Tracks which revisions may have been compacted, and which certainly were, at any point in time.
 //!
 //! ```text
-//!   compact 5   |------|           may have been done from here: |      certainly from here:        |
+//!   compact 5   |------|      possibly applied from the call on, certainly applied from the return on
 //! ```
-//! A compaction leaves no trace in the log; only whoever asked for it knows. Not here: what it makes illegal.
+//!
+//! Compactions do not appear in the canonical log, so they are derived from the requests in the history.
 
-use super::revision::{Placed, operations};
+use super::revision::{Indexed, operations};
 use crate::history::{Outcome, Record, Request};
 
 pub struct Compactions<'a> {
-    all: Vec<(i64, Placed<'a>)>,
-    /// Of acknowledged ones: (returned, highest so far, place), by time.
+    all: Vec<(i64, Indexed<'a>)>,
+    /// Acknowledged compactions as (return time, highest revision so far, history index), sorted by time.
     done: Vec<(u64, i64, usize)>,
-    /// Of those that may have happened: (invoked, highest so far), by time.
+    /// Compactions that may have been applied as (call time, highest revision so far), sorted by time.
     begun: Vec<(u64, i64)>,
 }
 
 impl<'a> Compactions<'a> {
     pub fn of(history: &'a [Record]) -> Compactions<'a> {
         let all: Vec<_> = operations(history)
-            .filter_map(|placed| match &placed.1.request {
-                Request::Compact { revision } if !matches!(placed.1.outcome, Outcome::Failed(_)) => {
-                    Some((*revision, placed))
+            .filter_map(|indexed| match &indexed.1.request {
+                Request::Compact { revision } if !matches!(indexed.1.outcome, Outcome::Failed(_)) => {
+                    Some((*revision, indexed))
                 }
                 _ => None,
             })
@@ -30,7 +31,7 @@ impl<'a> Compactions<'a> {
             .iter()
             .filter(|(_, (_, operation))| matches!(operation.outcome, Outcome::Ok(_)));
         let mut done: Vec<_> = acknowledged
-            .map(|(revision, (place, operation))| (operation.returned, *revision, *place))
+            .map(|(revision, (index, operation))| (operation.returned, *revision, *index))
             .collect();
         done.sort_unstable();
         for at in 1..done.len() {
@@ -49,24 +50,24 @@ impl<'a> Compactions<'a> {
         Compactions { all, done, begun }
     }
 
-    /// The highest compaction that was certainly done before `time`, and its place.
+    /// Returns the revision and history index of the highest compaction acknowledged before `time`.
     pub fn done_before(&self, time: u64) -> Option<(i64, usize)> {
         let count = self.done.partition_point(|(returned, ..)| *returned < time);
         self.done[..count]
             .last()
-            .map(|(_, revision, place)| (*revision, *place))
+            .map(|(_, revision, index)| (*revision, *index))
     }
 
-    /// The highest compaction that may have been done by `time`.
+    /// Returns the highest revision that may have been compacted by `time`.
     pub fn begun_by(&self, time: u64) -> i64 {
         let count = self.begun.partition_point(|(invoked, _)| *invoked <= time);
         self.begun[..count].last().map_or(0, |(_, revision)| *revision)
     }
 
-    /// Whether another compaction may have been there before `operation`, a compaction of `revision`.
-    pub fn excuses(&self, revision: i64, (place, operation): Placed<'_>) -> bool {
-        self.all.iter().any(|(other, (other_place, other_operation))| {
-            *other >= revision && *other_place != place && other_operation.invoked <= operation.returned
+    /// Returns whether another compaction at or above `revision` may have been applied before `operation`.
+    pub fn excuses(&self, revision: i64, (index, operation): Indexed<'_>) -> bool {
+        self.all.iter().any(|(other, (other_index, other_operation))| {
+            *other >= revision && *other_index != index && other_operation.invoked <= operation.returned
         })
     }
 }

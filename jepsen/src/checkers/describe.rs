@@ -1,6 +1,4 @@
-//! Records in one line each, as a person would say them: `put a=1 -> 7`.
-//!
-//! For the texts of anomalies and the drawings of counter-examples. Nothing here decides anything.
+//! Formats history records as one line each, for anomaly messages and counter-example timelines.
 
 use super::canonical::describe as describe_events;
 use crate::history::{
@@ -8,7 +6,7 @@ use crate::history::{
     Txn, Watch, WatchStep,
 };
 
-/// `process 3: put a=1 -> revision 7`.
+/// Formats a record, for example `process 3: put a=1 -> revision 7`.
 pub fn record(record: &Record) -> String {
     match record {
         Record::Operation(operation) => {
@@ -21,7 +19,7 @@ pub fn record(record: &Record) -> String {
     }
 }
 
-/// `put a=1 -> revision 7`.
+/// Formats an operation, for example `put a=1 -> revision 7`.
 pub fn operation(operation: &Operation) -> String {
     let outcome = match &operation.outcome {
         Outcome::Ok(reply) => self::reply(reply),
@@ -139,7 +137,7 @@ fn reply(reply: &Reply) -> String {
     }
 }
 
-/// `a=1@7`.
+/// Formats a key-value with its mod revision, for example `a=1@7`.
 pub fn kv(kv: &KeyValue) -> String {
     format!("{}={}@{}", kv.key, kv.value, kv.mod_revision)
 }
@@ -175,7 +173,7 @@ pub fn watch(watch: &Watch) -> String {
     }
 }
 
-/// `12.000 ms`.
+/// Formats a time, for example `12.000 ms`.
 pub fn time(nanoseconds: u64) -> String {
     if nanoseconds == NEVER {
         return "never".to_owned();

@@ -1,6 +1,6 @@
-//! What members hold when all is quiet: the same revision, the same compaction, the same hash, the whole log.
+//! Checks that all members end a run with the same revision, compact revision and hash, at the end of the log.
 //!
-//! Not here: whether that is what clients were told (`revision`).
+//! `revision` checks that the log matches the responses that clients received.
 
 use super::Anomaly;
 use super::canonical::Log;
@@ -13,14 +13,14 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<
     let finals: Vec<(usize, &Final)> = history
         .iter()
         .enumerate()
-        .filter_map(|(place, record)| match record {
-            Record::Final(last) => Some((place, last)),
+        .filter_map(|(index, record)| match record {
+            Record::Final(last) => Some((index, last)),
             _ => None,
         })
         .collect();
     let mut anomalies = Vec::new();
     for pair in finals.windows(2) {
-        let ((a_place, a), (b_place, b)) = (pair[0], pair[1]);
+        let ((a_index, a), (b_index, b)) = (pair[0], pair[1]);
         let what_differs = [
             ("revision", a.revision != b.revision),
             ("compact revision", a.compact_revision != b.compact_revision),
@@ -28,10 +28,10 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<
         ];
         for (what, _) in what_differs.iter().filter(|(_, differs)| *differs) {
             let text = format!("members differ in their {what}: {a:?}, {b:?}");
-            anomalies.push(Anomaly::new(CHECKER, "diverged members", text, &[a_place, b_place]));
+            anomalies.push(Anomaly::new(CHECKER, "diverged members", text, &[a_index, b_index]));
         }
     }
-    for (place, last) in finals.iter().filter(|_| expectations.drained) {
+    for (index, last) in finals.iter().filter(|_| expectations.drained) {
         if last.revision != log.last() {
             let text = format!(
                 "member {} ends at revision {}, the log at {}",
@@ -39,7 +39,7 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<
                 last.revision,
                 log.last()
             );
-            anomalies.push(Anomaly::new(CHECKER, "members and watches differ", text, &[*place]));
+            anomalies.push(Anomaly::new(CHECKER, "members and watches differ", text, &[*index]));
         }
     }
     anomalies

@@ -1,18 +1,21 @@
-//! Leases: nothing on one ends before its time, and nothing comes back after its end.
+//! The lease checker: a lease must not expire early, and must not come back after it has ended.
 //!
 //! ```text
-//!   grant 5 s  |--|                                       alive from the return, for 5 s from the call at least
-//!   keep alive         |--|                               and 5 s from this call
-//!   end (the log deletes its keys)          seen: |       must not be seen before that is over
+//!   grant 5 s  |--|                                       alive from the return until at least 5 s after the call
+//!   keep alive         |--|                               alive until at least 5 s after this call
+//!   end (the log deletes its keys)          seen: |       must not be observed before that time
 //!   keep alive -> ttl 5                        |--|       called after the end was seen: a dead lease was renewed
 //! ```
-//! A success moves the end by its ttl from some point after its call; an end has happened by the time anybody saw
-//! it. So whatever these two contradict is wrong, however clocks run (up to `lease_early_ms`). An id that was
-//! granted more than once has several lives that times cannot tell apart: of those only the log is judged.
-//! Not here: which keys a revocation deletes (`revision`), and locks (`promises`).
+//!
+//! A successful grant or keep-alive restarts the TTL at some point after its call. A lease has ended by the time any
+//! client observes the end. A history that contradicts these two facts is wrong regardless of clocks, within a
+//! tolerance of `lease_early_ms`. If an ID was granted more than once, timing cannot distinguish the grants, so only
+//! the log is checked for it.
+//!
+//! `revision` checks which keys a revocation deletes, and `promises` checks locks.
 
 use super::canonical::Log;
-use super::revision::{Claims, Floors, Placed, is_linearizable, lease_of_end, operations};
+use super::revision::{Claims, Floors, Indexed, is_linearizable, lease_of_end, operations};
 use super::{Anomaly, describe};
 use crate::expectations::Expectations;
 use crate::history::{Operation, Outcome, Record, Reply, Request};
@@ -23,18 +26,18 @@ const CHECKER: &str = "lease";
 const NANOSECONDS_PER_S: u64 = 1_000_000_000;
 const NANOSECONDS_PER_MS: u64 = 1_000_000;
 
-/// What is known of one id.
+/// Everything that the history says about one lease ID.
 #[derive(Default)]
 struct Lease<'a> {
-    /// Acknowledged or unknown.
-    grants: Vec<Placed<'a>>,
-    /// Successes: (place, called, returned, for how long), the grant among them.
+    /// Grants that were acknowledged or have an unknown outcome.
+    grants: Vec<Indexed<'a>>,
+    /// The successful grant and keep-alives, as (history index, call time, return time, TTL).
     renewals: Vec<(usize, u64, u64, u64)>,
-    /// Somebody asked to renew and never heard.
+    /// Whether any keep-alive has an unknown outcome.
     has_unknown_renewal: bool,
-    /// Revocations that may have happened.
-    revokes: Vec<Placed<'a>>,
-    /// Revisions that ended it, when that was first seen, and who revoked it, if somebody did.
+    /// Revocations that were acknowledged or have an unknown outcome.
+    revokes: Vec<Indexed<'a>>,
+    /// Ends of the lease, as (revision, time first observed, history index of the revocation if there is one).
     ends: Vec<(i64, u64, Option<usize>)>,
     granted_ttl_s: i64,
 }
@@ -43,7 +46,7 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
     let early = expectations.lease_early_ms * NANOSECONDS_PER_MS;
     let mut leases = leases_of(history, log, claims);
     let late = expectations.lease_late_ms.map(|late| late * NANOSECONDS_PER_MS);
-    let (sights, attachments) = (Sights::of(history), attachments(log));
+    let (observations, attachments) = (Observations::of(history), attachments(log));
     let mut anomalies = Vec::new();
     for (id, lease) in &mut leases {
         lease.renewals.sort_unstable_by_key(|(_, called, ..)| *called);
@@ -51,26 +54,26 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
             anomalies.extend(lease.ended_early(*id, early));
             anomalies.extend(lease.renewed_after_its_end(*id, history));
             let attached = attachments.get(id).map_or(&[][..], Vec::as_slice);
-            anomalies.extend(late.and_then(|late| lease.outlived(*id, late, &sights, attached)));
+            anomalies.extend(late.and_then(|late| lease.outlived(*id, late, &observations, attached)));
         }
     }
-    for (place, operation) in operations(history) {
-        let found = answer(operation, &leases, early);
+    for (index, operation) in operations(history) {
+        let found = check_response(operation, &leases, early);
         let text = || format!("process {}: {}", operation.process, describe::operation(operation));
-        anomalies.extend(found.map(|name| anomaly(name, text(), &[place])));
+        anomalies.extend(found.map(|name| anomaly(name, text(), &[index])));
     }
     anomalies.extend(attached(log, claims, &leases, expectations.closed));
     anomalies
 }
 
-fn anomaly(name: &str, text: String, places: &[usize]) -> Anomaly {
-    Anomaly::new(CHECKER, name, text, places)
+fn anomaly(name: &str, text: String, indexes: &[usize]) -> Anomaly {
+    Anomaly::new(CHECKER, name, text, indexes)
 }
 
 fn leases_of<'a>(history: &'a [Record], log: &Log, claims: &Claims) -> BTreeMap<i64, Lease<'a>> {
     let floors = Floors::of(history);
     let mut leases: BTreeMap<i64, Lease<'a>> = BTreeMap::new();
-    for (place, operation) in operations(history) {
+    for (index, operation) in operations(history) {
         if matches!(operation.outcome, Outcome::Failed(_)) {
             continue;
         }
@@ -78,27 +81,27 @@ fn leases_of<'a>(history: &'a [Record], log: &Log, claims: &Claims) -> BTreeMap<
         match (&operation.request, &operation.outcome) {
             (Request::LeaseGrant { id, .. }, outcome) => {
                 let lease = leases.entry(*id).or_default();
-                lease.grants.push((place, operation));
+                lease.grants.push((index, operation));
                 if let Outcome::Ok(Reply::LeaseGrant { ttl_s, .. }) = outcome {
                     lease.granted_ttl_s = *ttl_s;
-                    lease.renewals.push((place, called, returned, nanoseconds(*ttl_s)));
+                    lease.renewals.push((index, called, returned, nanoseconds(*ttl_s)));
                 }
             }
             (Request::LeaseKeepAlive { id }, Outcome::Ok(Reply::LeaseKeepAlive { ttl_s, .. })) if *ttl_s > 0 => {
                 let lease = leases.entry(*id).or_default();
-                lease.renewals.push((place, called, returned, nanoseconds(*ttl_s)));
+                lease.renewals.push((index, called, returned, nanoseconds(*ttl_s)));
             }
             (Request::LeaseKeepAlive { id }, Outcome::Unknown(_)) => {
                 leases.entry(*id).or_default().has_unknown_renewal = true;
             }
-            (Request::LeaseRevoke { id }, _) => leases.entry(*id).or_default().revokes.push((place, operation)),
+            (Request::LeaseRevoke { id }, _) => leases.entry(*id).or_default().revokes.push((index, operation)),
             _ => {}
         }
     }
     for (revision, events) in log.from(2) {
         let claimed_by = claims.place_of(revision);
-        let is_revoke = |place: usize| matches!(&history[place], Record::Operation(operation) if matches!(operation.request, Request::LeaseRevoke { .. }));
-        // Whoever deletes all keys of a lease by name has not ended it.
+        let is_revoke = |index: usize| matches!(&history[index], Record::Operation(operation) if matches!(operation.request, Request::LeaseRevoke { .. }));
+        // An explicit delete of all its keys does not end a lease.
         if claimed_by.is_none_or(is_revoke)
             && let Some(id) = lease_of_end(log.at(revision - 1), events)
         {
@@ -114,7 +117,7 @@ fn nanoseconds(seconds: i64) -> u64 {
 }
 
 impl Lease<'_> {
-    /// Whether a revocation may have been at work by `time`.
+    /// Returns whether a revocation may have been applied by `time`.
     fn may_be_revoked_by(&self, time: u64) -> bool {
         self.revokes.iter().any(|(_, revoke)| revoke.invoked <= time)
     }
@@ -124,40 +127,47 @@ impl Lease<'_> {
             .ends
             .iter()
             .find(|(_, seen, claimed_by)| claimed_by.is_none() && !self.may_be_revoked_by(*seen))?;
-        let (place, called, ..) = self.renewals.iter().find(|(_, called, _, ttl)| {
+        let (index, called, ..) = self.renewals.iter().find(|(_, called, _, ttl)| {
             let until = called.saturating_add(*ttl);
             *called < *seen && seen.saturating_add(early) < until
         })?;
         let text = format!(
-            "lease {id} was over by {} (revision {revision}), but granted or renewed by a call at {}",
+            "lease {id} had ended by {} (revision {revision}), but granted or renewed by a call at {}",
             describe::time(*seen),
             describe::time(*called)
         );
-        Some(anomaly("lease expired early", text, &[*place]))
+        Some(anomaly("lease expired early", text, &[*index]))
     }
 
-    /// When it was certainly over, and the place that shows it.
-    fn over_at(&self) -> Option<(u64, usize)> {
-        let by_log = self.ends.iter().map(|(_, seen, place)| (*seen, place.unwrap_or(0)));
+    /// Returns the earliest time at which the lease had certainly ended, and the index of the record that shows it.
+    fn ended_at(&self) -> Option<(u64, usize)> {
+        let by_log = self.ends.iter().map(|(_, seen, index)| (*seen, index.unwrap_or(0)));
         let acknowledged = self
             .revokes
             .iter()
             .filter(|(_, revoke)| matches!(revoke.outcome, Outcome::Ok(_)));
         by_log
-            .chain(acknowledged.map(|(place, revoke)| (revoke.returned, *place)))
+            .chain(acknowledged.map(|(index, revoke)| (revoke.returned, *index)))
             .min()
     }
 
     fn renewed_after_its_end(&self, id: i64, history: &[Record]) -> Option<Anomaly> {
-        let (over, shown_by) = self.over_at()?;
-        let (place, ..) = self.renewals.iter().find(|(_, called, ..)| *called > over)?;
-        let record = describe::record(&history[*place]);
-        let text = format!("lease {id} was over by {}: {record}", describe::time(over));
-        Some(anomaly("dead lease renewed", text, &[shown_by, *place]))
+        let (over, shown_by) = self.ended_at()?;
+        let (index, ..) = self.renewals.iter().find(|(_, called, ..)| *called > over)?;
+        let record = describe::record(&history[*index]);
+        let text = format!("lease {id} had ended by {}: {record}", describe::time(over));
+        Some(anomaly("dead lease renewed", text, &[shown_by, *index]))
     }
 
-    /// Keys that are still read when the lease must be long gone. `attached` is how many it has, by revision.
-    fn outlived(&self, id: i64, late: u64, sights: &Sights<'_>, attached: &[(i64, usize)]) -> Option<Anomaly> {
+    /// Reports keys that still exist more than `late` after the lease should have expired. `attached` is the lease's
+    /// key count by revision.
+    fn outlived(
+        &self,
+        id: i64,
+        late: u64,
+        observations: &Observations<'_>,
+        attached: &[(i64, usize)],
+    ) -> Option<Anomaly> {
         let ends = self
             .renewals
             .iter()
@@ -171,19 +181,19 @@ impl Lease<'_> {
             attached[..after].last().map_or(0, |(_, count)| *count)
         };
         let gone_since = attached.last().filter(|(_, count)| *count == 0);
-        let (place, operation, _) = sights
+        let (index, operation, _) = observations
             .after(deadline, gone_since.map(|(since, _)| *since))
             .find(|(.., revision)| count_at(*revision) > 0)?;
         let text = format!(
-            "lease {id} should have been over by {}, but has keys for {}",
+            "lease {id} should have expired by {}, but has keys for {}",
             describe::time(deadline),
             describe::operation(operation)
         );
-        Some(anomaly("lease outlived its time", text, &[*place]))
+        Some(anomaly("lease outlived its TTL", text, &[*index]))
     }
 
-    /// Until when the last of those that were over before `time` has it live. They are in the order of their
-    /// calls, and all for the same time.
+    /// Returns the earliest expiry allowed by the last renewal that returned before `time`. Requires that renewals are
+    /// sorted by call time and have the same TTL.
     fn last_renewal_before(&self, time: u64) -> Option<u64> {
         let called = self.renewals.partition_point(|(_, called, ..)| *called < time);
         let mut earlier = self.renewals[..called].iter().rev();
@@ -191,7 +201,7 @@ impl Lease<'_> {
         last.map(|(_, called, _, ttl)| called.saturating_add(*ttl))
     }
 
-    /// Whether it lives during all of `operation`: renewed before, not over before its end, and not revoked.
+    /// Returns whether the lease must be alive throughout `operation`: renewed before it, unexpired and not revoked.
     fn lives_during(&self, operation: &Operation, early: u64) -> bool {
         self.grants.len() == 1
             && !self.may_be_revoked_by(operation.returned)
@@ -201,18 +211,18 @@ impl Lease<'_> {
     }
 }
 
-/// Linearizable operations by their calls: which state each has seen.
-struct Sights<'a> {
+/// Linearizable operations sorted by call time, each with the revision that it observed.
+struct Observations<'a> {
     by_call: Vec<(usize, &'a Operation, i64)>,
-    /// The lowest revision that any from there on has seen.
+    /// For each position in `by_call`, the lowest revision observed at or after it.
     lowest: Vec<i64>,
 }
 
-impl<'a> Sights<'a> {
-    fn of(history: &'a [Record]) -> Sights<'a> {
+impl<'a> Observations<'a> {
+    fn of(history: &'a [Record]) -> Observations<'a> {
         let seen = operations(history).filter(|(_, operation)| is_linearizable(&operation.request));
-        let seen = seen.filter_map(|(place, operation)| match &operation.outcome {
-            Outcome::Ok(reply) => Some((place, operation, revision_of(reply)?)),
+        let seen = seen.filter_map(|(index, operation)| match &operation.outcome {
+            Outcome::Ok(reply) => Some((index, operation, revision_of(reply)?)),
             _ => None,
         });
         let mut by_call: Vec<_> = seen.collect();
@@ -221,10 +231,10 @@ impl<'a> Sights<'a> {
         for at in (1..lowest.len()).rev() {
             lowest[at - 1] = lowest[at - 1].min(lowest[at]);
         }
-        Sights { by_call, lowest }
+        Observations { by_call, lowest }
     }
 
-    /// Those called after `time`; none when all of them have seen `revision` or later.
+    /// Returns the operations called after `time`, or none if all of them observed `revision` or later.
     fn after(&self, time: u64, revision: Option<i64>) -> impl Iterator<Item = &(usize, &'a Operation, i64)> {
         let first = self
             .by_call
@@ -235,7 +245,7 @@ impl<'a> Sights<'a> {
     }
 }
 
-/// By lease, how many keys are attached from which revision on.
+/// Returns, for each lease, its number of attached keys after every change, as (revision, count).
 fn attachments(log: &Log) -> BTreeMap<i64, Vec<(i64, usize)>> {
     let mut attachments: BTreeMap<i64, Vec<(i64, usize)>> = BTreeMap::new();
     let mut count = |lease: i64, revision: i64, is_more: bool| {
@@ -257,8 +267,8 @@ fn attachments(log: &Log) -> BTreeMap<i64, Vec<(i64, usize)>> {
     attachments
 }
 
-/// What is wrong with one answer about leases.
-fn answer(operation: &Operation, leases: &BTreeMap<i64, Lease<'_>>, early: u64) -> Option<&'static str> {
+/// Checks one lease-related response, and returns the name of the anomaly if it is wrong.
+fn check_response(operation: &Operation, leases: &BTreeMap<i64, Lease<'_>>, early: u64) -> Option<&'static str> {
     let lives = |id: &i64| leases.get(id).is_some_and(|lease| lease.lives_during(operation, early));
     let ttl_of = |id: &i64| {
         leases
@@ -268,9 +278,9 @@ fn answer(operation: &Operation, leases: &BTreeMap<i64, Lease<'_>>, early: u64) 
     };
     match (&operation.request, &operation.outcome) {
         (Request::LeaseGrant { ttl_s: asked, .. }, Outcome::Ok(Reply::LeaseGrant { ttl_s, .. })) => {
-            (ttl_s < asked).then_some("granted less than asked")
+            (ttl_s < asked).then_some("granted TTL too short")
         }
-        (Request::LeaseGrant { id, .. }, Outcome::Failed(text)) if Refusal::LeaseExists.is_said_by(text) => {
+        (Request::LeaseGrant { id, .. }, Outcome::Failed(text)) if Refusal::LeaseExists.matches_error(text) => {
             let grants = leases.get(id).map_or(&[][..], |lease| &lease.grants);
             let has_reason = grants.iter().any(|(_, grant)| grant.invoked <= operation.returned);
             (!has_reason).then_some("refused without a reason")
@@ -280,7 +290,7 @@ fn answer(operation: &Operation, leases: &BTreeMap<i64, Lease<'_>>, early: u64) 
                 return lives(id).then_some("live lease reported dead");
             }
             let is_other = ttl_of(id).is_some_and(|granted| granted > 0 && granted != *ttl_s);
-            is_other.then_some("renewed for another time")
+            is_other.then_some("renewed with the wrong TTL")
         }
         (
             Request::LeaseTimeToLive { id },
@@ -292,9 +302,9 @@ fn answer(operation: &Operation, leases: &BTreeMap<i64, Lease<'_>>, early: u64) 
                 return lives(id).then_some("live lease reported dead");
             }
             let is_other = ttl_of(id).is_some_and(|granted| granted > 0 && granted != *granted_ttl_s);
-            (is_other || ttl_s > granted_ttl_s).then_some("renewed for another time")
+            (is_other || ttl_s > granted_ttl_s).then_some("renewed with the wrong TTL")
         }
-        (request, Outcome::Failed(text)) if Refusal::LeaseNotFound.is_said_by(text) => {
+        (request, Outcome::Failed(text)) if Refusal::LeaseNotFound.matches_error(text) => {
             let mut named = BTreeSet::new();
             leases_named(request, &mut named);
             let all_live = !named.is_empty() && named.iter().all(lives);
@@ -321,16 +331,16 @@ fn leases_named(request: &Request, named: &mut BTreeSet<i64>) {
     }
 }
 
-/// Keys are attached to leases that were granted, and never to one that the log has seen end.
+/// Checks that keys are attached only to leases that were granted and have not ended in the log.
 fn attached(log: &Log, claims: &Claims, leases: &BTreeMap<i64, Lease<'_>>, closed: bool) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for (revision, events) in log.from(2) {
         for event in events.iter().filter(|event| !event.is_delete && event.kv.lease != 0) {
-            let places: Vec<_> = claims.place_of(revision).into_iter().collect();
+            let indexes: Vec<_> = claims.place_of(revision).into_iter().collect();
             let Some(lease) = leases.get(&event.kv.lease).filter(|lease| !lease.grants.is_empty()) else {
                 if closed {
                     let text = format!("revision {revision}: {} on {}", event.kv.key, event.kv.lease);
-                    anomalies.push(anomaly("lease that nobody granted", text, &places));
+                    anomalies.push(anomaly("lease never granted", text, &indexes));
                 }
                 continue;
             };
@@ -340,7 +350,7 @@ fn attached(log: &Log, claims: &Claims, leases: &BTreeMap<i64, Lease<'_>>, close
                     "revision {revision} puts {} on lease {}, which revision {end} has ended",
                     event.kv.key, event.kv.lease
                 );
-                anomalies.push(anomaly("write on a dead lease", text, &places));
+                anomalies.push(anomaly("write on a dead lease", text, &indexes));
             }
         }
     }

@@ -1,21 +1,23 @@
-//! The judges. Each is a pure function from a history to what is wrong with it.
+//! The checkers. Each is a pure function from a history to a list of anomalies.
 //!
 //! ```text
-//!   canonical      every member's watch from revision 1 -> the one log they must agree on
-//!   revision       every operation against that log: complete, and O(n log n)
-//!   watch          every watch against that log
-//!   lease          every lease against time and that log
-//!   linearizable   a search that looks at no revision: the second opinion
-//!   cycles         dependencies between transactions, anomalies named as by Adya
-//!   promises       what single workloads promise: bank, set, payments, lock
+//!   canonical      builds one log from every member's watch, and checks that the members agree
+//!   revision       checks every operation against that log: complete, and O(n log n)
+//!   watch          checks every watch against that log
+//!   lease          checks every lease against real time and that log
+//!   linearizable   searches for a linearization without trusting revisions, as a cross-check
+//!   cycles         finds dependency cycles between transactions, with Adya's anomaly names
+//!   promises       checks workload invariants: bank, set, payments, lock
 //! ```
-//! Both worlds end with one call:
+//!
+//! Both the simulator and the process backend finish a run with one call:
 //! ```
 //! # use jepsen::{checkers::check_all, expectations::Expectations};
 //! let anomalies = check_all(&[], &Expectations { members: 0, ..Expectations::default() });
 //! assert!(anomalies.is_empty());
 //! ```
-//! Not here: how histories come about (`world/`), how an anomaly is shrunk and drawn (`report/`).
+//!
+//! `world` records the histories, and `report` shrinks and draws anomalies.
 
 pub mod canonical;
 mod compactions;
@@ -32,16 +34,16 @@ use crate::expectations::Expectations;
 use crate::history::Record;
 use serde::{Deserialize, Serialize};
 
-/// One thing that no correct etcd does.
+/// Behaviour that a correct etcd never shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anomaly {
-    /// The module that found it.
+    /// Name of the checker that found it.
     pub checker: String,
-    /// What it is called; the same kind of break has the same name in every history.
+    /// The kind of anomaly. The same kind has the same name in every history.
     pub name: String,
-    /// What was expected and what was found, for people.
+    /// Human-readable description of what was expected and what was found.
     pub text: String,
-    /// Places in the history of the records that show it.
+    /// History indexes of the records that show it.
     pub operations: Vec<usize>,
 }
 
@@ -56,7 +58,7 @@ impl Anomaly {
     }
 }
 
-/// Everything that is wrong with a history, by every checker that applies to it.
+/// Runs every applicable checker and returns all anomalies.
 pub fn check_all(history: &[Record], expectations: &Expectations) -> Vec<Anomaly> {
     let (log, mut anomalies) = canonical::read(history, expectations);
     let (claims, wrong) = revision::check(history, &log, expectations);
@@ -72,11 +74,11 @@ pub fn check_all(history: &[Record], expectations: &Expectations) -> Vec<Anomaly
     anomalies
 }
 
-/// What the history says about itself, or the default.
+/// Returns the expectations recorded in the history, or the default.
 pub fn expectations_of(history: &[Record]) -> Expectations {
-    let said = history.iter().find_map(|record| match record {
+    let recorded = history.iter().find_map(|record| match record {
         Record::Expectations(expectations) => Some(expectations.clone()),
         _ => None,
     });
-    said.unwrap_or_default()
+    recorded.unwrap_or_default()
 }

@@ -1,13 +1,15 @@
-//! The watch checker: ordered, unique, atomic, reliable, resumable, bookmarkable, filtered, with the right prev_kv.
+//! The watch checker. Watches must be ordered, unique, atomic, reliable, resumable, bookmarkable and filtered, and must
+//! report the correct `prev_kv`.
 //!
 //! ```text
-//!   log          2    3    4    5    6          a watch of a prefix from 3 on that matches 3, 5 and 6
-//!   delivered         3         5    6          right: nothing left out, twice, or in another order
-//!   progress 4             ^                    right: all up to 4 was there; nothing up to 4 may come later
+//!   log          2    3    4    5    6          a prefix watch from revision 3 that matches 3, 5 and 6
+//!   delivered         3         5    6          correct: nothing is missing, duplicated or reordered
+//!   progress 4             ^                    correct: all events up to 4 were delivered, and none may follow
 //! ```
-//! Every session of a watcher (from `Asked` to `Lost` or `Canceled`) is compared with the canonical log; one that
-//! resumes begins where it asked to. A response in fragments is joined first.
-//! Not here: whether the log is right (`canonical`, `revision`).
+//!
+//! Each session of a watcher (from `Asked` to `Lost` or `Canceled`) is compared with the canonical log. A resumed
+//! session starts at the revision that it requested. Fragmented responses are reassembled first. `canonical` and
+//! `revision` check the log itself.
 
 use super::canonical::{Log, describe as describe_events};
 use super::compactions::Compactions;
@@ -20,27 +22,27 @@ use std::collections::{BTreeMap, BTreeSet};
 const CHECKER: &str = "watch";
 
 pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<Anomaly> {
-    let world = World {
+    let context = Context {
         log,
         compactions: Compactions::of(history),
         closed: expectations.closed,
     };
     let mut anomalies = Vec::new();
     let mut sessions: BTreeMap<u32, Session<'_>> = BTreeMap::new();
-    for (place, record) in history.iter().enumerate() {
+    for (index, record) in history.iter().enumerate() {
         let Record::Watch(watch) = record else { continue };
         if let WatchStep::Asked(request) = &watch.step {
-            sessions.insert(watch.watcher, Session::new(place, request));
+            sessions.insert(watch.watcher, Session::new(index, request));
             continue;
         }
         let Some(session) = sessions.get_mut(&watch.watcher) else {
-            let text = format!("watcher {} never asked: {}", watch.watcher, describe::watch(watch));
-            anomalies.push(Anomaly::new(CHECKER, "answer without a question", text, &[place]));
+            let text = format!("watcher {} sent no request: {}", watch.watcher, describe::watch(watch));
+            anomalies.push(Anomaly::new(CHECKER, "response without a request", text, &[index]));
             continue;
         };
-        for (name, text) in session.step(watch, &world) {
+        for (name, text) in session.step(watch, &context) {
             let text = format!("watcher {}, {}: {text}", watch.watcher, describe::watch(watch));
-            anomalies.push(Anomaly::new(CHECKER, name, text, &[session.asked, place]));
+            anomalies.push(Anomaly::new(CHECKER, name, text, &[session.request_index, index]));
         }
     }
     if expectations.drained {
@@ -51,34 +53,34 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> Vec<
     anomalies
 }
 
-struct World<'a> {
+struct Context<'a> {
     log: &'a Log,
     compactions: Compactions<'a>,
     closed: bool,
 }
 
-type Broken = Vec<(&'static str, String)>;
+type Violations = Vec<(&'static str, String)>;
 
-/// One stream's life.
+/// The state of one watch, from its request until it is canceled or lost.
 struct Session<'a> {
-    /// Place of the request.
-    asked: usize,
+    /// History index of the request.
+    request_index: usize,
     request: &'a WatchRequest,
     created: bool,
     ended: bool,
-    /// The lowest revision that was not looked at yet.
+    /// The lowest revision that has not been checked yet.
     next: i64,
     bookmark: i64,
     delivered: BTreeSet<i64>,
-    /// Fragments that wait for their last.
+    /// Events of a fragmented response whose last fragment has not arrived.
     pending: Vec<&'a Event>,
     in_fragments: bool,
 }
 
 impl<'a> Session<'a> {
-    fn new(asked: usize, request: &'a WatchRequest) -> Session<'a> {
+    fn new(request_index: usize, request: &'a WatchRequest) -> Session<'a> {
         Session {
-            asked,
+            request_index,
             request,
             created: false,
             ended: false,
@@ -90,62 +92,59 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn step(&mut self, watch: &'a Watch, world: &World<'_>) -> Broken {
-        let mut broken = Broken::new();
+    fn step(&mut self, watch: &'a Watch, context: &Context<'_>) -> Violations {
+        let mut violations = Violations::new();
         let is_loss = matches!(watch.step, WatchStep::Lost);
         if self.ended && !is_loss {
-            broken.push(("answer after the end", String::new()));
-            return broken;
+            violations.push(("response after the end", String::new()));
+            return violations;
         }
         let needs_created = matches!(watch.step, WatchStep::Events { .. } | WatchStep::Progress { .. });
         if needs_created && !self.created {
-            broken.push(("event before created", String::new()));
-            // Judged once for this; the rest as if it had been created where it asked to begin.
+            violations.push(("event before created", String::new()));
+            // Report this once, then continue as if the watch had been created at its start revision.
             self.created = true;
         }
         let continues = matches!(watch.step, WatchStep::Events { .. }) || is_loss;
         if self.in_fragments && !continues {
-            broken.push(("interrupted fragments", String::new()));
+            violations.push(("interrupted fragments", String::new()));
         }
         match &watch.step {
             WatchStep::Asked(_) => {}
-            WatchStep::Created { revision } => self.create(*revision, world.log, &mut broken),
+            WatchStep::Created { revision } => self.create(*revision, context.log, &mut violations),
             WatchStep::Events {
                 revision,
                 events,
                 fragment,
             } => {
                 if *fragment && !self.request.fragment {
-                    broken.push(("fragment not asked for", String::new()));
+                    violations.push(("fragment not requested", String::new()));
                 }
                 self.pending.extend(events);
                 self.in_fragments = *fragment;
                 if !fragment {
                     let whole = std::mem::take(&mut self.pending);
-                    self.response(*revision, &whole, watch.at, world, &mut broken);
+                    self.response(*revision, &whole, watch.at, context, &mut violations);
                 }
             }
-            WatchStep::Progress { revision } => self.progress(*revision, world.log, &mut broken),
+            WatchStep::Progress { revision } => self.progress(*revision, context.log, &mut violations),
             WatchStep::Canceled { compact_revision, .. } => {
                 self.ended = true;
                 if *compact_revision != 0 {
-                    self.compacted(*compact_revision, watch.at, world, &mut broken);
+                    self.compacted(*compact_revision, watch.at, context, &mut violations);
                 }
             }
             WatchStep::Lost => self.ended = true,
         }
-        broken
+        violations
     }
 
-    fn create(&mut self, revision: i64, log: &Log, broken: &mut Broken) {
+    fn create(&mut self, revision: i64, log: &Log, violations: &mut Violations) {
         if revision > log.last() {
-            broken.push((
-                "created at a revision of nowhere",
-                format!("the log ends at {}", log.last()),
-            ));
+            violations.push(("created beyond the log", format!("the log ends at {}", log.last())));
         }
         if std::mem::replace(&mut self.created, true) {
-            broken.push(("created twice", String::new()));
+            violations.push(("created twice", String::new()));
         } else if self.request.start_revision == 0 {
             self.next = revision + 1;
         }
@@ -162,11 +161,11 @@ impl<'a> Session<'a> {
         } else {
             self.request.no_put
         };
-        // "\0" means from the first key on, and the empty key cannot exist.
+        // The empty key cannot exist, so a watch that starts at it is treated as starting at "\0".
         !is_filtered && (contains(key, &self.request.range_end, &event.kv.key))
     }
 
-    /// What the log has for this watch at `revision`.
+    /// Returns the events of `revision` that match this watch.
     fn wanted<'l>(&self, log: &'l Log, revision: i64) -> Vec<&'l Event> {
         log.events(revision)
             .iter()
@@ -174,35 +173,42 @@ impl<'a> Session<'a> {
             .collect()
     }
 
-    fn response(&mut self, header: i64, events: &[&Event], at: u64, world: &World<'_>, broken: &mut Broken) {
+    fn response(
+        &mut self,
+        header: i64,
+        events: &[&Event],
+        at: u64,
+        context: &Context<'_>,
+        violations: &mut Violations,
+    ) {
         if events.is_empty() {
-            return self.progress(header, world.log, broken);
+            return self.progress(header, context.log, violations);
         }
         for events in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
             let revision = events[0].kv.mod_revision;
             if revision > header {
-                broken.push(("header behind its events", format!("{header} < {revision}")));
+                violations.push(("header behind its events", format!("{header} < {revision}")));
             }
-            self.revision(revision, events, world.log, broken);
+            self.revision(revision, events, context.log, violations);
             for event in events {
-                self.prev_kv(event, at, world, broken);
+                self.prev_kv(event, at, context, violations);
             }
         }
     }
 
-    /// All events of one revision in one response.
-    fn revision(&mut self, revision: i64, events: &[&Event], log: &Log, broken: &mut Broken) {
+    /// Checks the events of one revision within one response.
+    fn revision(&mut self, revision: i64, events: &[&Event], log: &Log, violations: &mut Violations) {
         if revision > log.last() {
-            broken.push(("event of nowhere", format!("the log ends at {}", log.last())));
+            violations.push(("event beyond the log", format!("the log ends at {}", log.last())));
             return;
         }
         let wanted = self.wanted(log, revision);
         if revision < self.request.start_revision {
-            broken.push(("event before the start", format!("revision {revision}")));
+            violations.push(("event before the start", format!("revision {revision}")));
             return;
         }
         if revision <= self.bookmark {
-            broken.push(("event after its progress", format!("progress was {}", self.bookmark)));
+            violations.push(("event after its progress", format!("progress was {}", self.bookmark)));
         }
         if revision < self.next {
             let is_rest = self.delivered.contains(&revision) && events.len() < wanted.len();
@@ -211,10 +217,10 @@ impl<'a> Session<'a> {
                 (_, true) => "event twice",
                 _ => "events out of order",
             };
-            broken.push((name, format!("revision {revision} when {} was next", self.next)));
+            violations.push((name, format!("revision {revision} when {} was next", self.next)));
             return;
         }
-        self.no_gap(revision - 1, "missed event", log, broken);
+        self.no_gap(revision - 1, "missed event", log, violations);
         self.delivered.insert(revision);
         self.next = revision + 1;
         let same = |a: &Event, b: &Event| a.is_delete == b.is_delete && a.kv == b.kv;
@@ -227,7 +233,7 @@ impl<'a> Session<'a> {
         let name = if events.iter().any(|event| !of_log(event)) {
             "wrong event"
         } else if events.iter().any(|event| !self.matches(event)) {
-            "event not asked for"
+            "event not requested"
         } else if repeats {
             "event twice"
         } else if events.len() < wanted.len() {
@@ -235,76 +241,76 @@ impl<'a> Session<'a> {
         } else {
             "events out of order"
         };
-        let told = describe_events(log.events(revision));
-        broken.push((name, format!("revision {revision} of the log is {told}")));
+        let reported = describe_events(log.events(revision));
+        violations.push((name, format!("revision {revision} of the log is {reported}")));
     }
 
-    /// Nothing that matches may have been left out up to `revision`.
-    fn no_gap(&self, revision: i64, name: &'static str, log: &Log, broken: &mut Broken) {
+    /// Checks that no matching event up to `revision` was skipped.
+    fn no_gap(&self, revision: i64, name: &'static str, log: &Log, violations: &mut Violations) {
         let missed = (self.next..=revision.min(log.last())).find(|between| !self.wanted(log, *between).is_empty());
         if let Some(missed) = missed {
             let events: Vec<_> = self.wanted(log, missed).into_iter().cloned().collect();
-            broken.push((name, format!("revision {missed}: {}", describe_events(&events))));
+            violations.push((name, format!("revision {missed}: {}", describe_events(&events))));
         }
     }
 
-    fn prev_kv(&self, event: &Event, at: u64, world: &World<'_>, broken: &mut Broken) {
+    fn prev_kv(&self, event: &Event, at: u64, context: &Context<'_>, violations: &mut Violations) {
         let revision = event.kv.mod_revision;
-        let before = world.log.at(revision - 1).get(&event.kv.key);
-        let told = event.prev_kv.as_ref();
+        let before = context.log.at(revision - 1).get(&event.kv.key);
+        let reported = event.prev_kv.as_ref();
         if !self.request.prev_kv {
-            if told.is_some() {
-                broken.push(("prev_kv not asked for", event.kv.key.clone()));
+            if reported.is_some() {
+                violations.push(("prev_kv not requested", event.kv.key.clone()));
             }
-        } else if told != before {
-            // What was before a compaction need not be known any more.
-            let is_excused = told.is_none() && world.compactions.begun_by(at) >= revision;
+        } else if reported != before {
+            // The previous value may be missing if it was compacted.
+            let is_excused = reported.is_none() && context.compactions.begun_by(at) >= revision;
             if !is_excused {
-                broken.push(("wrong prev_kv", format!("{told:?} where {before:?} was")));
+                violations.push(("wrong prev_kv", format!("got {reported:?}, expected {before:?}")));
             }
         }
     }
 
-    fn progress(&mut self, revision: i64, log: &Log, broken: &mut Broken) {
+    fn progress(&mut self, revision: i64, log: &Log, violations: &mut Violations) {
         if revision > log.last() {
-            broken.push(("progress of nowhere", format!("the log ends at {}", log.last())));
+            violations.push(("progress beyond the log", format!("the log ends at {}", log.last())));
             return;
         }
         let last_delivered = self.delivered.last().copied().unwrap_or(0);
         if revision < self.bookmark.max(last_delivered) {
-            broken.push(("progress went back", format!("{last_delivered} had been delivered")));
+            violations.push(("progress went back", format!("{last_delivered} had been delivered")));
             return;
         }
         if revision < self.request.start_revision {
-            broken.push(("progress before the start", String::new()));
+            violations.push(("progress before the start", String::new()));
             return;
         }
-        self.no_gap(revision, "progress ahead of its events", log, broken);
+        self.no_gap(revision, "progress ahead of its events", log, violations);
         self.bookmark = revision;
         self.next = self.next.max(revision + 1);
     }
 
-    fn compacted(&self, compact_revision: i64, at: u64, world: &World<'_>, broken: &mut Broken) {
-        let is_begun = !world.closed || world.compactions.begun_by(at) >= compact_revision;
+    fn compacted(&self, compact_revision: i64, at: u64, context: &Context<'_>, violations: &mut Violations) {
+        let is_begun = !context.closed || context.compactions.begun_by(at) >= compact_revision;
         if self.next >= compact_revision || !is_begun {
-            let text = format!("{} was next, and compacted was {compact_revision}", self.next);
-            broken.push(("canceled without a reason", text));
+            let text = format!("next revision {}, compact revision {compact_revision}", self.next);
+            violations.push(("canceled without a reason", text));
         }
     }
 
-    /// At the end of a run that gave everybody time.
+    /// Checks that a watch that is still open at the end of a drained run has received everything.
     fn end(&self, watcher: u32, log: &Log) -> Option<Anomaly> {
         if self.ended {
             return None;
         }
-        let mut broken = Broken::new();
+        let mut violations = Violations::new();
         if self.created {
-            self.no_gap(log.last(), "missed event at the end", log, &mut broken);
+            self.no_gap(log.last(), "missed event at the end", log, &mut violations);
         } else {
-            broken.push(("watch never created", String::new()));
+            violations.push(("watch never created", String::new()));
         }
-        let (name, text) = broken.pop()?;
+        let (name, text) = violations.pop()?;
         let text = format!("watcher {watcher}: {text}");
-        Some(Anomaly::new(CHECKER, name, text, &[self.asked]))
+        Some(Anomaly::new(CHECKER, name, text, &[self.request_index]))
     }
 }

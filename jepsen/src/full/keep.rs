@@ -1,6 +1,6 @@
-//! Counter-examples beside the results: the history, and a drawing of what is wrong with it.
+//! Saves counter-examples next to the results: the history, and a timeline of the anomaly.
 //!
-//! Not here: the drawing (`report/timeline`).
+//! `report::timeline` draws the timeline.
 
 use crate::{
     campaign::history_of,
@@ -17,22 +17,26 @@ use std::{
 
 const FOLDER: &str = "counter-examples";
 
-/// Keeps a failing seed: its history shrunk and drawn, or the text of the invariant that it broke. The name of
-/// what a reader opens first, relative to `directory`.
+/// Saves a failing seed: its history and a shrunk timeline, or the message of the violated invariant. Returns the path
+/// of the file to open first, relative to `directory`.
 pub fn seed(directory: &Path, plan: &Plan, why: &str) -> std::io::Result<String> {
     let name = format!("sim-seed-{}", plan.seed);
     let Some((history, anomalies)) = history_of(plan) else {
         return text(directory, &name, why);
     };
     let Some(first) = anomalies.first() else {
-        return text(directory, &name, &format!("{why}\nIt did not show a second time."));
+        return text(
+            directory,
+            &name,
+            &format!("{why}\nThe failure did not reproduce on a second run."),
+        );
     };
     let shrunk = shrink(&history, first, &expectations_of(&history));
     save(directory, &name, &history, &shrunk.history, &shrunk.anomaly)
 }
 
-/// Keeps a real scenario's history. A real one is long: it is drawn around the anomaly and not shrunk, which
-/// `jepsen check --html` does.
+/// Saves the history of a real-process scenario. Such histories are long, so the timeline shows the records around the
+/// anomaly without shrinking. `jepsen check --html` can shrink it later.
 pub fn real(directory: &Path, name: &str, history: &[Record], first: &Anomaly) -> std::io::Result<String> {
     save(directory, name, history, history, first)
 }

@@ -1,4 +1,4 @@
-//! When, of what and on what a run began: nothing that names the machine or where things lie on it.
+//! Collects the date, commit and hardware of a run. Host names and paths are deliberately left out.
 
 use crate::{
     results::{Began, Part},
@@ -7,19 +7,19 @@ use crate::{
 
 pub fn begin(commit: Option<String>, parts: &[Part]) -> Began {
     Began {
-        date: said("date -u +%Y-%m-%dT%H:%MZ"),
+        date: output_of("date -u +%Y-%m-%dT%H:%MZ"),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        commit: commit.unwrap_or_else(commit_here),
+        commit: commit.unwrap_or_else(current_commit),
         cores: std::thread::available_parallelism().map_or(0, usize::from) as u64,
         memory_mib: memory_mib(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default()),
         parts: parts.to_vec(),
     }
 }
 
-/// What is checked out, and whether files differ from it. The reports do not count: a run that is gone on with has
-/// written one.
-fn commit_here() -> String {
-    let commit = said("git rev-parse --short=12 HEAD");
+/// Returns the checked-out commit, marked if tracked files are modified. Changes to the reports are ignored, because a
+/// resumed run has already written one.
+fn current_commit() -> String {
+    let commit = output_of("git rev-parse --short=12 HEAD");
     let changed = command::run("git status --porcelain --untracked-files=no -- :/ :(top,exclude)jepsen/reports");
     if changed.is_ok_and(|changed| !changed.is_empty()) {
         return format!("{commit}, with changes");
@@ -27,7 +27,7 @@ fn commit_here() -> String {
     commit
 }
 
-fn said(line: &str) -> String {
+fn output_of(line: &str) -> String {
     command::run(line).map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
 }
 
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_the_kernels_total() {
+    fn memory_is_parsed_from_meminfo() {
         assert_eq!(memory_mib("MemTotal:       24576000 kB\nMemFree: 1 kB\n"), 24_000);
         assert_eq!(memory_mib(""), 0);
     }

@@ -1,13 +1,13 @@
-//! `jepsen full`: the whole judge, planned to end within two hours on two cores.
+//! `jepsen full`: runs the full test suite, sized to finish within 2 hours on 2 cores.
 //!
 //! ```text
-//!   steady  ->  failover  ->  process  ->  mutants  ->  sim        each result: a line on the terminal,
-//!   a quiet machine, one after the other   as much as is left      and one in DIR/results.jsonl
+//!   steady  ->  failover  ->  process  ->  mutants  ->  sim        each result is printed
+//!   one at a time, on an idle machine      in the remaining time   and appended to DIR/results.jsonl
 //! ```
-//! What needs a quiet machine runs alone and first; the simulated seeds go on until they are enough, or the time
-//! is over. `jepsen report` reads the results. It ends well only if every target of the parts that were asked for
-//! is met: whatever was not run, skipped or cut off by the clock is missed. Not here: the targets
-//! (`report/targets`), and what a scenario does (`world/`).
+//!
+//! The timing-sensitive parts run first. Simulation seeds then run until they reach their targets or the time limit.
+//! The command succeeds only if every target of the selected parts is met, so anything that was skipped or cut short
+//! fails it. `jepsen report` reads the results, and `report::targets` defines the targets.
 
 mod keep;
 mod machine;
@@ -16,7 +16,7 @@ mod simulated;
 
 use crate::{
     report::targets::{self, Verdict},
-    results::{Book, Broken, Line, Part},
+    results::{Broken, Line, Part, ResultsFile},
     world::process::entry,
 };
 use clap::Args;
@@ -28,81 +28,81 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// `jepsen full`.
+/// Arguments of `jepsen full`.
 #[derive(Args)]
 pub struct Full {
-    /// Results and counter-examples go here.
+    /// Directory for results and counter-examples.
     #[arg(long, default_value = "judge-results")]
     dir: PathBuf,
-    /// Only these parts, separated by commas.
+    /// Run only these parts (comma-separated).
     #[arg(long, value_enum, value_delimiter = ',')]
     part: Vec<Part>,
-    /// Goes on where results of these parts end, and runs nothing twice.
+    /// Resume from the existing results, skipping everything that has already run.
     #[arg(long)]
     resume: bool,
-    /// When this is over nothing new begins; what is missing then is missed.
+    /// Time limit. Nothing new starts after it, and unfinished targets are missed.
     #[arg(long, default_value_t = 120.0)]
     minutes_cap: f64,
-    /// The member's binary [default: dipper beside this program]
+    /// Path of the dipper binary [default: dipper next to this program]
     #[arg(long)]
     dipper: Option<PathBuf>,
-    /// Which commit this is [default: git's answer in this directory]
+    /// Commit to record in the results [default: git HEAD of the current directory]
     #[arg(long)]
     commit: Option<String>,
-    /// Threads of what is simulated [default: as many as there are cores]
+    /// Number of simulation threads [default: number of cores]
     #[arg(long)]
     jobs: Option<usize>,
     #[command(flatten)]
     sizes: Sizes,
 }
 
-/// How much of each; less than the default misses a target, and is for trying things out.
+/// Size of each part. Values below the defaults miss their targets and are meant for trial runs.
 #[derive(Args)]
-#[command(next_help_heading = "Sizes, for a try")]
+#[command(next_help_heading = "Sizes (for trial runs)")]
 struct Sizes {
-    /// At least so many simulated seeds of 60 s.
+    /// Minimum number of simulation seeds of 60 s.
     #[arg(long, default_value_t = targets::SEEDS)]
     seeds: u64,
-    /// And so many simulated operations.
+    /// Minimum number of simulated operations.
     #[arg(long, default_value_t = targets::SIMULATED_OPERATIONS)]
     operations: u64,
-    /// Seeds of 20 s that the search for a linearization judges, too.
+    /// Number of seeds of 20 s that are also checked by the linearizability search.
     #[arg(long, default_value_t = targets::SEARCHED_SEEDS)]
     searched_seeds: u64,
-    /// Seeds of each simulated scenario.
+    /// Number of seeds per simulation scenario.
     #[arg(long, default_value_t = 20)]
     scenario_seeds: u64,
-    /// Rounds of each seeded bug.
+    /// Number of rounds per seeded bug.
     #[arg(long, default_value_t = 3)]
     mutant_rounds: u64,
-    /// Seconds of each real scenario.
+    /// Duration of each real-process scenario.
     #[arg(long, default_value_t = 20)]
     scenario_seconds: u64,
-    /// Real scenarios with faults run a second time while they have fewer operations.
+    /// Minimum number of real operations under faults. Until it is reached, scenarios run a second time.
     #[arg(long, default_value_t = targets::REAL_OPERATIONS)]
     real_operations: u64,
-    /// Only real scenarios whose name contains this.
+    /// Run only real-process scenarios whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
-    /// Rounds of each failover.
+    /// Number of rounds per failover case.
     #[arg(long, default_value_t = targets::FAILOVER_ROUNDS)]
     rounds: u64,
-    /// Minutes without a fault.
+    /// Duration of the fault-free load test.
     #[arg(long, default_value_t = targets::STEADY_SECONDS as f64 / 60.0)]
     steady_minutes: f64,
 }
 
-/// What a run is about to do and where it says so.
+/// The state of a running `jepsen full`.
 struct Session<'a> {
     full: &'a Full,
-    book: Book,
+    results: ResultsFile,
     deadline: Instant,
 }
 
 impl Full {
-    /// Runs the parts and prints what was missed.
+    /// Runs the selected parts and prints the missed targets.
     pub fn run(&self) -> ExitCode {
-        match self.play() {
+        match self.run_parts() {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
             Err(why) => {
@@ -112,27 +112,27 @@ impl Full {
         }
     }
 
-    fn play(&self) -> Result<bool, String> {
+    fn run_parts(&self) -> Result<bool, String> {
         let parts: Vec<Part> = Part::ALL.into_iter().filter(|part| self.wants(*part)).collect();
-        let mut book = Book::open(&self.dir)?;
+        let mut results = ResultsFile::open(&self.dir)?;
         let done = parts
             .iter()
-            .find(|part| book.lines.iter().any(|line| line.part() == Some(**part)));
+            .find(|part| results.lines.iter().any(|line| line.part() == Some(**part)));
         if let Some(done) = done.filter(|_| !self.resume) {
             return Err(format!(
-                "{} has results of the part {} already; go on with --resume, or choose another --dir",
+                "{} already has results for part {}; continue with --resume or choose another --dir",
                 self.dir.display(),
                 done.name()
             ));
         }
         let began = machine::begin(self.commit.clone(), &parts);
         println!("dipper {} at {}, {} cores", began.version, began.commit, began.cores);
-        book.append(Line::Began(began))?;
+        results.append(Line::Began(began))?;
         self.print_plan(&parts);
         entry::remove_worlds_on_signal();
         let mut session = Session {
             full: self,
-            book,
+            results,
             deadline: Instant::now() + Duration::from_secs_f64(self.minutes_cap * 60.0),
         };
         for part in &parts {
@@ -146,7 +146,7 @@ impl Full {
             }
             println!("{} took {:.1} min", part.name(), began.elapsed().as_secs_f64() / 60.0);
         }
-        Ok(conclude(&session.book.lines, &parts))
+        Ok(conclude(&session.results.lines, &parts))
     }
 
     fn wants(&self, part: Part) -> bool {
@@ -158,7 +158,7 @@ impl Full {
         self.jobs.unwrap_or_else(cores)
     }
 
-    /// From what the parts took on two cores at 2.1 GHz.
+    /// Estimates the duration of a part, based on measurements on 2 cores at 2.1 GHz.
     fn minutes(&self, part: Part) -> f64 {
         let sizes = &self.sizes;
         let seconds = match part {
@@ -177,18 +177,18 @@ impl Full {
             println!("  {:10} about {:5.1} min", part.name(), self.minutes(*part));
         }
         println!(
-            "  {:10} about {sum:5.1} min; nothing begins after {:.1}",
-            "in all", self.minutes_cap
+            "  {:10} about {sum:5.1} min; time limit {:.1} min",
+            "total", self.minutes_cap
         );
     }
 }
 
-/// Whether every target of these parts is met; those that are not are printed.
+/// Prints the targets of these parts that are not met, and returns whether all are met.
 fn conclude(lines: &[Line], parts: &[Part]) -> bool {
-    let mut is_well = true;
+    let mut all_met = true;
     for target in targets::of(lines) {
         if parts.contains(&target.part) && target.verdict != Verdict::Met {
-            is_well = false;
+            all_met = false;
             let (what, wanted, measured) = (&target.what, &target.wanted, &target.measured);
             println!(
                 "{}: {what}: {measured}; wanted: {wanted}",
@@ -196,47 +196,47 @@ fn conclude(lines: &[Line], parts: &[Part]) -> bool {
             );
         }
     }
-    if is_well {
+    if all_met {
         println!(
             "every target of {} is met",
             parts.iter().map(|part| part.name()).collect::<Vec<_>>().join(", ")
         );
     }
-    is_well
+    all_met
 }
 
 impl Session<'_> {
-    fn is_over(&self, part: Part) -> bool {
-        let is_over = Instant::now() >= self.deadline;
-        if is_over {
-            println!("{}: the time is over; --resume goes on from here", part.name());
+    fn is_out_of_time(&self, part: Part) -> bool {
+        let is_out_of_time = Instant::now() >= self.deadline;
+        if is_out_of_time {
+            println!("{}: time limit reached; continue with --resume", part.name());
         }
-        is_over
+        is_out_of_time
     }
 
     fn broken(&mut self, part: Part, name: &str, why: String) -> Result<(), String> {
         println!("{name}: FAILED: {why}");
-        self.book.append(Line::Broken(Broken {
+        self.results.append(Line::Broken(Broken {
             part,
             name: name.to_owned(),
             why,
         }))
     }
 
-    /// Whether a line says that something of a part ended without a result; it is not run again.
+    /// Returns whether the item is recorded as having failed without a result. Such an item is not run again.
     fn is_broken(&self, part: Part, name: &str) -> bool {
-        let is_it = |line: &Line| matches!(line, Line::Broken(broken) if broken.part == part && broken.name == name);
-        self.book.lines.iter().any(is_it)
+        let is_match = |line: &Line| matches!(line, Line::Broken(broken) if broken.part == part && broken.name == name);
+        self.results.lines.iter().any(is_match)
     }
 }
 
-/// A bar on a terminal, nothing elsewhere.
+/// Returns a progress bar, which is hidden unless stderr is a terminal.
 fn bar(part: Part, steps: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
     let style = ProgressStyle::with_template("{prefix:9} {bar:30} {pos}/{len} after {elapsed}, {eta} left {msg}");
-    let bar = ProgressBar::new(steps).with_style(style.expect("the template is right"));
+    let bar = ProgressBar::new(steps).with_style(style.expect("the template is valid"));
     bar.set_prefix(part.name());
     bar.enable_steady_tick(Duration::from_secs(1));
     bar

@@ -1,4 +1,4 @@
-//! The parts with real processes, one after the other on a quiet machine.
+//! The parts of `jepsen full` that use real processes. They run one at a time because they are timing-sensitive.
 
 use super::{Session, Sizes, bar, keep};
 use crate::{
@@ -22,16 +22,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// As measured; for the plan only. A failover with its recovery, and what is around a scenario's own seconds.
+/// Measured times, used only for the estimate: one failover with its recovery, and a scenario's setup and teardown.
 pub const SECONDS_PER_FAILOVER: f64 = 4.0;
 pub const SECONDS_AROUND: f64 = 4.0;
-/// Anomalies of different names that a line tells; all are counted.
+/// Maximum number of anomaly kinds described in a result. All anomalies are counted.
 const FIRST_MAX: usize = 5;
-/// Of each scenario, and of those that run a second time.
+/// Seeds of a scenario's first and second run.
 const SEED: u64 = 1;
 const SEED_AGAIN: u64 = 2;
 
-/// The full set, and the one that must be seen to fail.
+/// Returns the selected scenarios from the full set, plus the unguarded lock scenario, which must fail.
 pub fn chosen(sizes: &Sizes) -> Vec<Scenario> {
     let scenarios = Set::Full.scenarios().chain(Set::Unguarded.scenarios());
     let chosen = scenarios.filter(|scenario| scenario.name.contains(&sizes.only));
@@ -44,18 +44,18 @@ pub fn chosen(sizes: &Sizes) -> Vec<Scenario> {
 }
 
 impl Session<'_> {
-    /// The system under test, if it is there and is no build with seeded bugs, which refuses to start.
+    /// Returns the system under test after checking that its binary runs. A build with seeded bugs refuses to start.
     fn system(&self) -> Result<System, String> {
         let beside = || Some(std::env::current_exe().ok()?.with_file_name("dipper"));
         let path = self.full.dipper.clone().or_else(beside).unwrap_or_default();
         let line = format!("{} --version", path.display());
-        command::run(&line).map_err(|error| format!("{error}; `--dipper` takes another binary"))?;
+        command::run(&line).map_err(|error| format!("{error}; use `--dipper` to select another binary"))?;
         Ok(System::dipper(path))
     }
 
     pub(super) fn steady(&mut self) -> Result<(), String> {
         let is_done = |line: &Line| line.part() == Some(Part::Steady);
-        if self.book.lines.iter().any(is_done) || self.is_over(Part::Steady) {
+        if self.results.lines.iter().any(is_done) || self.is_out_of_time(Part::Steady) {
             return Ok(());
         }
         let system = self.system()?;
@@ -69,7 +69,7 @@ impl Session<'_> {
                     "no election in {time:?} of full load: term {}, {} writes acknowledged, {} not",
                     steady.term, steady.acknowledged, steady.refused
                 );
-                self.book.append(Line::Steady(Steady {
+                self.results.append(Line::Steady(Steady {
                     seconds: time.as_secs(),
                     term: steady.term,
                     acknowledged: steady.acknowledged as u64,
@@ -87,8 +87,8 @@ impl Session<'_> {
         for case in cases {
             let name = format!("{case:?}");
             let is_done = |line: &Line| matches!(line, Line::Failover(round) if round.case == name);
-            let is_done = self.book.lines.iter().any(is_done) || self.is_broken(Part::Failover, &name);
-            if is_done || self.is_over(Part::Failover) {
+            let is_done = self.results.lines.iter().any(is_done) || self.is_broken(Part::Failover, &name);
+            if is_done || self.is_out_of_time(Part::Failover) {
                 continue;
             }
             bar.set_message(name.clone());
@@ -96,7 +96,7 @@ impl Session<'_> {
                 Ok(gaps) => {
                     bar.suspend(|| println!("{}", gaps.line(*case)));
                     for round in rounds(*case, &gaps) {
-                        self.book.append(Line::Failover(round))?;
+                        self.results.append(Line::Failover(round))?;
                     }
                 }
                 Err(error) => bar.suspend(|| self.broken(Part::Failover, &name, error.to_string()))?,
@@ -111,30 +111,30 @@ impl Session<'_> {
         let system = self.system()?;
         let scenarios = chosen(&self.full.sizes);
         let bar = bar(Part::Process, scenarios.len() as u64);
-        // How many operations a scenario has depends on the disk. While they are too few, those with faults run once more.
+        // The operation count depends on disk speed. Until it is high enough, scenarios with faults run a second time.
         let has_faults = |scenario: &&Scenario| scenario.fault != Fault::None && !scenario.must_fail;
         let again = scenarios
             .iter()
             .filter(has_faults)
             .map(|scenario| (scenario, SEED_AGAIN));
         for (scenario, seed) in scenarios.iter().map(|scenario| (scenario, SEED)).chain(again) {
-            let results = Results::of(&self.book.lines);
+            let results = Results::of(&self.results.lines);
             if seed == SEED_AGAIN && results.operations_under_faults() >= self.full.sizes.real_operations {
                 break;
             }
             bar.inc_length(u64::from(seed == SEED_AGAIN));
-            let is_it = |real: &&Real| real.name == scenario.name && real.seed == seed;
-            if results.real.iter().any(is_it) {
+            let is_match = |real: &&Real| real.name == scenario.name && real.seed == seed;
+            if results.real.iter().any(is_match) {
                 bar.inc(1);
                 continue;
             }
-            if self.is_over(Part::Process) {
+            if self.is_out_of_time(Part::Process) {
                 break;
             }
             bar.set_message(scenario.name);
             let real = self.scenario(scenario, &system, seed)?;
-            bar.suspend(|| println!("{:28} {}", real.name, told(&real)));
-            self.book.append(Line::Real(Box::new(real)))?;
+            bar.suspend(|| println!("{:28} {}", real.name, summary(&real)));
+            self.results.append(Line::Real(Box::new(real)))?;
             bar.inc(1);
         }
         bar.finish_and_clear();
@@ -155,9 +155,9 @@ impl Session<'_> {
         };
         let real = match scenario.run(system, seed) {
             Ok(run) => {
-                let is_calm = run.faults == 0 && scenario.fault != Fault::None;
+                let missed_fault = run.faults == 0 && scenario.fault != Fault::None;
                 Real {
-                    error: is_calm.then(|| "no fault happened".to_owned()),
+                    error: missed_fault.then(|| "no fault happened".to_owned()),
                     ..self.ran(real, &run)?
                 }
             }
@@ -180,7 +180,7 @@ impl Session<'_> {
         let kept = match run.anomalies.first() {
             Some(first) if !real.must_fail => {
                 let name = format!("{}-seed-{}", real.name, real.seed);
-                let kept = keep::real(self.book.directory(), &name, &run.history, first);
+                let kept = keep::real(self.results.directory(), &name, &run.history, first);
                 Some(kept.map_err(|error| error.to_string())?)
             }
             _ => None,
@@ -202,12 +202,13 @@ fn first_of_each(anomalies: &[Anomaly]) -> Vec<String> {
     for anomaly in anomalies {
         named.entry(&anomaly.name).or_insert(anomaly);
     }
-    let told = named.values().take(FIRST_MAX);
-    told.map(|anomaly| format!("{} ({}): {}", anomaly.name, anomaly.checker, anomaly.text))
+    let summary = named.values().take(FIRST_MAX);
+    summary
+        .map(|anomaly| format!("{} ({}): {}", anomaly.name, anomaly.checker, anomaly.text))
         .collect()
 }
 
-fn told(real: &Real) -> String {
+fn summary(real: &Real) -> String {
     let total = &real.total;
     let counts = format!(
         "{} operations, {} refused, {} unknown, {} faults",
@@ -216,8 +217,10 @@ fn told(real: &Real) -> String {
     match (&real.error, &real.skipped) {
         (Some(why), _) => format!("FAILED: {why}"),
         (_, Some(why)) => format!("SKIPPED: {why}"),
-        _ if real.must_fail && real.anomalies == 0 => format!("FAILED: a broken workload went unnoticed; {counts}"),
-        _ if real.must_fail => format!("{counts}; caught, as it must be"),
+        _ if real.must_fail && real.anomalies == 0 => {
+            format!("FAILED: the expected anomaly was not detected; {counts}")
+        }
+        _ if real.must_fail => format!("{counts}; failure detected as expected"),
         _ if real.anomalies > 0 => format!("FAILED: {} anomalies: {:?}; {counts}", real.anomalies, real.first),
         _ => counts,
     }

@@ -1,4 +1,4 @@
-//! The parts that need no quiet machine: simulated scenarios, searched seeds, many long seeds, seeded bugs.
+//! The parts of `jepsen full` that use the simulator: scenarios, searched seeds, long seeds and seeded bugs.
 
 use super::{Session, Sizes, bar, keep};
 use crate::{
@@ -16,13 +16,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Seeds of one line of the results.
+/// Number of seeds per line of the results.
 const BATCH: u64 = 250;
-/// As measured; for the plan only.
+/// Measured averages, used only for estimates.
 const OPERATIONS_PER_SEED: u64 = 3_600;
 const CPU_SECONDS_PER_SEED: f64 = 0.42;
 
-/// How long it will take.
+/// Estimates the duration of the `sim` part.
 pub fn seconds(sizes: &Sizes, jobs: usize) -> f64 {
     let seeds = sizes.seeds.max(sizes.operations / OPERATIONS_PER_SEED);
     let short = sizes.searched_seeds + sizes.scenario_seeds * ALL.len() as u64;
@@ -34,7 +34,7 @@ impl Session<'_> {
         self.scenarios()?;
         let searched = self.seeds_of(true).last().map_or(0, |last| last.until);
         let wanted = self.full.sizes.searched_seeds;
-        if searched < wanted && !self.is_over(Part::Sim) {
+        if searched < wanted && !self.is_out_of_time(Part::Sim) {
             let bar = bar(Part::Sim, wanted - searched);
             self.batch(true, searched, wanted, &bar)?;
             bar.finish_and_clear();
@@ -45,10 +45,10 @@ impl Session<'_> {
     fn scenarios(&mut self) -> Result<(), String> {
         let is_done = |line: &Line, name| matches!(line, Line::Scenario(scenario) if scenario.name == name);
         for scenario in ALL {
-            if self.book.lines.iter().any(|line| is_done(line, scenario.name)) {
+            if self.results.lines.iter().any(|line| is_done(line, scenario.name)) {
                 continue;
             }
-            if self.is_over(Part::Sim) {
+            if self.is_out_of_time(Part::Sim) {
                 return Ok(());
             }
             let began = Instant::now();
@@ -59,7 +59,7 @@ impl Session<'_> {
             if !well {
                 println!("  replay: jepsen scenarios --only {}", scenario.name);
             }
-            self.book.append(Line::Scenario(Scenario {
+            self.results.append(Line::Scenario(Scenario {
                 name: scenario.name.to_owned(),
                 shows: format!("{:?}", scenario.shows),
                 seeds: self.full.sizes.scenario_seeds,
@@ -71,7 +71,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Until there are enough seeds and operations.
+    /// Runs long seeds until the seed and operation counts reach their targets.
     fn long_seeds(&mut self) -> Result<(), String> {
         let sizes = &self.full.sizes;
         let (seeds, operations) = (sizes.seeds, sizes.operations);
@@ -80,11 +80,11 @@ impl Session<'_> {
         loop {
             let done = self.seeds_of(false);
             let next = done.last().map_or(0, |last| last.until);
-            let asked: u64 = done.iter().map(|seeds| seeds.counts.operations).sum();
-            if next >= seeds && asked >= operations {
+            let operations_done: u64 = done.iter().map(|seeds| seeds.counts.operations).sum();
+            if next >= seeds && operations_done >= operations {
                 break;
             }
-            if self.is_over(Part::Sim) {
+            if self.is_out_of_time(Part::Sim) {
                 break;
             }
             bar.set_length(expected.max(next + BATCH));
@@ -97,7 +97,7 @@ impl Session<'_> {
     }
 
     fn seeds_of(&self, searched: bool) -> Vec<&Seeds> {
-        let seeds = self.book.lines.iter().filter_map(|line| match line {
+        let seeds = self.results.lines.iter().filter_map(|line| match line {
             Line::Seeds(seeds) if seeds.searched == searched => Some(seeds),
             _ => None,
         });
@@ -144,11 +144,11 @@ impl Session<'_> {
                 seeds.failures.len()
             );
         });
-        self.book.append(Line::Seeds(seeds))
+        self.results.append(Line::Seeds(seeds))
     }
 
     fn failure(&self, plan: &Plan, why: &str) -> Result<Failure, String> {
-        let kept = keep::seed(self.book.directory(), plan, why).map_err(|error| error.to_string())?;
+        let kept = keep::seed(self.results.directory(), plan, why).map_err(|error| error.to_string())?;
         let mut faults: Vec<String> = Swarm::of(&mut Rng::new(plan.seed))
             .harms
             .iter()
@@ -170,13 +170,13 @@ impl Session<'_> {
     /// Runs `jepsen mutants`, which prints a line for each seeded bug.
     pub(super) fn mutants(&mut self) -> Result<(), String> {
         let path = std::env::current_exe().map_err(|error| error.to_string())?;
-        let done: Vec<String> = self.book.lines.iter().filter_map(number).collect();
+        let done: Vec<String> = self.results.lines.iter().filter_map(number).collect();
         let mut left = crate::world::sim::mutant::SEEDED
             .iter()
             .filter(|seeded| !done.iter().any(|done| done == seeded.number))
             .map(|seeded| seeded.number)
             .peekable();
-        if left.peek().is_none() || self.is_over(Part::Mutants) {
+        if left.peek().is_none() || self.is_out_of_time(Part::Mutants) {
             return Ok(());
         }
         let mut child = Command::new(&path)
@@ -187,19 +187,19 @@ impl Session<'_> {
             .stdout(Stdio::piped())
             .spawn()
             .map_err(|error| format!("{}: {error}", path.display()))?;
-        let output = child.stdout.take().expect("it is piped");
+        let output = child.stdout.take().expect("stdout is piped");
         for line in BufReader::new(output).lines() {
             let line = line.map_err(|error| error.to_string())?;
             let line: Line = serde_json::from_str(&line).map_err(|error| format!("{}: {error}", path.display()))?;
             if let Line::Mutant(mutant) = &line {
                 let seen = mutant
                     .median()
-                    .map_or("NOT SEEN".to_owned(), |median| format!("seen, median {median}"));
+                    .map_or("NOT DETECTED".to_owned(), |median| format!("detected, median {median}"));
                 println!("{:4} {:50} {seen}", mutant.number, mutant.what);
             }
-            self.book.append(line)?;
+            self.results.append(line)?;
         }
-        // Whether all were seen is in the lines; whether it ended by itself is not.
+        // The lines say which bugs were detected. Only the exit status shows whether the child crashed.
         let status = child.wait().map_err(|error| error.to_string())?;
         if status.code().is_none_or(|code| code > 1) {
             return self.broken(Part::Mutants, "mutants", format!("{status}"));

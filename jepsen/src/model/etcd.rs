@@ -1,31 +1,30 @@
-//! The whole machine as a sequential client sees it: keys by revision, leases and compaction.
+//! A sequential model of etcd with revisions, leases and compaction.
 //!
-//! For generators of histories whose truth is known, and for tests of the checkers. Time is what the caller says:
-//! a lease ends when `LeaseRevoke` is applied for it, whoever asked.
-//! Not here: what goes on between members; this is the one member that never fails.
+//! Tests of the checkers use it to generate histories that are known to be correct. It behaves like a single member
+//! that never fails. It has no clock: a lease ends only when the caller applies `LeaseRevoke`.
 
 use super::execute::{Refusal, execute};
 use super::timeline::Timeline;
 use crate::history::{Event, KeyValue, Reply, Request};
 use std::collections::BTreeMap;
 
-/// Seconds; etcd raises what is below its own minimum.
+/// Minimum lease TTL. Like etcd, the model raises a shorter TTL to this value.
 const LEASE_TTL_MIN_S: i64 = 2;
 const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct Etcd {
     pub timeline: Timeline,
-    /// Granted TTLs, in seconds.
+    /// Granted TTL in seconds, by lease ID.
     pub leases: BTreeMap<i64, i64>,
-    /// What every revision changed, 2 first.
+    /// Events per revision, starting at revision 2.
     pub log: Vec<Vec<Event>>,
-    /// 0: nothing is compacted.
+    /// Revision of the last compaction, or 0 if there was none.
     pub compact_revision: i64,
 }
 
 impl Etcd {
-    /// Runs one request; the events of its revision too, if it made one.
+    /// Applies a request. Returns the reply, and the events if it created a revision.
     pub fn apply(&mut self, request: &Request) -> Result<(Reply, Vec<Event>), Refusal> {
         self.check_references(request)?;
         let revision = self.timeline.revision();
@@ -60,7 +59,7 @@ impl Etcd {
         Ok((reply, Vec::new()))
     }
 
-    /// What a request names that must exist: leases to attach, revisions not compacted.
+    /// Checks that the leases in a request exist and that its revisions are not compacted.
     fn check_references(&self, request: &Request) -> Result<(), Refusal> {
         match request {
             Request::Range(range) if range.revision > 0 && range.revision < self.compact_revision => {
@@ -68,7 +67,7 @@ impl Etcd {
             }
             Request::Put(put) if put.lease != 0 && !self.leases.contains_key(&put.lease) => Err(Refusal::LeaseNotFound),
             Request::Txn(txn) => {
-                // Only the branch that runs matters; without executing twice, that is what it does.
+                // Only the branch that is taken matters, so do a dry run to find it.
                 let effect = execute(self.timeline.now(), request)?;
                 let Reply::Txn { succeeded, .. } = effect.reply else {
                     return Ok(());
@@ -104,7 +103,7 @@ impl Etcd {
         Ok(Reply::LeaseGrant { revision, id, ttl_s })
     }
 
-    /// All keys of the lease go in one revision, by key.
+    /// Revokes a lease and deletes its keys in one revision, in key order.
     fn revoke(&mut self, id: i64) -> Result<Vec<Event>, Refusal> {
         self.leases.remove(&id).ok_or(Refusal::LeaseNotFound)?;
         let revision = self.timeline.revision() + 1;

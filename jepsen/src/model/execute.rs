@@ -1,11 +1,12 @@
-//! What one request does to one state: its reply and its events, as a pure function.
+//! Computes the reply and the events of a key-value request on a given state, as a pure function.
 //!
 //! ```text
 //!   execute(state at 7, Txn{a==1 -> Put b, Get b})  ->  reply at revision 8, events [put b]
 //!   execute(state at 7, Get a)                      ->  reply at revision 7, no events
 //! ```
-//! Events carry prev_kv always; who compares knows whether it was asked for. Not here: leases and compaction,
-//! which are no part of a state by revision (`Etcd` has them).
+//!
+//! Events always include `prev_kv`, and callers ignore it where it was not requested. Leases and compaction are not
+//! part of the state at a revision, so `Etcd` models them.
 
 use super::timeline::{FIRST_REVISION, Snapshot, contains};
 use crate::history::{
@@ -14,15 +15,15 @@ use crate::history::{
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// What a request that was not refused does.
+/// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effect {
     pub reply: Reply,
-    /// In the order of their sub revisions; empty: the revision stays.
+    /// Events in sub-revision order. Empty if the request creates no revision.
     pub events: Vec<Event>,
 }
 
-/// Why a request has no effect, in etcd's words.
+/// An etcd error that rejects a request without any effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     EmptyKey,
@@ -42,7 +43,7 @@ pub enum Refusal {
 const TXN_OPS_MAX: usize = 128;
 
 impl Refusal {
-    /// The text on the wire.
+    /// Returns etcd's error message.
     pub fn text(self) -> &'static str {
         match self {
             Refusal::EmptyKey => "etcdserver: key is not provided",
@@ -59,13 +60,14 @@ impl Refusal {
         }
     }
 
-    /// Clients decorate: `status: OutOfRange, message: "etcdserver: ..."`.
-    pub fn is_said_by(self, text: &str) -> bool {
+    /// Returns whether `text` contains this error's message. Clients may wrap it, as in `status: OutOfRange, message:
+    /// "etcdserver: ..."`.
+    pub fn matches_error(self, text: &str) -> bool {
         text.contains(self.text())
     }
 }
 
-/// The revision in a reply's header; None for those without one.
+/// Returns the revision in a reply's header, if it has one.
 pub fn revision_of(reply: &Reply) -> Option<i64> {
     match reply {
         Reply::Range(RangeReply { revision, .. })
@@ -81,25 +83,25 @@ pub fn revision_of(reply: &Reply) -> Option<i64> {
     }
 }
 
-/// What `request` does to `base`. Only for requests about keys; leases and the like are `Etcd`'s.
+/// Executes a range, put, delete or transaction on `base`. `Etcd` handles all other requests.
 ///
 /// # Panics
-/// On a request that is not about keys: that is a mistake of the caller.
+/// Panics if `request` is not a key-value request.
 pub fn execute(base: Snapshot<'_>, request: &Request) -> Result<Effect, Refusal> {
     validate(request)?;
-    let mut draft = Draft {
+    let mut overlay = Overlay {
         base,
         changed: BTreeMap::new(),
         events: Vec::new(),
     };
-    let reply = draft.run(request)?;
+    let reply = overlay.run(request)?;
     Ok(Effect {
         reply,
-        events: draft.events,
+        events: overlay.events,
     })
 }
 
-/// What is refused whatever the state.
+/// Runs the checks that do not depend on the state.
 pub fn validate(request: &Request) -> Result<(), Refusal> {
     validate_within(request, TXN_OPS_MAX)
 }
@@ -148,7 +150,8 @@ fn validate_txn(txn: &Txn, ops_max: usize) -> Result<(), Refusal> {
 /// Keys put and ranges deleted on any path through `branch`.
 type Writes = (Vec<String>, Vec<(String, String)>);
 
-/// Two puts of one key, or a put within a deleted range, may not meet on one path; deletes may overlap.
+/// Collects the writes of a branch. On any one path, a key must not be put twice or be both put and deleted. Deletes
+/// may overlap.
 fn writes_of(branch: &[Request]) -> Result<Writes, Refusal> {
     let (mut puts, mut deletes) = (Vec::<String>::new(), Vec::<(String, String)>::new());
     for request in branch {
@@ -156,7 +159,7 @@ fn writes_of(branch: &[Request]) -> Result<Writes, Refusal> {
             Request::Put(put) => (vec![put.key.clone()], Vec::new()),
             Request::DeleteRange(delete) => (Vec::new(), vec![(delete.key.clone(), delete.range_end.clone())]),
             Request::Txn(txn) => {
-                // One of the two is taken: they may overlap each other, but nothing around them.
+                // Only one branch is taken, so the two may overlap each other but not the surrounding requests.
                 let (mut either_puts, mut either_deletes) = writes_of(&txn.success)?;
                 let (failure_puts, failure_deletes) = writes_of(&txn.failure)?;
                 either_puts.extend(failure_puts);
@@ -165,12 +168,14 @@ fn writes_of(branch: &[Request]) -> Result<Writes, Refusal> {
             }
             _ => continue,
         };
-        let meets = |puts: &[String], deletes: &[(String, String)]| {
+        let overlaps = |puts: &[String], deletes: &[(String, String)]| {
             deletes
                 .iter()
                 .any(|(start, end)| puts.iter().any(|key| contains(start, end, key)))
         };
-        if more_puts.iter().any(|key| puts.contains(key)) || meets(&more_puts, &deletes) || meets(&puts, &more_deletes)
+        if more_puts.iter().any(|key| puts.contains(key))
+            || overlaps(&more_puts, &deletes)
+            || overlaps(&puts, &more_deletes)
         {
             return Err(Refusal::DuplicateKey);
         }
@@ -180,14 +185,14 @@ fn writes_of(branch: &[Request]) -> Result<Writes, Refusal> {
     Ok((puts, deletes))
 }
 
-/// A state with what one request has changed so far.
-struct Draft<'a> {
+/// A base state overlaid with the changes that a request has made so far.
+struct Overlay<'a> {
     base: Snapshot<'a>,
     changed: BTreeMap<String, Option<KeyValue>>,
     events: Vec<Event>,
 }
 
-impl Draft<'_> {
+impl Overlay<'_> {
     fn revision(&self) -> i64 {
         self.base.revision + i64::from(!self.events.is_empty())
     }
@@ -198,7 +203,7 @@ impl Draft<'_> {
             Request::Put(put) => self.put(put),
             Request::DeleteRange(delete) => Ok(self.delete_range(delete)),
             Request::Txn(txn) => self.txn(txn),
-            other => panic!("no request about keys: {other:?}"),
+            other => panic!("not a key-value request: {other:?}"),
         }
     }
 
@@ -294,9 +299,9 @@ impl Draft<'_> {
     }
 
     fn delete_range(&mut self, delete: &DeleteRange) -> Reply {
-        let gone = self.list(&delete.key, &delete.range_end);
+        let deleted = self.list(&delete.key, &delete.range_end);
         let revision = self.base.revision + 1;
-        for old in &gone {
+        for old in &deleted {
             self.changed.insert(old.key.clone(), None);
             self.events.push(Event {
                 is_delete: true,
@@ -310,8 +315,8 @@ impl Draft<'_> {
         }
         Reply::DeleteRange {
             revision: self.revision(),
-            deleted: gone.len() as i64,
-            prev_kvs: if delete.prev_kv { gone } else { Vec::new() },
+            deleted: deleted.len() as i64,
+            prev_kvs: if delete.prev_kv { deleted } else { Vec::new() },
         }
     }
 
@@ -329,7 +334,7 @@ impl Draft<'_> {
         })
     }
 
-    /// Against the state before the request: a nested transaction does not see what the outer one wrote.
+    /// Evaluates a compare on the state before the request. Nested compares do not see the outer transaction's writes.
     fn holds(&self, compare: &Compare) -> bool {
         let single = self.base.get(&compare.key).filter(|_| compare.range_end.is_empty());
         let range = (!compare.range_end.is_empty()).then(|| self.base.range(&compare.key, &compare.range_end));
@@ -341,7 +346,7 @@ impl Draft<'_> {
     }
 }
 
-/// A missing key has version, revisions and lease 0, but no value: no comparison with one holds.
+/// Evaluates a compare for one key. A missing key has version, revisions and lease 0, and fails every value compare.
 fn holds_for(compare: &Compare, kv: Option<&KeyValue>) -> bool {
     let number = |field: fn(&KeyValue) -> i64, wanted: &i64| kv.map_or(0, field).cmp(wanted);
     let ordering = match (&compare.target, kv) {

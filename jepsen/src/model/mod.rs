@@ -1,13 +1,13 @@
-//! etcd as a value: what the specification says a request does, without a wire, a disk or a clock.
+//! An executable specification of etcd, without network, disk or clock.
 //!
 //! ```text
 //!   Timeline   every version of every key, by revision     timeline.at(7) is the state at revision 7
 //!   execute    (state, request) -> (reply, events)         a pure function
-//!   Etcd       Timeline + leases + compaction              the machine that a sequential client would see
+//!   Etcd       Timeline + leases + compaction              the store as a sequential client sees it
 //! ```
-//! Written against etcd's specification alone: it shares no line with `kv`, or both would be wrong together.
-//! Deliberately not here: which order of requests is right (`checkers/`), and anything nobody's history records
-//! (users, alarms, sorting).
+//!
+//! The model is written from etcd's specification and shares no code with `kv`, so that the two do not share bugs. It
+//! omits features that histories do not record: users, alarms and sorting.
 
 mod etcd;
 mod execute;

@@ -1,10 +1,11 @@
-//! Every version of every key, so that the state at any revision can be asked for.
+//! Stores every version of every key, so that the state at any revision can be read.
 //!
 //! ```text
 //!   "a" -> [(2, v1), (5, deleted), (9, v2)]        at(5).get("a") == None, at(8) too, at(4) == v1
 //! ```
-//! Not here: which versions come next (`execute` says, or a log that was observed), and compaction: old states
-//! stay readable, because a checker must know what was there before.
+//!
+//! The versions come from `execute` or from an observed log. There is no compaction, because the checkers need all
+//! earlier states.
 
 use crate::history::{Event, KeyValue};
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ pub struct Timeline {
 #[derive(Clone, Debug)]
 struct Version {
     revision: i64,
-    /// None: deleted.
+    /// `None` for a deletion.
     kv: Option<KeyValue>,
 }
 
@@ -36,12 +37,12 @@ impl Default for Timeline {
 }
 
 impl Timeline {
-    /// The newest revision.
+    /// Returns the latest revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The state after `revision`.
+    /// Returns the state after `revision`.
     pub fn at(&self, revision: i64) -> Snapshot<'_> {
         Snapshot {
             timeline: self,
@@ -53,12 +54,12 @@ impl Timeline {
         self.at(self.revision)
     }
 
-    /// Makes the next revision of `events`; an empty one is a hole in a log of which nothing is known.
+    /// Appends `events` as the next revision. An empty slice represents a gap in an observed log.
     pub fn append(&mut self, events: &[Event]) {
         self.revision += 1;
         for event in events {
             let versions = self.keys.entry(event.kv.key.clone()).or_default();
-            // Twice in one revision: the later one is what stays.
+            // If a key changes twice in one revision, the later change wins.
             if versions.last().is_some_and(|last| last.revision == self.revision) {
                 versions.pop();
             }
@@ -82,9 +83,9 @@ impl<'a> Snapshot<'a> {
         self.timeline.keys.get(key).and_then(|versions| self.pick(versions))
     }
 
-    /// Everything in `[key, range_end)`, by key.
+    /// Iterates over `[key, range_end)` in key order.
     pub fn range(self, key: &str, range_end: &str) -> impl Iterator<Item = &'a KeyValue> + use<'a> {
-        // BTreeMap panics at an end below its start; etcd finds nothing there.
+        // `BTreeMap::range` panics if the end is below the start, whereas etcd returns an empty result.
         let is_empty = !range_end.is_empty() && range_end != "\0" && range_end <= key;
         let end = match range_end {
             "\0" => Bound::Unbounded,
@@ -96,7 +97,7 @@ impl<'a> Snapshot<'a> {
             .filter_map(move |(_, versions)| self.pick(versions))
     }
 
-    /// The same timeline at another revision.
+    /// Returns a snapshot of the same timeline at another revision.
     #[must_use]
     pub fn at(self, revision: i64) -> Snapshot<'a> {
         Snapshot { revision, ..self }
@@ -108,7 +109,7 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// Whether `key` is in etcd's `[start, range_end)`.
+/// Returns whether `key` is in `[start, range_end)`, using etcd's range conventions.
 pub fn contains(start: &str, range_end: &str, key: &str) -> bool {
     match range_end {
         "" => key == start,

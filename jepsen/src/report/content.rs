@@ -1,11 +1,11 @@
-//! What a report says, as blocks that a page and a table in Markdown render alike.
+//! Builds the content of a report as blocks, which `page` renders as HTML and `markdown` as Markdown.
 //!
-//! Every number is from the results; what is not in them is said to be `not run`. Not here: whether a target is
-//! met (`targets`), how a block looks (`page`, `markdown`), the tables of the two worlds (`worlds`).
+//! Every number comes from the results, and anything missing is shown as `not run`. `targets` evaluates the targets,
+//! and `worlds` builds the tables for the two backends.
 
 use super::{
     plot::at,
-    targets::{self, Results, Target, Verdict, cases, grouped, spaced},
+    targets::{self, Results, Target, Verdict, as_words, cases, with_commas},
     worlds,
 };
 use crate::{
@@ -15,18 +15,18 @@ use crate::{
 
 const CATALOGUE: &str = include_str!("../../CATALOGUE.md");
 
-/// A part of a report.
+/// A block-level element of a report.
 pub enum Block {
     Heading(String),
     Text(String),
     Table(Table),
-    /// The plot of failovers.
+    /// The failover plot.
     Plot,
-    /// Lines for a terminal.
+    /// Shell commands.
     Commands(Vec<String>),
 }
 
-/// Columns that begin with `#` hold numbers; their sign is not shown.
+/// A table. A heading that starts with `#` marks a numeric column. The `#` is not displayed.
 #[derive(Default)]
 pub struct Table {
     pub head: Vec<String>,
@@ -39,7 +39,7 @@ pub enum Tone {
     Plain,
     Good,
     Bad,
-    /// Nothing is wrong, but nothing was shown either.
+    /// Neither a pass nor a failure, such as a part that was not run.
     Muted,
 }
 
@@ -47,7 +47,7 @@ pub enum Tone {
 pub struct Cell {
     pub text: String,
     pub tone: Tone,
-    /// A file beside the results.
+    /// Link target, relative to the results directory.
     pub link: Option<String>,
 }
 
@@ -60,9 +60,9 @@ impl Cell {
         }
     }
 
-    /// A count of what should not be: plain at zero.
+    /// Creates a cell for a failure count, highlighted unless it is zero.
     pub fn bad(count: u64) -> Self {
-        Self::toned(grouped(count), if count == 0 { Tone::Plain } else { Tone::Bad })
+        Self::toned(with_commas(count), if count == 0 { Tone::Plain } else { Tone::Bad })
     }
 
     pub fn muted(text: &str) -> Self {
@@ -85,17 +85,17 @@ impl Table {
     }
 }
 
-/// What a reader sees first.
+/// A report, independent of its output format.
 pub struct Report {
     pub title: String,
     pub blocks: Vec<Block>,
 }
 
-/// The whole report.
+/// Builds the report from the results.
 pub fn of(lines: &[Line]) -> Report {
     let results = Results::of(lines);
     let began: Vec<&Began> = lines.iter().filter_map(began).collect();
-    let date = began.last().map_or("of an unknown date", |began| began.date.as_str());
+    let date = began.last().map_or("unknown date", |began| began.date.as_str());
     let day = date.split('T').next().unwrap_or_default();
     let targets = targets::of(lines);
     let mut blocks = head(&began);
@@ -106,9 +106,9 @@ pub fn of(lines: &[Line]) -> Report {
     blocks.extend(worlds::simulated(&results));
     blocks.extend(mutants(&results));
     blocks.extend(pending());
-    blocks.extend(again());
+    blocks.extend(reproduce_commands());
     Report {
-        title: format!("The judge's report on Dipper, {day}"),
+        title: format!("Dipper Jepsen report, {day}"),
         blocks,
     }
 }
@@ -121,7 +121,7 @@ fn began(line: &Line) -> Option<&Began> {
 }
 
 fn head(began: &[&Began]) -> Vec<Block> {
-    let mut table = Table::new(&["begun (UTC)", "version", "commit", "machine", "parts"]);
+    let mut table = Table::new(&["started (UTC)", "version", "commit", "machine", "parts"]);
     for began in began {
         let gib = began.memory_mib as f64 / 1024.0;
         let parts: Vec<&str> = began.parts.iter().map(|part| part.name()).collect();
@@ -137,7 +137,7 @@ fn head(began: &[&Began]) -> Vec<Block> {
     let mut commits: Vec<&str> = began.iter().map(|began| began.commit.as_str()).collect();
     commits.dedup();
     if commits.len() > 1 {
-        let text = "The parts are of different commits: this is no report on any one of them.";
+        let text = "The parts ran on different commits, so this report does not describe any single commit.";
         blocks.push(Block::Text(text.to_owned()));
     }
     blocks
@@ -178,7 +178,7 @@ fn tone(verdict: Verdict) -> Tone {
 }
 
 fn anomalies(results: &Results) -> Vec<Block> {
-    let mut table = Table::new(&["where", "what", "again with", "counter-example"]);
+    let mut table = Table::new(&["where", "what", "reproduce with", "counter-example"]);
     for seeds in results.long.iter().chain(&results.searched) {
         for failure in &seeds.failures {
             let where_ = format!("sim, seed {}", failure.seed);
@@ -227,10 +227,10 @@ fn anomalies(results: &Results) -> Vec<Block> {
     .collect();
     let mut text = format!("{} anomalies were found.", results.anomalies());
     if results.without_verdict() > 0 {
-        text = format!("{text} {} runs came to no verdict.", results.without_verdict());
+        text = format!("{text} {} runs ended without a verdict.", results.without_verdict());
     }
     if !missing.is_empty() {
-        text = format!("{text} Not run, so nothing is known of: {}.", missing.join(", "));
+        text = format!("{text} Not run: {}.", missing.join(", "));
     }
     let mut blocks = vec![Block::Heading("Anomalies".to_owned()), Block::Text(text)];
     if !table.rows.is_empty() {
@@ -264,7 +264,7 @@ fn failovers(results: &Results) -> Vec<Block> {
         "#max",
         "#not acknowledged",
         "#limit",
-        "kept in",
+        "within limit",
     ]);
     for case in cases() {
         let rounds = results.rounds(&case);
@@ -273,9 +273,9 @@ fn failovers(results: &Results) -> Vec<Block> {
     let mut blocks = vec![
         Block::Heading("Failovers".to_owned()),
         Block::Text(
-            "Time in ms without an acknowledged write around a fault of the leader, three members as processes: of the \
-             cluster (nobody was served) and of the one client that waited longest. A leader whose disk hangs answers \
-             those that had asked it when the disk does, so its limit is for the cluster."
+            "Write gap in ms around a leader fault, with three member processes. The cluster gap is the time in which \
+             no write was acknowledged, and the worst client is the one that waited longest. The limit applies to \
+             both."
                 .to_owned(),
         ),
     ];
@@ -288,10 +288,10 @@ fn failovers(results: &Results) -> Vec<Block> {
 }
 
 fn failover(results: &Results, case: &str, rounds: &[&Failover]) -> Vec<Cell> {
-    let mut cells = vec![Cell::from(spaced(case))];
+    let mut cells = vec![Cell::from(as_words(case))];
     let Some(first) = rounds.first() else {
         cells.extend(vec![Cell::default(); 9]);
-        cells.push(match results.why_broken(Part::Failover, case) {
+        cells.push(match results.failure_reason(Part::Failover, case) {
             Some(_) => Cell::toned("no result", Tone::Bad),
             None => Cell::muted("not run"),
         });
@@ -312,32 +312,32 @@ fn failover(results: &Results, case: &str, rounds: &[&Failover]) -> Vec<Cell> {
     let refused: u64 = rounds.iter().map(|round| round.not_acknowledged).sum();
     let is_bad = first.limits_writes && refused > 0;
     cells.push(Cell::toned(
-        grouped(refused),
+        with_commas(refused),
         if is_bad { Tone::Bad } else { Tone::Plain },
     ));
     cells.push(format!("{:.0}", first.limit_ms).into());
-    let kept = rounds.iter().filter(|round| round.is_kept()).count();
+    let kept = rounds.iter().filter(|round| round.is_within_limit()).count();
     let tone = if kept == rounds.len() { Tone::Good } else { Tone::Bad };
     cells.push(Cell::toned(format!("{kept} of {}", rounds.len()), tone));
     cells
 }
 
 fn steady(results: &Results) -> String {
-    let broken = results.why_broken(Part::Steady, "steady");
+    let broken = results.failure_reason(Part::Steady, "steady");
     match (results.steady, broken) {
         (_, Some(why)) => format!("Full load without a fault: {why}."),
         (Some(steady), None) => format!(
             "Full load without a fault: no election in {} s, {} writes acknowledged, {} not.",
             steady.seconds,
-            grouped(steady.acknowledged),
-            grouped(steady.refused)
+            with_commas(steady.acknowledged),
+            with_commas(steady.refused)
         ),
         (None, None) => "Full load without a fault: not run.".to_owned(),
     }
 }
 
 fn mutants(results: &Results) -> Vec<Block> {
-    let mut table = Table::new(&["bug", "what", "layer", "#median seeds", "#first seed", "seen as"]);
+    let mut table = Table::new(&["bug", "what", "layer", "#median seeds", "#first seed", "detected as"]);
     for seeded in SEEDED {
         let mut cells: Vec<Cell> = vec![seeded.number.into(), seeded.what.into(), seeded.layer.into()];
         let found = results.mutants.iter().find(|mutant| mutant.number == seeded.number);
@@ -349,7 +349,7 @@ fn mutants(results: &Results) -> Vec<Block> {
                 mutant.found_as.as_str().into(),
             ],
             (Some(mutant), None) => {
-                let why = format!("not seen within {} seeds", mutant.seeds_max);
+                let why = format!("not detected within {} seeds", mutant.seeds_max);
                 [Cell::default(), Cell::default(), Cell::toned(why, Tone::Bad)]
             }
             (None, None) => [Cell::default(), Cell::default(), Cell::muted("not run")],
@@ -363,8 +363,8 @@ fn mutants(results: &Results) -> Vec<Block> {
         .max()
         .unwrap_or_default();
     let text = format!(
-        "Bugs that were put in on purpose, each hunted from {rounds} different first seeds with 20 simulated seconds \
-         of faults a seed; the median says how many seeds it took."
+        "Deliberately injected bugs. Each was searched for from {rounds} starting seeds, with 20 simulated seconds \
+         of faults per seed. The median is the number of seeds until detection."
     );
     let mut blocks = vec![Block::Heading("Seeded bugs".to_owned())];
     if rounds > 0 {
@@ -374,7 +374,7 @@ fn mutants(results: &Results) -> Vec<Block> {
     blocks
 }
 
-/// Rows of the catalogue that cannot be judged yet.
+/// Lists the catalogue rows that cannot be tested yet.
 fn pending() -> Vec<Block> {
     let mut table = Table::new(&["what", "waits for"]);
     for line in CATALOGUE.lines().filter(|line| line.starts_with('|')) {
@@ -395,22 +395,22 @@ fn pending() -> Vec<Block> {
     vec![
         Block::Heading("Pending".to_owned()),
         Block::Text(
-            "What waits for a capability that does not exist yet, and is no part of any number above.".to_owned(),
+            "These tests wait for a capability that does not exist yet. They are not counted above.".to_owned(),
         ),
         Block::Table(table),
     ]
 }
 
-fn again() -> Vec<Block> {
+fn reproduce_commands() -> Vec<Block> {
     let commands = [
-        "make judge-full                      # all of it, then this report",
+        "make judge-full                      # everything, then this report",
         "jepsen full --part sim               # or: mutants, process, failover, steady",
-        "jepsen sim --seed 7 --minutes 1      # one simulated seed, told by its trace",
+        "jepsen sim --seed 7 --minutes 1      # one simulation seed, with its trace hash",
         "jepsen process run --only kill       # real scenarios by name",
         "jepsen report --from DIR --to DIR2   # this report",
     ];
     vec![
-        Block::Heading("Again".to_owned()),
+        Block::Heading("Reproduce".to_owned()),
         Block::Commands(commands.map(str::to_owned).to_vec()),
     ]
 }

@@ -1,35 +1,34 @@
-//! `jepsen report`: from the results of `jepsen full`, whole or in pieces, to what people read.
+//! `jepsen report`: renders the complete or partial results of `jepsen full`.
 //!
-//! Not here: any judgement; what the results lack is said in the report, and `jepsen full` has said it by its
-//! exit code.
+//! Missed targets appear in the report but do not affect the exit code, because `jepsen full` already fails on them.
 
 use super::{content, markdown, page, plot, targets::Results};
 use crate::results::{self, Line};
 use clap::Args;
 use std::{fs, path::PathBuf, process::ExitCode};
 
-/// The plot's file.
+/// File name of the plot.
 const PLOT: &str = "failover.svg";
 
-/// `jepsen report`.
+/// Arguments of `jepsen report`.
 #[derive(Args)]
 pub struct Write {
-    /// The directory of `jepsen full`.
+    /// Results directory of `jepsen full`.
     #[arg(long, default_value = "judge-results")]
     from: PathBuf,
-    /// Where report.html, report.md and failover.svg go.
+    /// Output directory for report.html, report.md and failover.svg.
     #[arg(long)]
     to: PathBuf,
 }
 
-/// A report in its forms.
-pub struct Written {
+/// A report rendered in each output format.
+pub struct Rendered {
     pub html: String,
     pub markdown: String,
     pub svg: Option<String>,
 }
 
-/// Counter-examples, which lie beside a report as they lie beside its results; their histories stay there.
+/// Returns the counter-example timelines to copy next to the report. Their histories are not copied.
 fn drawings(lines: &[Line]) -> Vec<&str> {
     let mut kept: Vec<Option<&String>> = Vec::new();
     for line in lines {
@@ -42,11 +41,11 @@ fn drawings(lines: &[Line]) -> Vec<&str> {
     kept.into_iter().flatten().map(String::as_str).collect()
 }
 
-/// Renders results.
-pub fn render(lines: &[Line]) -> Written {
+/// Renders the results in each output format.
+pub fn render(lines: &[Line]) -> Rendered {
     let report = content::of(lines);
     let svg = plot::draw(&Results::of(lines));
-    Written {
+    Rendered {
         html: page::render(&report, svg.as_deref()),
         markdown: markdown::render(&report, svg.as_ref().map(|_| PLOT)),
         svg,
@@ -54,7 +53,7 @@ pub fn render(lines: &[Line]) -> Written {
 }
 
 impl Write {
-    /// Writes the files.
+    /// Writes the report files.
     pub fn run(&self) -> ExitCode {
         match self.write() {
             Ok(()) => ExitCode::SUCCESS,
@@ -67,26 +66,26 @@ impl Write {
 
     fn write(&self) -> Result<(), String> {
         let lines = results::read(&self.from)?;
-        let written = render(&lines);
-        let said = |error: std::io::Error| format!("{}: {error}", self.to.display());
-        fs::create_dir_all(&self.to).map_err(said)?;
+        let rendered = render(&lines);
+        let with_path = |error: std::io::Error| format!("{}: {error}", self.to.display());
+        fs::create_dir_all(&self.to).map_err(with_path)?;
         for drawing in drawings(&lines) {
             let to = self.to.join(drawing);
-            fs::create_dir_all(to.parent().unwrap_or(&self.to)).map_err(said)?;
+            fs::create_dir_all(to.parent().unwrap_or(&self.to)).map_err(with_path)?;
             let from = self.from.join(drawing);
             fs::copy(&from, &to).map_err(|error| format!("{}: {error}", from.display()))?;
         }
         let files = [
-            ("report.html", Some(written.html)),
-            ("report.md", Some(written.markdown)),
-            (PLOT, written.svg),
+            ("report.html", Some(rendered.html)),
+            ("report.md", Some(rendered.markdown)),
+            (PLOT, rendered.svg),
         ];
         for (name, text) in files {
             let path = self.to.join(name);
             match text {
-                Some(text) => fs::write(&path, text).map_err(said)?,
-                // One of an earlier report would be taken for this one's.
-                None if path.exists() => fs::remove_file(&path).map_err(said)?,
+                Some(text) => fs::write(&path, text).map_err(with_path)?,
+                // Remove a stale plot, which would look like part of this report.
+                None if path.exists() => fs::remove_file(&path).map_err(with_path)?,
                 None => continue,
             }
             println!("{}", path.display());

@@ -1,8 +1,8 @@
-//! A report as Markdown, with the plot in a file beside it.
+//! Renders a report as Markdown. The plot is a separate file.
 
 use super::content::{Block, Cell, Report, Table, Tone};
 
-/// The whole file; `plot` is the plot's name, if there is one.
+/// Renders the report. `plot` is the file name of the plot, if there is one.
 pub fn render(report: &Report, plot: Option<&str>) -> String {
     let blocks = report.blocks.iter().map(|shown| format!("\n{}", block(shown, plot)));
     format!("# {}\n", report.title) + &blocks.collect::<String>()
@@ -11,9 +11,9 @@ pub fn render(report: &Report, plot: Option<&str>) -> String {
 fn block(block: &Block, plot: Option<&str>) -> String {
     match (block, plot) {
         (Block::Heading(heading), _) => format!("## {heading}\n"),
-        (Block::Text(said), _) => format!("{}\n", escape(said)),
+        (Block::Text(text), _) => format!("{}\n", escape(text)),
         (Block::Table(rows), _) => table(rows),
-        (Block::Plot, Some(plot)) => format!("![Time without an acknowledged write at a failover]({plot})\n"),
+        (Block::Plot, Some(plot)) => format!("![Write gap during failover]({plot})\n"),
         (Block::Plot, None) => String::new(),
         (Block::Commands(lines), _) => format!("```\n{}\n```\n", lines.join("\n")),
     }
@@ -40,7 +40,7 @@ fn cell(cell: &Cell) -> String {
     }
 }
 
-/// What Markdown would take for its own; texts of failures hold anything.
+/// Escapes Markdown syntax, since failure messages can contain any character.
 fn escape(text: &str) -> String {
     let mut escaped = String::new();
     for letter in text.chars() {

@@ -1,10 +1,11 @@
-//! What people read: a counter-example made small (`shrink`) and drawn (`timeline`), and the report on a whole run.
+//! Human-readable output: shrunk counter-examples (`shrink`), their timelines (`timeline`), and the report of a run.
 //!
 //! ```text
 //!   history, anomaly  ->  shrink  ->  the few operations that show it  ->  timeline  ->  one HTML page, one text
 //!   results.jsonl  ->  targets, content, worlds, plot  ->  page, markdown  ->  report.html, report.md, failover.svg
 //! ```
-//! Not here: what is an anomaly (`checkers/`).
+//!
+//! `checkers` finds the anomalies.
 
 mod content;
 pub mod entry;

@@ -1,4 +1,4 @@
-//! A report as one HTML page that needs nothing outside of itself: no script, no font, no picture.
+//! Renders a report as one self-contained HTML page, without scripts or external fonts and images.
 
 use super::{
     content::{Block, Cell, Report, Table, Tone},
@@ -22,7 +22,7 @@ th,td{padding:.32em .8em .32em 0;border-bottom:1px solid var(--rule);vertical-al
 pre{background:var(--band);padding:1em;overflow-x:auto;font-size:13px}svg{max-width:100%;height:auto}\
 a{color:inherit}";
 
-/// The whole page.
+/// Renders the report. `plot` is the SVG to embed, if there is one.
 pub fn render(report: &Report, plot: Option<&str>) -> String {
     let title = escape(&report.title);
     let blocks = report.blocks.iter().map(|shown| block(shown, plot));

@@ -1,21 +1,21 @@
-//! The distribution of failovers as an SVG: for each case a strip of dots for the cluster and one for its worst
-//! client, and the limit as a line.
+//! Plots failover write gaps as SVG. Each case has one strip of dots for the cluster and one for its worst client. A
+//! vertical line marks the limit.
 //!
 //! ```text
 //!                        0      250      500      750     1000 ms        p50    max
 //!   kill     cluster              . ::.                     |            402    501
 //!            worst client           ..::.                   |            455    566
 //! ```
-//! What was planned has a limit a tenth of the others', so it has a scale of its own. Axes are linear from 0:
-//! how far a dot is from the line is how much there is to spare. The colours suit a light and a dark page, and
-//! nothing outside of the file is needed.
+//!
+//! A planned stop has 10% of the other cases' limit, so it gets its own scale. Axes are linear from 0, so the distance
+//! from a dot to the line is the margin. The file is self-contained and supports light and dark themes.
 
-use super::targets::{Results, cases, spaced};
+use super::targets::{Results, as_words, cases};
 use crate::results::Failover;
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 900.0;
-/// Where the strips begin and end.
+/// X coordinates of the start and end of the strips.
 const LEFT: f64 = 230.0;
 const RIGHT: f64 = 730.0;
 const P50: f64 = 805.0;
@@ -31,14 +31,14 @@ const STYLE: &str = "text{font:12px system-ui,-apple-system,'Segoe UI',sans-seri
 @media(prefers-color-scheme:dark){text{fill:#e6edf3}.page{fill:#0d1117}.d{fill:#9198a1}.rule{stroke:#30363d}\
 .limit{stroke:#e3a35a}.l{fill:#e3a35a}.dot{fill:#58a6ff}.over{fill:#ff7b72}.tick{stroke:#e6edf3}}";
 
-/// Cases that share a limit, and so a scale.
+/// Cases that have the same limit and therefore share a scale.
 struct Panel {
     limit_ms: f64,
     until_ms: f64,
     cases: Vec<(String, Vec<Failover>)>,
 }
 
-/// Draws it; `None` if no failover was measured.
+/// Returns the SVG, or `None` if no failover was measured.
 pub fn draw(results: &Results) -> Option<String> {
     let panels = panels(results);
     if panels.is_empty() {
@@ -47,12 +47,12 @@ pub fn draw(results: &Results) -> Option<String> {
     let height = panels.iter().map(Panel::height).sum::<f64>() + GAP;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" \
-         height=\"{height}\" role=\"img\">\n<title>Time without an acknowledged write at a failover</title>\n\
+         height=\"{height}\" role=\"img\">\n<title>Write gap during failover</title>\n\
          <style>{STYLE}</style>\n<rect class=\"page\" width=\"{WIDTH}\" height=\"{height}\"/>\n"
     );
     let mut top = 0.0;
     for panel in &panels {
-        panel.draw(&mut svg, top).expect("a String takes everything");
+        panel.draw(&mut svg, top).expect("writing to a String cannot fail");
         top += panel.height();
     }
     svg.push_str("</svg>\n");
@@ -78,7 +78,7 @@ fn panels(results: &Results) -> Vec<Panel> {
     for panel in &mut panels {
         let rounds = panel.cases.iter().flat_map(|(_, rounds)| rounds);
         let longest = rounds.fold(0.0, |longest, round| round.client_ms.max(round.cluster_ms).max(longest));
-        // Whole quarters of the limit, and one more than that which the limit ends.
+        // Round the axis up to a multiple of 25% of the limit, and to at least 125%.
         panel.until_ms = ((longest / panel.limit_ms * 4.0).ceil().max(5.0)) / 4.0 * panel.limit_ms;
     }
     panels
@@ -96,7 +96,7 @@ impl Panel {
     fn draw(&self, svg: &mut String, top: f64) -> std::fmt::Result {
         let bottom = top + self.height() - GAP;
         let label = top + AXIS - 10.0;
-        // So many quarters that their labels do not touch.
+        // On a long axis, label only multiples of the limit so that labels do not overlap.
         let quarters = (self.until_ms / self.limit_ms * 4.0).round() as usize;
         let step = if quarters > 12 { 4 } else { 1 };
         for quarter in (0..=quarters).step_by(step) {
@@ -127,9 +127,9 @@ impl Panel {
         )?;
         writeln!(svg, "<text class=\"d n\" x=\"{P50}\" y=\"{label}\">p50</text>")?;
         writeln!(svg, "<text class=\"d n\" x=\"{MAX}\" y=\"{label}\">max</text>")?;
-        for (place, (case, rounds)) in self.cases.iter().enumerate() {
-            let top = top + AXIS + GAP / 2.0 + place as f64 * (2.0 * STRIP + GAP);
-            let name = spaced(case);
+        for (index, (case, rounds)) in self.cases.iter().enumerate() {
+            let top = top + AXIS + GAP / 2.0 + index as f64 * (2.0 * STRIP + GAP);
+            let name = as_words(case);
             writeln!(svg, "<text class=\"h\" x=\"16\" y=\"{}\">{name}</text>", top + 16.0)?;
             writeln!(
                 svg,
@@ -153,7 +153,7 @@ impl Panel {
             middle + 4.0
         )?;
         for (round, ms) in times_ms.iter().enumerate() {
-            // Rounds lie on four levels, so that equal times stay apart.
+            // Spread the dots over four rows so that equal times stay visible.
             let y = middle + [-6.0, 2.0, -2.0, 6.0][round % 4];
             let class = if *ms > self.limit_ms { "over" } else { "dot" };
             let x = self.x(*ms);
@@ -173,10 +173,10 @@ impl Panel {
     }
 }
 
-/// The value below which a share of them lies.
+/// Returns the `share` quantile of `values`, where `share` is between 0 and 1.
 pub fn at(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let place = (sorted.len().saturating_sub(1) as f64 * share).round() as usize;
-    sorted.get(place).copied().unwrap_or_default()
+    let index = (sorted.len().saturating_sub(1) as f64 * share).round() as usize;
+    sorted.get(index).copied().unwrap_or_default()
 }

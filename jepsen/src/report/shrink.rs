@@ -1,31 +1,32 @@
-//! Delta debugging: the smallest history that a greedy search finds which still shows the same anomaly.
+//! Shrinks a history by greedy delta debugging, keeping the same anomaly.
 //!
 //! ```text
 //!   all -> without process 7? -> without key "x"? -> without the first half? -> without this one?
 //! ```
-//! Only what proves nothing by its absence may go. Watches stay, they are the log; a write may go unless its
-//! checker would miss it: the search for linearizations cannot explain a read whose write is gone, so for that
-//! one only reads go. Whoever wrote what was taken out is nobody, so the rest is judged as an open world.
-//! Not here: how what is left is shown (`timeline`).
+//!
+//! A record is removable only if its absence cannot cause the anomaly. Watches stay because they define the log. Writes
+//! stay if the checker needs them: the linearizability search cannot explain a read whose write is missing, so only
+//! reads are removed for it. Removed writes leave unexplained revisions, so candidates are checked with
+//! `Expectations::closed` off. `timeline` draws the result.
 
 use crate::checkers::{Anomaly, check_all};
 use crate::expectations::Expectations;
 use crate::history::{Operation, Record, Request};
 use std::collections::BTreeSet;
 
-/// Each attempt judges a whole history; so many must do.
+/// Maximum number of candidates to try. Each attempt checks a whole history.
 const ATTEMPTS_MAX: usize = 400;
 
-/// What is left, with the anomaly as it shows there.
+/// A shrunk history, and the anomaly as found in it.
 pub struct Shrunk {
     pub history: Vec<Record>,
     pub anomaly: Anomaly,
 }
 
-/// Makes the history of `anomaly` small. What it returns shows an anomaly of the same checker and name.
+/// Shrinks `history`. The result has an anomaly with the same checker and name as `anomaly`.
 pub fn shrink(history: &[Record], anomaly: &Anomaly, expectations: &Expectations) -> Shrunk {
     let mut search = Shrink {
-        closed: anomaly.name == "write of nobody",
+        closed: anomaly.name == "unexplained write",
         best: Shrunk {
             history: history.to_vec(),
             anomaly: anomaly.clone(),
@@ -33,7 +34,7 @@ pub fn shrink(history: &[Record], anomaly: &Anomaly, expectations: &Expectations
         expectations,
         attempts: 0,
     };
-    // The first half and the second, then quarters: a window of time.
+    // Remove time windows first: halves, then quarters, then eighths.
     for parts in [2, 4, 8] {
         search.without_parts(parts);
     }
@@ -46,7 +47,7 @@ pub fn shrink(history: &[Record], anomaly: &Anomaly, expectations: &Expectations
 struct Shrink<'a> {
     best: Shrunk,
     expectations: &'a Expectations,
-    /// Whether writes of nobody are what is looked for; then no write may go.
+    /// Whether the anomaly is an unexplained write. If so, no write may be removed.
     closed: bool,
     attempts: usize,
 }
@@ -54,10 +55,10 @@ struct Shrink<'a> {
 impl Shrink<'_> {
     fn without_parts(&mut self, parts: usize) {
         for part in (0..parts).rev() {
-            let places = self.removable();
-            let size = places.len().div_ceil(parts).max(1);
-            let gone: BTreeSet<_> = places.into_iter().skip(part * size).take(size).collect();
-            self.attempt(&gone);
+            let indexes = self.removable();
+            let size = indexes.len().div_ceil(parts).max(1);
+            let removed: BTreeSet<_> = indexes.into_iter().skip(part * size).take(size).collect();
+            self.attempt(&removed);
         }
     }
 
@@ -68,22 +69,22 @@ impl Shrink<'_> {
         for name in names {
             let of_group: BTreeSet<_> = operations(&self.best.history)
                 .filter(|(_, operation)| group(operation) == name)
-                .map(|(place, _)| place)
+                .map(|(index, _)| index)
                 .collect();
-            let gone = self.removable().into_iter().filter(|place| of_group.contains(place));
-            let gone = gone.collect();
-            self.attempt(&gone);
+            let removed = self.removable().into_iter().filter(|index| of_group.contains(index));
+            let removed = removed.collect();
+            self.attempt(&removed);
         }
     }
 
-    /// One after the other, from the end: what follows an anomaly is seldom its cause.
+    /// Tries removing single operations, last first, because operations after an anomaly rarely cause it.
     fn without_singles(&mut self) {
-        for place in self.removable().into_iter().rev() {
-            self.attempt(&BTreeSet::from([place]));
+        for index in self.removable().into_iter().rev() {
+            self.attempt(&BTreeSet::from([index]));
         }
     }
 
-    /// Places of what may be taken out.
+    /// Returns the history indexes of the operations that may be removed.
     fn removable(&self) -> Vec<usize> {
         let keeps_writes = self.closed || self.best.anomaly.checker == "linearizable";
         let removable = operations(&self.best.history).filter(|(_, operation)| {
@@ -92,19 +93,19 @@ impl Shrink<'_> {
         });
         let shown = &self.best.anomaly.operations;
         removable
-            .map(|(place, _)| place)
-            .filter(|place| !shown.contains(place))
+            .map(|(index, _)| index)
+            .filter(|index| !shown.contains(index))
             .collect()
     }
 
-    fn attempt(&mut self, gone: &BTreeSet<usize>) {
-        if gone.is_empty() || self.attempts == ATTEMPTS_MAX {
+    fn attempt(&mut self, removed: &BTreeSet<usize>) {
+        if removed.is_empty() || self.attempts == ATTEMPTS_MAX {
             return;
         }
         self.attempts += 1;
         let kept = self.best.history.iter().enumerate();
         let history: Vec<Record> = kept
-            .filter(|(place, _)| !gone.contains(place))
+            .filter(|(index, _)| !removed.contains(index))
             .map(|(_, record)| record.clone())
             .collect();
         let expectations = Expectations {
@@ -122,13 +123,13 @@ impl Shrink<'_> {
 }
 
 fn operations(history: &[Record]) -> impl Iterator<Item = (usize, &Operation)> {
-    history.iter().enumerate().filter_map(|(place, record)| match record {
-        Record::Operation(operation) => Some((place, operation)),
+    history.iter().enumerate().filter_map(|(index, record)| match record {
+        Record::Operation(operation) => Some((index, operation)),
         _ => None,
     })
 }
 
-/// A key by which operations belong together; those without one, too.
+/// Returns the key used to group operations. Requests without a key form one group.
 fn first_key(request: &Request) -> &str {
     match request {
         Request::Range(range) => &range.key,

@@ -1,7 +1,6 @@
-//! What the results have to be, and whether they are: one row a target, with what was wanted and what was measured.
+//! Defines the targets of `jepsen full` and evaluates the results against them.
 //!
-//! A target is met, missed, or not run. Nothing that is absent from the results counts as met, and nothing that
-//! ended without a result of its own. Not here: how it looks (`content`).
+//! A target is met, missed or not run. Missing results and items that failed without a result never count as met.
 
 use crate::{
     results::{Failover, Line, Mutant, Part, Real, Scenario, Seeds, Steady},
@@ -11,17 +10,17 @@ use crate::{
 use clap::ValueEnum as _;
 use std::collections::BTreeSet;
 
-/// Simulated seeds of [`LONG_SECONDS`].
+/// Required number of simulation seeds of [`LONG_SECONDS`].
 pub const SEEDS: u64 = 10_000;
 pub const LONG_SECONDS: f64 = 60.0;
 pub const SIMULATED_OPERATIONS: u64 = 50_000_000;
 pub const SEARCHED_SEEDS: u64 = 300;
-/// Short enough for the search for a linearization.
+/// Duration of a searched seed, short enough for the linearizability search.
 pub const SEARCHED_SECONDS: f64 = 20.0;
-/// Simulated cluster-hours per CPU-hour.
+/// Required simulation speed, in cluster-hours per CPU-hour.
 pub const SPEED: f64 = 170.0;
 pub const REAL_SCENARIOS: u64 = 40;
-/// Under faults: those of calm scenarios do not count.
+/// Required number of real operations in scenarios with faults.
 pub const REAL_OPERATIONS: u64 = 1_000_000;
 pub const FAILOVER_ROUNDS: u64 = 20;
 pub const STEADY_SECONDS: u64 = 600;
@@ -43,7 +42,7 @@ impl Verdict {
     }
 }
 
-/// One row.
+/// A target with its required and measured values.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub part: Part,
@@ -53,7 +52,7 @@ pub struct Target {
     pub verdict: Verdict,
 }
 
-/// The lines by what they tell of.
+/// Result lines grouped by kind.
 #[derive(Debug, Default)]
 pub struct Results<'a> {
     pub long: Vec<&'a Seeds>,
@@ -63,7 +62,7 @@ pub struct Results<'a> {
     pub real: Vec<&'a Real>,
     pub failovers: Vec<&'a Failover>,
     pub steady: Option<&'a Steady>,
-    /// What ended without a result of its own: part, name and why.
+    /// Items that failed without a result, as (part, name, reason).
     pub broken: Vec<(Part, &'a str, &'a str)>,
 }
 
@@ -91,23 +90,23 @@ impl<'a> Results<'a> {
         rounds.copied().collect()
     }
 
-    pub fn why_broken(&self, part: Part, name: &str) -> Option<&'a str> {
+    pub fn failure_reason(&self, part: Part, name: &str) -> Option<&'a str> {
         let found = self.broken.iter().find(|broken| broken.0 == part && broken.1 == name);
         found.map(|(_, _, why)| *why)
     }
 
-    /// Those that are no test of the checkers.
+    /// Iterates over the real-process scenarios, except those that are expected to fail.
     pub fn judged(&self) -> impl Iterator<Item = &'a Real> {
         self.real.iter().copied().filter(|real| !real.must_fail)
     }
 
-    /// Of real scenarios; those of calm ones do not count.
+    /// Returns the number of operations in real-process scenarios that injected faults.
     pub fn operations_under_faults(&self) -> u64 {
         let under_faults = self.judged().filter(|real| real.faults > 0);
         under_faults.map(|real| real.total.operations).sum()
     }
 
-    /// Anomalies of both worlds; a failing seed or simulated scenario counts as one.
+    /// Returns the number of anomalies in both backends. A failing seed or simulation scenario counts as one.
     pub fn anomalies(&self) -> u64 {
         let seeds = self.long.iter().chain(&self.searched);
         let simulated: u64 = seeds.map(|seeds| seeds.failures.len() as u64).sum();
@@ -115,7 +114,7 @@ impl<'a> Results<'a> {
         simulated + scenarios + self.judged().map(|real| real.anomalies).sum::<u64>()
     }
 
-    /// What was begun and came to no verdict.
+    /// Returns the number of runs that started but ended without a verdict.
     pub fn without_verdict(&self) -> usize {
         let real = self
             .real
@@ -125,12 +124,12 @@ impl<'a> Results<'a> {
     }
 }
 
-/// The names of the failovers that are measured.
+/// Returns the names of the failover cases.
 pub fn cases() -> Vec<String> {
     Case::value_variants().iter().map(|case| format!("{case:?}")).collect()
 }
 
-/// All of them, in the order of a report.
+/// Evaluates all targets, in report order.
 pub fn of(lines: &[Line]) -> Vec<Target> {
     let results = Results::of(lines);
     let mut targets = simulated(&results);
@@ -175,20 +174,20 @@ fn simulated(results: &Results) -> Vec<Target> {
         target(
             Part::Sim,
             "simulated seeds of 60 s",
-            format!("at least {}", grouped(SEEDS)),
-            ran((grouped(seeds), seeds >= SEEDS)),
+            format!("at least {}", with_commas(SEEDS)),
+            ran((with_commas(seeds), seeds >= SEEDS)),
         ),
         target(
             Part::Sim,
             "simulated operations",
-            format!("at least {}", grouped(SIMULATED_OPERATIONS)),
-            ran((grouped(operations), operations >= SIMULATED_OPERATIONS)),
+            format!("at least {}", with_commas(SIMULATED_OPERATIONS)),
+            ran((with_commas(operations), operations >= SIMULATED_OPERATIONS)),
         ),
         target(
             Part::Sim,
             "simulated anomalies",
             "0",
-            ran((grouped(failed), failed == 0)),
+            ran((with_commas(failed), failed == 0)),
         ),
         target(
             Part::Sim,
@@ -203,12 +202,12 @@ fn searched(results: &Results) -> Target {
     let seeds: u64 = results.searched.iter().map(|seeds| seeds.until - seeds.from).sum();
     let failed: usize = results.searched.iter().map(|seeds| seeds.failures.len()).sum();
     let measured = (
-        format!("{}, {failed} anomalies", grouped(seeds)),
+        format!("{}, {failed} anomalies", with_commas(seeds)),
         seeds >= SEARCHED_SEEDS && failed == 0,
     );
     target(
         Part::Sim,
-        "seeds of 20 s that the search for a linearization judges, too",
+        "seeds of 20 s also checked by the linearizability search",
         format!("at least {SEARCHED_SEEDS}, 0 anomalies"),
         (!results.searched.is_empty()).then_some(measured),
     )
@@ -216,7 +215,7 @@ fn searched(results: &Results) -> Target {
 
 fn scenarios(results: &Results) -> Target {
     let all = scenarios::ALL;
-    let is_well = |name: &str| {
+    let has_passed = |name: &str| {
         let mut found = results
             .scenarios
             .iter()
@@ -224,10 +223,10 @@ fn scenarios(results: &Results) -> Target {
             .peekable();
         found.peek().is_some() && found.all(|scenario| scenario.well)
     };
-    let well = all.iter().filter(|scenario| is_well(scenario.name)).count();
+    let well = all.iter().filter(|scenario| has_passed(scenario.name)).count();
     target(
         Part::Sim,
-        "simulated scenarios that show what they must",
+        "simulated scenarios with the expected outcome",
         format!("{} of {}", all.len(), all.len()),
         (!results.scenarios.is_empty()).then(|| (format!("{well} of {}", all.len()), well == all.len())),
     )
@@ -240,42 +239,42 @@ fn real(results: &Results) -> Vec<Target> {
         .iter()
         .filter(|real| real.error.is_none() && real.skipped.is_none());
     let without = judged.len() - ended.clone().count();
-    // One that ran twice counts once.
+    // A scenario that ran twice counts once.
     let ended = ended.map(|real| &real.name).collect::<BTreeSet<_>>().len() as u64;
     let operations = results.operations_under_faults();
     let anomalies: u64 = judged.iter().map(|real| real.anomalies).sum();
     let broken: Vec<&&Real> = results.real.iter().filter(|real| real.must_fail).collect();
     let seen = broken.iter().filter(|real| real.anomalies > 0).count();
     let verdicts = match without {
-        0 => grouped(ended),
-        _ => format!("{ended}, and {without} that came to none"),
+        0 => with_commas(ended),
+        _ => format!("{ended}, and {without} without a verdict"),
     };
     vec![
         target(
             Part::Process,
-            "scenarios with real processes that came to a verdict",
-            format!("at least {REAL_SCENARIOS}, and all that were begun"),
+            "real-process scenarios with a verdict",
+            format!("at least {REAL_SCENARIOS}, and all that were started"),
             ran((verdicts, ended >= REAL_SCENARIOS && without == 0)),
         ),
         target(
             Part::Process,
             "real operations in scenarios with faults",
-            format!("at least {}", grouped(REAL_OPERATIONS)),
-            ran((grouped(operations), operations >= REAL_OPERATIONS)),
+            format!("at least {}", with_commas(REAL_OPERATIONS)),
+            ran((with_commas(operations), operations >= REAL_OPERATIONS)),
         ),
         target(
             Part::Process,
             "real anomalies",
             "0",
-            ran((grouped(anomalies), anomalies == 0)),
+            ran((with_commas(anomalies), anomalies == 0)),
         ),
         target(
             Part::Process,
-            "the unguarded lock is seen to lose what it guards",
-            "seen",
+            "the unguarded lock's failure is detected",
+            "detected",
             (!broken.is_empty()).then(|| {
                 let is_seen = seen == broken.len();
-                (if is_seen { "seen" } else { "not seen" }.to_owned(), is_seen)
+                (if is_seen { "detected" } else { "not detected" }.to_owned(), is_seen)
             }),
         ),
     ]
@@ -283,13 +282,13 @@ fn real(results: &Results) -> Vec<Target> {
 
 fn failover(results: &Results, case: &str) -> Target {
     let rounds = results.rounds(case);
-    let broken = results.why_broken(Part::Failover, case);
-    let what = format!("write gap at a failover: {}", spaced(case));
+    let broken = results.failure_reason(Part::Failover, case);
+    let what = format!("write gap during failover: {}", as_words(case));
     let Some(first) = rounds.first() else {
         let measured = broken.map(|why| (format!("no result: {why}"), false));
         return target(Part::Failover, &what, format!("{FAILOVER_ROUNDS} rounds"), measured);
     };
-    let kept = rounds.iter().filter(|round| round.is_kept()).count();
+    let kept = rounds.iter().filter(|round| round.is_within_limit()).count();
     let longest = |of: fn(&Failover) -> f64| rounds.iter().map(|round| of(round)).fold(0.0, f64::max);
     let refused: u64 = rounds.iter().map(|round| round.not_acknowledged).sum();
     let mut wanted = format!(
@@ -311,12 +310,16 @@ fn failover(results: &Results, case: &str) -> Target {
 }
 
 fn steady(results: &Results) -> Target {
-    let broken = results.why_broken(Part::Steady, "steady");
+    let broken = results.failure_reason(Part::Steady, "steady");
     let measured = match (results.steady, broken) {
         (_, Some(why)) => Some((why.to_owned(), false)),
         (Some(steady), None) => {
-            let said = format!("none in {} s, {} writes", steady.seconds, grouped(steady.acknowledged));
-            Some((said, steady.seconds >= STEADY_SECONDS))
+            let text = format!(
+                "none in {} s, {} writes",
+                steady.seconds,
+                with_commas(steady.acknowledged)
+            );
+            Some((text, steady.seconds >= STEADY_SECONDS))
         }
         (None, None) => None,
     };
@@ -330,34 +333,34 @@ fn steady(results: &Results) -> Target {
 }
 
 fn mutants(results: &Results) -> Target {
-    let hunted: Vec<&str> = SEEDED.iter().map(|seeded| seeded.number).collect();
+    let numbers: Vec<&str> = SEEDED.iter().map(|seeded| seeded.number).collect();
     let is_seen = |number: &&&str| {
         let mut found = results.mutants.iter().filter(|mutant| mutant.number == **number);
         found.any(|mutant| mutant.median().is_some())
     };
     let of_plan = |number: &&&str| number.starts_with('m');
-    let planned = hunted.iter().filter(of_plan).count();
-    let seen_of_plan = hunted.iter().filter(of_plan).filter(is_seen).count();
-    let seen = hunted.iter().filter(is_seen).count();
-    let (more, seen_more) = (hunted.len() - planned, seen - seen_of_plan);
-    let is_met = seen == hunted.len() && !results.broken.iter().any(|broken| broken.0 == Part::Mutants);
+    let planned = numbers.iter().filter(of_plan).count();
+    let seen_of_plan = numbers.iter().filter(of_plan).filter(is_seen).count();
+    let seen = numbers.iter().filter(is_seen).count();
+    let (more, seen_more) = (numbers.len() - planned, seen - seen_of_plan);
+    let is_met = seen == numbers.len() && !results.broken.iter().any(|broken| broken.0 == Part::Mutants);
     target(
         Part::Mutants,
-        "seeded bugs that are seen",
+        "seeded bugs detected",
         format!("{planned} of {planned}, and {more} of {more} more"),
         (!results.mutants.is_empty() || results.broken.iter().any(|broken| broken.0 == Part::Mutants)).then(|| {
-            let said = format!("{seen_of_plan} of {planned}, and {seen_more} of {more} more");
-            (said, is_met)
+            let text = format!("{seen_of_plan} of {planned}, and {seen_more} of {more} more");
+            (text, is_met)
         }),
     )
 }
 
-/// 1234567 as 1,234,567.
-pub fn grouped(number: u64) -> String {
+/// Formats 1234567 as `1,234,567`.
+pub fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -365,8 +368,8 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// The name of a variant as words: `PowerLoss(All, Torn)` as `power loss, all, torn`.
-pub fn spaced(name: &str) -> String {
+/// Formats a variant name as words, for example `PowerLoss(All, Torn)` as `power loss, all, torn`.
+pub fn as_words(name: &str) -> String {
     let mut text = String::new();
     for letter in name.trim_end_matches(')').chars() {
         if letter == '(' {
@@ -387,16 +390,16 @@ mod tests {
 
     #[test]
     fn numbers_and_names_are_readable() {
-        assert_eq!(grouped(0), "0");
-        assert_eq!(grouped(999), "999");
-        assert_eq!(grouped(1_234_567), "1,234,567");
-        assert_eq!(spaced("PowerLossOfAll"), "power loss of all");
-        assert_eq!(spaced("Kill(Leader)"), "kill, leader");
-        assert_eq!(spaced("PowerLoss(All, Torn)"), "power loss, all, torn");
+        assert_eq!(with_commas(0), "0");
+        assert_eq!(with_commas(999), "999");
+        assert_eq!(with_commas(1_234_567), "1,234,567");
+        assert_eq!(as_words("PowerLossOfAll"), "power loss of all");
+        assert_eq!(as_words("Kill(Leader)"), "kill, leader");
+        assert_eq!(as_words("PowerLoss(All, Torn)"), "power loss, all, torn");
     }
 
     #[test]
-    fn nothing_is_met_by_results_that_are_empty() {
+    fn empty_results_meet_no_target() {
         let targets = of(&[]);
         assert!(targets.len() > 15);
         assert!(targets.iter().all(|target| target.verdict == Verdict::NotRun));

@@ -1,20 +1,21 @@
-//! A counter-example as a picture: one lane a process, one box an operation, the offending ones marked.
+//! Draws a counter-example as a timeline, with one lane per process and one box per operation.
 //!
 //! ```text
-//!   process 0   [ put a=1 -> 2 ]          [ get a ... ]      <- marked: red
-//!   process 1          [ put a=2 -> 3                 ......     unknown: open to the right
+//!   process 0   [ put a=1 -> 2 ]          [ get a ... ]      <- part of the anomaly: marked in red
+//!   process 1          [ put a=2 -> 3                 ......     unknown outcome: open to the right
 //!   watcher 0                 | 2   | 3
 //! ```
-//! Time is drawn by rank: every moment at which something began or ended is one column, so that what is close in
-//! time can be read. One HTML page without scripts or links, openable from a file; the same as text beside it.
-//! Only the neighbourhood of what is marked is drawn, and the page says how much it leaves out.
+//!
+//! The time axis is ordinal: each distinct start or end time gets one column, so that closely spaced events stay
+//! readable. The output is a self-contained HTML page and a text version. Only records near the marked ones are drawn,
+//! and the page states how many that is.
 
 use crate::checkers::{Anomaly, describe};
 use crate::history::{NEVER, Operation, Outcome, Record, Watch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-/// More boxes nobody reads.
+/// Maximum number of records drawn, to keep the timeline readable.
 const RECORDS_MAX: usize = 120;
 const COLUMN: usize = 46;
 const LANE: usize = 46;
@@ -26,13 +27,13 @@ svg text{font:11px monospace}.lane{fill:#666}.ok{fill:#dceefb;stroke:#5b8db8}.fa
 .fault{fill:#f3d9d9;opacity:.6}.watch{stroke:#3a7d44;stroke-width:2}.rule{stroke:#eee}\
 .red{color:#c00}pre{background:#f7f7f7;padding:1em;overflow:auto}";
 
-/// The page and the text.
+/// A timeline as HTML and as plain text.
 pub struct Drawing {
     pub html: String,
     pub text: String,
 }
 
-/// Draws what `anomalies` are about; the first one's operations are in the middle.
+/// Draws the records of `anomalies` and the records around them.
 pub fn draw(title: &str, history: &[Record], anomalies: &[Anomaly]) -> Drawing {
     let marked: BTreeSet<usize> = anomalies
         .iter()
@@ -61,11 +62,11 @@ pub fn draw(title: &str, history: &[Record], anomalies: &[Anomaly]) -> Drawing {
         canvas.draw(page, history, &shown, &marked)?;
         writeln!(
             page,
-            "<h2>In order of their ends</h2><pre>{}</pre></body></html>",
+            "<h2>In completion order</h2><pre>{}</pre></body></html>",
             escape(&text)
         )
     };
-    write(&mut page).expect("a String takes everything");
+    write(&mut page).expect("writing to a String cannot fail");
     Drawing { html: page, text }
 }
 
@@ -76,20 +77,20 @@ pub(super) fn escape(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
-/// The records nearest to the marked ones.
+/// Returns the indexes of the records nearest to the marked ones.
 fn neighbourhood(history: &[Record], marked: &BTreeSet<usize>) -> Vec<usize> {
-    let mut places: Vec<usize> = (0..history.len())
-        .filter(|place| !matches!(history[*place], Record::Expectations(_) | Record::Final(_)))
+    let mut indexes: Vec<usize> = (0..history.len())
+        .filter(|index| !matches!(history[*index], Record::Expectations(_) | Record::Final(_)))
         .collect();
-    // Operations and faults before watches, then by their distance from what is marked.
-    places.sort_by_key(|place| {
-        let distance = marked.iter().map(|mark| mark.abs_diff(*place)).min().unwrap_or(*place);
-        (matches!(history[*place], Record::Watch(_)), distance)
+    // Prefer operations and faults to watches, then sort by distance from the nearest marked record.
+    indexes.sort_by_key(|index| {
+        let distance = marked.iter().map(|mark| mark.abs_diff(*index)).min().unwrap_or(*index);
+        (matches!(history[*index], Record::Watch(_)), distance)
     });
     let watches = marked
         .iter()
-        .filter(|place| matches!(history.get(**place), Some(Record::Watch(_))));
-    let mut shown: BTreeSet<usize> = places.into_iter().take(RECORDS_MAX).collect();
+        .filter(|index| matches!(history.get(**index), Some(Record::Watch(_))));
+    let mut shown: BTreeSet<usize> = indexes.into_iter().take(RECORDS_MAX).collect();
     shown.extend(watches);
     shown.into_iter().collect()
 }
@@ -110,18 +111,18 @@ fn as_text(
         text += &[&anomaly.name, " (", &anomaly.checker, "): ", &anomaly.text, "\n"].concat();
     }
     text += &["\n", &left_out(history, shown), "\n"].concat();
-    for place in shown {
-        let mark = if marked.contains(place) { ">>" } else { "  " };
-        let (from, until) = span(&history[*place]);
+    for index in shown {
+        let mark = if marked.contains(index) { ">>" } else { "  " };
+        let (from, until) = span(&history[*index]);
         let (from, until) = (describe::time(from), describe::time(until));
-        let record = describe::record(&history[*place]);
-        let line = format!("{mark} {place:>6}  {from:>14} .. {until:<14}  {record}\n");
+        let record = describe::record(&history[*index]);
+        let line = format!("{mark} {index:>6}  {from:>14} .. {until:<14}  {record}\n");
         text += &line;
     }
     text
 }
 
-/// When a record begins and ends.
+/// Returns the start and end time of a record.
 fn span(record: &Record) -> (u64, u64) {
     match record {
         Record::Operation(operation) => (operation.invoked, operation.returned),
@@ -131,7 +132,7 @@ fn span(record: &Record) -> (u64, u64) {
     }
 }
 
-/// Which lane a record is in.
+/// A row of the timeline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Process(u32),
@@ -155,7 +156,7 @@ impl Lane {
     }
 }
 
-/// Where times and lanes are on the page.
+/// The layout: maps times to columns and lanes to rows.
 struct Canvas {
     columns: BTreeMap<u64, usize>,
     lanes: BTreeMap<Lane, usize>,
@@ -165,7 +166,7 @@ impl Canvas {
     fn of(history: &[Record], shown: &[usize]) -> Canvas {
         let mut times = BTreeSet::new();
         let mut lanes = BTreeSet::new();
-        for record in shown.iter().map(|place| &history[*place]) {
+        for record in shown.iter().map(|index| &history[*index]) {
             let (from, until) = span(record);
             times.extend([from, until]);
             lanes.extend(Lane::of(record));
@@ -198,7 +199,7 @@ impl Canvas {
             page,
             "<div style=\"overflow:auto\"><svg width=\"{width}\" height=\"{height}\">"
         )?;
-        for record in shown.iter().map(|place| &history[*place]) {
+        for record in shown.iter().map(|index| &history[*index]) {
             if let Record::Fault(fault) = record {
                 let (x, end) = (self.x(fault.from), self.x(fault.until));
                 let (wide, what) = ((end - x).max(6), escape(&fault.what));
@@ -220,18 +221,18 @@ impl Canvas {
             )?;
             writeln!(page, "<text class=\"lane\" x=\"2\" y=\"{y}\">{}</text>", lane.name())?;
         }
-        for place in shown {
-            let is_marked = marked.contains(place);
-            match &history[*place] {
-                Record::Operation(operation) => self.operation(page, *place, operation, is_marked)?,
-                Record::Watch(watch) => self.watch(page, *place, watch, is_marked)?,
+        for index in shown {
+            let is_marked = marked.contains(index);
+            match &history[*index] {
+                Record::Operation(operation) => self.operation(page, *index, operation, is_marked)?,
+                Record::Watch(watch) => self.watch(page, *index, watch, is_marked)?,
                 _ => {}
             }
         }
         writeln!(page, "</svg></div>")
     }
 
-    fn operation(&self, page: &mut String, place: usize, operation: &Operation, is_marked: bool) -> std::fmt::Result {
+    fn operation(&self, page: &mut String, index: usize, operation: &Operation, is_marked: bool) -> std::fmt::Result {
         let class = match operation.outcome {
             Outcome::Ok(_) => "ok",
             Outcome::Failed(_) => "failed",
@@ -239,11 +240,11 @@ impl Canvas {
         };
         let mark = if is_marked { " marked" } else { "" };
         let x = self.x(operation.invoked);
-        // An unknown end is drawn behind the last column.
+        // An operation with an unknown outcome extends past the last column.
         let end = self.x(operation.returned) + if operation.returned == NEVER { 2 * COLUMN } else { 0 };
         let (y, width) = (self.y(Lane::Process(operation.process)), (end - x).max(8));
         let full = escape(&format!(
-            "{place}: {} .. {}: {}",
+            "{index}: {} .. {}: {}",
             describe::time(operation.invoked),
             describe::time(operation.returned),
             describe::operation(operation)
@@ -266,11 +267,11 @@ impl Canvas {
         )
     }
 
-    fn watch(&self, page: &mut String, place: usize, watch: &Watch, is_marked: bool) -> std::fmt::Result {
+    fn watch(&self, page: &mut String, index: usize, watch: &Watch, is_marked: bool) -> std::fmt::Result {
         let (x, y) = (self.x(watch.at), self.y(Lane::Watcher(watch.watcher)));
         let mark = if is_marked { " marked" } else { "" };
         let full = escape(&format!(
-            "{place}: {}: {}",
+            "{index}: {}: {}",
             describe::time(watch.at),
             describe::watch(watch)
         ));

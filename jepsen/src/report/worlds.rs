@@ -1,14 +1,15 @@
-//! The tables of the two worlds: workloads against faults, and the scenarios.
+//! Builds the report tables for the two backends: a matrix of faults and workloads, and the list of scenarios.
 //!
 //! ```text
 //!   fault       times   register   bank   ...   anomalies
 //!   kill           41     18,204  9,377                 0
 //! ```
-//! Not here: failovers and seeded bugs (`content`).
+//!
+//! `content` builds the tables for failovers and seeded bugs.
 
 use super::{
     content::{Block, Cell, Table, Tone},
-    targets::{Results, grouped, spaced},
+    targets::{Results, as_words, with_commas},
 };
 use crate::{
     results::{Real, Seeds},
@@ -17,9 +18,9 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One fault's row.
+/// The matrix row of one fault kind.
 #[derive(Default)]
-struct Met {
+struct FaultRow {
     times: u64,
     operations: BTreeMap<String, u64>,
     anomalies: u64,
@@ -32,7 +33,7 @@ pub fn real(results: &Results) -> Vec<Block> {
         return blocks;
     }
     let mut total = Tally::default();
-    let mut matrix: BTreeMap<String, Met> = BTreeMap::new();
+    let mut matrix: BTreeMap<String, FaultRow> = BTreeMap::new();
     for real in results.judged() {
         total.add(&real.total);
         let kind = real.fault.split('(').next().unwrap_or_default();
@@ -43,7 +44,7 @@ pub fn real(results: &Results) -> Vec<Block> {
             *met.operations.entry(workload.clone()).or_default() += tally.operations;
         }
     }
-    blocks.push(Block::Text(promise(results, &total)));
+    blocks.push(Block::Text(summary(results, &total)));
     blocks.push(Block::Text(
         "Operations of each workload in the scenarios with a fault; every fault was proven to have taken effect."
             .to_owned(),
@@ -53,28 +54,28 @@ pub fn real(results: &Results) -> Vec<Block> {
     blocks
 }
 
-/// What was acknowledged and what became of it; without an anomaly nothing was lost and nothing stale.
-fn promise(results: &Results, total: &Tally) -> String {
+/// Summarizes the operation counts. Without anomalies, it states that no write was lost and no read was stale.
+fn summary(results: &Results, total: &Tally) -> String {
     let anomalies: u64 = results.judged().map(|real| real.anomalies).sum();
     let verdict = if anomalies == 0 {
         format!(
             "0 of {} acknowledged writes lost, 0 of {} reads stale.",
-            grouped(total.writes),
-            grouped(total.reads)
+            with_commas(total.writes),
+            with_commas(total.reads)
         )
     } else {
         format!(
-            "{} acknowledged writes and {} reads, with {anomalies} anomalies: see above which promise they break.",
-            grouped(total.writes),
-            grouped(total.reads)
+            "{} acknowledged writes and {} reads, with {anomalies} anomalies: see above for details.",
+            with_commas(total.writes),
+            with_commas(total.reads)
         )
     };
     format!(
-        "{verdict} {} operations in all; the outcome of {} is unknown ({:.2} %), {} were refused.",
-        grouped(total.operations),
-        grouped(total.unknown),
+        "{verdict} {} operations in total; the outcome of {} is unknown ({:.2} %), {} were refused.",
+        with_commas(total.operations),
+        with_commas(total.unknown),
         100.0 * total.unknown as f64 / total.operations.max(1) as f64,
-        grouped(total.refused)
+        with_commas(total.refused)
     )
 }
 
@@ -99,9 +100,9 @@ fn scenarios(all: &[&Real]) -> Table {
         } else if real.skipped.is_some() {
             Cell::muted("not run: skipped")
         } else if real.must_fail && real.anomalies > 0 {
-            Cell::toned(format!("{}, as it must", real.anomalies), Tone::Good)
+            Cell::toned(format!("{}, as expected", real.anomalies), Tone::Good)
         } else if real.must_fail {
-            Cell::toned("0: the checkers are blind", Tone::Bad)
+            Cell::toned("0: expected anomaly not detected", Tone::Bad)
         } else {
             Cell::bad(real.anomalies)
         };
@@ -115,8 +116,8 @@ fn scenarios(all: &[&Real]) -> Table {
             total.refused,
             total.unknown,
         ];
-        let mut cells = vec![Cell::from(real.name.as_str()), Cell::from(spaced(&real.fault))];
-        cells.extend(numbers.map(|number| Cell::from(grouped(number))));
+        let mut cells = vec![Cell::from(real.name.as_str()), Cell::from(as_words(&real.fault))];
+        cells.extend(numbers.map(|number| Cell::from(with_commas(number))));
         cells.push(verdict);
         table.rows.push(cells);
     }
@@ -132,8 +133,8 @@ pub fn simulated(results: &Results) -> Vec<Block> {
         blocks.push(Block::Text(sum(&all)));
         blocks.push(Block::Text(
             "Operations of each workload in the seeds in which a fault happened at least once. Several happen in most \
-             seeds, so an operation counts in several rows; a seed that fails does so in the rows of all faults that \
-             its world draws from."
+             seeds, so an operation counts in several rows; a failing seed counts in the row of every fault that \
+             was enabled for it."
                 .to_owned(),
         ));
         blocks.push(Block::Table(matrix_of(&matrix_of_seeds(&all))));
@@ -142,12 +143,12 @@ pub fn simulated(results: &Results) -> Vec<Block> {
         blocks.push(Block::Text("Named scenarios: not run.".to_owned()));
         return blocks;
     }
-    let mut table = Table::new(&["scenario", "has to show", "#seeds", "what it showed"]);
+    let mut table = Table::new(&["scenario", "expected", "#seeds", "observed"]);
     for scenario in &results.scenarios {
         let tone = if scenario.well { Tone::Plain } else { Tone::Bad };
         table.rows.push(vec![
             scenario.name.as_str().into(),
-            spaced(&scenario.shows).into(),
+            as_words(&scenario.shows).into(),
             scenario.seeds.to_string().into(),
             Cell::toned(scenario.what.as_str(), tone),
         ]);
@@ -166,22 +167,22 @@ fn sum(all: &[&Seeds]) -> String {
         "{} seeds, {simulated:.1} simulated hours in {:.1} minutes: {:.0} cluster-hours per CPU-hour. {} operations, of \
          which the outcome of {} is unknown ({:.2} %); {} faults, {} crashes, {} elections, {} snapshots installed; {} \
          seeds failed.",
-        grouped(sum(|seeds| seeds.until - seeds.from)),
+        with_commas(sum(|seeds| seeds.until - seeds.from)),
         60.0 * hours(|seeds| seeds.elapsed_s),
         simulated / cpu.max(f64::MIN_POSITIVE),
-        grouped(operations),
-        grouped(unknown),
+        with_commas(operations),
+        with_commas(unknown),
         100.0 * unknown as f64 / operations.max(1) as f64,
-        grouped(sum(|seeds| seeds.counts.faults)),
-        grouped(sum(|seeds| seeds.counts.crashes)),
-        grouped(sum(|seeds| seeds.counts.elections)),
-        grouped(sum(|seeds| seeds.counts.snapshots)),
+        with_commas(sum(|seeds| seeds.counts.faults)),
+        with_commas(sum(|seeds| seeds.counts.crashes)),
+        with_commas(sum(|seeds| seeds.counts.elections)),
+        with_commas(sum(|seeds| seeds.counts.snapshots)),
         sum(|seeds| seeds.failures.len() as u64),
     )
 }
 
-fn matrix_of_seeds(all: &[&Seeds]) -> BTreeMap<String, Met> {
-    let mut matrix: BTreeMap<String, Met> = BTreeMap::new();
+fn matrix_of_seeds(all: &[&Seeds]) -> BTreeMap<String, FaultRow> {
+    let mut matrix: BTreeMap<String, FaultRow> = BTreeMap::new();
     for seeds in all {
         for (fault, times) in &seeds.faults {
             matrix.entry(fault.clone()).or_default().times += times;
@@ -199,23 +200,23 @@ fn matrix_of_seeds(all: &[&Seeds]) -> BTreeMap<String, Met> {
     matrix
 }
 
-fn matrix_of(matrix: &BTreeMap<String, Met>) -> Table {
+fn matrix_of(matrix: &BTreeMap<String, FaultRow>) -> Table {
     let met: BTreeSet<&str> = matrix
         .values()
         .flat_map(|met| met.operations.keys().map(String::as_str))
         .collect();
-    // In the order in which they are declared.
+    // Columns follow the declaration order of the workloads.
     let workloads: Vec<String> = Kind::SOUND
         .iter()
         .map(|kind| format!("{kind:?}"))
         .filter(|kind| met.contains(kind.as_str()))
         .collect();
     let mut head = vec!["fault".to_owned(), "#times".to_owned()];
-    head.extend(workloads.iter().map(|workload| format!("#{}", spaced(workload))));
+    head.extend(workloads.iter().map(|workload| format!("#{}", as_words(workload))));
     head.push("#anomalies".to_owned());
     let mut rows = Vec::new();
     for (fault, met) in matrix {
-        let mut cells = vec![Cell::from(spaced(fault)), Cell::from(grouped(met.times))];
+        let mut cells = vec![Cell::from(as_words(fault)), Cell::from(with_commas(met.times))];
         cells.extend(workloads.iter().map(|workload| match met.operations.get(workload) {
             Some(operations) => Cell::from(short(*operations)),
             None => Cell::muted("-"),
@@ -226,10 +227,10 @@ fn matrix_of(matrix: &BTreeMap<String, Met>) -> Table {
     Table { head, rows }
 }
 
-/// Three digits that matter: 14 columns have to fit.
+/// Abbreviates a number to about three significant digits, so that 14 columns fit.
 fn short(number: u64) -> String {
     match number {
-        0..10_000 => grouped(number),
+        0..10_000 => with_commas(number),
         10_000..1_000_000 => format!("{}k", number / 1000),
         _ => format!("{:.1}M", number as f64 / 1e6),
     }

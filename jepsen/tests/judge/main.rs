@@ -1,4 +1,4 @@
-//! The judge at work, and the proof that it can be trusted: each file is one subject.
+//! Runs the Jepsen harness against Dipper and tests the harness itself. Each module covers one subject.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod catalogue;

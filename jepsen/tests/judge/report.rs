@@ -1,19 +1,19 @@
-//! A report says what its results say, and no more: anomalies appear, what is missing is `not run`, a limit that
-//! was broken is missed.
+//! Tests that a report reflects its results: anomalies are listed, missing parts are `not run`, and exceeded limits are
+//! `missed`.
 
 use jepsen::{
     report::{
-        entry::{Written, render},
+        entry::{Rendered, render},
         targets::{self, Verdict},
     },
-    results::{Began, Book, Broken, Failover, Failure, Line, Mutant, Part, Real, Scenario, Seeds, Steady},
+    results::{Began, Broken, Failover, Failure, Line, Mutant, Part, Real, ResultsFile, Scenario, Seeds, Steady},
     scenarios::ALL,
     tally::Tally,
     world::sim::{Counts, mutant::SEEDED},
 };
 use std::{collections::BTreeMap, path::Path, process::Command};
 
-/// A run in which every target is met.
+/// Returns results that meet every target.
 fn good() -> Vec<Line> {
     let mut lines = vec![Line::Began(Began {
         date: "2026-11-22T21:40Z".to_owned(),
@@ -135,7 +135,7 @@ fn missed(lines: &[Line]) -> Vec<String> {
         .collect()
 }
 
-/// The good run with one line changed.
+/// Returns the results of `good` with `change` applied to every line.
 fn changed(change: impl Fn(&mut Line)) -> Vec<Line> {
     let mut lines = good();
     lines.iter_mut().for_each(change);
@@ -143,10 +143,10 @@ fn changed(change: impl Fn(&mut Line)) -> Vec<Line> {
 }
 
 #[test]
-fn a_good_run_meets_every_target_and_says_so() {
+fn passing_run_meets_every_target() {
     let lines = good();
     assert_eq!(missed(&lines), [""; 0]);
-    let Written { html, markdown, svg } = render(&lines);
+    let Rendered { html, markdown, svg } = render(&lines);
     for text in [&html, &markdown] {
         assert!(text.contains("targets are met."), "{text}");
         assert!(text.contains("0 anomalies were found."), "{text}");
@@ -155,7 +155,7 @@ fn a_good_run_meets_every_target_and_says_so() {
             "{text}"
         );
         assert!(text.contains("b4ccc5d") && text.contains("2 cores, 23 GiB"), "{text}");
-        // Cluster-hours per CPU-hour, of both kinds of seeds.
+        // Cluster-hours per CPU-hour, over both long and searched seeds.
         assert!(text.contains("346 cluster-hours"), "{text}");
         assert!(!text.contains("not run") && !text.contains("missed"), "{text}");
     }
@@ -163,7 +163,7 @@ fn a_good_run_meets_every_target_and_says_so() {
 }
 
 #[test]
-fn an_anomaly_is_seen_in_the_report() {
+fn anomalies_appear_in_the_report() {
     let lines = changed(|line| match line {
         Line::Seeds(seeds) if !seeds.searched => seeds.failures.push(Failure {
             seed: 4711,
@@ -183,7 +183,7 @@ fn an_anomaly_is_seen_in_the_report() {
         missed(&lines),
         ["simulated anomalies: missed", "real anomalies: missed"]
     );
-    let Written { html, markdown, .. } = render(&lines);
+    let Rendered { html, markdown, .. } = render(&lines);
     for text in [&html, &markdown] {
         assert!(text.contains("3 anomalies were found."), "{text}");
         assert!(text.contains("jepsen sim --seed 4711 --minutes 1"), "{text}");
@@ -194,12 +194,12 @@ fn an_anomaly_is_seen_in_the_report() {
         );
         assert!(!text.contains("acknowledged writes lost"), "{text}");
     }
-    // Neither form is broken by what a failure says.
+    // Both formats escape the failure message.
     assert!(html.contains("put a=1 &lt;b&gt;|") && markdown.contains("put a=1 \\<b>\\|"));
 }
 
 #[test]
-fn a_part_that_is_missing_was_not_run() {
+fn missing_part_is_reported_as_not_run() {
     for part in Part::ALL {
         let mut lines = good();
         lines.retain(|line| line.part() != Some(part));
@@ -208,22 +208,18 @@ fn a_part_that_is_missing_was_not_run() {
             !missed.is_empty() && missed.iter().all(|missed| missed.ends_with("not run")),
             "{missed:?}"
         );
-        let Written { html, markdown, svg } = render(&lines);
+        let Rendered { html, markdown, svg } = render(&lines);
         assert!(!markdown.contains("targets are met.") && !html.contains("targets are met."));
         assert!(markdown.to_lowercase().contains("not run"), "{part:?}");
         assert_eq!(svg.is_none(), part == Part::Failover);
     }
     let of_nothing = render(&[]);
-    assert!(
-        of_nothing
-            .markdown
-            .contains("Not run, so nothing is known of: simulated seeds")
-    );
+    assert!(of_nothing.markdown.contains("Not run: simulated seeds"));
     assert!(!of_nothing.markdown.contains("| met |"));
 }
 
 #[test]
-fn a_gap_above_the_limit_is_missed() {
+fn write_gap_above_the_limit_misses_its_target() {
     let slow = |case: &'static str| {
         changed(move |line| match line {
             Line::Failover(round) if round.case == case && round.round == 13 => round.client_ms = 1234.0,
@@ -231,8 +227,8 @@ fn a_gap_above_the_limit_is_missed() {
         })
     };
     let lines = slow("Kill");
-    assert_eq!(missed(&lines), ["write gap at a failover: kill: missed"]);
-    let Written { html, markdown, svg } = render(&lines);
+    assert_eq!(missed(&lines), ["write gap during failover: kill: missed"]);
+    let Rendered { html, markdown, svg } = render(&lines);
     assert!(
         markdown.contains("**19 of 20**") && markdown.contains("**1234**"),
         "{markdown}"
@@ -241,23 +237,23 @@ fn a_gap_above_the_limit_is_missed() {
     assert_eq!(svg.unwrap().matches("class=\"over\"").count(), 1);
     assert_eq!(
         missed(&slow("SlowDisk")),
-        ["write gap at a failover: slow disk: missed"]
+        ["write gap during failover: slow disk: missed"]
     );
     let refused = changed(|line| match line {
         Line::Failover(round) if round.round == 2 => round.not_acknowledged = 1,
         _ => {}
     });
-    assert_eq!(missed(&refused), ["write gap at a failover: stop: missed"]);
+    assert_eq!(missed(&refused), ["write gap during failover: stop: missed"]);
     let few = {
         let mut lines = good();
         lines.retain(|line| !matches!(line, Line::Failover(round) if round.case == "Pause" && round.round > 3));
         lines
     };
-    assert_eq!(missed(&few), ["write gap at a failover: pause: missed"]);
+    assert_eq!(missed(&few), ["write gap during failover: pause: missed"]);
 }
 
 #[test]
-fn whatever_has_no_result_is_missed() {
+fn item_without_a_result_misses_its_target() {
     let broken = |part: Part, name: &str| {
         let mut lines = good();
         lines.push(Line::Broken(Broken {
@@ -269,7 +265,7 @@ fn whatever_has_no_result_is_missed() {
     };
     assert_eq!(
         missed(&broken(Part::Failover, "Stop")),
-        ["write gap at a failover: stop: missed"]
+        ["write gap during failover: stop: missed"]
     );
     assert_eq!(
         missed(&broken(Part::Steady, "steady")),
@@ -277,7 +273,7 @@ fn whatever_has_no_result_is_missed() {
     );
     assert_eq!(
         missed(&broken(Part::Mutants, "mutants")),
-        ["seeded bugs that are seen: missed"]
+        ["seeded bugs detected: missed"]
     );
     let without_verdict = changed(|line| match line {
         Line::Real(real) if real.name == "kill-3" => real.skipped = Some("nft is not installed".to_owned()),
@@ -285,31 +281,28 @@ fn whatever_has_no_result_is_missed() {
     });
     assert_eq!(
         missed(&without_verdict),
-        ["scenarios with real processes that came to a verdict: missed"]
+        ["real-process scenarios with a verdict: missed"]
     );
     let text = render(&without_verdict).markdown;
     assert!(
-        text.contains("nft is not installed") && text.contains("1 runs came to no verdict"),
+        text.contains("nft is not installed") && text.contains("1 runs ended without a verdict"),
         "{text}"
     );
     let blind = changed(|line| match line {
         Line::Real(real) if real.must_fail => real.anomalies = 0,
         _ => {}
     });
-    assert_eq!(
-        missed(&blind),
-        ["the unguarded lock is seen to lose what it guards: missed"]
-    );
+    assert_eq!(missed(&blind), ["the unguarded lock's failure is detected: missed"]);
     let unseen = changed(|line| match line {
         Line::Mutant(mutant) if mutant.number == "m4" => mutant.seeds = vec![None, Some(1), None],
         _ => {}
     });
-    assert_eq!(missed(&unseen), ["seeded bugs that are seen: missed"]);
-    assert!(render(&unseen).markdown.contains("**not seen within 200 seeds**"));
+    assert_eq!(missed(&unseen), ["seeded bugs detected: missed"]);
+    assert!(render(&unseen).markdown.contains("**not detected within 200 seeds**"));
 }
 
 #[test]
-fn calm_operations_are_no_operations_under_faults() {
+fn fault_free_operations_do_not_count_toward_the_target() {
     let calm = changed(|line| match line {
         Line::Real(real) if real.name.as_str() > "kill-2" => real.faults = 0,
         _ => {}
@@ -318,20 +311,17 @@ fn calm_operations_are_no_operations_under_faults() {
 }
 
 #[test]
-fn a_scenario_that_ran_twice_counts_once_and_its_operations_twice() {
+fn repeated_scenario_counts_once_but_adds_its_operations() {
     let twice = changed(|line| match line {
         Line::Real(real) if real.name.as_str() > "kill-2" && !real.must_fail => {
             (real.name, real.seed) = ("kill-0".to_owned(), 2);
         }
         _ => {}
     });
-    assert_eq!(
-        missed(&twice),
-        ["scenarios with real processes that came to a verdict: missed"]
-    );
+    assert_eq!(missed(&twice), ["real-process scenarios with a verdict: missed"]);
 }
 
-/// Every tag that is opened is closed, in order; attributes are quoted.
+/// Asserts that all tags are closed in the right order and that attribute quotes are balanced.
 fn assert_well_formed(text: &str) {
     let mut open: Vec<&str> = Vec::new();
     for tag in text.split('<').skip(1) {
@@ -346,7 +336,7 @@ fn assert_well_formed(text: &str) {
     assert!(open.is_empty(), "{open:?} are never closed");
 }
 
-/// Position, class and text of every label.
+/// Returns the left edge, right edge, y coordinate and text of every label.
 fn labels(svg: &str) -> Vec<(f64, f64, f64, String)> {
     let number = |tag: &str, name: &str| -> f64 {
         let value = tag.split(&format!(" {name}=\"")).nth(1).unwrap();
@@ -358,7 +348,7 @@ fn labels(svg: &str) -> Vec<(f64, f64, f64, String)> {
         .map(|text| text.split("</text>").next().unwrap());
     let labels = texts.map(|text| {
         let (tag, content) = text.split_once('>').unwrap();
-        // About seven units a letter at 12 px.
+        // A character is about 7 units wide at 12 px.
         let width = content.chars().count() as f64 * 7.0;
         let class = tag.split("class=\"").nth(1).unwrap().split('"').next().unwrap();
         let x = number(tag, "x");
@@ -373,7 +363,7 @@ fn labels(svg: &str) -> Vec<(f64, f64, f64, String)> {
 }
 
 #[test]
-fn the_plot_is_well_formed_and_its_labels_do_not_touch() {
+fn plot_is_well_formed_and_labels_do_not_overlap() {
     for longest in [400.0, 1234.0, 2600.0, 9_000.0] {
         let lines = changed(|line| match line {
             Line::Failover(round) if round.case == "SlowDisk" => round.client_ms = longest,
@@ -384,15 +374,15 @@ fn the_plot_is_well_formed_and_its_labels_do_not_touch() {
         assert_eq!(svg.matches("<circle").count(), 6 * 20 * 2);
         assert!(
             !svg.contains("http://") || svg.matches("http://").count() == 1,
-            "only the name of SVG itself"
+            "the only URL must be the SVG namespace"
         );
         let labels = labels(&svg);
         assert!(
             labels.iter().any(|(_, _, _, text)| text == "1000") && labels.iter().any(|(_, _, _, text)| text == "100")
         );
-        for (place, (from, to, y, text)) in labels.iter().enumerate() {
+        for (index, (from, to, y, text)) in labels.iter().enumerate() {
             assert!(*from >= 0.0 && *to <= 900.0, "{text} is cut off");
-            for (other_from, other_to, other_y, other) in &labels[place + 1..] {
+            for (other_from, other_to, other_y, other) in &labels[index + 1..] {
                 let apart = (y - other_y).abs() >= 12.0 || to <= other_from || other_to <= from;
                 assert!(apart, "`{text}` and `{other}` overlap at {longest} ms");
             }
@@ -401,7 +391,7 @@ fn the_plot_is_well_formed_and_its_labels_do_not_touch() {
 }
 
 #[test]
-fn the_binary_writes_what_is_kept_in_the_repository() {
+fn full_and_report_commands_write_their_files() {
     let directory = tempfile::tempdir().unwrap();
     let jepsen = |arguments: &[&str]| {
         let output = Command::new(env!("CARGO_BIN_EXE_jepsen"))
@@ -412,9 +402,9 @@ fn the_binary_writes_what_is_kept_in_the_repository() {
     };
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let report = ["report", "--from", &path("results"), "--to", &path("report")];
-    let (code, said) = jepsen(&report);
-    assert!(code == Some(2) && said.contains("results.jsonl"), "{said}");
-    // Too few of everything: it ends with a failure, its results stay, and a second run would mix with them.
+    let (code, stderr) = jepsen(&report);
+    assert!(code == Some(2) && stderr.contains("results.jsonl"), "{stderr}");
+    // The sizes miss their targets, so the run fails but keeps its results. A second run then requires `--resume`.
     let full = [
         "full",
         "--dir",
@@ -428,18 +418,19 @@ fn the_binary_writes_what_is_kept_in_the_repository() {
     ];
     let full = [&full[..], &["--searched-seeds", "1", "--scenario-seeds", "1"]].concat();
     assert_eq!(jepsen(&full).0, Some(1));
-    let (code, said) = jepsen(&full);
-    assert!(code == Some(2) && said.contains("--resume"), "{said}");
+    let (code, stderr) = jepsen(&full);
+    assert!(code == Some(2) && stderr.contains("--resume"), "{stderr}");
     assert_eq!(jepsen(&report).0, Some(0));
-    // Counter-examples come along.
-    let mut book = Book::open(Path::new(&path("results"))).unwrap();
+    // Counter-examples are copied next to the report.
+    let mut results = ResultsFile::open(Path::new(&path("results"))).unwrap();
     let drawn = Some("counter-examples/x.html".to_owned());
-    book.append(Line::Real(Box::new(Real {
-        anomalies: 1,
-        kept: drawn,
-        ..real(1)
-    })))
-    .unwrap();
+    results
+        .append(Line::Real(Box::new(Real {
+            anomalies: 1,
+            kept: drawn,
+            ..real(1)
+        })))
+        .unwrap();
     assert_eq!(jepsen(&report).0, Some(2), "the drawing is missing");
     std::fs::create_dir(Path::new(&path("results")).join("counter-examples")).unwrap();
     std::fs::write(path("results/counter-examples/x.html"), "drawn").unwrap();

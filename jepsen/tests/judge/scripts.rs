@@ -1,6 +1,6 @@
-//! The chaos scripts, each used as its help says: what it does is seen from outside, and is over afterwards.
+//! Tests the fault injection scripts as their help describes them: each fault must be observable and then undone.
 //!
-//! Not here: clusters. What a killed leader means is a scenario's business.
+//! These tests start no cluster. The scenarios test how a cluster reacts to faults.
 
 use std::{
     fs,
@@ -27,7 +27,7 @@ fn text(output: &Output) -> String {
     )
 }
 
-/// A process that is ours, and gone at the end.
+/// A child process that is killed on drop.
 struct Sleeper(Child);
 
 impl Sleeper {
@@ -43,7 +43,7 @@ impl Sleeper {
 
 impl Drop for Sleeper {
     fn drop(&mut self) {
-        // It may have been killed already; that was the test.
+        // The test may already have killed the process.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -56,7 +56,7 @@ fn directory(name: &str) -> PathBuf {
 }
 
 #[test]
-fn each_helps_with_an_example_and_refuses_nonsense() {
+fn scripts_print_help_and_reject_unknown_flags() {
     for name in SCRIPTS {
         let help = script(name).arg("--help").output().unwrap();
         assert!(
@@ -66,41 +66,41 @@ fn each_helps_with_an_example_and_refuses_nonsense() {
         );
         assert!(
             !script(name).arg("--nonsense").status().unwrap().success(),
-            "{name} takes anything"
+            "{name} accepts an unknown flag"
         );
     }
 }
 
 #[test]
-fn a_paused_process_stands_still_and_goes_on() {
+fn pause_stops_and_resumes_a_process() {
     let sleeper = Sleeper::start();
     let mut pausing = script("pause")
         .args(["--pids", &sleeper.0.id().to_string(), "--seconds", "1"])
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let stood_still = (0..100).any(|_| {
+    let was_stopped = (0..100).any(|_| {
         thread::sleep(Duration::from_millis(10));
         sleeper.state() == 'T'
     });
     assert!(pausing.wait().unwrap().success());
-    assert!(stood_still, "it was never stopped");
-    assert_ne!(sleeper.state(), 'T', "it still is");
+    assert!(was_stopped, "the process was never stopped");
+    assert_ne!(sleeper.state(), 'T', "the process is still stopped");
 }
 
 #[test]
-fn a_flipped_bit_is_one_bit_and_comes_back() {
+fn rot_flips_one_bit_and_restores_it() {
     let directory = directory("rot");
     let file = directory.join("log");
-    let sound: Vec<u8> = (0..=255).cycle().take(10_000).collect();
-    fs::write(&file, &sound).unwrap();
+    let original: Vec<u8> = (0..=255).cycle().take(10_000).collect();
+    fs::write(&file, &original).unwrap();
     let rotten = script("rot").arg("--file").arg(&file).output().unwrap();
     assert!(rotten.status.success(), "{}", text(&rotten));
     let now = fs::read(&file).unwrap();
-    let flipped: u32 = sound.iter().zip(&now).map(|(a, b)| (a ^ b).count_ones()).sum();
-    assert_eq!((now.len(), flipped), (sound.len(), 1), "{}", text(&rotten));
+    let flipped: u32 = original.iter().zip(&now).map(|(a, b)| (a ^ b).count_ones()).sum();
+    assert_eq!((now.len(), flipped), (original.len(), 1), "{}", text(&rotten));
     assert!(script("rot").arg("--restore").arg(&file).status().unwrap().success());
-    assert_eq!(fs::read(&file).unwrap(), sound);
+    assert_eq!(fs::read(&file).unwrap(), original);
 
     let open = fs::File::open(&file).unwrap();
     let refused = script("rot").arg("--file").arg(&file).output().unwrap();
@@ -114,12 +114,12 @@ fn a_flipped_bit_is_one_bit_and_comes_back() {
 }
 
 #[test]
-fn a_partition_drops_and_heals() {
+fn partition_drops_packets_and_heals() {
     let name = format!("jepsen-scripts-{}", std::process::id());
     let made = Command::new("ip").args(["netns", "add", &name]).status();
     assert!(
         made.unwrap().success(),
-        "no network namespace can be made: this test needs root"
+        "cannot create a network namespace: this test needs root"
     );
     let inside = |line: &str| {
         let mut command = Command::new("ip");
@@ -136,7 +136,7 @@ fn a_partition_drops_and_heals() {
         .spawn()
         .unwrap();
     let was_cut = (0..20).any(|_| !inside("ping -c 1 -W 0.1 127.0.0.1").status().unwrap().success());
-    let said = cut.wait_with_output().unwrap();
+    let result = cut.wait_with_output().unwrap();
     let is_healed = inside("ping -c 1 -W 1 127.0.0.1").status().unwrap().success();
     assert!(
         Command::new("ip")
@@ -146,15 +146,15 @@ fn a_partition_drops_and_heals() {
             .success()
     );
     assert!(
-        said.status.success() && text(&said).contains("packets were dropped"),
+        result.status.success() && text(&result).contains("packets were dropped"),
         "{}",
-        text(&said)
+        text(&result)
     );
     assert!(was_cut && is_healed, "cut: {was_cut}, healed: {is_healed}");
 }
 
 #[test]
-fn a_clock_jumps_for_those_who_asked_for_it() {
+fn clock_shifts_only_processes_that_opt_in() {
     let directory = directory("clock");
     let file = directory.join("clock");
     let variables = script("clock").arg("--file").arg(&file).arg("--env").output().unwrap();
@@ -180,7 +180,7 @@ fn a_clock_jumps_for_those_who_asked_for_it() {
 }
 
 #[test]
-fn a_small_disk_is_full_for_a_while() {
+fn disk_fills_up_and_is_freed() {
     let directory = directory("disk");
     let disk = directory.join("small");
     let made = script("disk")
@@ -201,13 +201,13 @@ fn a_small_disk_is_full_for_a_while() {
     let was_full = (0..90).any(|_| {
         thread::sleep(Duration::from_millis(10));
         let full = fs::write(disk.join("file"), &one_megabyte).is_err();
-        // Removed at once: what is probed with must not be what fills it.
+        // Remove the probe file immediately, so that it does not fill the disk itself.
         let _ = fs::remove_file(disk.join("file"));
         full
     });
     assert!(filling.wait().unwrap().success());
-    let has_room = fs::write(disk.join("file"), &one_megabyte).is_ok();
+    let has_space = fs::write(disk.join("file"), &one_megabyte).is_ok();
     assert!(script("disk").arg("--remove").arg(&disk).status().unwrap().success());
     fs::remove_dir_all(directory).unwrap();
-    assert!(was_full && has_room, "full: {was_full}, room again: {has_room}");
+    assert!(was_full && has_space, "full: {was_full}, space freed: {has_space}");
 }

@@ -1,12 +1,13 @@
-//! Histories of etcd's requests as transactions on lists and registers, by the conventions of `Promise`.
+//! Converts a history of etcd requests to transactions on lists and registers, using the conventions of `Promise`.
 //!
 //! ```text
 //!   Txn{mod(l/1) == 7 -> Put l/1 = "1,4,9"}  succeeded      read l/1 [1,4], append l/1 9
-//!                                            did not        (aborted) append l/1 9
+//!                                           failed         (aborted) append l/1 9
 //!   Get l/1 -> "1,4"                                        read l/1 [1,4]
 //! ```
-//! The compare is what makes the client's own read of the list part of its transaction: if it held, the list was
-//! still what the client had read. A blind put claims no read. Left out: serializable and partial reads.
+//!
+//! The compare makes the client's earlier read part of the transaction: if it succeeded, the list had not changed since
+//! that read. An unguarded put implies no read. Serializable and partial reads are ignored.
 
 use super::{ListOperation, RegisterOperation, Status, Transaction};
 use crate::checkers::revision::{is_linearizable, operations};
@@ -14,29 +15,29 @@ use crate::history::{CompareResult, CompareTarget, Operation, Outcome, RangeRepl
 use crate::model::contains;
 use std::collections::BTreeSet;
 
-/// Transactions on the lists under `prefix`.
+/// Returns the transactions on the lists under `prefix`.
 pub fn list_transactions(history: &[Record], prefix: &str) -> Vec<Transaction<ListOperation>> {
     transactions(history, prefix, &Lists)
 }
 
-/// Transactions on the registers under `prefix`.
+/// Returns the transactions on the registers under `prefix`.
 pub fn register_transactions(history: &[Record], prefix: &str) -> Vec<Transaction<RegisterOperation>> {
     transactions(history, prefix, &Registers)
 }
 
-/// What reads and writes mean.
-trait Meaning {
+/// Interpretation of gets and puts as list or register operations.
+trait Semantics {
     type Operation;
 
     fn read(&self, key: &str, value: Option<&str>) -> Self::Operation;
 
-    /// A put, and the guard's target if the transaction compares the key for equality.
+    /// Converts a put. `guard` is the compare target, if the transaction compares this key for equality.
     fn write(&self, key: &str, value: &str, guard: Option<&CompareTarget>) -> Vec<Self::Operation>;
 }
 
 struct Lists;
 
-/// The elements of a list's text.
+/// Splits a comma-separated list into its elements.
 pub fn elements(text: &str) -> Vec<String> {
     text.split(',')
         .filter(|element| !element.is_empty())
@@ -44,7 +45,7 @@ pub fn elements(text: &str) -> Vec<String> {
         .collect()
 }
 
-impl Meaning for Lists {
+impl Semantics for Lists {
     type Operation = ListOperation;
 
     fn read(&self, key: &str, value: Option<&str>) -> ListOperation {
@@ -73,7 +74,7 @@ impl Meaning for Lists {
 
 struct Registers;
 
-impl Meaning for Registers {
+impl Semantics for Registers {
     type Operation = RegisterOperation;
 
     fn read(&self, key: &str, value: Option<&str>) -> RegisterOperation {
@@ -96,18 +97,18 @@ impl Meaning for Registers {
     }
 }
 
-fn transactions<M: Meaning>(history: &[Record], prefix: &str, meaning: &M) -> Vec<Transaction<M::Operation>> {
+fn transactions<M: Semantics>(history: &[Record], prefix: &str, semantics: &M) -> Vec<Transaction<M::Operation>> {
     let convert = Convert {
         prefix,
         keys: keys_under(history, prefix),
-        meaning,
+        semantics,
     };
     let mut all = Vec::new();
-    for (place, operation) in operations(history).filter(|(_, operation)| is_linearizable(&operation.request)) {
+    for (index, operation) in operations(history).filter(|(_, operation)| is_linearizable(&operation.request)) {
         for (status, operations) in convert.operation(operation) {
             if !operations.is_empty() {
                 all.push(Transaction {
-                    place,
+                    index,
                     invoked: operation.invoked,
                     returned: operation.returned,
                     status,
@@ -119,7 +120,8 @@ fn transactions<M: Meaning>(history: &[Record], prefix: &str, meaning: &M) -> Ve
     all
 }
 
-/// Keys that anybody ever wrote: a range that does not show one of them has read that it is not there.
+/// Returns every key under `prefix` that any request puts. A range response that lacks one counts as reading it as
+/// absent.
 fn keys_under(history: &[Record], prefix: &str) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     for (_, operation) in operations(history) {
@@ -146,10 +148,10 @@ fn put_keys(request: &Request, keys: &mut BTreeSet<String>) {
 struct Convert<'a, M> {
     prefix: &'a str,
     keys: BTreeSet<String>,
-    meaning: &'a M,
+    semantics: &'a M,
 }
 
-impl<M: Meaning> Convert<'_, M> {
+impl<M: Semantics> Convert<'_, M> {
     fn operation(&self, operation: &Operation) -> Vec<(Status, Vec<M::Operation>)> {
         let request = &operation.request;
         match &operation.outcome {
@@ -167,7 +169,7 @@ impl<M: Meaning> Convert<'_, M> {
         }
     }
 
-    /// What the request did, by its reply.
+    /// Appends the operations that the request performed, according to its reply.
     fn done(&self, request: &Request, reply: &Reply, txn: Option<&Txn>, done: &mut Vec<M::Operation>) {
         match (request, reply) {
             (Request::Range(range), Reply::Range(reply)) if range.revision <= 0 => {
@@ -175,7 +177,7 @@ impl<M: Meaning> Convert<'_, M> {
             }
             (Request::Put(put), _) if put.key.starts_with(self.prefix) => {
                 let guard = txn.and_then(|txn| guard_of(txn, &put.key));
-                done.extend(self.meaning.write(&put.key, &put.value, guard));
+                done.extend(self.semantics.write(&put.key, &put.value, guard));
             }
             (Request::Txn(txn), Reply::Txn { succeeded, replies, .. }) => {
                 let branch = if *succeeded { &txn.success } else { &txn.failure };
@@ -189,26 +191,26 @@ impl<M: Meaning> Convert<'_, M> {
     }
 
     fn reads(&self, key: &str, range_end: &str, reply: &RangeReply, done: &mut Vec<M::Operation>) {
-        // Of a page or of keys without values nothing can be concluded.
+        // A truncated, count-only or keys-only response is not a complete read.
         if reply.more || reply.kvs.len() as i64 != reply.count || reply.kvs.iter().any(|kv| kv.value.is_empty()) {
             return;
         }
         if range_end.is_empty() {
             if key.starts_with(self.prefix) {
-                done.push(self.meaning.read(key, reply.kvs.first().map(|kv| kv.value.as_str())));
+                done.push(self.semantics.read(key, reply.kvs.first().map(|kv| kv.value.as_str())));
             }
             return;
         }
         for known in self.keys.iter().filter(|known| contains(key, range_end, known)) {
             let found = reply.kvs.iter().find(|kv| kv.key == *known);
-            done.push(self.meaning.read(known, found.map(|kv| kv.value.as_str())));
+            done.push(self.semantics.read(known, found.map(|kv| kv.value.as_str())));
         }
     }
 
-    /// The writes of its first branch, if nobody knows what it did or it did not do them.
+    /// Returns the writes of the success branch, for a request that was aborted or whose outcome is unknown.
     fn would_write(&self, request: &Request) -> Vec<M::Operation> {
         match request {
-            Request::Put(put) if put.key.starts_with(self.prefix) => self.meaning.write(&put.key, &put.value, None),
+            Request::Put(put) if put.key.starts_with(self.prefix) => self.semantics.write(&put.key, &put.value, None),
             Request::Txn(txn) => txn
                 .success
                 .iter()

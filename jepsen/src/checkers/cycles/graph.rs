@@ -1,10 +1,12 @@
-//! A graph of dependencies, its strongly connected components, and the shortest circle that names an anomaly.
+//! The transaction dependency graph. Finds its strongly connected components and a short cycle for each anomaly.
 //!
 //! ```text
-//!   T1 --ww--> T2 --rw--> T3 --rt--> T1            G-single-realtime: one rw, and real time
+//!   T1 --ww--> T2 --rw--> T3 --rt--> T1            G-single-realtime: one rw edge and a real-time edge
 //! ```
-//! Real time would be an edge for every pair; it is a chain of instants instead, which transactions enter at their
-//! end and leave at their call: O(n) edges. Not here: where the other edges come from.
+//!
+//! Direct real-time edges would number O(n²). Instead, the graph has a chain of nodes for points in time. A transaction
+//! has an edge into the chain at its return and an edge from the chain at its call, which takes O(n) edges. `lists` and
+//! `registers` add the other edges.
 
 use super::{Transaction, anomaly};
 use crate::checkers::Anomaly;
@@ -30,28 +32,28 @@ impl Edge {
     }
 }
 
-/// So many circles of one kind are enough to see what is wrong.
-const CIRCLES_MAX: usize = 8;
-/// Of those that close by one rw, so many are tried in one component.
+/// Maximum number of cycles reported per anomaly kind.
+const CYCLES_MAX: usize = 8;
+/// Maximum number of start nodes or rw edges tried per component.
 const TRIES_MAX: usize = 2000;
 
-/// Nodes below `transactions` are these; instants of real time follow.
+/// A dependency graph. The first nodes are the transactions, and the remaining ones are points in time.
 pub struct Graph {
-    places: Vec<usize>,
+    indexes: Vec<usize>,
     edges: Vec<BTreeSet<(usize, Edge)>>,
 }
 
 impl Graph {
     pub fn new<O>(transactions: &[Transaction<O>]) -> Graph {
         let mut graph = Graph {
-            places: transactions.iter().map(|transaction| transaction.place).collect(),
+            indexes: transactions.iter().map(|transaction| transaction.index).collect(),
             edges: vec![BTreeSet::new(); transactions.len()],
         };
         graph.add_real_time(transactions);
         graph
     }
 
-    /// A transaction does not depend on itself.
+    /// Adds an edge, ignoring self-loops.
     pub fn add(&mut self, from: usize, to: usize, edge: Edge) {
         if from != to {
             self.edges[from].insert((to, edge));
@@ -65,7 +67,7 @@ impl Graph {
             .map(|transaction| transaction.returned)
             .collect();
         let ends: Vec<u64> = ends.into_iter().collect();
-        let first = self.places.len();
+        let first = self.indexes.len();
         self.edges.resize(first + ends.len(), BTreeSet::new());
         for instant in 1..ends.len() {
             self.add(first + instant - 1, first + instant, Edge::RealTime);
@@ -82,8 +84,9 @@ impl Graph {
         }
     }
 
-    /// Every kind of circle, the worst first; a component that shows a worse one is not asked for a lesser.
-    pub fn circles(&self) -> Vec<Anomaly> {
+    /// Returns an anomaly for each cycle found, most severe kind first. A component is reported only for its most
+    /// severe kind.
+    pub fn cycles(&self) -> Vec<Anomaly> {
         use Edge::{ReadWrite, RealTime, WriteRead, WriteWrite};
         let kinds: [(&str, &[Edge], bool); 8] = [
             ("G0", &[WriteWrite], false),
@@ -104,17 +107,17 @@ impl Graph {
             }
             let mut found = 0;
             for component in self.components(&wanted) {
-                if found == CIRCLES_MAX || component.iter().any(|node| named.contains(node)) {
+                if found == CYCLES_MAX || component.iter().any(|node| named.contains(node)) {
                     continue;
                 }
-                let circle = if with_one_rw {
-                    self.circle_with_one_rw(&component, edges)
+                let cycle = if with_one_rw {
+                    self.cycle_with_one_rw(&component, edges)
                 } else {
-                    self.shortest_circle(&component, edges)
+                    self.shortest_cycle(&component, edges)
                 };
-                if let Some(circle) = circle {
+                if let Some(cycle) = cycle {
                     named.extend(component);
-                    anomalies.push(self.describe(name, &circle));
+                    anomalies.push(self.describe(name, &cycle));
                     found += 1;
                 }
             }
@@ -122,31 +125,31 @@ impl Graph {
         anomalies
     }
 
-    fn circle_with_one_rw(&self, component: &BTreeSet<usize>, edges: &[Edge]) -> Option<Vec<(usize, Edge)>> {
-        let turns = component.iter().flat_map(|from| {
-            let turns = self.edges[*from].iter().filter(|(_, edge)| *edge == Edge::ReadWrite);
-            turns.map(|(to, _)| (*from, *to))
+    fn cycle_with_one_rw(&self, component: &BTreeSet<usize>, edges: &[Edge]) -> Option<Vec<(usize, Edge)>> {
+        let rw_edges = component.iter().flat_map(|from| {
+            let rw_edges = self.edges[*from].iter().filter(|(_, edge)| *edge == Edge::ReadWrite);
+            rw_edges.map(|(to, _)| (*from, *to))
         });
-        let inside = turns.filter(|(_, to)| component.contains(to));
+        let inside = rw_edges.filter(|(_, to)| component.contains(to));
         inside.take(TRIES_MAX).find_map(|(from, to)| {
-            let mut circle = vec![(from, Edge::ReadWrite)];
-            circle.extend(self.path(to, from, component, edges)?);
-            Some(circle)
+            let mut cycle = vec![(from, Edge::ReadWrite)];
+            cycle.extend(self.path(to, from, component, edges)?);
+            Some(cycle)
         })
     }
 
-    fn shortest_circle(&self, component: &BTreeSet<usize>, edges: &[Edge]) -> Option<Vec<(usize, Edge)>> {
+    fn shortest_cycle(&self, component: &BTreeSet<usize>, edges: &[Edge]) -> Option<Vec<(usize, Edge)>> {
         component.iter().take(TRIES_MAX).find_map(|start| {
             let out = self.edges[*start].iter().filter(|(_, edge)| edges.contains(edge));
             out.filter(|(to, _)| component.contains(to)).find_map(|(to, edge)| {
-                let mut circle = vec![(*start, *edge)];
-                circle.extend(self.path(*to, *start, component, edges)?);
-                Some(circle)
+                let mut cycle = vec![(*start, *edge)];
+                cycle.extend(self.path(*to, *start, component, edges)?);
+                Some(cycle)
             })
         })
     }
 
-    /// The shortest way, as nodes with the edges that leave them.
+    /// Returns the shortest path as a list of nodes, each with its outgoing edge.
     fn path(&self, from: usize, to: usize, component: &BTreeSet<usize>, edges: &[Edge]) -> Option<Vec<(usize, Edge)>> {
         let mut reached: BTreeMap<usize, (usize, Edge)> = BTreeMap::new();
         let mut queue = VecDeque::from([from]);
@@ -173,22 +176,22 @@ impl Graph {
         Some(path)
     }
 
-    fn describe(&self, name: &str, circle: &[(usize, Edge)]) -> Anomaly {
-        // Instants are no transactions: the edges through them are one.
+    fn describe(&self, name: &str, cycle: &[(usize, Edge)]) -> Anomaly {
+        // Skip the time nodes, so that a path through them is shown as one edge.
         let mut text = String::new();
-        let mut places = Vec::new();
-        for (node, edge) in circle {
-            if let Some(place) = self.places.get(*node) {
-                places.push(*place);
-                text += &["operation ", &place.to_string(), " --", edge.text(), "--> "].concat();
+        let mut indexes = Vec::new();
+        for (node, edge) in cycle {
+            if let Some(index) = self.indexes.get(*node) {
+                indexes.push(*index);
+                text += &["operation ", &index.to_string(), " --", edge.text(), "--> "].concat();
             }
         }
-        text += places.first().map_or("", |_| "the first");
-        places.dedup();
-        anomaly(name, text, &places)
+        text += indexes.first().map_or("", |_| "the first");
+        indexes.dedup();
+        anomaly(name, text, &indexes)
     }
 
-    /// Strongly connected components of more than one node, by Tarjan, without recursion.
+    /// Returns the strongly connected components with more than one node (Tarjan's algorithm, iterative).
     fn components(&self, edges: &[Edge]) -> Vec<BTreeSet<usize>> {
         let mut tarjan = Tarjan {
             index: vec![usize::MAX; self.edges.len()],
@@ -252,7 +255,7 @@ impl Tarjan {
         self.on_stack[node] = true;
     }
 
-    /// When all that follows from `node` was seen: if it is the first of its component, that is complete.
+    /// Finishes `node` after all its successors were visited. If it is the root of a component, pops that component.
     fn leave(&mut self, node: usize) {
         if self.low[node] != self.index[node] {
             return;

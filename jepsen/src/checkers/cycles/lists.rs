@@ -1,11 +1,12 @@
-//! Lists that only grow: every read tells the whole past of its key.
+//! Checks transactions on append-only lists, where every read reveals the full history of its key.
 //!
 //! ```text
 //!   T1 append x 1     T2 append x 2     T3 read x [1, 2]      T1 --ww--> T2 --wr--> T3
 //!   T4 read x [1]                                             T4 --rw--> T2
 //! ```
-//! The longest read of a key is its order of versions; every other read must be a beginning of it. What was
-//! committed and never read comes behind everything that was.
+//!
+//! The longest read of a key gives its version order, and every other read must be a prefix of it. Committed appends
+//! that were never read are ordered after all appends that were.
 
 use super::graph::{Edge, Graph};
 use super::{ListOperation, Status, Transaction, anomaly};
@@ -27,11 +28,11 @@ pub fn check(transactions: &[Lists]) -> Vec<Anomaly> {
     }
     anomalies.extend(intermediate_reads(transactions, &writers));
     anomalies.extend(lost_updates(transactions));
-    anomalies.extend(graph_of(transactions, &orders, &writers).circles());
+    anomalies.extend(graph_of(transactions, &orders, &writers).cycles());
     anomalies
 }
 
-/// Who appended what: by key and element.
+/// The transaction that appended each (key, element).
 struct Writers<'a>(BTreeMap<(&'a str, &'a str), usize>);
 
 impl<'a> Writers<'a> {
@@ -64,7 +65,7 @@ fn reads(transaction: &Lists) -> impl Iterator<Item = (&str, &[String])> {
     })
 }
 
-/// Reads of other transactions' versions: those before the transaction's own appends.
+/// Returns the reads that precede the transaction's own appends to the same key.
 fn external_reads(transaction: &Lists) -> Vec<(&str, &[String])> {
     let mut own: BTreeSet<&str> = BTreeSet::new();
     let mut external = Vec::new();
@@ -87,7 +88,7 @@ fn committed(transactions: &[Lists]) -> impl Iterator<Item = (usize, &Lists)> {
     all.filter(|(_, transaction)| transaction.status == Status::Committed)
 }
 
-/// A transaction must see its own appends, and otherwise one state.
+/// Checks that a transaction sees its own appends and no concurrent changes.
 fn internal(transaction: &Lists) -> Option<Anomaly> {
     let mut known: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let mut appended: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -110,7 +111,7 @@ fn internal(transaction: &Lists) -> Option<Anomaly> {
                         "a transaction reads {key} as {list:?} after {:?}",
                         known.get(key.as_str())
                     );
-                    return Some(anomaly("internal", text, &[transaction.place]));
+                    return Some(anomaly("internal", text, &[transaction.index]));
                 }
                 known.insert(key, list);
             }
@@ -119,33 +120,33 @@ fn internal(transaction: &Lists) -> Option<Anomaly> {
     None
 }
 
-/// A key's longest read, and the place of who read it.
+/// The longest read of a key, and the history index of the transaction that read it.
 type Longest<'a> = (&'a [String], usize);
 
-/// By key, its longest read. Reads that are no beginning of it are reported.
+/// Returns the longest read of each key, and reports reads that are not a prefix of it.
 fn version_orders<'a>(transactions: &'a [Lists], anomalies: &mut Vec<Anomaly>) -> BTreeMap<&'a str, Longest<'a>> {
     let mut longest: BTreeMap<&str, Longest<'_>> = BTreeMap::new();
     for (_, transaction) in committed(transactions) {
         for (key, list) in reads(transaction) {
-            let entry = longest.entry(key).or_insert((list, transaction.place));
+            let entry = longest.entry(key).or_insert((list, transaction.index));
             if list.len() > entry.0.len() {
-                *entry = (list, transaction.place);
+                *entry = (list, transaction.index);
             }
         }
     }
     for (_, transaction) in committed(transactions) {
         for (key, list) in reads(transaction) {
-            let (order, place) = longest[key];
+            let (order, index) = longest[key];
             if !order.starts_with(list) {
                 let text = format!("{key} is read as {list:?} and as {order:?}");
-                anomalies.push(anomaly("incompatible order", text, &[transaction.place, place]));
+                anomalies.push(anomaly("incompatible order", text, &[transaction.index, index]));
             }
         }
     }
     longest
 }
 
-/// A transaction's own appends stand in the order in which it made them.
+/// Checks that the appends of each transaction appear in the order in which it made them.
 fn own_order(transactions: &[Lists], key: &str, order: &[String], writers: &Writers<'_>) -> Option<Anomaly> {
     let mut last: BTreeMap<usize, usize> = BTreeMap::new();
     for element in order {
@@ -155,13 +156,13 @@ fn own_order(transactions: &[Lists], key: &str, order: &[String], writers: &Writ
         let nth = appends(&transactions[writer]).position(|append| append == (key, element.as_str()))?;
         if last.insert(writer, nth).is_some_and(|before| before > nth) {
             let text = format!("a transaction's appends to {key} are read in another order: {order:?}");
-            return Some(anomaly("incompatible order", text, &[transactions[writer].place]));
+            return Some(anomaly("incompatible order", text, &[transactions[writer].index]));
         }
     }
     None
 }
 
-/// What is wrong with the elements of one key's longest read.
+/// Checks the longest read of a key for duplicate, unwritten and aborted elements.
 fn versions(transactions: &[Lists], key: &str, longest: Longest<'_>, writers: &Writers<'_>) -> Vec<Anomaly> {
     let order = longest.0;
     let mut anomalies = Vec::new();
@@ -174,25 +175,25 @@ fn versions(transactions: &[Lists], key: &str, longest: Longest<'_>, writers: &W
             anomalies.push(anomaly("duplicate elements", text, &readers));
         }
         let Some(writer) = writers.get(key, element) else {
-            let text = format!("{key} holds {element}, which nobody appended");
+            let text = format!("{key} holds {element}, which no transaction appended");
             anomalies.push(anomaly("garbage read", text, &readers));
             continue;
         };
         let writer = &transactions[writer];
         if writer.status == Status::Aborted {
             let text = format!("{element} was read from {key}, but its transaction was aborted");
-            let places = [writer.place, longest.1];
-            anomalies.push(anomaly("G1a", text, &places));
-            aborted = Some(writer.place);
+            let indexes = [writer.index, longest.1];
+            anomalies.push(anomaly("G1a", text, &indexes));
+            aborted = Some(writer.index);
         } else if let Some(aborted) = aborted.take() {
             let text = format!("{element} was appended to {key} on top of an aborted transaction's");
-            anomalies.push(anomaly("dirty update", text, &[aborted, writer.place]));
+            anomalies.push(anomaly("dirty update", text, &[aborted, writer.index]));
         }
     }
     anomalies
 }
 
-/// A read must end where some transaction's appends end.
+/// Finds reads that saw only some of another transaction's appends to a key (G1b).
 fn intermediate_reads(transactions: &[Lists], writers: &Writers<'_>) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for (reader, transaction) in committed(transactions) {
@@ -205,14 +206,14 @@ fn intermediate_reads(transactions: &[Lists], writers: &Writers<'_>) -> Vec<Anom
             let own_last = appends(writer).filter(|(own, _)| *own == key).last();
             if own_last.is_some_and(|(_, element)| element != last) {
                 let text = format!("{key} was read in the middle of a transaction: {list:?}");
-                anomalies.push(anomaly("G1b", text, &[writer.place, transaction.place]));
+                anomalies.push(anomaly("G1b", text, &[writer.index, transaction.index]));
             }
         }
     }
     anomalies
 }
 
-/// Two transactions that read the same version of a key and both changed it.
+/// Finds pairs of transactions that read the same version of a key and both appended to it.
 fn lost_updates(transactions: &[Lists]) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     let mut updates: BTreeMap<(&str, &[String]), usize> = BTreeMap::new();
@@ -222,11 +223,11 @@ fn lost_updates(transactions: &[Lists]) -> Vec<Anomaly> {
                 continue;
             }
             if let Some(other) = updates
-                .insert((key, list), transaction.place)
-                .filter(|other| *other != transaction.place)
+                .insert((key, list), transaction.index)
+                .filter(|other| *other != transaction.index)
             {
                 let text = format!("both read {key} as {list:?}, and both appended to it");
-                anomalies.push(anomaly("lost update", text, &[other, transaction.place]));
+                anomalies.push(anomaly("lost update", text, &[other, transaction.index]));
             }
         }
     }
@@ -271,7 +272,7 @@ fn graph_of(transactions: &[Lists], orders: &BTreeMap<&str, Longest<'_>>, writer
     graph
 }
 
-/// By key, whose append no read shows, though the transaction has happened.
+/// Returns, for each key, the committed transactions with an append that no read shows.
 fn unread<'a>(transactions: &'a [Lists], orders: &BTreeMap<&str, Longest<'_>>) -> BTreeMap<&'a str, Vec<usize>> {
     let shown: BTreeSet<(&str, &str)> = orders
         .iter()
@@ -279,7 +280,7 @@ fn unread<'a>(transactions: &'a [Lists], orders: &BTreeMap<&str, Longest<'_>>) -
         .collect();
     let mut unread: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (writer, transaction) in transactions.iter().enumerate() {
-        // One of unknown outcome has happened when any of its appends was read.
+        // A transaction with an unknown outcome counts as committed if any of its appends was read.
         let has_happened = match transaction.status {
             Status::Committed => true,
             Status::Unknown => appends(transaction).any(|append| shown.contains(&append)),

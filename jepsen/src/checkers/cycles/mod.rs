@@ -1,4 +1,4 @@
-//! Cycles: transactions that depend on each other in a circle have no serial order, whatever their headers say.
+//! The cycle checker. Transactions with a dependency cycle have no serial order, regardless of their revisions.
 //!
 //! ```text
 //!   T1 wrote what T2 read        T1 --wr--> T2       write, read
@@ -6,12 +6,14 @@
 //!   T2 overwrote what T1 read    T1 --rw--> T2       read, write
 //!   T2 began after T1 had ended  T1 --rt--> T2       real time
 //! ```
-//! Names are Adya's, as Elle uses them: G0 (only ww), G1c (ww and wr), G-single (one rw), G2 (several), each with
-//! `-realtime` when it takes real time to close the circle; and what needs no circle: G1a (read of an aborted
-//! write), G1b (read of an intermediate one), internal, lost update, dirty update, incompatible order, duplicate
-//! elements, cyclic versions, garbage read.
-//! Two ways to know the order of versions: lists tell their past themselves (`lists`), registers need unique
-//! values and inference (`registers`). Not here: how a history becomes transactions (`convert`).
+//!
+//! Anomalies use Adya's names, as Elle does. Cycles are G0 (only ww edges), G1c (ww and wr), G-single (one rw) and G2
+//! (several rw), with the suffix `-realtime` if the cycle needs a real-time edge. The anomalies without a cycle are G1a
+//! (aborted read), G1b (intermediate read), internal, lost update, dirty update, incompatible order, duplicate
+//! elements, cyclic versions and garbage read.
+//!
+//! `lists` takes the version order directly from reads, and `registers` infers it from unique values. `convert` turns a
+//! history into transactions.
 
 mod convert;
 mod graph;
@@ -32,20 +34,20 @@ const CHECKER: &str = "cycles";
 pub enum Status {
     Committed,
     Aborted,
-    /// Committed if somebody has seen it.
+    /// Treated as committed if one of its writes was read.
     Unknown,
 }
 
-/// One transaction, as a client knows it.
+/// A transaction as its client observed it.
 #[derive(Clone, Debug)]
 pub struct Transaction<O> {
-    /// Where its record is.
-    pub place: usize,
+    /// Index of its record in the history.
+    pub index: usize,
     pub invoked: u64,
-    /// [`NEVER`](crate::history::NEVER) for an unknown one.
+    /// Return time, or [`NEVER`](crate::history::NEVER) if the outcome is unknown.
     pub returned: u64,
     pub status: Status,
-    /// In the order in which it did them.
+    /// Operations in execution order.
     pub operations: Vec<O>,
 }
 
@@ -61,7 +63,7 @@ pub enum RegisterOperation {
     Read { key: String, value: Option<String> },
 }
 
-/// Every workload of transactions that the run promises.
+/// Checks every list and register workload that `expectations` names.
 pub fn check(history: &[Record], expectations: &Expectations) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for promise in &expectations.promises {
@@ -76,6 +78,6 @@ pub fn check(history: &[Record], expectations: &Expectations) -> Vec<Anomaly> {
     anomalies
 }
 
-fn anomaly(name: &str, text: String, places: &[usize]) -> Anomaly {
-    Anomaly::new(CHECKER, name, text, places)
+fn anomaly(name: &str, text: String, indexes: &[usize]) -> Anomaly {
+    Anomaly::new(CHECKER, name, text, indexes)
 }

@@ -1,11 +1,12 @@
-//! Registers whose values are unique: a read tells who wrote it, but not what came before.
+//! Checks transactions on registers with unique values, where a read identifies its writer but not earlier versions.
 //!
 //! ```text
-//!   nothing < every value            a key begins empty
+//!   absent < every value             a key is absent initially
 //!   x < y    a transaction read x and wrote y
 //!   x < y    x was seen or written before y was, in real time      (each key alone is linearizable)
 //! ```
-//! From these the order of versions is inferred as far as it goes; where it runs in circles, that is the anomaly.
+//!
+//! These rules give a partial order of versions. A cycle in that order is an anomaly.
 
 use super::graph::{Edge, Graph};
 use super::{RegisterOperation, Status, Transaction, anomaly};
@@ -14,7 +15,7 @@ use crate::history::NEVER;
 use std::collections::{BTreeMap, BTreeSet};
 
 type Registers = Transaction<RegisterOperation>;
-/// None: nothing was written yet.
+/// The value of a register, or `None` before the first write.
 type Value<'a> = Option<&'a str>;
 
 pub fn check(transactions: &[Registers]) -> Vec<Anomaly> {
@@ -22,33 +23,33 @@ pub fn check(transactions: &[Registers]) -> Vec<Anomaly> {
     let keys = Keys::of(transactions);
     for transaction in transactions.iter().filter(|each| each.status == Status::Committed) {
         anomalies.extend(internal(transaction));
-        anomalies.extend(reads_of_nothing_written(transactions, transaction, &keys));
+        anomalies.extend(invalid_reads(transactions, transaction, &keys));
     }
     anomalies.extend(lost_updates(transactions));
     let mut graph = Graph::new(transactions);
-    for (key, sights) in &keys.sights {
-        let order = version_order(sights);
-        if let Some((x, y)) = circle_in(&order) {
-            let places: Vec<_> = sights
+    for (key, accesses) in &keys.accesses {
+        let order = version_order(accesses);
+        if let Some((x, y)) = find_cycle(&order) {
+            let indexes: Vec<_> = accesses
                 .iter()
-                .filter(|sight| sight.value == x || sight.value == y)
-                .map(|sight| transactions[sight.transaction].place)
+                .filter(|access| access.value == x || access.value == y)
+                .map(|access| transactions[access.transaction].index)
                 .collect();
             let text = format!("{key}: {x:?} comes before {y:?}, and {y:?} before {x:?}");
-            anomalies.push(anomaly("cyclic versions", text, &places));
+            anomalies.push(anomaly("cyclic versions", text, &indexes));
             continue;
         }
-        keys.connect(key, sights, &order, &mut graph);
+        keys.connect(key, accesses, &order, &mut graph);
     }
-    anomalies.extend(graph.circles());
+    anomalies.extend(graph.cycles());
     anomalies
 }
 
-/// One transaction's last write, or first read, of a key.
-struct Sight<'a> {
+/// A transaction's first read or last write of a key.
+struct Access<'a> {
     transaction: usize,
     value: Value<'a>,
-    /// What it had read before it wrote.
+    /// For a write, the value that the transaction read before it.
     after: Option<Value<'a>>,
     is_write: bool,
     invoked: u64,
@@ -56,16 +57,16 @@ struct Sight<'a> {
 }
 
 struct Keys<'a> {
-    /// By key and value, who wrote it, and whether it was that transaction's last of the key.
+    /// For each (key, value): the writing transaction, and whether this was its last write to the key.
     writers: BTreeMap<(&'a str, &'a str), (usize, bool)>,
-    sights: BTreeMap<&'a str, Vec<Sight<'a>>>,
+    accesses: BTreeMap<&'a str, Vec<Access<'a>>>,
 }
 
 impl<'a> Keys<'a> {
     fn of(transactions: &'a [Registers]) -> Keys<'a> {
         let mut keys = Keys {
             writers: BTreeMap::new(),
-            sights: BTreeMap::new(),
+            accesses: BTreeMap::new(),
         };
         for (number, transaction) in transactions.iter().enumerate() {
             for (key, value) in writes(transaction) {
@@ -94,7 +95,7 @@ impl<'a> Keys<'a> {
 
     fn see(&mut self, number: usize, transaction: &'a Registers) {
         let mut read: BTreeMap<&str, Value<'_>> = BTreeMap::new();
-        let sight = |value, after, is_write| Sight {
+        let access = |value, after, is_write| Access {
             transaction: number,
             value,
             after,
@@ -104,26 +105,26 @@ impl<'a> Keys<'a> {
         };
         for (key, value) in external_reads(transaction) {
             read.insert(key, value);
-            self.sights.entry(key).or_default().push(sight(value, None, false));
+            self.accesses.entry(key).or_default().push(access(value, None, false));
         }
         let last: BTreeMap<&str, &str> = writes(transaction).collect();
         for (key, value) in last {
             let after = read.get(key).copied();
-            self.sights
+            self.accesses
                 .entry(key)
                 .or_default()
-                .push(sight(Some(value), after, true));
+                .push(access(Some(value), after, true));
         }
     }
 
-    fn connect(&self, key: &'a str, sights: &[Sight<'a>], order: &Order<'a>, graph: &mut Graph) {
+    fn connect(&self, key: &'a str, accesses: &[Access<'a>], order: &Order<'a>, graph: &mut Graph) {
         let writer = |value: Value<'_>| {
             value
                 .and_then(|value| self.writers.get(&(key, value)))
                 .map(|(writer, _)| *writer)
         };
         let mut readers: BTreeMap<Value<'_>, Vec<usize>> = BTreeMap::new();
-        for reader in sights.iter().filter(|sight| !sight.is_write) {
+        for reader in accesses.iter().filter(|access| !access.is_write) {
             readers.entry(reader.value).or_default().push(reader.transaction);
         }
         for (before, later) in order {
@@ -152,7 +153,7 @@ fn writes(transaction: &Registers) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// First reads of keys that the transaction had not written.
+/// Returns the first read of each key, unless the transaction wrote the key before.
 fn external_reads(transaction: &Registers) -> Vec<(&str, Value<'_>)> {
     let mut known: BTreeSet<&str> = BTreeSet::new();
     let mut external = Vec::new();
@@ -182,7 +183,7 @@ fn internal(transaction: &Registers) -> Option<Anomaly> {
                 let before = known.insert(key, value.as_deref());
                 if let Some(before) = before.filter(|before| *before != value.as_deref()) {
                     let text = format!("a transaction reads {key} as {value:?} after {before:?}");
-                    return Some(anomaly("internal", text, &[transaction.place]));
+                    return Some(anomaly("internal", text, &[transaction.index]));
                 }
             }
         }
@@ -190,24 +191,24 @@ fn internal(transaction: &Registers) -> Option<Anomaly> {
     None
 }
 
-/// Reads of aborted, of intermediate, and of nobody's writes.
-fn reads_of_nothing_written(transactions: &[Registers], reader: &Registers, keys: &Keys<'_>) -> Vec<Anomaly> {
+/// Finds reads of aborted writes, intermediate writes and values that were never written.
+fn invalid_reads(transactions: &[Registers], reader: &Registers, keys: &Keys<'_>) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for (key, value) in external_reads(reader) {
         let Some(value) = value else { continue };
         let Some((writer, is_last)) = keys.writers.get(&(key, value)) else {
-            let text = format!("{key} is read as {value}, which nobody wrote");
-            anomalies.push(anomaly("garbage read", text, &[reader.place]));
+            let text = format!("{key} is read as {value}, which no transaction wrote");
+            anomalies.push(anomaly("garbage read", text, &[reader.index]));
             continue;
         };
         let writer = &transactions[*writer];
-        let places = [writer.place, reader.place];
+        let indexes = [writer.index, reader.index];
         if writer.status == Status::Aborted {
             let text = format!("{key} is read as {value}, whose transaction was aborted");
-            anomalies.push(anomaly("G1a", text, &places));
+            anomalies.push(anomaly("G1a", text, &indexes));
         } else if !is_last {
             let text = format!("{key} is read as {value} in the middle of its transaction");
-            anomalies.push(anomaly("G1b", text, &places));
+            anomalies.push(anomaly("G1b", text, &indexes));
         }
     }
     anomalies
@@ -221,60 +222,60 @@ fn lost_updates(transactions: &[Registers]) -> Vec<Anomaly> {
             if !writes(transaction).any(|(own, _)| own == key) {
                 continue;
             }
-            if let Some(other) = updates.insert((key, value), transaction.place) {
+            if let Some(other) = updates.insert((key, value), transaction.index) {
                 let text = format!("both read {key} as {value:?}, and both wrote it");
-                anomalies.push(anomaly("lost update", text, &[other, transaction.place]));
+                anomalies.push(anomaly("lost update", text, &[other, transaction.index]));
             }
         }
     }
     anomalies
 }
 
-/// What directly follows each value, as far as it is known.
+/// The known direct successors of each value.
 type Order<'a> = BTreeMap<Value<'a>, BTreeSet<Value<'a>>>;
 
-fn version_order<'a>(sights: &[Sight<'a>]) -> Order<'a> {
+fn version_order<'a>(accesses: &[Access<'a>]) -> Order<'a> {
     let mut order = Order::new();
     let mut follows = |before: Value<'a>, after: Value<'a>| {
         if before != after {
             order.entry(before).or_default().insert(after);
         }
     };
-    for sight in sights {
-        if sight.value.is_some() {
-            follows(None, sight.value);
+    for access in accesses {
+        if access.value.is_some() {
+            follows(None, access.value);
         }
-        if let Some(before) = sight.after {
-            follows(before, sight.value);
+        if let Some(before) = access.after {
+            follows(before, access.value);
         }
     }
-    let mut by_call: Vec<&Sight<'_>> = sights.iter().collect();
-    by_call.sort_by_key(|sight| sight.invoked);
-    let mut by_return: Vec<&Sight<'_>> = sights.iter().filter(|sight| sight.returned != NEVER).collect();
-    by_return.sort_by_key(|sight| sight.returned);
+    let mut by_call: Vec<&Access<'_>> = accesses.iter().collect();
+    by_call.sort_by_key(|access| access.invoked);
+    let mut by_return: Vec<&Access<'_>> = accesses.iter().filter(|access| access.returned != NEVER).collect();
+    by_return.sort_by_key(|access| access.returned);
     let mut ended = 0;
-    let mut recent: Vec<&Sight<'_>> = Vec::new();
-    for sight in by_call {
+    let mut recent: Vec<&Access<'_>> = Vec::new();
+    for access in by_call {
         while by_return
             .get(ended)
-            .is_some_and(|earlier| earlier.returned < sight.invoked)
+            .is_some_and(|earlier| earlier.returned < access.invoked)
         {
             let newest = by_return[ended];
-            // Whoever ended before the newest was called comes before it already.
+            // Accesses that returned before `newest` was called are already ordered before it.
             recent.retain(|earlier| earlier.returned >= newest.invoked);
             recent.push(newest);
             ended += 1;
         }
         for earlier in &recent {
-            follows(earlier.value, sight.value);
+            follows(earlier.value, access.value);
         }
     }
     order
 }
 
-/// Two values of which each comes before the other.
-fn circle_in<'a>(order: &Order<'a>) -> Option<(Value<'a>, Value<'a>)> {
-    // Depth first with colours: 1 on the way, 2 done.
+/// Returns two values on a cycle, if the order has one.
+fn find_cycle<'a>(order: &Order<'a>) -> Option<(Value<'a>, Value<'a>)> {
+    // Depth-first search. Colour 1 means on the current path, and 2 means finished.
     let mut colours: BTreeMap<Value<'a>, u8> = BTreeMap::new();
     for root in order.keys() {
         if colours.contains_key(root) {

@@ -1,17 +1,20 @@
-//! Linearizability by search: is there any order, within real time, in which a sequential machine answers so?
+//! The linearizability checker. Searches for an order that respects real time and that a sequential model accepts.
 //!
 //! ```text
 //!   A  |---- put 1 ----|                       an order that fits: put 1, get 1, put 2, get 2
 //!   B       |---- put 2 ----|
-//!   C         |- get 1 -|     |- get 2 -|      NP-hard in general, quick where few overlap
+//!   C         |- get 1 -|     |- get 2 -|      NP-hard in general, fast if few operations overlap
 //! ```
-//! The second opinion: it believes no header. Intervals are tried in the order in which they are given, so whoever
-//! knows a likely order gives them in that. No verdict depends on it: "linearizable" stands for an order that the
-//! machine has accepted step by step within real time, "illegal" for none being left.
-//! Partitions (keys that no operation connects) are searched in turns with budgets that grow eightfold, because one
-//! hopeless partition must not keep the others from being found illegal. Beyond the limits the verdict is Unknown,
-//! and that is a failure: what was not judged is not right.
-//! Not here: what the operations mean (`Model`; `register` and `keyvalue` are two).
+//!
+//! This checker is an independent cross-check that does not trust revision headers. Intervals are tried in the given
+//! order, so callers should pass a likely order. That affects only speed: "linearizable" means that the model accepted
+//! every step of some order, and "illegal" means that no order is left to try.
+//!
+//! Independent partitions are searched round-robin with a step budget that grows 8x per round, so that one intractable
+//! partition cannot hide a violation in another. When a limit is exceeded the verdict is `Unknown`, which counts as a
+//! failure.
+//!
+//! `register` and `keyvalue` implement [`Model`].
 
 mod keyvalue;
 mod register;
@@ -24,57 +27,58 @@ pub use search::Search;
 use crate::expectations::SearchLimits;
 use std::hash::Hash;
 
-/// A sequential machine. What an operation answered is part of the operation.
+/// A sequential specification. Each operation includes its response.
 pub trait Model {
     type Operation;
     type State: Clone + Eq + Hash;
 
     fn initial(&self) -> Self::State;
 
-    /// The state after `operation`; None when it cannot have answered like this in `state`.
+    /// Returns the state after `operation`, or `None` if its response is impossible in `state`.
     fn step(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 
-    /// What a state holds outside of itself and shares with no other.
+    /// Returns the heap memory that `state` does not share with other states.
     fn heap_bytes(&self, _state: &Self::State) -> usize {
         0
     }
 }
 
-/// An operation in its time, both ends included.
+/// An operation with its call and return times, both inclusive.
 #[derive(Clone, Debug)]
 pub struct Interval<O> {
     pub call: u64,
-    /// [`NEVER`](crate::history::NEVER): it may have happened at any time after the call, or not at all.
+    /// Return time. [`NEVER`](crate::history::NEVER) means that it may take effect at any time after the call, or not
+    /// at all.
     pub end: u64,
-    /// Whatever the caller knows it by.
-    pub place: usize,
+    /// The caller's identifier for the operation, usually its history index.
+    pub index: usize,
     pub operation: O,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Linearizable,
-    Illegal(Dead),
-    /// Why the search gave up.
+    Illegal(DeadEnd),
+    /// The search gave up, for the given reason.
     Unknown(String),
 }
 
-/// As far as any order gets.
+/// The furthest point that the search reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Dead {
-    /// Places of the longest order that fits.
+pub struct DeadEnd {
+    /// Indexes of the operations in the longest valid order.
     pub linearized: Vec<usize>,
-    /// The operation that had to come next, and could not.
+    /// Index of the operation that had to come next but did not fit.
     pub blocked: usize,
 }
 
-/// Steps of each partition in the first round.
+/// Step budget of each partition in the first round.
 const FIRST_BUDGET: u64 = 1000;
 const BUDGET_GROWTH: u64 = 8;
 
-/// The verdict over partitions that no operation connects: illegal as soon as one of them is.
+/// Checks independent partitions, and returns `Illegal` as soon as one of them is.
 ///
-/// The order of the intervals is a guess at theirs, and costs or saves steps, but decides nothing.
+/// The order of the intervals is a hint. It affects the number of steps but not correctness.
 pub fn check_partitions<M: Model>(partitions: Vec<(M, Vec<Interval<M::Operation>>)>, limits: SearchLimits) -> Verdict {
     let mut open: Vec<_> = partitions
         .into_iter()

@@ -1,20 +1,18 @@
-//! A register with reads, writes and compare-and-set: the machine of the classic Jepsen histories.
-//!
-//! Not here: keys; a register is one.
+//! The model of a single register with read, write and compare-and-set, as in the classic Jepsen histories.
 
 use super::Model;
 
-/// One operation with its answer.
+/// An operation with its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegisterOperation {
-    /// And what was read.
+    /// A read and the value that it returned.
     Read(Option<u32>),
     Write(u32),
-    /// From, to, and whether it succeeded; None: not known, so it does what it can.
+    /// Expected value, new value, and whether it succeeded. If that is unknown (`None`), either outcome is accepted.
     CompareAndSet(u32, u32, Option<bool>),
 }
 
-/// Without a value at first.
+/// A register that is initially empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Register;
 

@@ -1,20 +1,23 @@
-//! One partition's search, by Wing and Gong, with Lowe's memory of configurations; it can be interrupted.
+//! A resumable search of one partition: the Wing and Gong algorithm with Lowe's memoization of configurations.
 //!
 //! ```text
-//!   given     A  B  C          the caller's guess, first to last
-//!   ends      B  A  C          the first one still open is the deadline
-//!   lift A    B  C             whoever was called by the deadline may come next: the first given is tried first
-//!   nobody left to try before the deadline: put the last one back, try what is given after it
+//!   given     A  B  C          the caller's order hint
+//!   ends      B  A  C          the earliest end of a pending operation is the deadline
+//!   lift A    B  C             any operation called by the deadline may come next; try them in the given order
+//!   no candidate left: put the last operation back and try the one given after it
 //! ```
-//! The order in which the intervals are given is a guess at the order in which they happened, and nothing but the
-//! order of the attempts: a good guess is confirmed in one pass, a bad one costs time, neither changes a verdict.
-//! A configuration, which need not be tried twice, is a set of operations and a state. The set is kept as the xor
-//! of a random 128-bit number for each of its members, the state as a number: 20 bytes, however long the history.
-//! Two sets would have to collide in 128 bits for a wrong verdict.
-//! An operation without an end is never the deadline: nothing forces it, so it is tried after all that have one.
-//! Not here: how much time the search gets (`check_partitions`).
+//!
+//! The given order only determines the order of attempts. A good hint is confirmed in one pass and a bad one costs
+//! time, but neither changes the verdict.
+//!
+//! A configuration is a set of linearized operations plus a state, and each is explored only once. The set is stored as
+//! the XOR of a random 128-bit number per operation and the state as an ID, so a configuration takes 20 bytes for any
+//! history length. A wrong verdict would require a 128-bit collision.
+//!
+//! An operation without an end never sets the deadline, and is tried after all operations that have one.
+//! `check_partitions` sets the step budget.
 
-use super::{Dead, Interval, Model, Verdict};
+use super::{DeadEnd, Interval, Model, Verdict};
 use crate::history::NEVER;
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -22,20 +25,20 @@ use std::hash::{BuildHasherDefault, Hasher};
 pub struct Search<M: Model> {
     model: M,
     intervals: Vec<Interval<M::Operation>>,
-    open: Open,
+    open: Pending,
     state: u32,
     set: u128,
-    /// What was tried last in this configuration.
+    /// The node last tried in the current configuration.
     at: usize,
     stack: Vec<Frame>,
     states: States<M::State>,
-    seen: HashSet<(u128, u32), BuildHasherDefault<Mixed>>,
+    seen: HashSet<(u128, u32), BuildHasherDefault<FastHasher>>,
     steps: u64,
-    longest: Dead,
+    longest: DeadEnd,
     dead_depth: Option<usize>,
 }
 
-/// An operation that was lifted, and what was before.
+/// A linearized operation and the configuration before it, for backtracking.
 struct Frame {
     node: usize,
     state: u32,
@@ -43,7 +46,7 @@ struct Frame {
 }
 
 impl<M: Model> Search<M> {
-    /// Tries `intervals` in their order.
+    /// Creates a search that tries `intervals` in the given order.
     pub fn new(model: M, mut intervals: Vec<Interval<M::Operation>>) -> Search<M> {
         intervals.sort_by_key(|interval| interval.end == NEVER);
         let mut states = States::new();
@@ -51,7 +54,7 @@ impl<M: Model> Search<M> {
         let heap = model.heap_bytes(&initial);
         let state = states.number(initial, heap);
         Search {
-            open: Open::of(&intervals),
+            open: Pending::of(&intervals),
             model,
             intervals,
             at: HEAD,
@@ -61,12 +64,12 @@ impl<M: Model> Search<M> {
             states,
             seen: HashSet::default(),
             steps: 0,
-            longest: Dead::default(),
+            longest: DeadEnd::default(),
             dead_depth: None,
         }
     }
 
-    /// Goes on for `steps`; None when they do not suffice.
+    /// Runs at most `steps` steps. Returns `None` if there is no verdict yet.
     pub fn run(&mut self, steps: u64) -> Option<Verdict> {
         for _ in 0..steps {
             let Some((blocked, deadline)) = self.open.deadline() else {
@@ -89,18 +92,18 @@ impl<M: Model> Search<M> {
         None
     }
 
-    /// Steps since they were last taken.
+    /// Returns the number of steps run and resets the counter.
     pub fn take_steps(&mut self) -> u64 {
         std::mem::take(&mut self.steps)
     }
 
-    /// About what it holds in memory.
+    /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
-        // A table entry, its control byte, and a third of it empty.
+        // Each hash table slot has an entry and a control byte, and the load factor is 7/8.
         self.seen.capacity() * (size_of::<(u128, u32)>() + 1) * 8 / 7 + self.states.bytes
     }
 
-    /// Puts the operation at hand next in the order, if it can be.
+    /// Linearizes the current operation, if the model accepts it and the resulting configuration is new.
     fn lift(&mut self) {
         let node = self.at;
         let operation = &self.intervals[operation_of(node)].operation;
@@ -134,41 +137,41 @@ impl<M: Model> Search<M> {
             return;
         }
         self.dead_depth = Some(self.stack.len());
-        let place = |node| self.intervals[operation_of(node)].place;
-        self.longest = Dead {
-            linearized: self.stack.iter().map(|frame| place(frame.node)).collect(),
-            blocked: place(blocked),
+        let index = |node| self.intervals[operation_of(node)].index;
+        self.longest = DeadEnd {
+            linearized: self.stack.iter().map(|frame| index(frame.node)).collect(),
+            blocked: index(blocked),
         };
     }
 }
 
-/// Before the first node and behind the last; the operations are numbered from 1, as they are given.
+/// Sentinel node of the circular lists. Operations are numbered from 1 in the given order.
 const HEAD: usize = 0;
 
 fn operation_of(node: usize) -> usize {
     node - 1
 }
 
-/// The operations that are not in the order yet.
-struct Open {
-    /// By node.
+/// The operations that are not linearized yet.
+struct Pending {
+    /// Call time of each node.
     calls: Vec<u64>,
-    /// By node, the first call of it and of all that come after it in its list.
+    /// For each node, the earliest call time among it and the later nodes of its list.
     earliest: Vec<u64>,
     ends: Vec<u64>,
-    /// Those that have an end, as they are to be tried.
+    /// Operations with an end, in the order to try them.
     ending: List,
-    /// The same, by their ends.
+    /// Operations with an end, sorted by end time.
     by_end: List,
-    /// The others, as they are to be tried.
+    /// Operations without an end, in the order to try them.
     endless: List,
     /// The first node without an end.
     first_endless: usize,
 }
 
-impl Open {
-    /// `intervals` without an end are the last ones.
-    fn of<O>(intervals: &[Interval<O>]) -> Open {
+impl Pending {
+    /// Builds the lists. Intervals without an end must come last.
+    fn of<O>(intervals: &[Interval<O>]) -> Pending {
         let count = intervals.len();
         let mut calls = vec![NEVER];
         calls.extend(intervals.iter().map(|interval| interval.call));
@@ -181,7 +184,7 @@ impl Open {
         }
         let mut by_end: Vec<usize> = (1..first_endless).collect();
         by_end.sort_by_key(|node| ends[*node]);
-        Open {
+        Pending {
             ending: List::of(count, 1..first_endless),
             by_end: List::of(count, by_end),
             endless: List::of(count, first_endless..=count),
@@ -192,14 +195,13 @@ impl Open {
         }
     }
 
-    /// Who must come next at the latest, and when; None when nobody must any more.
+    /// Returns the pending node that ends first and its end time, or `None` if no pending node has an end.
     fn deadline(&self) -> Option<(usize, u64)> {
         let first = self.by_end.next(HEAD);
         (first != HEAD).then(|| (first, self.ends[first]))
     }
 
-    /// Whom to look at after `node`; None when nobody further on was called by the deadline, that time included:
-    /// intervals are closed.
+    /// Returns the next candidate after `node`, or `None` if no later node was called at or before `deadline`.
     fn after(&self, node: usize, deadline: u64) -> Option<usize> {
         let in_time = |node: &usize| *node != HEAD && self.earliest[*node] <= deadline;
         if node >= self.first_endless {
@@ -218,7 +220,7 @@ impl Open {
         }
     }
 
-    /// In the opposite order of removal.
+    /// Reinserts a node. Nodes must be restored in reverse order of removal.
     fn restore(&mut self, node: usize) {
         if node < self.first_endless {
             self.ending.restore(node);
@@ -229,14 +231,14 @@ impl Open {
     }
 }
 
-/// Nodes in some order, doubly linked; [`HEAD`] is before the first and behind the last.
+/// A circular doubly linked list of nodes, with [`HEAD`] as its sentinel.
 struct List {
     next: Vec<usize>,
     prev: Vec<usize>,
 }
 
 impl List {
-    /// Of `nodes`, none of them above `count`.
+    /// Links `nodes` in order. No node may be greater than `count`.
     fn of(count: usize, nodes: impl IntoIterator<Item = usize>) -> List {
         let mut list = List {
             next: vec![HEAD; count + 1],
@@ -262,7 +264,7 @@ impl List {
         self.prev[next] = prev;
     }
 
-    /// In the opposite order of removal.
+    /// Reinserts a node. Nodes must be restored in reverse order of removal.
     fn restore(&mut self, node: usize) {
         let (prev, next) = (self.prev[node], self.next[node]);
         self.next[prev] = node;
@@ -270,7 +272,7 @@ impl List {
     }
 }
 
-/// States by number, each kept once.
+/// Interned states, each with an ID.
 struct States<S> {
     numbers: HashMap<S, u32>,
     all: Vec<S>,
@@ -294,8 +296,8 @@ impl<S: Clone + Eq + std::hash::Hash> States<S> {
         if let Some(number) = self.numbers.get(&state) {
             return *number;
         }
-        let number = u32::try_from(self.all.len()).expect("memory ends before four billion states");
-        // In the map and in the list; both share what is outside of it.
+        let number = u32::try_from(self.all.len()).expect("memory runs out before 2^32 states");
+        // The state is stored in both the map and the list. The two copies share their heap data.
         self.bytes += 2 * size_of::<S>() + heap_bytes + size_of::<u32>();
         self.all.push(state.clone());
         self.numbers.insert(state, number);
@@ -303,7 +305,7 @@ impl<S: Clone + Eq + std::hash::Hash> States<S> {
     }
 }
 
-/// A fixed random number for each operation.
+/// Returns a fixed pseudo-random number for an operation.
 fn random_of(operation: usize) -> u128 {
     let spread = |seed: u64| {
         let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -315,11 +317,11 @@ fn random_of(operation: usize) -> u128 {
     (u128::from(high) << 64) | u128::from(low)
 }
 
-/// Hashes what is random already.
+/// A cheap hasher for keys that are already random.
 #[derive(Default)]
-struct Mixed(u64);
+struct FastHasher(u64);
 
-impl Hasher for Mixed {
+impl Hasher for FastHasher {
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.0 = (self.0.rotate_left(8) ^ u64::from(*byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15);

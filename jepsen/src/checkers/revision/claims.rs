@@ -1,18 +1,22 @@
-//! Who made which revision: every acknowledged write its own, every other revision at most one unknown write.
+//! Attributes each revision to the operation that created it.
+//!
+//! An acknowledged write claims the revision in its header. Any other revision is matched to at most one write with
+//! an unknown outcome.
 //!
 //! ```text
 //!   revision   2        3        4          5           6
-//!   claimed    put a    put b    (nobody)   (nobody)    txn
-//!                                 |          `- deletes all keys of one lease: it ended
-//!                                 `- an unknown put asked for before: it happened, once
-//!                                    a failed put: "failed write took effect"
-//!                                    nobody: "write of nobody"
+//!   claimed    put a    put b    (none)     (none)      txn
+//!                                 |          `- deletes all keys of one lease: the lease ended
+//!                                 `- matches an earlier put with an unknown outcome: it was applied once
+//!                                    matches a failed put: "failed write took effect"
+//!                                    matches nothing: "unexplained write"
 //! ```
-//! Not here: real time between acknowledged operations (`order`).
+//!
+//! `order` checks the real-time order of acknowledged operations.
 
 use super::order::Floors;
-use super::replies::{agree, says_changed};
-use super::{Placed, about, anomaly, operations};
+use super::replies::{agree, reports_change};
+use super::{Indexed, about, anomaly, operations};
 use crate::checkers::Anomaly;
 use crate::checkers::canonical::{Log, describe};
 use crate::expectations::Expectations;
@@ -20,64 +24,65 @@ use crate::history::{Event, Operation, Outcome, Record, Reply, Request};
 use crate::model::{Snapshot, execute, revision_of};
 use std::collections::{BTreeMap, VecDeque};
 
-/// By revision, the place of the operation that made it.
+/// A two-way map between revisions and the history indexes of the operations that created them.
 #[derive(Clone, Debug, Default)]
 pub struct Claims {
     by_revision: BTreeMap<i64, usize>,
-    by_place: BTreeMap<usize, i64>,
+    by_index: BTreeMap<usize, i64>,
 }
 
 impl Claims {
-    /// Who made this revision; None for a lease that ended by itself, and for nobody.
+    /// Returns the index of the operation that created `revision`, or `None` for a lease expiry or an unexplained
+    /// write.
     pub fn place_of(&self, revision: i64) -> Option<usize> {
         self.by_revision.get(&revision).copied()
     }
 
-    /// Which revision this operation made.
-    pub fn revision_of(&self, place: usize) -> Option<i64> {
-        self.by_place.get(&place).copied()
+    /// Returns the revision that the operation at `index` created.
+    pub fn revision_of(&self, index: usize) -> Option<i64> {
+        self.by_index.get(&index).copied()
     }
 
-    fn insert(&mut self, revision: i64, place: usize) {
-        self.by_revision.insert(revision, place);
-        self.by_place.insert(place, revision);
+    fn insert(&mut self, revision: i64, index: usize) {
+        self.by_revision.insert(revision, index);
+        self.by_index.insert(index, revision);
     }
 }
 
 pub fn claims(history: &[Record], log: &Log, floors: &Floors, expectations: &Expectations) -> (Claims, Vec<Anomaly>) {
     let mut claims = Claims::default();
     let mut anomalies = Vec::new();
-    for placed in operations(history) {
-        if let Outcome::Ok(reply) = &placed.1.outcome {
-            anomalies.extend(acknowledged(placed, reply, log, &mut claims));
+    for indexed in operations(history) {
+        if let Outcome::Ok(reply) = &indexed.1.outcome {
+            anomalies.extend(acknowledged(indexed, reply, log, &mut claims));
         }
     }
-    // Last: a revocation without keys has the revision of somebody else.
-    for placed in operations(history) {
+    // Revocations go last, because revoking a lease without keys returns another operation's revision.
+    for indexed in operations(history) {
         if let (Request::LeaseRevoke { id }, Outcome::Ok(Reply::LeaseRevoke { revision })) =
-            (&placed.1.request, &placed.1.outcome)
+            (&indexed.1.request, &indexed.1.outcome)
         {
-            anomalies.extend(revoked(placed, *id, *revision, log, &mut claims));
+            anomalies.extend(revoked(indexed, *id, *revision, log, &mut claims));
         }
     }
     anomalies.extend(unclaimed(history, log, floors, expectations, &mut claims));
     (claims, anomalies)
 }
 
-/// One acknowledged request about keys, against the state in which it says to have run.
-fn acknowledged((place, operation): Placed<'_>, reply: &Reply, log: &Log, claims: &mut Claims) -> Option<Anomaly> {
+/// Checks an acknowledged key-value request against the state at the revision in its header.
+fn acknowledged((index, operation): Indexed<'_>, reply: &Reply, log: &Log, claims: &mut Claims) -> Option<Anomaly> {
     let is_about_keys = matches!(
         operation.request,
         Request::Range(_) | Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)
     );
     let revision = revision_of(reply).filter(|_| is_about_keys)?;
-    let changed = says_changed(reply);
-    let wrong = |name: &str, text: String| Some(anomaly(name, format!("{}: {text}", about(operation)), &[place]));
+    let changed = reports_change(reply);
+    let wrong = |name: &str, text: String| Some(anomaly(name, format!("{}: {text}", about(operation)), &[index]));
     if revision > log.last() {
         let name = if changed {
             "acknowledged write lost"
         } else {
-            "revision of nowhere"
+            "revision beyond the log"
         };
         return wrong(name, format!("the log ends at {}", log.last()));
     }
@@ -88,14 +93,17 @@ fn acknowledged((place, operation): Placed<'_>, reply: &Reply, log: &Log, claims
     };
     if changed {
         if let Some(other) = claims.place_of(revision) {
-            let text = format!("{}: revision {revision} is another's, too", about(operation));
-            return Some(anomaly("one revision, two writes", text, &[other, place]));
+            let text = format!(
+                "{}: revision {revision} also belongs to another write",
+                about(operation)
+            );
+            return Some(anomaly("one revision, two writes", text, &[other, index]));
         }
         if !same_changes(&effect.events, log.events(revision)) {
             let text = format!("revision {revision} of the log is {}", describe(log.events(revision)));
             return wrong("acknowledged write lost", text);
         }
-        claims.insert(revision, place);
+        claims.insert(revision, index);
     }
     if agree(&operation.request, &effect.reply, reply) {
         return None;
@@ -105,7 +113,7 @@ fn acknowledged((place, operation): Placed<'_>, reply: &Reply, log: &Log, claims
 }
 
 fn revoked(
-    (place, operation): Placed<'_>,
+    (index, operation): Indexed<'_>,
     lease: i64,
     revision: i64,
     log: &Log,
@@ -113,22 +121,22 @@ fn revoked(
 ) -> Option<Anomaly> {
     if revision > log.last() {
         let text = format!("{}: the log ends at {}", about(operation), log.last());
-        return Some(anomaly("revision of nowhere", text, &[place]));
+        return Some(anomaly("revision beyond the log", text, &[index]));
     }
     let is_free = claims.place_of(revision).is_none();
     if is_free && lease_of_end(log.at(revision - 1), log.events(revision)) == Some(lease) {
-        claims.insert(revision, place);
+        claims.insert(revision, index);
     }
     let kept = log.at(revision).range("", "\0").find(|kv| kv.lease == lease)?;
     let text = format!("{}: {} is still there", about(operation), kv_key(&kept.key));
-    Some(anomaly("revoked lease keeps keys", text, &[place]))
+    Some(anomaly("revoked lease keeps keys", text, &[index]))
 }
 
 fn kv_key(key: &str) -> String {
     format!("the key {key}")
 }
 
-/// The lease whose end this revision is: exactly all of its keys are deleted.
+/// Returns the lease that these events end, if they delete exactly the keys attached to it.
 pub fn lease_of_end(before: Snapshot<'_>, events: &[Event]) -> Option<i64> {
     let lease = before.get(&events.first()?.kv.key)?.lease;
     if lease == 0 || events.iter().any(|event| !event.is_delete) {
@@ -140,12 +148,12 @@ pub fn lease_of_end(before: Snapshot<'_>, events: &[Event]) -> Option<i64> {
     is_end.then_some(lease)
 }
 
-/// Whether both change the same things in the same order, whatever they tell of before.
+/// Returns whether both lists make the same changes in the same order, ignoring `prev_kv`.
 fn same_changes(a: &[Event], b: &[Event]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.is_delete == b.is_delete && a.kv == b.kv)
 }
 
-/// What an operation of unknown or failed outcome would have done to the state before `revision`.
+/// Returns whether applying the operation to the state before `revision` produces that revision's events.
 fn would_make(operation: &Operation, log: &Log, revision: i64) -> bool {
     let before = log.at(revision - 1);
     match &operation.request {
@@ -157,7 +165,7 @@ fn would_make(operation: &Operation, log: &Log, revision: i64) -> bool {
     }
 }
 
-/// Explains the revisions that no acknowledged write has made.
+/// Explains the revisions that no acknowledged write has claimed.
 fn unclaimed(
     history: &[Record],
     log: &Log,
@@ -168,7 +176,7 @@ fn unclaimed(
     let mut anomalies = Vec::new();
     let unknown = Candidates::of(history, |outcome| matches!(outcome, Outcome::Unknown(_)));
     let failed = Candidates::of(history, |outcome| matches!(outcome, Outcome::Failed(_)));
-    // What looks like the end of a lease needs nobody, but may be a delete of unknown outcome as well.
+    // A revision that looks like a lease expiry needs no request, but may also be a delete with an unknown outcome.
     let (mut open, mut ends) = (Vec::new(), Vec::new());
     for (revision, events) in log.from(2) {
         if claims.place_of(revision).is_none() && !events.is_empty() {
@@ -179,62 +187,65 @@ fn unclaimed(
             }
         }
     }
-    let in_time = |revision: i64, (_, operation): &Placed<'_>| floors.before(operation.invoked).0 < revision;
-    let edges: Vec<Vec<Placed<'_>>> = open
+    let in_time = |revision: i64, (_, operation): &Indexed<'_>| floors.before(operation.invoked).0 < revision;
+    let edges: Vec<Vec<Indexed<'_>>> = open
         .iter()
         .map(|revision| unknown.for_revision(log, *revision))
         .collect();
     let timely: Vec<Vec<usize>> = std::iter::zip(&open, &edges)
         .map(|(revision, edges)| {
-            let timely = edges.iter().filter(|placed| in_time(*revision, placed));
-            timely.map(|(place, _)| *place).collect()
+            let timely = edges.iter().filter(|indexed| in_time(*revision, indexed));
+            timely.map(|(index, _)| *index).collect()
         })
         .collect();
-    for (at, place) in match_up(&timely).into_iter().enumerate() {
+    for (at, index) in match_up(&timely).into_iter().enumerate() {
         let revision = open[at];
-        if let Some(place) = place {
-            claims.insert(revision, place);
+        if let Some(index) = index {
+            claims.insert(revision, index);
             continue;
         }
         let what = describe(log.events(revision));
         let failed = failed.for_revision(log, revision);
-        let failed = failed.iter().find(|placed| in_time(revision, placed));
-        if let Some((place, operation)) = failed {
-            let text = format!("{}, yet revision {revision} is it: {what}", about(operation));
-            anomalies.push(anomaly("failed write took effect", text, &[*place]));
-        } else if let Some(place) = timely[at].first() {
-            let text = format!("revision {revision}: {what} has happened more often than it was asked for");
-            anomalies.push(anomaly("write happened twice", text, &[*place]));
-        } else if let Some((place, operation)) = edges[at].first() {
-            let (floor, seen_at) = floors.before(operation.invoked);
+        let failed = failed.iter().find(|indexed| in_time(revision, indexed));
+        if let Some((index, operation)) = failed {
             let text = format!(
-                "{}: asked for after revision {floor}, but happened as {revision}",
+                "{}, but it was applied as revision {revision}: {what}",
                 about(operation)
             );
-            anomalies.push(anomaly("write before its call", text, &[*place, seen_at]));
+            anomalies.push(anomaly("failed write took effect", text, &[*index]));
+        } else if let Some(index) = timely[at].first() {
+            let text = format!("revision {revision}: {what} was applied more often than it was requested");
+            anomalies.push(anomaly("write happened twice", text, &[*index]));
+        } else if let Some((index, operation)) = edges[at].first() {
+            let (floor, seen_at) = floors.before(operation.invoked);
+            let text = format!(
+                "{}: called after revision {floor}, but applied as {revision}",
+                about(operation)
+            );
+            anomalies.push(anomaly("write before its call", text, &[*index, seen_at]));
         } else if expectations.closed {
-            let text = format!("revision {revision}: nobody has asked for {what}");
-            anomalies.push(anomaly("write of nobody", text, &[]));
+            let text = format!("revision {revision}: no request explains {what}");
+            anomalies.push(anomaly("unexplained write", text, &[]));
         }
     }
     for revision in ends {
         let edges = unknown.for_revision(log, revision);
         let free = edges
             .iter()
-            .find(|placed| in_time(revision, placed) && claims.revision_of(placed.0).is_none());
-        if let Some((place, _)) = free {
-            claims.insert(revision, *place);
+            .find(|indexed| in_time(revision, indexed) && claims.revision_of(indexed.0).is_none());
+        if let Some((index, _)) = free {
+            claims.insert(revision, *index);
         }
     }
     anomalies
 }
 
-/// Operations that could explain a revision, found by what they touch.
+/// Operations that could explain a revision, indexed by the keys that they write.
 struct Candidates<'a> {
-    /// By the one key that they put or delete.
-    by_key: BTreeMap<String, Vec<Placed<'a>>>,
-    /// Ranges and revocations.
-    others: Vec<Placed<'a>>,
+    /// Operations that write only individual keys, listed under each key.
+    by_key: BTreeMap<String, Vec<Indexed<'a>>>,
+    /// Operations with range deletes, and lease revocations.
+    others: Vec<Indexed<'a>>,
 }
 
 impl<'a> Candidates<'a> {
@@ -243,22 +254,22 @@ impl<'a> Candidates<'a> {
             by_key: BTreeMap::new(),
             others: Vec::new(),
         };
-        for placed in operations(history).filter(|(_, operation)| is_wanted(&operation.outcome)) {
+        for indexed in operations(history).filter(|(_, operation)| is_wanted(&operation.outcome)) {
             let mut keys = Vec::new();
-            if keys_of(&placed.1.request, &mut keys) {
+            if keys_of(&indexed.1.request, &mut keys) {
                 keys.sort();
                 keys.dedup();
                 for key in keys {
-                    candidates.by_key.entry(key.clone()).or_default().push(placed);
+                    candidates.by_key.entry(key.clone()).or_default().push(indexed);
                 }
             } else {
-                candidates.others.push(placed);
+                candidates.others.push(indexed);
             }
         }
         candidates
     }
 
-    fn for_revision(&self, log: &Log, revision: i64) -> Vec<Placed<'a>> {
+    fn for_revision(&self, log: &Log, revision: i64) -> Vec<Indexed<'a>> {
         let first = log.events(revision).first().map(|event| &event.kv.key);
         let by_key = first.and_then(|key| self.by_key.get(key)).into_iter().flatten();
         let all = by_key.chain(&self.others);
@@ -268,7 +279,7 @@ impl<'a> Candidates<'a> {
     }
 }
 
-/// Collects the keys that a request may write; false when that cannot be said by keys.
+/// Collects the keys that a request may write. Returns false if they cannot be listed, as for a range delete.
 fn keys_of<'a>(request: &'a Request, keys: &mut Vec<&'a String>) -> bool {
     match request {
         Request::Put(put) => keys.push(&put.key),
@@ -286,12 +297,12 @@ fn keys_of<'a>(request: &'a Request, keys: &mut Vec<&'a String>) -> bool {
     true
 }
 
-/// Gives as many revisions as possible an operation of their own: augmenting paths, one revision at a time.
+/// Computes a maximum bipartite matching of revisions to operations, using augmenting paths.
 fn match_up(wanted: &[Vec<usize>]) -> Vec<Option<usize>> {
     let mut owners: BTreeMap<usize, usize> = BTreeMap::new();
     let mut matched = vec![None; wanted.len()];
     for start in 0..wanted.len() {
-        // Breadth first over revisions; `reached` remembers how each operation was.
+        // Breadth-first search over revisions. `reached` maps each operation to the revision that reached it.
         let mut reached: BTreeMap<usize, usize> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
         let mut free = None;
@@ -308,7 +319,7 @@ fn match_up(wanted: &[Vec<usize>]) -> Vec<Option<usize>> {
                 queue.push_back(*owner);
             }
         }
-        // Backwards along the path: each revision gives up the operation it had for the one found.
+        // Walk the path backwards. Each revision takes the operation that it reached and releases its previous one.
         while let Some(operation) = free {
             let revision = reached[&operation];
             owners.insert(operation, revision);

@@ -1,16 +1,17 @@
-//! The revision checker: every operation against the canonical log. Complete, and O(n log n).
+//! The revision checker. Checks every operation against the canonical log. It is complete and runs in O(n log n).
 //!
 //! ```text
 //!   canonical log      2      3      4      5           the only possible order
 //!   states          S1     S2     S3     S4     S5
-//!   put a -> 4      must be revision 4's only event: a=..., and nobody else's
-//!   get a -> 3      must be what S3 holds
-//!   what came before the call of an operation must not have a higher revision than it (`order`)
+//!   put a -> 4      must be the only event of revision 4, and no other write may claim it
+//!   get a -> 3      must return what S3 holds
+//!   an operation's revision must not be lower than one observed before its call (`order`)
 //! ```
-//! Etcd's header.revision says where in the order an operation took place, so nothing needs to be searched: the log
-//! fixes the order, one sweep compares it with real time. What it trusts is that the log is one log (`canonical`
-//! checks) and that headers do not lie all together (`linearizable` checks, without looking at them).
-//! Not here: watches and leases.
+//!
+//! etcd's `header.revision` gives each operation's position in the order, so no search is needed: the log fixes the
+//! order, and one pass compares it with real time. This relies on two assumptions that other checkers verify.
+//! `canonical` checks that all members have the same log, and `linearizable` catches headers that are consistently
+//! wrong. Watches and leases have their own checkers.
 
 mod claims;
 mod order;
@@ -28,10 +29,10 @@ use crate::history::{Operation, Record};
 
 const CHECKER: &str = "revision";
 
-/// An operation and its place in the history.
-pub type Placed<'a> = (usize, &'a Operation);
+/// An operation with its index in the history.
+pub type Indexed<'a> = (usize, &'a Operation);
 
-/// What is wrong, and who made which revision.
+/// Returns the attribution of revisions to operations, and the anomalies found.
 pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> (Claims, Vec<Anomaly>) {
     let floors = Floors::of(history);
     let (claims, mut anomalies) = claims(history, log, &floors, expectations);
@@ -40,9 +41,9 @@ pub fn check(history: &[Record], log: &Log, expectations: &Expectations) -> (Cla
     (claims, anomalies)
 }
 
-pub(crate) fn operations(history: &[Record]) -> impl Iterator<Item = Placed<'_>> {
-    history.iter().enumerate().filter_map(|(place, record)| match record {
-        Record::Operation(operation) => Some((place, operation)),
+pub(crate) fn operations(history: &[Record]) -> impl Iterator<Item = Indexed<'_>> {
+    history.iter().enumerate().filter_map(|(index, record)| match record {
+        Record::Operation(operation) => Some((index, operation)),
         _ => None,
     })
 }

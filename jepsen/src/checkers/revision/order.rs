@@ -1,11 +1,11 @@
-//! Real time: what was seen before an operation was called must not be newer than the operation.
+//! Checks real-time order: an operation must not return a revision older than one observed before its call.
 //!
 //! ```text
 //!   A  |----- put x -> 7 -----|
 //!   B                            |--- get y -> 6 ---|      stale read: 7 had been seen
 //! ```
-//! One sorted list of (time, highest revision seen by then) answers it for every operation in O(log n).
-//! Not here: which operations made which revision (`claims`).
+//!
+//! A sorted list of (time, highest revision observed by then) makes each check O(log n).
 
 use super::claims::Claims;
 use super::{about, anomaly, operations};
@@ -14,19 +14,19 @@ use crate::history::{NEVER, Operation, Outcome, Record, Request, WatchStep};
 use crate::model::{FIRST_REVISION, revision_of};
 use std::collections::BTreeMap;
 
-/// The highest revision that anybody had seen by a time, and where.
+/// The highest revision that any client had observed, as a function of time.
 #[derive(Clone, Debug)]
 pub struct Floors {
-    /// By time; revisions ascend.
+    /// Entries of (time, revision, history index). Both times and revisions ascend.
     seen: Vec<(u64, i64, usize)>,
 }
 
 impl Floors {
-    /// Of everything that a client ever received.
+    /// Collects the revisions of all responses in the history.
     pub fn of(history: &[Record]) -> Floors {
-        let seen = history.iter().enumerate().filter_map(|(place, record)| {
+        let seen = history.iter().enumerate().filter_map(|(index, record)| {
             let (at, revision) = seen_in(record)?;
-            Some((at, revision, place))
+            Some((at, revision, index))
         });
         Floors::from_seen(seen.collect())
     }
@@ -42,15 +42,15 @@ impl Floors {
         Floors { seen }
     }
 
-    /// The highest revision seen strictly before `time` and the place of the record that shows it. Strictly: at
-    /// equal times an operation may still have been called before the other returned.
+    /// Returns the highest revision observed strictly before `time`, and the index of the record that shows it. Equal
+    /// times are excluded because the two operations may have overlapped.
     pub fn before(&self, time: u64) -> (i64, usize) {
         let earlier = self.seen.partition_point(|(at, ..)| *at < time);
         let last = self.seen[..earlier].last();
-        last.map_or((FIRST_REVISION, 0), |(_, revision, place)| (*revision, *place))
+        last.map_or((FIRST_REVISION, 0), |(_, revision, index)| (*revision, *index))
     }
 
-    /// When `revision` or a later one was first seen.
+    /// Returns the time at which `revision` or a later one was first observed.
     pub fn first_seen(&self, revision: i64) -> u64 {
         let below = self.seen.partition_point(|(_, seen, _)| *seen < revision);
         self.seen.get(below).map_or(NEVER, |(at, ..)| *at)
@@ -74,13 +74,14 @@ fn seen_in(record: &Record) -> Option<(u64, i64)> {
     }
 }
 
-/// Whether it must see all that was acknowledged before it was called.
+/// Returns whether the request must observe every write acknowledged before its call.
 pub fn is_linearizable(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
         Request::Txn(txn) => {
             let mut requests = txn.success.iter().chain(&txn.failure);
-            // Of ranges that are all serializable, or of nothing, is a local read; a nested one never is.
+            // A transaction that is empty or has only serializable ranges is a local read. One with a nested
+            // transaction never is.
             requests.any(|request| !matches!(request, Request::Range(range) if range.serializable))
         }
         Request::Put(_)
@@ -88,7 +89,7 @@ pub fn is_linearizable(request: &Request) -> bool {
         | Request::Compact { .. }
         | Request::LeaseGrant { .. }
         | Request::LeaseRevoke { .. } => true,
-        // Their headers are filled in before or beside what they do.
+        // The headers of these responses are filled in independently of the operation itself.
         Request::LeaseKeepAlive { .. } | Request::LeaseTimeToLive { .. } | Request::MoveLeader { .. } => false,
     }
 }
@@ -96,31 +97,31 @@ pub fn is_linearizable(request: &Request) -> bool {
 pub fn check(history: &[Record], claims: &Claims, floors: &Floors) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     let mut local: BTreeMap<(u32, u32, u32), Vec<(u64, i64, usize)>> = BTreeMap::new();
-    for (place, operation) in operations(history) {
+    for (index, operation) in operations(history) {
         let Outcome::Ok(reply) = &operation.outcome else {
             continue;
         };
         let Some(revision) = revision_of(reply) else { continue };
         if is_linearizable(&operation.request) {
-            let changed = claims.revision_of(place).is_some();
+            let changed = claims.revision_of(index).is_some();
             let (floor, seen_at) = floors.before(operation.invoked);
             if revision < floor {
                 let name = if changed { "write before its call" } else { "stale read" };
-                anomalies.push(early(name, operation, floor, &[seen_at, place]));
+                anomalies.push(early(name, operation, floor, &[seen_at, index]));
             } else if changed && revision == floor {
-                anomalies.push(early("write before its call", operation, floor, &[seen_at, place]));
+                anomalies.push(early("write before its call", operation, floor, &[seen_at, index]));
             }
         }
         local
             .entry(connection(operation))
             .or_default()
-            .push((operation.returned, revision, place));
+            .push((operation.returned, revision, index));
     }
     let local: BTreeMap<_, _> = local
         .into_iter()
         .map(|(key, seen)| (key, Floors::from_seen(seen)))
         .collect();
-    for (place, operation) in operations(history) {
+    for (index, operation) in operations(history) {
         let (Outcome::Ok(reply), false) = (&operation.outcome, is_linearizable(&operation.request)) else {
             continue;
         };
@@ -130,22 +131,22 @@ pub fn check(history: &[Record], claims: &Claims, floors: &Floors) -> Vec<Anomal
         };
         let (floor, seen_at) = floors.before(operation.invoked);
         if is_read && revision < floor {
-            anomalies.push(early("member went back in time", operation, floor, &[seen_at, place]));
+            anomalies.push(early("member went back in time", operation, floor, &[seen_at, index]));
         }
     }
     anomalies
 }
 
-/// One client's connection to one life of one member.
+/// Identifies a client's connection to one incarnation of a member.
 fn connection(operation: &Operation) -> (u32, u32, u32) {
     (operation.process, operation.member, operation.incarnation)
 }
 
-fn early(name: &str, operation: &Operation, floor: i64, places: &[usize]) -> Anomaly {
+fn early(name: &str, operation: &Operation, floor: i64, indexes: &[usize]) -> Anomaly {
     let at = describe::time(operation.invoked);
     let text = format!(
         "{}: called at {at}, when revision {floor} had been seen",
         about(operation)
     );
-    anomaly(name, text, places)
+    anomaly(name, text, indexes)
 }

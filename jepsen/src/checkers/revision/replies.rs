@@ -1,21 +1,21 @@
-//! Whether a reply is the one that the model gives, and whether it says that something changed.
+//! Compares a recorded reply with the model's reply.
 //!
-//! Where etcd's versions differ the checker is lenient: a keys-only read may tell the lease or 0, and the revision
-//! inside of a transaction's replies may be 0.
+//! The comparison is lenient where etcd versions differ: a keys-only read may return the lease or 0, and replies nested
+//! in a transaction may have revision 0.
 
 use crate::history::{KeyValue, RangeReply, Reply, Request};
 
-/// Whether the reply of a request about keys says that it made a revision.
-pub fn says_changed(reply: &Reply) -> bool {
+/// Returns whether the reply to a key-value request indicates a new revision.
+pub fn reports_change(reply: &Reply) -> bool {
     match reply {
         Reply::Put { .. } => true,
         Reply::DeleteRange { deleted, .. } => *deleted > 0,
-        Reply::Txn { replies, .. } => replies.iter().any(says_changed),
+        Reply::Txn { replies, .. } => replies.iter().any(reports_change),
         _ => false,
     }
 }
 
-/// Whether `found` is `expected`, as the reply to `request`.
+/// Returns whether `found` matches `expected` as a reply to `request`.
 pub fn agree(request: &Request, expected: &Reply, found: &Reply) -> bool {
     agree_at(request, expected, found, false)
 }
@@ -47,9 +47,9 @@ fn agree_at(request: &Request, expected: &Reply, found: &Reply, nested: bool) ->
             Reply::DeleteRange {
                 revision: b,
                 deleted: y,
-                prev_kvs: told,
+                prev_kvs: returned,
             },
-        ) => same_revision(*a, *b) && x == y && before == told,
+        ) => same_revision(*a, *b) && x == y && before == returned,
         (
             Request::Txn(txn),
             Reply::Txn {
@@ -60,16 +60,16 @@ fn agree_at(request: &Request, expected: &Reply, found: &Reply, nested: bool) ->
             Reply::Txn {
                 revision: b,
                 succeeded: y,
-                replies: told,
+                replies: returned,
             },
         ) => {
             let branch = if *x { &txn.success } else { &txn.failure };
             same_revision(*a, *b)
                 && x == y
-                && wanted.len() == told.len()
+                && wanted.len() == returned.len()
                 && branch
                     .iter()
-                    .zip(wanted.iter().zip(told))
+                    .zip(wanted.iter().zip(returned))
                     .all(|(request, (a, b))| agree_at(request, a, b, true))
         }
         _ => false,

@@ -1,13 +1,13 @@
-//! Every order there is, one after the other: slow, short, and plainly right.
+//! A brute-force reference checker that tries every order. It is slow but simple enough to trust.
 //!
-//! The other checkers are compared with this on histories of at most seven operations.
+//! The real checkers are compared with it on histories of at most 7 operations.
 
 use jepsen::checkers::linearizable::{Interval, Model};
 use jepsen::history::{Event, NEVER, Operation, Outcome, Record, Watch, WatchStep};
 use jepsen::model::{Etcd, contains};
 use std::collections::BTreeMap;
 
-/// Whether some order within real time gives these answers. What has no end may be left out.
+/// Returns whether some order that respects real time gives these responses. Operations without an end are optional.
 pub fn is_linearizable<M: Model>(model: &M, intervals: &[Interval<M::Operation>]) -> bool {
     let mut open: Vec<_> = intervals.iter().collect();
     some_order(model, &model.initial(), &mut open)
@@ -19,7 +19,7 @@ fn some_order<M: Model>(model: &M, state: &M::State, open: &mut Vec<&Interval<M:
     }
     for at in 0..open.len() {
         let next = open[at];
-        // Nobody else may have ended before it was called.
+        // An operation can be next only if no other pending operation ended before its call.
         if open.iter().any(|other| other.end < next.call) {
             continue;
         }
@@ -36,27 +36,27 @@ fn some_order<M: Model>(model: &M, state: &M::State, open: &mut Vec<&Interval<M:
     false
 }
 
-/// Whether some order makes the model give exactly this history: outcomes with their headers, and watches.
+/// Returns whether some order makes the model produce exactly this history, including headers and watches.
 pub fn explains(history: &[Record]) -> bool {
     let mut open = Vec::new();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for record in history {
         match record {
-            // A failure that is no answer of the model's says that nothing happened.
+            // A "no leader" error does not come from the model, and means that the request had no effect.
             Record::Operation(operation) if is_no_leader(operation) => {}
             Record::Operation(operation) => open.push(operation),
-            Record::Watch(watch) => told.extend(revision_told(watch).map(|revision| (watch.at, revision))),
+            Record::Watch(watch) => reported.extend(reported_revision(watch).map(|revision| (watch.at, revision))),
             _ => {}
         }
     }
-    some_run(&Etcd::default(), &mut open, &told, history)
+    some_run(&Etcd::default(), &mut open, &reported, history)
 }
 
 fn is_no_leader(operation: &Operation) -> bool {
     matches!(&operation.outcome, Outcome::Failed(text) if text == "etcdserver: no leader")
 }
 
-fn revision_told(watch: &Watch) -> Option<i64> {
+fn reported_revision(watch: &Watch) -> Option<i64> {
     match watch.step {
         WatchStep::Created { revision }
         | WatchStep::Events { revision, .. }
@@ -66,11 +66,11 @@ fn revision_told(watch: &Watch) -> Option<i64> {
     }
 }
 
-fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, told: &[(u64, i64)], history: &[Record]) -> bool {
+fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, reported: &[(u64, i64)], history: &[Record]) -> bool {
     let is_done = open
         .iter()
         .all(|operation| matches!(operation.outcome, Outcome::Unknown(_)));
-    if is_done && watches_are_right(history, etcd) {
+    if is_done && watches_are_correct(history, etcd) {
         return true;
     }
     for at in 0..open.len() {
@@ -78,9 +78,9 @@ fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, told: &[(u64, i64)], histor
         if open.iter().any(|other| other.returned < next.invoked) {
             continue;
         }
-        // What a watch had told before the call had happened before the call.
+        // A revision that a watch reported before the call must already exist.
         let now = etcd.timeline.revision();
-        if told
+        if reported
             .iter()
             .any(|(time, revision)| *time < next.invoked && *revision > now)
         {
@@ -88,7 +88,7 @@ fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, told: &[(u64, i64)], histor
         }
         let mut after = etcd.clone();
         let fits = match (after.apply(&next.request), &next.outcome) {
-            (Ok((reply, _)), Outcome::Ok(told)) => reply == *told,
+            (Ok((reply, _)), Outcome::Ok(reported)) => reply == *reported,
             (Err(refusal), Outcome::Failed(text)) => refusal.text() == text,
             (_, Outcome::Unknown(_)) => true,
             _ => false,
@@ -97,7 +97,7 @@ fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, told: &[(u64, i64)], histor
             continue;
         }
         open.remove(at);
-        let found = some_run(&after, open, told, history);
+        let found = some_run(&after, open, reported, history);
         open.insert(at, next);
         if found {
             return true;
@@ -106,8 +106,8 @@ fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, told: &[(u64, i64)], histor
     false
 }
 
-/// Whether every session of every watch told a beginning of what it asked for, and all of it if it was not lost.
-fn watches_are_right(history: &[Record], etcd: &Etcd) -> bool {
+/// Returns whether every watch session delivered a prefix of its expected events, and all of them unless it was lost.
+fn watches_are_correct(history: &[Record], etcd: &Etcd) -> bool {
     let mut sessions: BTreeMap<(u32, usize), Vec<&WatchStep>> = BTreeMap::new();
     let mut count = 0;
     let mut current = BTreeMap::new();
@@ -122,10 +122,10 @@ fn watches_are_right(history: &[Record], etcd: &Etcd) -> bool {
             .or_default()
             .push(&watch.step);
     }
-    sessions.values().all(|steps| session_is_right(steps, etcd))
+    sessions.values().all(|steps| session_is_correct(steps, etcd))
 }
 
-fn session_is_right(steps: &[&WatchStep], etcd: &Etcd) -> bool {
+fn session_is_correct(steps: &[&WatchStep], etcd: &Etcd) -> bool {
     let newest = etcd.timeline.revision();
     let [
         WatchStep::Asked(request),
@@ -156,7 +156,7 @@ fn session_is_right(steps: &[&WatchStep], etcd: &Etcd) -> bool {
             ..event
         }));
     }
-    let (mut told, mut bookmark, mut in_fragments, mut is_lost) = (0, 0, false, false);
+    let (mut reported, mut bookmark, mut in_fragments, mut is_lost) = (0, 0, false, false);
     for step in rest {
         match step {
             WatchStep::Events {
@@ -164,13 +164,15 @@ fn session_is_right(steps: &[&WatchStep], etcd: &Etcd) -> bool {
                 events,
                 fragment,
             } => {
-                let is_next = wanted.len() >= told + events.len() && wanted[told..told + events.len()] == events[..];
-                told += events.len();
+                let is_next =
+                    wanted.len() >= reported + events.len() && wanted[reported..reported + events.len()] == events[..];
+                reported += events.len();
                 if !is_next || events.last().is_some_and(|last| last.kv.mod_revision > *revision) {
                     return false;
                 }
-                let splits =
-                    told < wanted.len() && told > 0 && wanted[told - 1].kv.mod_revision == wanted[told].kv.mod_revision;
+                let splits = reported < wanted.len()
+                    && reported > 0
+                    && wanted[reported - 1].kv.mod_revision == wanted[reported].kv.mod_revision;
                 if (*fragment && !request.fragment) || (splits && !fragment) || *revision > newest {
                     return false;
                 }
@@ -179,7 +181,7 @@ fn session_is_right(steps: &[&WatchStep], etcd: &Etcd) -> bool {
             WatchStep::Progress { revision } => {
                 let due = wanted.iter().filter(|event| event.kv.mod_revision <= *revision).count();
                 let in_bounds = *revision >= request.start_revision.max(bookmark) && *revision <= newest;
-                if due != told || in_fragments || !in_bounds {
+                if due != reported || in_fragments || !in_bounds {
                     return false;
                 }
                 bookmark = *revision;
@@ -188,5 +190,5 @@ fn session_is_right(steps: &[&WatchStep], etcd: &Etcd) -> bool {
             _ => return false,
         }
     }
-    *created <= newest && !in_fragments && (is_lost || told == wanted.len())
+    *created <= newest && !in_fragments && (is_lost || reported == wanted.len())
 }

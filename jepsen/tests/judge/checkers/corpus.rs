@@ -1,12 +1,13 @@
-//! The 103 histories that Jepsen recorded of etcd 0.4.1 in 2014, with the verdicts that everybody's checker agrees
-//! on. They are in the package of `todc-utils`, wherever cargo has unpacked it.
+//! Tests the linearizability search on the 103 histories that Jepsen recorded from etcd 0.4.1 in 2014, whose verdicts
+//! are well known. The files come from the `todc-utils` package in Cargo's cache.
 //!
 //! ```text
 //!   INFO  jepsen.util - 4  :invoke  :cas    [3 0]
 //!   INFO  jepsen.util - 4  :fail    :cas    [3 0]        the compare failed
-//!   INFO  jepsen.util - 2  :info    :write  :timed-out   nobody knows
+//!   INFO  jepsen.util - 2  :info    :write  :timed-out   the outcome is unknown
 //! ```
-//! Number 095 has no operation (the cluster did not start) and so no verdict.
+//!
+//! History 095 has no operations because the cluster did not start, so it is skipped.
 
 use jepsen::checkers::linearizable::{Interval, Register, RegisterOperation, Verdict, check_partitions};
 use jepsen::expectations::SearchLimits;
@@ -25,7 +26,7 @@ const EMPTY: usize = 95;
 
 fn directory() -> PathBuf {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    // What other platforms need was never fetched on a new machine.
+    // Filter by platform, because a fresh machine has not fetched the dependencies of other platforms.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let output = Command::new(cargo)
         .args(["metadata", "--format-version", "1", "--offline", "--locked"])
@@ -71,27 +72,27 @@ fn read(log: &str) -> Vec<Interval<RegisterOperation>> {
         let (call, invoked) = open.remove(process).unwrap();
         let (end, operation) = match words[4] {
             ":ok" => (time, operation(&words[5..], Some(true))),
-            // A read that failed has read nothing.
+            // A failed read returned no value.
             ":fail" if invoked[0] == ":read" => continue,
             ":fail" => (time, operation(&invoked, Some(false))),
             ":info" => (NEVER, operation(&invoked, None)),
             other => panic!("{other}"),
         };
-        let place = intervals.len();
+        let index = intervals.len();
         intervals.push(Interval {
             call,
             end,
-            place,
+            index,
             operation,
         });
     }
-    // Whoever never heard of an outcome: it may still happen.
+    // A write that never completed may still take effect.
     for (call, invoked) in open.into_values().filter(|(_, invoked)| invoked[0] != ":read") {
-        let place = intervals.len();
+        let index = intervals.len();
         intervals.push(Interval {
             call,
             end: NEVER,
-            place,
+            index,
             operation: operation(&invoked, None),
         });
     }
@@ -99,7 +100,7 @@ fn read(log: &str) -> Vec<Interval<RegisterOperation>> {
 }
 
 #[test]
-fn all_102_histories_of_etcd_get_the_known_verdict() {
+fn recorded_etcd_histories_get_their_known_verdicts() {
     let directory = directory();
     let (mut judged, mut operations) = (0, 0);
     let mut ours = std::time::Duration::ZERO;

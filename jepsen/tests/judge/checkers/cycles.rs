@@ -1,7 +1,7 @@
-//! The cycle checker: each anomaly by its name, and against brute force over all serial orders.
+//! Tests the cycle checker on an example of each anomaly, and against brute force over all serial orders.
 //!
-//! Transactions are written `0-10 ok: r x 1,2; a x 3` (lists) or `0-10 ok: r x 1; w x 2` (registers, `_` for nothing);
-//! instead of `ok`: `no` (aborted) or `?` (unknown).
+//! A transaction is written as `0-10 ok: r x 1,2; a x 3` for lists, or `0-10 ok: r x 1; w x 2` for registers, where `_`
+//! is an absent value. The status is `ok` (committed), `no` (aborted) or `?` (unknown).
 
 use super::brute;
 use super::random::Random;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 fn transactions<O>(script: &str, operation: fn(&str, &str, &str) -> O) -> Vec<Transaction<O>> {
     let lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
-    let parsed = lines.enumerate().map(|(place, line)| {
+    let parsed = lines.enumerate().map(|(index, line)| {
         let (head, tail) = line.split_once(": ").unwrap();
         let (times, status) = head.split_once(' ').unwrap();
         let (invoked, returned) = times.split_once('-').unwrap();
@@ -30,7 +30,7 @@ fn transactions<O>(script: &str, operation: fn(&str, &str, &str) -> O) -> Vec<Tr
             operation(words.next().unwrap(), words.next().unwrap(), words.next().unwrap_or(""))
         });
         Transaction {
-            place,
+            index,
             invoked: invoked.parse().unwrap(),
             returned: if status == Status::Unknown {
                 NEVER
@@ -95,9 +95,9 @@ fn registers(script: &str, expected: &[&str]) {
 }
 
 #[test]
-fn anomalies_of_lists_have_adyas_names() {
+fn list_anomalies_are_classified() {
     lists("0-10 ok: a x 1\n 20-30 ok: r x 1; a x 2\n 40-50 ok: r x 1,2", &[]);
-    // Two writers in opposite orders on two keys; the readers only show it.
+    // Two writers append in opposite orders on two keys. The readers only reveal the orders.
     lists(
         "0-9 ok: a x 1; a y 1\n 0-9 ok: a x 2; a y 2\n 0-99 ok: r x 1,2\n 0-99 ok: r y 2,1",
         &["G0"],
@@ -107,9 +107,9 @@ fn anomalies_of_lists_have_adyas_names() {
         "0-9 ok: a x 1; a x 2\n 0-99 ok: r x 1\n 0-99 ok: r x 1,2",
         &["G-single", "G1b"],
     );
-    // Each reads what the other wrote.
+    // Each transaction reads the other's write.
     lists("0-9 ok: a x 1; r y 1\n 0-9 ok: a y 1; r x 1", &["G1c"]);
-    // Sees one of two writes of the same transaction.
+    // A reader sees only one of a transaction's two writes.
     lists(
         "0-9 ok: a x 1; a y 1\n 0-9 ok: r x 1; r y\n 10-20 ok: r x 1; r y 1",
         &["G-single"],
@@ -143,20 +143,20 @@ fn anomalies_of_lists_have_adyas_names() {
 }
 
 #[test]
-fn real_time_closes_circles() {
-    // An acknowledged append that a later read does not show, seen or not seen by others.
+fn real_time_edges_close_cycles() {
+    // A later read misses an acknowledged append, with and without another read that sees it.
     lists("0-9 ok: a x 1\n 20-30 ok: r x", &["G-single-realtime"]);
     lists(
         "0-9 ok: a x 1\n 20-30 ok: r x\n 40-50 ok: r x 1",
         &["G-single-realtime"],
     );
     lists("0-9 ok: a x 1\n 5-30 ok: r x\n 40-50 ok: r x 1", &[]);
-    // Appends in an order against real time.
+    // The order of the appends contradicts real time.
     lists("0-9 ok: a x 1\n 10-19 ok: a x 2\n 0-99 ok: r x 2,1", &["G0-realtime"]);
-    // Read before it was written.
+    // An element is read before it is appended.
     lists("0-9 ok: r x 1\n 10-19 ok: a x 1", &["G1c-realtime"]);
     lists("0-9 ?: a x 1\n 20-30 ok: r x\n 40-50 ok: r x 1", &[]);
-    // Long fork with one reader after the other.
+    // Long fork: two readers see two appends in opposite orders.
     lists(
         "0-50 ok: a x 1\n 0-50 ok: a y 1\n 0-20 ok: r x 1; r y\n 0-20 ok: r x; r y 1",
         &["G2"],
@@ -164,7 +164,7 @@ fn real_time_closes_circles() {
 }
 
 #[test]
-fn anomalies_of_registers_have_adyas_names() {
+fn register_anomalies_are_classified() {
     registers("0-9 ok: w x 1\n 20-30 ok: r x 1; w x 2\n 40-50 ok: r x 2", &[]);
     registers("0-9 no: w x 1\n 0-99 ok: r x 1", &["G1a"]);
     registers("0-9 ok: w x 1; w x 2\n 0-99 ok: r x 1", &["G1b"]);
@@ -185,7 +185,7 @@ fn anomalies_of_registers_have_adyas_names() {
     registers("0-9 ?: w x 1\n 20-30 ok: r x _\n 40-50 ok: r x 1", &[]);
 }
 
-/// Lists by key, as a sequential machine.
+/// A sequential model of lists by key.
 struct Serial;
 
 impl Model for Serial {
@@ -212,13 +212,13 @@ impl Model for Serial {
     }
 }
 
-/// Up to six transactions on two lists, run one after the other at points within their times; then something may
-/// be changed in what they read.
+/// Generates up to 6 transactions on two lists, each executed at a point within its interval. May then corrupt one of
+/// the reads.
 fn random_lists(random: &mut Random) -> Vec<Transaction<ListOperation>> {
     let mut state: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut transactions = Vec::new();
-    for place in 0..=random.below(6) {
-        let point = 10 * place as u64 + 50;
+    for index in 0..=random.below(6) {
+        let point = 10 * index as u64 + 50;
         let reach = 1 + random.below(30);
         let status = if random.percent(10) {
             Status::Unknown
@@ -230,7 +230,7 @@ fn random_lists(random: &mut Random) -> Vec<Transaction<ListOperation>> {
         for _ in 0..=random.below(3) {
             let key = (*random.pick(&["x", "y"])).to_owned();
             if random.percent(50) {
-                let element = format!("{place}{}", operations.len());
+                let element = format!("{index}{}", operations.len());
                 if happens {
                     state.entry(key.clone()).or_default().push(element.clone());
                 }
@@ -241,7 +241,7 @@ fn random_lists(random: &mut Random) -> Vec<Transaction<ListOperation>> {
             }
         }
         transactions.push(Transaction {
-            place,
+            index,
             invoked: point - random.below(reach) as u64,
             returned: if status == Status::Unknown {
                 NEVER
@@ -253,12 +253,12 @@ fn random_lists(random: &mut Random) -> Vec<Transaction<ListOperation>> {
         });
     }
     if random.percent(60) {
-        spoil(&mut transactions, random);
+        corrupt(&mut transactions, random);
     }
     transactions
 }
 
-fn spoil(transactions: &mut [Transaction<ListOperation>], random: &mut Random) {
+fn corrupt(transactions: &mut [Transaction<ListOperation>], random: &mut Random) {
     let lists = transactions
         .iter_mut()
         .flat_map(|transaction| &mut transaction.operations);
@@ -285,7 +285,7 @@ fn spoil(transactions: &mut [Transaction<ListOperation>], random: &mut Random) {
 }
 
 #[test]
-fn lists_agree_with_every_serial_order() {
+fn list_checker_agrees_with_brute_force() {
     let (mut right, mut wrong) = (0, 0);
     for seed in 0..20_000 {
         let transactions = random_lists(&mut Random::new(seed));
@@ -294,7 +294,7 @@ fn lists_agree_with_every_serial_order() {
             .map(|transaction| Interval {
                 call: transaction.invoked,
                 end: transaction.returned,
-                place: transaction.place,
+                index: transaction.index,
                 operation: transaction.operations.clone(),
             })
             .collect();
@@ -323,7 +323,7 @@ fn guarded_puts_become_reads_and_appends() {
     let found = list_transactions(std::slice::from_ref(&record), "l/");
     assert_eq!(found[0].operations, expected[0].operations);
     assert_eq!(found.len(), 1);
-    // The same, when the compare does not hold.
+    // The same transaction with a failed compare.
     let Record::Operation(mut operation) = record else {
         panic!()
     };

@@ -1,4 +1,4 @@
-//! `jepsen check`: what is wrong is shrunk, drawn and said by the exit code.
+//! Tests `jepsen check`: shrinking, timelines and exit codes.
 
 use super::generate::{self, Mix, Plan, expectations};
 use jepsen::checkers::check_all;
@@ -7,7 +7,7 @@ use jepsen::report::{shrink::shrink, timeline::draw};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// A history of 400 operations in which one read tells a wrong value, and that read's process.
+/// Returns a history of 400 operations in which one read returns a wrong value, and the process of that read.
 fn broken() -> (Vec<Record>, u32) {
     let plan = Plan {
         operations: 400,
@@ -55,7 +55,7 @@ fn a_counter_example_is_shrunk_and_drawn() {
     assert!(drawing.html.contains("&lt;never written&gt;") && !drawing.html.contains("<never"));
     assert!(
         !drawing.html.contains("http"),
-        "a page that can be opened from a file needs nothing else"
+        "the page must not load external resources"
     );
     let marked: Vec<_> = drawing.text.lines().filter(|line| line.starts_with(">>")).collect();
     assert_eq!(marked.len(), 1, "{}", drawing.text);
@@ -63,7 +63,7 @@ fn a_counter_example_is_shrunk_and_drawn() {
 }
 
 #[test]
-fn a_search_that_finds_no_order_is_shrunk_to_what_shows_it() {
+fn shrinking_keeps_a_linearizability_violation() {
     let (history, _) = broken();
     let anomalies = check_all(&history, &expectations());
     let illegal = anomalies
@@ -95,7 +95,7 @@ fn save(directory: &Path, name: &str, history: &[Record]) -> PathBuf {
 }
 
 #[test]
-fn check_says_by_its_exit_code_what_it_found() {
+fn check_exit_code_reflects_the_verdict() {
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("check");
     std::fs::create_dir_all(&directory).unwrap();
     let mut right = vec![Record::Expectations(expectations())];
@@ -118,7 +118,7 @@ fn check_says_by_its_exit_code_what_it_found() {
             .contains(">>")
     );
 
-    // What cannot be judged is not right.
+    // A history that cannot be checked must not pass.
     let output = jepsen(&[&save(&directory, "empty.jsonl", &[])]);
     assert_eq!(output.status.code(), Some(2));
     let nonsense = directory.join("nonsense.jsonl");

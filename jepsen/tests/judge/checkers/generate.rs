@@ -1,12 +1,13 @@
-//! Histories whose truth is known: the model runs, each request at a random point between its call and its return.
+//! Generates correct histories by running each request on the model at a random point between its call and return.
 //!
 //! ```text
-//!   process 0   |--------*----|          * the model is asked here
-//!   process 1      |--*-----------|      the history says only | and |
-//!   member 0's watch      ..2...3        what the model made, some time later
+//!   process 0   |--------*----|          * the request runs on the model
+//!   process 1      |--*-----------|      the history records only the call and the return
+//!   member 0's watch      ..2...3        the model's events, delivered later
 //! ```
-//! Some outcomes are lost: of those some happen, some do so late, some never. What comes out is right by
-//! construction: a checker that finds something in it is wrong.
+//!
+//! Some requests get an unknown outcome, and are applied later or never. Every history is correct by construction, so
+//! any anomaly is a bug in a checker.
 
 use super::random::Random;
 use jepsen::expectations::Expectations;
@@ -18,14 +19,14 @@ use jepsen::model::{Etcd, contains, execute};
 
 pub const MEMBERS: u32 = 3;
 const LEASES: [i64; 3] = [11, 12, 13];
-/// Nanoseconds between two things that happen.
+/// Nanoseconds between two generator steps.
 const TICK: u64 = 1_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mix {
     /// Put, get, delete and compare-and-set of single keys; some reads are serializable.
     Simple,
-    /// With ranges and nested transactions, but nothing that asks for the past and no leases.
+    /// Adds ranges and nested transactions, but no historical reads or leases.
     Present,
     All,
 }
@@ -36,7 +37,7 @@ pub struct Plan {
     pub operations: usize,
     pub processes: usize,
     pub keys: usize,
-    /// In percent: how many outcomes get lost.
+    /// Percentage of requests with an unknown outcome.
     pub unknown: usize,
     pub mix: Mix,
     pub watchers: usize,
@@ -55,7 +56,7 @@ impl Plan {
         }
     }
 
-    /// So few operations that every order of them can be tried.
+    /// Returns a plan that is small enough for brute force.
     pub fn tiny(seed: u64) -> Plan {
         Plan {
             operations: 7,
@@ -79,14 +80,14 @@ pub fn expectations() -> Expectations {
 struct Process {
     number: u32,
     member: u32,
-    /// What it waits for: the request, when it was called, and the outcome once the model was asked.
+    /// The request in flight: the request, its call time, and its outcome once the model has run it.
     pending: Option<(Request, u64, Option<Outcome>)>,
-    /// Newest revision it was told by its member.
+    /// The latest revision that this process has received from its member.
     floor: i64,
 }
 
-/// A watch and how far it has been told.
-struct Watching {
+/// A watch and its delivery position.
+struct WatchState {
     number: u32,
     member: u32,
     request: WatchRequest,
@@ -101,14 +102,14 @@ pub struct Generator {
     now: u64,
     history: Vec<Record>,
     processes: Vec<Process>,
-    /// Requests of lost outcomes that have yet to happen.
+    /// Requests with an unknown outcome that are still to be applied.
     late: Vec<Request>,
-    watches: Vec<Watching>,
-    asked: usize,
+    watches: Vec<WatchState>,
+    requested: usize,
     next_process: u32,
 }
 
-/// A valid history.
+/// Generates a correct history.
 pub fn history(plan: Plan) -> Vec<Record> {
     Generator::new(plan).run()
 }
@@ -130,7 +131,7 @@ impl Generator {
             processes: (0..plan.processes).map(process).collect(),
             late: Vec::new(),
             watches: Vec::new(),
-            asked: 0,
+            requested: 0,
             next_process: plan.processes as u32,
         }
     }
@@ -146,14 +147,14 @@ impl Generator {
             };
             self.open_watch(member, everything);
         }
-        while self.asked < self.plan.operations || self.processes.iter().any(|process| process.pending.is_some()) {
+        while self.requested < self.plan.operations || self.processes.iter().any(|process| process.pending.is_some()) {
             self.now += TICK;
             match self.random.below(10) {
                 0 => self.watch_something(),
                 1 if !self.late.is_empty() => {
                     let at = self.random.below(self.late.len());
                     let request = self.late.swap_remove(at);
-                    self.happen(&request);
+                    self.apply(&request);
                 }
                 _ => {
                     let process = self.random.below(self.processes.len());
@@ -171,11 +172,11 @@ impl Generator {
         self.history
     }
 
-    /// One step of one process: it asks, or the model is asked for it, or it hears the outcome.
+    /// Advances a process by one step: it sends a request, the model runs the request, or it receives the outcome.
     fn advance(&mut self, at: usize) {
         match self.processes[at].pending.take() {
-            None if self.asked < self.plan.operations => {
-                self.asked += 1;
+            None if self.requested < self.plan.operations => {
+                self.requested += 1;
                 let request = self.request();
                 self.processes[at].pending = Some((request, self.now, None));
             }
@@ -218,10 +219,10 @@ impl Generator {
                 |effect| Outcome::Ok(effect.reply),
             );
         }
-        self.happen(request)
+        self.apply(request)
     }
 
-    fn happen(&mut self, request: &Request) -> Outcome {
+    fn apply(&mut self, request: &Request) -> Outcome {
         match self.etcd.apply(request) {
             Ok((reply, _)) => Outcome::Ok(reply),
             Err(refusal) => Outcome::Failed(refusal.text().to_owned()),
@@ -316,7 +317,7 @@ impl Generator {
         }
     }
 
-    /// Compares one key and writes it; sometimes more.
+    /// Generates a compare-and-set of one key, sometimes with additional requests.
     fn txn(&mut self, depth: usize) -> Txn {
         let compare = self.compare();
         let guarded = compare.key.clone();
@@ -402,7 +403,7 @@ impl Generator {
                 ..WatchRequest::default()
             };
             let member = self.random.below(MEMBERS as usize) as u32;
-            // One that begins below the compaction would be canceled: not in a history without breaks.
+            // A watch that starts below the compact revision would be canceled, which this generator does not model.
             if request.start_revision == 0 || request.start_revision >= self.etcd.compact_revision {
                 self.open_watch(member, request);
             }
@@ -412,7 +413,7 @@ impl Generator {
         if !self.watches[at].open {
             self.reopen(at);
         } else if at > 0 && self.random.percent(5) {
-            // The first one stays: a compaction may keep the others from coming back.
+            // The first watch is never lost, because a compaction may prevent the others from resuming.
             self.watches[at].open = false;
             self.step(at, WatchStep::Lost);
         } else {
@@ -423,7 +424,7 @@ impl Generator {
 
     fn open_watch(&mut self, member: u32, request: WatchRequest) {
         let at = self.watches.len();
-        self.watches.push(Watching {
+        self.watches.push(WatchState {
             number: at as u32,
             member,
             request,
@@ -434,14 +435,14 @@ impl Generator {
     }
 
     fn begin(&mut self, at: usize) {
-        let asked = self.watches[at].request.clone();
+        let requested = self.watches[at].request.clone();
         let revision = self.etcd.timeline.revision();
-        self.watches[at].next = if asked.start_revision == 0 {
+        self.watches[at].next = if requested.start_revision == 0 {
             revision + 1
         } else {
-            asked.start_revision
+            requested.start_revision
         };
-        self.step(at, WatchStep::Asked(asked));
+        self.step(at, WatchStep::Asked(requested));
         self.step(at, WatchStep::Created { revision });
     }
 
@@ -467,7 +468,7 @@ impl Generator {
         }));
     }
 
-    /// Tells a watch of some revisions, each in a response or in fragments, and sometimes how far it is.
+    /// Delivers up to `revisions` revisions to a watch, whole or in fragments, and sometimes a progress notification.
     fn deliver(&mut self, at: usize, revisions: usize) {
         if !self.watches[at].open {
             return;
@@ -514,9 +515,9 @@ impl Generator {
                 );
             }
         }
-        let told = self.watches[at].next - 1;
-        if self.random.percent(30) && told >= self.watches[at].request.start_revision && told >= 1 {
-            self.step(at, WatchStep::Progress { revision: told });
+        let delivered = self.watches[at].next - 1;
+        if self.random.percent(30) && delivered >= self.watches[at].request.start_revision && delivered >= 1 {
+            self.step(at, WatchStep::Progress { revision: delivered });
         }
     }
 

@@ -1,4 +1,4 @@
-//! The search for linearizations against brute force, against `todc-utils`, and against its own limits.
+//! Tests the linearizability search against brute force and `todc-utils`, and at its limits.
 
 use super::brute;
 use super::random::Random;
@@ -11,17 +11,17 @@ use todc_utils::{Action, History, WGLChecker};
 const HISTORIES: u64 = 100_000;
 const OPERATIONS_MAX: usize = 7;
 
-/// At most seven operations of few values by few processes. Some of them answer as a register would at some point
-/// within their time, so that right and wrong histories are both common.
+/// Generates up to 7 operations on a few values. Some responses are falsified, so that both linearizable and
+/// non-linearizable histories are common.
 fn random_history(seed: u64) -> Vec<Interval<RegisterOperation>> {
     let mut random = Random::new(seed);
     let count = 1 + random.below(OPERATIONS_MAX);
     let lies = random.percent(80);
     let mut intervals: Vec<Interval<RegisterOperation>> = Vec::new();
     let mut register = None;
-    // Points at which the register is asked, in order; ends around them overlap.
-    for place in 0..count {
-        let point = 10 * place as u64 + 50;
+    // Operations take effect at increasing points in time, and their intervals around those points overlap.
+    for index in 0..count {
+        let point = 10 * index as u64 + 50;
         let reach = 1 + random.below(40) as u64;
         let (call, end) = (
             point - random.below(reach as usize) as u64,
@@ -39,8 +39,8 @@ fn random_history(seed: u64) -> Vec<Interval<RegisterOperation>> {
             _ => {
                 let from = random.below(3) as u32;
                 let holds = register == Some(from);
-                let told = if lies && random.percent(40) { !holds } else { holds };
-                RegisterOperation::CompareAndSet(from, value, (!is_unknown).then_some(told))
+                let reported = if lies && random.percent(40) { !holds } else { holds };
+                RegisterOperation::CompareAndSet(from, value, (!is_unknown).then_some(reported))
             }
         };
         let happens = !is_unknown || random.percent(50);
@@ -53,14 +53,14 @@ fn random_history(seed: u64) -> Vec<Interval<RegisterOperation>> {
         intervals.push(Interval {
             call,
             end,
-            place,
+            index,
             operation,
         });
     }
     intervals
 }
 
-/// The same for `todc-utils`, which knows no times, only an order of calls and responses.
+/// Converts a history for `todc-utils`, which takes an ordered list of calls and responses instead of times.
 fn theirs(intervals: &[Interval<RegisterOperation>]) -> History<EtcdOperation> {
     let mut ends = Vec::new();
     for (process, interval) in intervals.iter().enumerate() {
@@ -102,7 +102,7 @@ fn theirs(intervals: &[Interval<RegisterOperation>]) -> History<EtcdOperation> {
 }
 
 #[test]
-fn the_search_agrees_with_all_orders_and_with_todc_on_100000_histories() {
+fn search_agrees_with_brute_force_and_todc() {
     let mut linearizable = 0;
     for seed in 0..HISTORIES {
         let intervals = random_history(seed);
@@ -119,7 +119,7 @@ fn the_search_agrees_with_all_orders_and_with_todc_on_100000_histories() {
         linearizable += u64::from(expected);
     }
     println!("{HISTORIES} histories, {linearizable} of them linearizable: 0 disagreements");
-    // A test in which one verdict never comes up says nothing.
+    // The comparison is meaningful only if both verdicts are common.
     assert!(
         linearizable > HISTORIES / 4 && linearizable < HISTORIES * 3 / 4,
         "{linearizable}"
@@ -127,7 +127,7 @@ fn the_search_agrees_with_all_orders_and_with_todc_on_100000_histories() {
 }
 
 #[test]
-fn the_order_in_which_intervals_are_given_decides_nothing() {
+fn verdict_is_independent_of_input_order() {
     for seed in 0..HISTORIES / 10 {
         let mut intervals = random_history(seed);
         let verdict = |intervals: &[Interval<RegisterOperation>]| {
@@ -148,13 +148,13 @@ fn interval(call: u64, end: u64, operation: RegisterOperation) -> Interval<Regis
     Interval {
         call,
         end,
-        place: call as usize,
+        index: call as usize,
         operation,
     }
 }
 
-/// Many overlapping writes, and a read that nobody wrote: every order has to be tried.
-fn hopeless() -> Vec<Interval<RegisterOperation>> {
+/// Returns many overlapping writes and a read of an unwritten value, which forces the search to try every order.
+fn intractable() -> Vec<Interval<RegisterOperation>> {
     let mut intervals: Vec<_> = (0..26)
         .map(|value| interval(u64::from(value), 100, RegisterOperation::Write(value)))
         .collect();
@@ -163,7 +163,7 @@ fn hopeless() -> Vec<Interval<RegisterOperation>> {
 }
 
 #[test]
-fn one_hopeless_partition_does_not_hide_an_illegal_one() {
+fn intractable_partition_does_not_hide_an_illegal_one() {
     let illegal = vec![
         interval(0, 1, RegisterOperation::Write(1)),
         interval(2, 3, RegisterOperation::Read(None)),
@@ -172,7 +172,7 @@ fn one_hopeless_partition_does_not_hide_an_illegal_one() {
         steps_max: 100_000,
         ..SearchLimits::default()
     };
-    let verdict = check_partitions(vec![(Register, hopeless()), (Register, illegal)], limits);
+    let verdict = check_partitions(vec![(Register, intractable()), (Register, illegal)], limits);
     let Verdict::Illegal(dead) = verdict else {
         panic!("{verdict:?}")
     };
@@ -181,17 +181,17 @@ fn one_hopeless_partition_does_not_hide_an_illegal_one() {
 }
 
 #[test]
-fn beyond_the_limits_the_verdict_is_unknown() {
+fn exceeding_a_limit_gives_an_unknown_verdict() {
     let few_steps = SearchLimits {
         steps_max: 10_000,
         ..SearchLimits::default()
     };
-    let verdict = check_partitions(vec![(Register, hopeless())], few_steps);
+    let verdict = check_partitions(vec![(Register, intractable())], few_steps);
     assert!(matches!(verdict, Verdict::Unknown(_)), "{verdict:?}");
     let little_memory = SearchLimits {
         memory_bytes_max: 1 << 16,
         ..SearchLimits::default()
     };
-    let verdict = check_partitions(vec![(Register, hopeless())], little_memory);
+    let verdict = check_partitions(vec![(Register, intractable())], little_memory);
     assert!(matches!(verdict, Verdict::Unknown(_)), "{verdict:?}");
 }

@@ -1,6 +1,6 @@
-//! The proof of the checkers: right histories pass, broken ones are found and called by their name.
+//! Tests the checkers: correct histories pass, and faulty ones yield the expected anomaly.
 //!
-//! Not here: whether the product is right; nothing of it runs.
+//! These tests run no Dipper code.
 
 mod brute;
 mod corpus;

@@ -1,6 +1,7 @@
-//! Ways to break a history, each as a server, a client or a recorder could: `(history, randomness) -> did it`.
+//! Mutation operators that corrupt a history as a faulty server, client or recorder could.
 //!
-//! An operator picks a place at random and changes it. Whether that can be seen at all, brute force decides.
+//! An operator changes a random record and returns whether it found one to change. Brute force decides whether the
+//! change is detectable.
 
 use super::random::Random;
 use jepsen::history::{Event, KeyValue, NEVER, Operation, Outcome, RangeReply, Record, Reply, Request, WatchStep};
@@ -10,7 +11,7 @@ pub type Operator = fn(&mut History, &mut Random) -> bool;
 
 pub const OPERATORS: &[(&str, Operator)] = &[
     ("forget an acknowledged write", forget_write),
-    ("ask the same twice", duplicate_operation),
+    ("duplicate a write", duplicate_operation),
     ("swap the values of two writes", swap_values),
     ("a stale read", stale_read),
     ("a stale read with its old header", stale_read_and_header),
@@ -18,7 +19,7 @@ pub const OPERATORS: &[(&str, Operator)] = &[
     ("a read that loses a key", lose_key),
     ("a read of a wrong value", wrong_value_read),
     ("a count that is off by one", wrong_count),
-    ("more, or no more", wrong_more),
+    ("flip the more flag", wrong_more),
     ("a version that is off by one", wrong_version),
     ("a header one too low", header_below),
     ("a header one too high", header_above),
@@ -30,8 +31,8 @@ pub const OPERATORS: &[(&str, Operator)] = &[
     ("drop an event everywhere", drop_event_everywhere),
     ("drop an event", drop_event),
     ("drop the last events", drop_tail),
-    ("tell an event twice", duplicate_response),
-    ("tell events in the wrong order", swap_responses),
+    ("deliver an event twice", duplicate_response),
+    ("deliver events in the wrong order", swap_responses),
     ("split a revision", split_revision),
     ("a wrong value in an event", wrong_event),
     ("an event of another kind", flip_event),
@@ -64,7 +65,7 @@ fn operation(record: &mut Record) -> Option<&mut Operation> {
     }
 }
 
-/// An acknowledged read of the present, and its reply.
+/// Returns the reply of an acknowledged range request.
 fn read(record: &mut Record) -> Option<&mut RangeReply> {
     match operation(record)? {
         Operation {
@@ -95,11 +96,11 @@ fn header(reply: &mut Reply) -> Option<&mut i64> {
 }
 
 fn forget_write(history: &mut History, random: &mut Random) -> bool {
-    let places: Vec<_> = (0..history.len())
+    let indexes: Vec<_> = (0..history.len())
         .filter(|at| matches!(&history[*at], Record::Operation(operation) if writes(operation)))
         .collect();
-    !places.is_empty() && {
-        history.remove(*random.pick(&places));
+    !indexes.is_empty() && {
+        history.remove(*random.pick(&indexes));
         true
     }
 }
@@ -131,7 +132,7 @@ fn swap_values(history: &mut History, random: &mut Random) -> bool {
     true
 }
 
-/// Answers a later read with what an earlier one of the same request was told.
+/// Replaces a read's reply with the reply to an earlier identical request.
 fn old_reply(history: &mut History, random: &mut Random, keep_header: bool) -> bool {
     let reads: Vec<_> = history
         .iter_mut()
@@ -179,8 +180,8 @@ fn swap_reads(history: &mut History, random: &mut Random) -> bool {
     true
 }
 
-/// A key-value that a read told of.
-fn told(record: &mut Record) -> Option<&mut KeyValue> {
+/// Returns the first key-value in a read's reply.
+fn first_kv(record: &mut Record) -> Option<&mut KeyValue> {
     read(record)?.kvs.first_mut()
 }
 
@@ -196,7 +197,7 @@ fn lose_key(history: &mut History, random: &mut Random) -> bool {
 }
 
 fn wrong_value_read(history: &mut History, random: &mut Random) -> bool {
-    pick(history, random, told).is_some_and(|kv| {
+    pick(history, random, first_kv).is_some_and(|kv| {
         kv.value.push('x');
         true
     })
@@ -217,7 +218,7 @@ fn wrong_more(history: &mut History, random: &mut Random) -> bool {
 }
 
 fn wrong_version(history: &mut History, random: &mut Random) -> bool {
-    pick(history, random, told).is_some_and(|kv| {
+    pick(history, random, first_kv).is_some_and(|kv| {
         kv.version += 1;
         true
     })
@@ -304,7 +305,7 @@ fn early_return(history: &mut History, random: &mut Random) -> bool {
     })
 }
 
-/// A response's events.
+/// Returns the events of a watch response.
 fn events(record: &mut Record) -> Option<&mut Vec<Event>> {
     match record {
         Record::Watch(watch) => match &mut watch.step {
@@ -330,16 +331,16 @@ fn drop_event_everywhere(history: &mut History, random: &mut Random) -> bool {
     true
 }
 
-/// Places of responses that are whole, and are not alone to tell of their revision.
+/// Returns the indexes of the watch responses that are unfragmented or are a last fragment.
 fn responses(history: &History) -> Vec<usize> {
     let is_response = |record: &Record| matches!(record, Record::Watch(watch) if matches!(watch.step, WatchStep::Events { fragment: false, .. }));
     (0..history.len()).filter(|at| is_response(&history[*at])).collect()
 }
 
 fn drop_event(history: &mut History, random: &mut Random) -> bool {
-    let places = responses(history);
-    !places.is_empty() && {
-        history.remove(*random.pick(&places));
+    let indexes = responses(history);
+    !indexes.is_empty() && {
+        history.remove(*random.pick(&indexes));
         true
     }
 }
@@ -352,41 +353,41 @@ fn watcher_of(record: &Record) -> Option<u32> {
 }
 
 fn drop_tail(history: &mut History, random: &mut Random) -> bool {
-    let places = responses(history);
-    if places.is_empty() {
+    let indexes = responses(history);
+    if indexes.is_empty() {
         return false;
     }
-    let at = *random.pick(&places);
+    let at = *random.pick(&indexes);
     let watcher = watcher_of(&history[at]);
-    let mut place = 0;
+    let mut index = 0;
     history.retain(|record| {
-        place += 1;
-        place <= at || watcher_of(record) != watcher
+        index += 1;
+        index <= at || watcher_of(record) != watcher
     });
     true
 }
 
 fn duplicate_response(history: &mut History, random: &mut Random) -> bool {
-    let places = responses(history);
-    !places.is_empty() && {
-        let at = *random.pick(&places);
+    let indexes = responses(history);
+    !indexes.is_empty() && {
+        let at = *random.pick(&indexes);
         history.insert(at + 1, history[at].clone());
         true
     }
 }
 
 fn swap_responses(history: &mut History, random: &mut Random) -> bool {
-    let places = responses(history);
+    let indexes = responses(history);
     let mut pairs = Vec::new();
-    for (nth, at) in places.iter().enumerate() {
-        let next = places[nth + 1..]
+    for (nth, at) in indexes.iter().enumerate() {
+        let next = indexes[nth + 1..]
             .iter()
             .find(|next| watcher_of(&history[**next]) == watcher_of(&history[*at]));
         pairs.extend(next.map(|next| (*at, *next)));
     }
     !pairs.is_empty() && {
         let (a, b) = *random.pick(&pairs);
-        // The events change places, the times stay.
+        // Swap the events but keep the times.
         let taken = events(&mut history[a]).unwrap().clone();
         let others = std::mem::replace(events(&mut history[b]).unwrap(), taken);
         *events(&mut history[a]).unwrap() = others;
@@ -395,10 +396,10 @@ fn swap_responses(history: &mut History, random: &mut Random) -> bool {
 }
 
 fn split_revision(history: &mut History, random: &mut Random) -> bool {
-    let mut places = responses(history);
-    places.retain(|at| events(&mut history[*at]).is_some_and(|events| events.len() > 1));
-    !places.is_empty() && {
-        let at = *random.pick(&places);
+    let mut indexes = responses(history);
+    indexes.retain(|at| events(&mut history[*at]).is_some_and(|events| events.len() > 1));
+    !indexes.is_empty() && {
+        let at = *random.pick(&indexes);
         let mut rest = history[at].clone();
         let first = events(&mut history[at]).unwrap();
         *events(&mut rest).unwrap() = first.split_off(1);
@@ -499,7 +500,7 @@ fn watch_header_below(history: &mut History, random: &mut Random) -> bool {
 fn shift_start(history: &mut History, random: &mut Random) -> bool {
     let start = pick(history, random, |record| match record {
         Record::Watch(watch) => match &mut watch.step {
-            // Not those of everything, which are the log.
+            // Skip the full watches, which define the canonical log.
             WatchStep::Asked(request) if request.start_revision > 1 => Some(&mut request.start_revision),
             _ => None,
         },

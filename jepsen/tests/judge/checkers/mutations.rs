@@ -1,4 +1,4 @@
-//! Whatever brute force can see in a broken history, the checkers see; and what it cannot, they do not claim.
+//! Tests that the checkers flag a mutated history if and only if brute force does.
 
 use super::brute;
 use super::generate::{self, Plan, expectations};
@@ -8,12 +8,12 @@ use jepsen::checkers::check_all;
 use std::collections::BTreeMap;
 
 const HISTORIES: usize = 200;
-/// An operator must hit something that can be seen in at least so many of them.
+/// Minimum number of histories in which each operator must cause a detectable anomaly.
 const VISIBLE_MIN: usize = 20;
 const SEEDS_MAX: u64 = 20_000;
 
 #[test]
-fn every_mutation_that_brute_force_sees_is_detected() {
+fn checkers_agree_with_brute_force_on_mutated_histories() {
     let mut missed = Vec::new();
     let (mut opposed, mut shared) = (0, 0);
     for (number, (name, operator)) in OPERATORS.iter().enumerate() {
@@ -42,14 +42,15 @@ fn every_mutation_that_brute_force_sees_is_detected() {
                     "{name}, seed {seed}: visible {is_visible}, found {anomalies:?}\n{lines}"
                 ));
             }
-            // Two opinions on the same history: the search may be blind, but not see what is not there.
+            // The search may miss an anomaly that the other checkers find, but it must not be the only one to report
+            // one.
             let by_search = anomalies.iter().any(|anomaly| anomaly.checker == "linearizable");
             let by_others = anomalies.iter().any(|anomaly| anomaly.checker != "linearizable");
             opposed += usize::from(by_search && !by_others);
             shared += usize::from(by_search && by_others);
         }
         println!("{name}: {tried} histories, {visible} visible, found as {names:?}");
-        assert_eq!(tried, HISTORIES, "{name}: too few histories have a place for it");
+        assert_eq!(tried, HISTORIES, "{name}: the operator applies to too few histories");
         assert!(visible >= VISIBLE_MIN, "{name}: only {visible} visible");
     }
     println!(

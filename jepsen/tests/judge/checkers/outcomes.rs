@@ -1,12 +1,13 @@
-//! Writes whose outcome was lost: what the log says of them, what it leaves open, and what it cannot hide.
+//! Tests how the linearizability search uses the canonical log to resolve writes with an unknown outcome.
 //!
 //! ```text
-//!   done        the log has it           it has happened when somebody first saw its revision
-//!   absent      a complete log does not  it never happens
-//!   ambiguous   two equal ones, or a log that is not complete
-//!   lost        acknowledged, but not in the log: the search itself must object
+//!   applied     in the log                   took effect by the time its revision was first observed
+//!   absent      not in a complete log        never takes effect
+//!   ambiguous   two identical writes, or an incomplete log
+//!   lost        acknowledged but not in the log: the search must detect this on its own
 //! ```
-//! Only the search is asked here. Times are as if in nanoseconds.
+//!
+//! Only the search's anomalies are checked here. Times are in nanoseconds.
 
 use super::generate::expectations;
 use jepsen::checkers::{canonical, linearizable, revision};
@@ -16,7 +17,7 @@ use jepsen::history::{
     WatchStep,
 };
 
-/// A log that may still grow.
+/// Returns expectations for a log that may lack its last revisions.
 fn incomplete() -> Expectations {
     Expectations {
         members: 1,
@@ -31,8 +32,8 @@ fn complete() -> Expectations {
     }
 }
 
-/// What the search alone says about it.
-fn judge(history: &[Record], expectations: &Expectations) -> Vec<String> {
+/// Returns the names of the anomalies that the search finds.
+fn search(history: &[Record], expectations: &Expectations) -> Vec<String> {
     let (log, _) = canonical::read(history, expectations);
     let (claims, _) = revision::check(history, &log, expectations);
     let anomalies = linearizable::check(history, &log, &claims, expectations);
@@ -54,7 +55,7 @@ fn kv(value: &str, revisions: (i64, i64), version: i64) -> KeyValue {
 
 fn operation(invoked: u64, returned: u64, request: Request, outcome: Outcome) -> Record {
     Record::Operation(Operation {
-        // Everybody is somebody else: only real time orders them.
+        // Each operation has its own process, so only real time orders them.
         process: invoked as u32,
         member: 0,
         incarnation: 0,
@@ -83,7 +84,7 @@ fn put(invoked: u64, returned: u64, value: &str, revision: i64) -> Record {
     )
 }
 
-fn lost_put(invoked: u64, value: &str) -> Record {
+fn unknown_put(invoked: u64, value: &str) -> Record {
     operation(invoked, NEVER, put_of(value), Outcome::Unknown("timeout".to_owned()))
 }
 
@@ -107,8 +108,8 @@ fn get(invoked: u64, returned: u64, revision: i64, found: Option<KeyValue>) -> R
     )
 }
 
-/// The canonical watch, which is told all of this at once.
-fn watch(at: u64, told: &[KeyValue]) -> Vec<Record> {
+/// Returns a full watch that receives all of `kvs` in one response at time `at`.
+fn watch(at: u64, kvs: &[KeyValue]) -> Vec<Record> {
     let step = |at, step| {
         Record::Watch(Watch {
             watcher: 0,
@@ -133,10 +134,10 @@ fn watch(at: u64, told: &[KeyValue]) -> Vec<Record> {
         step(1, WatchStep::Asked(request)),
         step(2, WatchStep::Created { revision: 1 }),
     ];
-    if let Some(last) = told.last() {
+    if let Some(last) = kvs.last() {
         let events = WatchStep::Events {
             revision: last.mod_revision,
-            events: told.iter().map(event).collect(),
+            events: kvs.iter().map(event).collect(),
             fragment: false,
         };
         steps.push(step(at, events));
@@ -150,93 +151,93 @@ fn with(mut history: Vec<Record>, more: impl IntoIterator<Item = Record>) -> Vec
 }
 
 #[test]
-fn what_the_log_has_is_done_when_it_was_first_seen() {
+fn logged_write_takes_effect_before_it_is_first_observed() {
     let logged = watch(40, &[kv("1", (2, 2), 1)]);
-    let before = with(logged.clone(), [lost_put(10, "1"), get(20, 30, 1, None)]);
-    assert!(judge(&before, &complete()).is_empty());
-    let after = with(logged, [lost_put(10, "1"), get(50, 60, 1, None)]);
-    assert_eq!(judge(&after, &complete()), WRONG);
-    assert_eq!(judge(&after, &incomplete()), WRONG);
-    // Nobody ever saw it: it may have happened after the read.
-    let unseen = with(watch(40, &[]), [lost_put(10, "1"), get(50, 60, 1, None)]);
-    assert!(judge(&unseen, &incomplete()).is_empty());
+    let before = with(logged.clone(), [unknown_put(10, "1"), get(20, 30, 1, None)]);
+    assert!(search(&before, &complete()).is_empty());
+    let after = with(logged, [unknown_put(10, "1"), get(50, 60, 1, None)]);
+    assert_eq!(search(&after, &complete()), WRONG);
+    assert_eq!(search(&after, &incomplete()), WRONG);
+    // The write was never observed, so it may have taken effect after the read.
+    let unseen = with(watch(40, &[]), [unknown_put(10, "1"), get(50, 60, 1, None)]);
+    assert!(search(&unseen, &incomplete()).is_empty());
 }
 
 #[test]
-fn what_a_complete_log_does_not_have_never_happens() {
+fn write_missing_from_a_complete_log_never_takes_effect() {
     let other = kv("2", (2, 2), 1);
     let logged = with(watch(40, std::slice::from_ref(&other)), [put(3, 5, "2", 2)]);
     let seen = |found: KeyValue| {
         let read = get(50, 60, found.mod_revision, Some(found));
-        with(logged.clone(), [lost_put(10, "1"), read])
+        with(logged.clone(), [unknown_put(10, "1"), read])
     };
-    assert!(judge(&seen(other), &complete()).is_empty());
+    assert!(search(&seen(other), &complete()).is_empty());
     let absent = seen(kv("1", (2, 3), 2));
-    assert_eq!(judge(&absent, &complete()), WRONG);
-    // Without the end of the log nothing rules it out.
-    assert!(judge(&absent, &incomplete()).is_empty());
+    assert_eq!(search(&absent, &complete()), WRONG);
+    // An incomplete log cannot rule the write out.
+    assert!(search(&absent, &incomplete()).is_empty());
 }
 
 #[test]
-fn of_two_equal_ones_either_may_be_the_one_in_the_log() {
+fn either_of_two_identical_writes_may_be_the_logged_one() {
     let logged = watch(40, &[kv("1", (2, 2), 1)]);
     let found = || Some(kv("1", (2, 2), 1));
-    let first = [lost_put(10, "1"), get(15, 18, 2, found()), lost_put(20, "1")];
-    assert!(judge(&with(logged.clone(), first), &complete()).is_empty());
+    let first = [unknown_put(10, "1"), get(15, 18, 2, found()), unknown_put(20, "1")];
+    assert!(search(&with(logged.clone(), first), &complete()).is_empty());
     let second = [
-        lost_put(10, "1"),
+        unknown_put(10, "1"),
         get(15, 18, 1, None),
-        lost_put(20, "1"),
+        unknown_put(20, "1"),
         get(25, 28, 2, found()),
     ];
-    assert!(judge(&with(logged.clone(), second), &complete()).is_empty());
+    assert!(search(&with(logged.clone(), second), &complete()).is_empty());
     let twice = [
-        lost_put(10, "1"),
-        lost_put(20, "1"),
+        unknown_put(10, "1"),
+        unknown_put(20, "1"),
         get(50, 60, 3, Some(kv("1", (2, 3), 2))),
     ];
-    assert_eq!(judge(&with(logged, twice), &complete()), WRONG);
+    assert_eq!(search(&with(logged, twice), &complete()), WRONG);
 }
 
 #[test]
-fn what_nothing_decides_stays_open_and_happens_once_at_most() {
-    // Who wrote which is not told: twice the same value, in a log that has neither.
+fn unresolved_write_takes_effect_at_most_once() {
+    // Two writes of the same value, neither of them in the log, so their revisions cannot be attributed.
     let twice = [
-        lost_put(10, "1"),
-        lost_put(20, "1"),
+        unknown_put(10, "1"),
+        unknown_put(20, "1"),
         get(30, 40, 2, Some(kv("1", (2, 2), 1))),
         get(50, 60, 3, Some(kv("1", (2, 3), 2))),
     ];
     let twice = with(watch(70, &[]), twice);
-    assert!(judge(&twice, &incomplete()).is_empty());
+    assert!(search(&twice, &incomplete()).is_empty());
     let thrice = with(twice, [get(70, 80, 4, Some(kv("1", (2, 4), 3)))]);
-    assert_eq!(judge(&thrice, &incomplete()), WRONG);
+    assert_eq!(search(&thrice, &incomplete()), WRONG);
 }
 
 #[test]
-fn a_lost_acknowledged_write_is_found_by_the_search_itself() {
-    // The log, the reads and all headers agree that the first put never was.
+fn search_detects_a_lost_acknowledged_write() {
+    // The log, the read and the headers are all consistent with the first put never having happened.
     let logged = watch(50, &[kv("2", (2, 2), 1)]);
     let lost = [
         put(10, 20, "1", 2),
         put(30, 40, "2", 2),
         get(60, 70, 2, Some(kv("2", (2, 2), 1))),
     ];
-    assert_eq!(judge(&with(logged, lost), &complete()), WRONG);
+    assert_eq!(search(&with(logged, lost), &complete()), WRONG);
     let nothing = [put(10, 20, "1", 2), get(30, 40, 1, None)];
-    assert_eq!(judge(&with(watch(50, &[]), nothing), &complete()), WRONG);
+    assert_eq!(search(&with(watch(50, &[]), nothing), &complete()), WRONG);
 }
 
-/// Writes that all wait for the same election, and one read behind each of them.
-fn crowd(count: i64) -> Vec<Record> {
+/// Returns `count` overlapping writes, as if all waited for one election, and a read of each.
+fn overlapping_writes(count: i64) -> Vec<Record> {
     let version = |at: i64| kv(&at.to_string(), (2, at + 1), at);
     let states: Vec<_> = (1..=count).map(version).collect();
     let mut history = watch(90_000, &states);
     for at in 1..=count {
-        // Neither calls nor returns are in the order of what happened.
+        // Neither the calls nor the returns are in execution order.
         let call = 10 + (at * 7919 % count) as u64;
         history.push(if at % 5 == 0 {
-            lost_put(call, &at.to_string())
+            unknown_put(call, &at.to_string())
         } else {
             put(call, 50_000 + call, &at.to_string(), at + 1)
         });
@@ -246,7 +247,7 @@ fn crowd(count: i64) -> Vec<Record> {
 }
 
 #[test]
-fn many_that_overlap_are_judged_in_a_step_each() {
+fn overlapping_operations_need_few_search_steps() {
     let expectations = Expectations {
         search: SearchLimits {
             steps_max: 10_000,
@@ -254,12 +255,12 @@ fn many_that_overlap_are_judged_in_a_step_each() {
         },
         ..complete()
     };
-    assert!(judge(&crowd(2_000), &expectations).is_empty());
+    assert!(search(&overlapping_writes(2_000), &expectations).is_empty());
 }
 
-/// Receipts, of which one range reads all: a single partition, with a state for every put.
+/// One range reads all receipts, so they form a single partition with a state for every put.
 #[test]
-fn many_keys_in_one_partition_do_not_need_a_copy_for_each_state() {
+fn large_partition_stays_within_the_memory_limit() {
     let receipt = |at: i64| KeyValue {
         key: format!("receipt/{at:04}"),
         ..kv("paid", (at + 1, at + 1), 1)
@@ -298,6 +299,6 @@ fn many_keys_in_one_partition_do_not_need_a_copy_for_each_state() {
         ..complete()
     };
     let read = |kvs| operation(60_000, 60_001, Request::Range(all.clone()), reply(kvs));
-    assert!(judge(&with(history.clone(), [read(&receipts)]), &expectations).is_empty());
-    assert_eq!(judge(&with(history, [read(&receipts[1..])]), &expectations), WRONG);
+    assert!(search(&with(history.clone(), [read(&receipts)]), &expectations).is_empty());
+    assert_eq!(search(&with(history, [read(&receipts[1..])]), &expectations), WRONG);
 }

@@ -1,4 +1,4 @@
-//! Numbers for generators: splitmix64, so that a printed seed means the same history for ever.
+//! A splitmix64 generator for the tests, so that a printed seed always reproduces the same history.
 
 use jepsen::rng::mix;
 
@@ -15,7 +15,7 @@ impl Random {
         number
     }
 
-    /// One of `0..count`.
+    /// Returns a number in `0..count`.
     pub fn below(&mut self, count: usize) -> usize {
         (self.next() % count as u64) as usize
     }

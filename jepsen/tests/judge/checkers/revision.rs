@@ -1,4 +1,4 @@
-//! The revision and watch checkers on histories of which the truth is known.
+//! Tests that the checkers accept generated correct histories, including long ones.
 
 use super::generate::{self, Mix, Plan, expectations};
 use jepsen::checkers::check_all;
@@ -7,9 +7,9 @@ use jepsen::history::{Record, Request};
 use std::time::Instant;
 
 #[test]
-fn histories_of_the_model_have_no_anomaly() {
+fn model_histories_have_no_anomalies() {
     for seed in 0..3000 {
-        // Without leases the search for linearizations has all keys to judge.
+        // The mixes without leases let the linearizability search cover all keys.
         let mix = *[Mix::Simple, Mix::Present, Mix::All].get(seed as usize % 3).unwrap();
         let history = generate::history(Plan {
             mix,
@@ -21,7 +21,7 @@ fn histories_of_the_model_have_no_anomaly() {
 }
 
 #[test]
-fn a_hundred_thousand_operations_are_checked_in_seconds() {
+fn revision_checker_handles_100000_operations() {
     let plan = Plan {
         operations: 100_000,
         processes: 20,
@@ -47,7 +47,7 @@ fn a_hundred_thousand_operations_are_checked_in_seconds() {
 }
 
 #[test]
-fn every_checker_is_quick_on_a_long_history() {
+fn all_checkers_handle_a_long_history() {
     let plan = Plan {
         operations: 50_000,
         processes: 12,

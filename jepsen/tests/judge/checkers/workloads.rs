@@ -1,6 +1,6 @@
-//! Leases, locks, banks, sets and payments: each anomaly by its name, on histories of a few records.
+//! Tests the lease, lock, bank, set and payment checkers on a short example of each anomaly.
 //!
-//! A script is run on the model; then something is changed in what came out.
+//! Each test runs a script on the model and then falsifies part of the result.
 
 use jepsen::checkers::{Anomaly, canonical::Log, lease, promises, revision};
 use jepsen::expectations::{Expectations, Promise};
@@ -9,7 +9,7 @@ use jepsen::model::{Etcd, execute};
 
 const MS: u64 = 1_000_000;
 
-/// A history in the making: what is asked happens halfway, 2 ms after the call.
+/// A history builder. Each operation returns 4 ms after its call.
 #[derive(Default)]
 struct Script {
     etcd: Etcd,
@@ -18,17 +18,17 @@ struct Script {
 }
 
 impl Script {
-    /// Asks at a time in milliseconds.
-    fn ask(&mut self, at_ms: u64, request: Request) -> &mut Operation {
+    /// Applies a request to the model and records it as called at `at_ms`.
+    fn call(&mut self, at_ms: u64, request: Request) -> &mut Operation {
         let outcome = match self.etcd.apply(&request) {
             Ok((reply, _)) => Outcome::Ok(reply),
             Err(refusal) => Outcome::Failed(refusal.text().to_owned()),
         };
-        self.say(at_ms, request, outcome)
+        self.record(at_ms, request, outcome)
     }
 
-    /// Records what never reached the model.
-    fn say(&mut self, at_ms: u64, request: Request, outcome: Outcome) -> &mut Operation {
+    /// Records an operation without applying it to the model.
+    fn record(&mut self, at_ms: u64, request: Request, outcome: Outcome) -> &mut Operation {
         self.process += 1;
         self.history.push(Record::Operation(Operation {
             process: self.process,
@@ -45,12 +45,12 @@ impl Script {
         }
     }
 
-    /// Happens without anybody having asked.
-    fn happen(&mut self, request: &Request) {
+    /// Applies a request to the model without recording it.
+    fn apply_unrecorded(&mut self, request: &Request) {
         self.etcd.apply(request).unwrap();
     }
 
-    fn judge(&self, expectations: &Expectations) -> Vec<String> {
+    fn check(&self, expectations: &Expectations) -> Vec<String> {
         let log = Log::new(self.etcd.log.clone());
         let (claims, mut anomalies): (_, Vec<Anomaly>) = revision::check(&self.history, &log, expectations);
         anomalies.extend(lease::check(&self.history, &log, &claims, expectations));
@@ -61,8 +61,8 @@ impl Script {
     }
 
     #[track_caller]
-    fn is(&self, expectations: &Expectations, expected: &[&str]) {
-        assert_eq!(self.judge(expectations), expected, "{:#?}", self.history);
+    fn assert_anomalies(&self, expectations: &Expectations, expected: &[&str]) {
+        assert_eq!(self.check(expectations), expected, "{:#?}", self.history);
     }
 }
 
@@ -97,97 +97,97 @@ fn promising(promise: Promise) -> Expectations {
     }
 }
 
-/// A lease of 5 s with a key, kept alive at 3 s.
+/// Returns a script that grants a 5 s lease, attaches a key, and renews the lease at 3 s.
 fn leased() -> Script {
     let mut script = Script::default();
-    script.ask(0, Request::LeaseGrant { id: 1, ttl_s: 5 });
-    script.ask(10, put("k", "v", 1));
-    script.ask(3000, Request::LeaseKeepAlive { id: 1 });
+    script.call(0, Request::LeaseGrant { id: 1, ttl_s: 5 });
+    script.call(10, put("k", "v", 1));
+    script.call(3000, Request::LeaseKeepAlive { id: 1 });
     script
 }
 
 #[test]
-fn a_lease_that_ends_in_time_is_right() {
+fn timely_lease_expiry_is_accepted() {
     let mut script = leased();
-    script.happen(&Request::LeaseRevoke { id: 1 });
-    script.ask(8100, get("k", ""));
-    script.ask(8200, Request::LeaseKeepAlive { id: 1 });
-    let patient = Expectations {
+    script.apply_unrecorded(&Request::LeaseRevoke { id: 1 });
+    script.call(8100, get("k", ""));
+    script.call(8200, Request::LeaseKeepAlive { id: 1 });
+    let with_deadline = Expectations {
         lease_late_ms: Some(1000),
         ..Expectations::default()
     };
-    script.is(&patient, &[]);
+    script.assert_anomalies(&with_deadline, &[]);
 }
 
 #[test]
-fn a_lease_that_ends_early_is_found_down_to_the_tolerance() {
-    // Renewed by a call at 3000 ms for 5 s, seen gone at the return of a read.
+fn early_lease_expiry_beyond_the_tolerance_is_detected() {
+    // The lease is renewed for 5 s at 3000 ms. Its expiry is observed when the read returns.
     for (seen_at, expected) in [
         (7900, &["lease expired early"][..]),
         (7940, &["lease expired early"]),
         (7960, &[]),
     ] {
         let mut script = leased();
-        script.happen(&Request::LeaseRevoke { id: 1 });
-        script.ask(seen_at, get("k", ""));
-        script.is(&Expectations::default(), expected);
+        script.apply_unrecorded(&Request::LeaseRevoke { id: 1 });
+        script.call(seen_at, get("k", ""));
+        script.assert_anomalies(&Expectations::default(), expected);
     }
 }
 
 #[test]
-fn a_lease_that_does_not_end_is_found() {
+fn overdue_lease_is_detected() {
     let mut script = leased();
-    script.ask(10_000, get("k", ""));
-    script.is(&Expectations::default(), &[]);
-    let patient = |late| Expectations {
+    script.call(10_000, get("k", ""));
+    script.assert_anomalies(&Expectations::default(), &[]);
+    let with_deadline = |late| Expectations {
         lease_late_ms: Some(late),
         ..Expectations::default()
     };
-    script.is(&patient(1000), &["lease outlived its time"]);
-    script.is(&patient(3000), &[]);
+    script.assert_anomalies(&with_deadline(1000), &["lease outlived its TTL"]);
+    script.assert_anomalies(&with_deadline(3000), &[]);
 }
 
 #[test]
-fn a_dead_lease_stays_dead() {
+fn use_of_a_revoked_lease_is_detected() {
     let mut script = leased();
-    script.ask(4000, Request::LeaseRevoke { id: 1 });
+    script.call(4000, Request::LeaseRevoke { id: 1 });
     let alive = Outcome::Ok(Reply::LeaseKeepAlive { revision: 3, ttl_s: 5 });
-    script.say(5000, Request::LeaseKeepAlive { id: 1 }, alive);
-    script.is(&Expectations::default(), &["dead lease renewed"]);
+    script.record(5000, Request::LeaseKeepAlive { id: 1 }, alive);
+    script.assert_anomalies(&Expectations::default(), &["dead lease renewed"]);
 
     let mut script = leased();
-    script.ask(4000, Request::LeaseRevoke { id: 1 });
-    // A server that forgot that the lease is gone.
+    script.call(4000, Request::LeaseRevoke { id: 1 });
+    // Simulate a server that has forgotten the revocation.
     script.etcd.leases.insert(1, 5);
-    script.ask(5000, put("other", "v", 1));
-    script.is(&Expectations::default(), &["write on a dead lease"]);
+    script.call(5000, put("other", "v", 1));
+    script.assert_anomalies(&Expectations::default(), &["write on a dead lease"]);
 }
 
 #[test]
-fn a_live_lease_is_not_reported_dead() {
+fn live_lease_reported_as_expired_is_detected() {
     for (at_ms, expected) in [(4000, &["live lease reported dead"][..]), (7990, &[])] {
         let mut script = leased();
         let dead = Outcome::Ok(Reply::LeaseKeepAlive { revision: 2, ttl_s: 0 });
-        script.say(at_ms, Request::LeaseKeepAlive { id: 1 }, dead);
-        script.is(&Expectations::default(), expected);
+        script.record(at_ms, Request::LeaseKeepAlive { id: 1 }, dead);
+        script.assert_anomalies(&Expectations::default(), expected);
     }
     let mut script = leased();
     let not_found = Outcome::Failed("etcdserver: requested lease not found".to_owned());
-    script.say(4000, put("other", "v", 1), not_found);
-    script.is(&Expectations::default(), &["live lease reported dead"]);
+    script.record(4000, put("other", "v", 1), not_found);
+    script.assert_anomalies(&Expectations::default(), &["live lease reported dead"]);
 }
 
 #[test]
-fn leases_come_from_grants() {
+fn missing_or_wrong_lease_grants_are_detected() {
     let mut script = Script::default();
-    script.happen(&Request::LeaseGrant { id: 9, ttl_s: 5 });
-    script.ask(0, put("k", "v", 9));
-    script.is(&Expectations::default(), &["lease that nobody granted"]);
+    script.apply_unrecorded(&Request::LeaseGrant { id: 9, ttl_s: 5 });
+    script.call(0, put("k", "v", 9));
+    script.assert_anomalies(&Expectations::default(), &["lease never granted"]);
 
     let mut script = Script::default();
     let exists = Outcome::Failed("etcdserver: lease already exists".to_owned());
-    script.say(0, Request::LeaseGrant { id: 9, ttl_s: 5 }, exists);
-    script.is(&Expectations::default(), &["refused without a reason"]);
+    script.record(0, Request::LeaseGrant { id: 9, ttl_s: 5 }, exists);
+    script.assert_anomalies(&Expectations::default(), &["refused without a reason"]);
 
     let mut script = Script::default();
     let less = Outcome::Ok(Reply::LeaseGrant {
@@ -195,23 +195,23 @@ fn leases_come_from_grants() {
         id: 9,
         ttl_s: 4,
     });
-    script.say(0, Request::LeaseGrant { id: 9, ttl_s: 5 }, less);
-    script.is(&Expectations::default(), &["granted less than asked"]);
+    script.record(0, Request::LeaseGrant { id: 9, ttl_s: 5 }, less);
+    script.assert_anomalies(&Expectations::default(), &["granted TTL too short"]);
 }
 
 #[test]
-fn a_revoked_lease_takes_all_its_keys() {
+fn key_that_survives_a_revocation_is_detected() {
     let mut script = leased();
-    script.ask(3100, put("k2", "v", 1));
+    script.call(3100, put("k2", "v", 1));
     let revoked = Outcome::Ok(Reply::LeaseRevoke { revision: 4 });
-    script.happen(&Request::DeleteRange(jepsen::history::DeleteRange {
+    script.apply_unrecorded(&Request::DeleteRange(jepsen::history::DeleteRange {
         key: "k".to_owned(),
         ..Default::default()
     }));
-    script.say(4000, Request::LeaseRevoke { id: 1 }, revoked);
-    script.is(
+    script.record(4000, Request::LeaseRevoke { id: 1 }, revoked);
+    script.assert_anomalies(
         &Expectations::default(),
-        &["revoked lease keeps keys", "write of nobody"],
+        &["revoked lease keeps keys", "unexplained write"],
     );
 }
 
@@ -223,28 +223,28 @@ fn bank() -> Expectations {
 }
 
 #[test]
-fn the_banks_sum_is_constant() {
+fn wrong_bank_total_is_detected() {
     let mut script = Script::default();
-    script.ask(0, txn(vec![put("bank/a", "60", 0), put("bank/b", "40", 0)]));
-    script.ask(10, txn(vec![put("bank/a", "50", 0), put("bank/b", "50", 0)]));
-    script.ask(20, get("bank/", "bank0"));
-    script.is(&bank(), &[]);
-    // Half of a transfer, in the log and in a read.
-    script.ask(30, put("bank/a", "40", 0));
-    script.ask(40, get("bank/", "bank0"));
-    script.is(&bank(), &["wrong total"]);
+    script.call(0, txn(vec![put("bank/a", "60", 0), put("bank/b", "40", 0)]));
+    script.call(10, txn(vec![put("bank/a", "50", 0), put("bank/b", "50", 0)]));
+    script.call(20, get("bank/", "bank0"));
+    script.assert_anomalies(&bank(), &[]);
+    // Half of a transfer is visible, both in the log and in a read.
+    script.call(30, put("bank/a", "40", 0));
+    script.call(40, get("bank/", "bank0"));
+    script.assert_anomalies(&bank(), &["wrong total"]);
 }
 
 #[test]
-fn sets_keep_their_elements() {
+fn lost_and_phantom_set_elements_are_detected() {
     let set = promising(Promise::Set {
         prefix: "set/".to_owned(),
     });
     let mut script = Script::default();
-    script.ask(0, put("set/1", "", 0));
-    script.ask(10, put("set/2", "", 0));
-    script.ask(20, get("set/", "set0"));
-    script.is(&set, &[]);
+    script.call(0, put("set/1", "", 0));
+    script.call(10, put("set/2", "", 0));
+    script.call(20, get("set/", "set0"));
+    script.assert_anomalies(&set, &[]);
     let without = |script: &Script, gone: &str, revision: i64| {
         let effect = execute(script.etcd.timeline.now(), &get("set/", "set0")).unwrap();
         let Reply::Range(mut reply) = effect.reply else {
@@ -258,13 +258,13 @@ fn sets_keep_their_elements() {
         }))
     };
     let stale = without(&script, "set/2", 2);
-    script.say(30, get("set/", "set0"), stale);
-    script.is(&set, &["stale read", "lost element"]);
+    script.record(30, get("set/", "set0"), stale);
+    script.assert_anomalies(&set, &["stale read", "lost element"]);
 
     let mut script = Script::default();
-    script.happen(&put("set/7", "", 0));
-    script.ask(10, get("set/", "set0"));
-    script.is(&set, &["write of nobody", "phantom element"]);
+    script.apply_unrecorded(&put("set/7", "", 0));
+    script.call(10, get("set/", "set0"));
+    script.assert_anomalies(&set, &["unexplained write", "phantom element"]);
 }
 
 fn payment(id: &str, from: &str, to: &str) -> Request {
@@ -276,61 +276,61 @@ fn payment(id: &str, from: &str, to: &str) -> Request {
 }
 
 #[test]
-fn payments_happen_once() {
+fn duplicate_wrong_and_lost_payments_are_detected() {
     let payments = promising(Promise::Payments {
         receipts: "paid/".to_owned(),
         accounts: "account/".to_owned(),
     });
     let opened = || {
         let mut script = Script::default();
-        script.ask(0, txn(vec![put("account/a", "100", 0), put("account/b", "0", 0)]));
-        script.ask(10, payment("1", "70", "30"));
+        script.call(0, txn(vec![put("account/a", "100", 0), put("account/b", "0", 0)]));
+        script.call(10, payment("1", "70", "30"));
         script
     };
-    opened().is(&payments, &[]);
+    opened().assert_anomalies(&payments, &[]);
 
     let mut script = opened();
-    script.ask(20, payment("1", "40", "60"));
-    assert!(script.judge(&payments).contains(&"paid twice".to_owned()));
+    script.call(20, payment("1", "40", "60"));
+    assert!(script.check(&payments).contains(&"paid twice".to_owned()));
 
     let mut script = opened();
-    script.ask(20, payment("2", "40", "61"));
-    script.is(&payments, &["wrong amount paid"]);
+    script.call(20, payment("2", "40", "61"));
+    script.assert_anomalies(&payments, &["wrong amount paid"]);
 
     let mut script = opened();
-    script.ask(20, put("account/a", "0", 0));
-    script.is(&payments, &["paid without a receipt"]);
+    script.call(20, put("account/a", "0", 0));
+    script.assert_anomalies(&payments, &["paid without a receipt"]);
 
     let mut script = opened();
-    let told = Outcome::Ok(Reply::Txn {
+    let acknowledged = Outcome::Ok(Reply::Txn {
         revision: 3,
         succeeded: true,
         replies: Vec::new(),
     });
-    script.say(20, payment("9", "40", "60"), told);
-    assert!(script.judge(&payments).contains(&"lost payment".to_owned()));
+    script.record(20, payment("9", "40", "60"), acknowledged);
+    assert!(script.check(&payments).contains(&"lost payment".to_owned()));
 }
 
 #[test]
-fn an_unguarded_lock_is_seen_to_fail() {
+fn lock_violations_are_detected() {
     let lock = promising(Promise::Lock {
         lock: "lock".to_owned(),
         resource: "list".to_owned(),
     });
     let mut script = Script::default();
-    script.ask(0, put("lock", "ann", 0));
-    script.ask(10, put("list", "ann:1", 0));
-    script.ask(20, put("list", "ann:1,ann:2", 0));
-    script.ask(30, put("lock", "bob", 0));
-    script.ask(40, put("list", "ann:1,ann:2,bob:1", 0));
-    script.is(&lock, &[]);
+    script.call(0, put("lock", "ann", 0));
+    script.call(10, put("list", "ann:1", 0));
+    script.call(20, put("list", "ann:1,ann:2", 0));
+    script.call(30, put("lock", "bob", 0));
+    script.call(40, put("list", "ann:1,ann:2,bob:1", 0));
+    script.assert_anomalies(&lock, &[]);
     let mut paused = Script {
         etcd: script.etcd.clone(),
         ..Script::default()
     };
     paused.history = script.history.clone();
-    paused.ask(50, put("list", "ann:1,ann:2,bob:1,ann:3", 0));
-    paused.is(&lock, &["write without the lock"]);
-    script.ask(50, put("list", "ann:1,ann:2,bob:2", 0));
-    script.is(&lock, &["lost update"]);
+    paused.call(50, put("list", "ann:1,ann:2,bob:1,ann:3", 0));
+    paused.assert_anomalies(&lock, &["write without the lock"]);
+    script.call(50, put("list", "ann:1,ann:2,bob:2", 0));
+    script.assert_anomalies(&lock, &["lost update"]);
 }

@@ -1,34 +1,36 @@
-//! What every key of a partition holds: a tree, of which all states share what does not differ.
+//! The state of a partition's keys, as a persistent tree in which states share their unchanged nodes.
 //!
 //! ```text
 //!   state 7    root -- branch -- leaf a b c d e f g h
 //!                  `-- branch -- leaf i j k l m n o p
-//!                                    |  put j copies a leaf and what is above it,
-//!   state 8    root'- branch'- leaf' i j'k l m n o p      and takes everything else over
+//!                                     |  put j copies one leaf and its ancestors,
+//!   state 8    root'- branch'- leaf' i j'k l m n o p      and shares all other nodes
 //! ```
-//! One partition may have thousands of keys (the receipts of payments hang together by the accounts), and a search
-//! keeps each state that it was in: as whole copies, 9,000 steps of such a partition were more than a gigabyte.
-//! Two states are equal when their cells are; the digest only finds a candidate quickly.
-//! Not here: what the cells mean (`machine`).
+//!
+//! A partition may have thousands of keys (the accounts connect all payment receipts), and the search keeps every state
+//! that it visits. With full copies, 9,000 steps of such a partition took more than 1 GB.
+//!
+//! Two states are equal if their cells are equal. The digest only speeds up hashing and comparison. `machine`
+//! interprets the cells.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 
-/// What a key holds.
+/// The value and metadata of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Cell {
-    /// A number for the text.
+    /// ID of the interned value.
     pub value: u32,
     pub version: i64,
-    /// Names of the writes that created and last changed it; below 0: nobody has told them yet.
+    /// Revisions of the writes that created and last modified the key. Negative until a response reveals them.
     pub create: i64,
     pub modified: i64,
 }
 
-/// Children of a branch, and cells of a leaf: a power of two.
+/// Number of children per branch and of cells per leaf. Must be a power of two.
 const WIDTH: usize = 1 << WIDTH_BITS;
 const WIDTH_BITS: u32 = 3;
-/// With the two counters of an `Rc`.
+/// Size of a leaf, including the two reference counts of its `Rc`.
 const LEAF_BYTES: usize = size_of::<[Option<Cell>; WIDTH]>() + 16;
 const BRANCH_BYTES: usize = size_of::<[Node; WIDTH]>() + 16;
 
@@ -38,27 +40,27 @@ enum Node {
     Branch(Rc<[Node; WIDTH]>),
 }
 
-/// A cell for each key, by its number.
+/// One optional cell per key, indexed by key number.
 #[derive(Clone, Debug)]
 pub struct Cells {
     root: Node,
-    /// Branches on the way to a leaf.
+    /// Number of branch levels above the leaves.
     height: u32,
-    /// The xor of a hash for each cell that is there.
+    /// XOR of the hashes of all present cells.
     digest: u64,
-    /// What it does not share with the state that it was made from.
+    /// Bytes not shared with the parent state.
     own_bytes: usize,
 }
 
 impl Cells {
-    /// `count` keys that hold nothing.
+    /// Creates a state with `count` absent keys.
     pub fn none(count: usize) -> Cells {
         let mut root = Node::Leaf(Rc::new([None; WIDTH]));
         let mut own_bytes = LEAF_BYTES;
-        let (mut height, mut reach) = (0, WIDTH);
-        while reach < count {
+        let (mut height, mut capacity) = (0, WIDTH);
+        while capacity < count {
             root = Node::Branch(Rc::new(std::array::from_fn(|_| root.clone())));
-            (height, reach) = (height + 1, reach * WIDTH);
+            (height, capacity) = (height + 1, capacity * WIDTH);
             own_bytes += BRANCH_BYTES;
         }
         Cells {
@@ -69,7 +71,7 @@ impl Cells {
         }
     }
 
-    /// The same cells, to be changed.
+    /// Returns a copy that shares all nodes until it is modified.
     pub fn successor(&self) -> Cells {
         Cells {
             own_bytes: 0,
@@ -77,7 +79,7 @@ impl Cells {
         }
     }
 
-    /// Bytes that were allocated for this state alone.
+    /// Returns the number of bytes allocated for this state alone.
     pub fn own_bytes(&self) -> usize {
         self.own_bytes
     }
@@ -125,7 +127,7 @@ impl Cells {
 
 impl PartialEq for Cells {
     fn eq(&self, other: &Cells) -> bool {
-        // Nodes that both share are equal without a look into them.
+        // Shared nodes are compared by pointer, without reading their contents.
         self.digest == other.digest && self.root == other.root
     }
 }
@@ -138,7 +140,7 @@ impl Hash for Cells {
     }
 }
 
-/// Where a key is in a node with `level` branches below it, itself included.
+/// Returns the position of `key` in a node at `level`, where leaves are level 0.
 fn slot(key: usize, level: u32) -> usize {
     key >> (level * WIDTH_BITS) & (WIDTH - 1)
 }
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn states_hold_what_a_plain_list_holds_and_leave_their_ancestors_alone() {
+    fn cells_match_a_vec_and_updates_keep_older_states() {
         for count in [1, 8, 9, 64, 65, 700] {
             let mut rng = Rng::new(count as u64);
             let mut plain = vec![None; count];
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_to_a_state_does_not_matter_and_a_step_costs_a_path() {
+    fn equality_ignores_write_order_and_a_write_copies_one_path() {
         let (mut there, mut back) = (Cells::none(6000), Cells::none(6000));
         for key in 0..6000 {
             there.set(key, Some(cell(1)));

@@ -1,26 +1,26 @@
-//! Requests and replies of one partition, with its keys and values as numbers.
+//! Compiles the requests and replies of one partition to steps, with keys and values interned as numbers.
 //!
-//! Not here: what they do (`machine`).
+//! `machine` executes the steps.
 
 use super::cells::Cell;
-use super::machine::{Action, Condition, KeyValues, Step, Target, Told};
+use super::machine::{Action, Condition, KeyValues, ReadResult, Step, Target};
 use crate::history::{Compare, CompareTarget, KeyValue, Operation, Outcome, Reply, Request, Txn};
 use crate::model::contains;
 use std::collections::HashMap;
 use std::ops::Range;
 
-/// Numbers of the keys and values of a partition.
-pub struct Names<'a> {
-    /// In their order, so that a range of keys is a range of numbers.
+/// Maps the keys and values of a partition to numbers.
+pub struct Interner<'a> {
+    /// Sorted, so that a key range maps to a range of numbers.
     keys: Vec<&'a str>,
     values: HashMap<String, u32>,
     texts: Vec<String>,
 }
 
-impl<'a> Names<'a> {
-    /// `keys` in their order.
-    pub fn new(keys: Vec<&'a str>) -> Names<'a> {
-        Names {
+impl<'a> Interner<'a> {
+    /// Creates an interner. `keys` must be sorted.
+    pub fn new(keys: Vec<&'a str>) -> Interner<'a> {
+        Interner {
             keys,
             values: HashMap::new(),
             texts: Vec::new(),
@@ -34,7 +34,7 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// `name` is what others will call whatever it writes.
+    /// Compiles an operation. `name` is the revision that identifies its writes.
     pub fn compile(&mut self, operation: &Operation, name: i64) -> Step {
         let reply = match &operation.outcome {
             Outcome::Ok(reply) => Some(reply),
@@ -74,7 +74,7 @@ impl<'a> Names<'a> {
         Some((key, cell))
     }
 
-    /// None: one of them is no key of this partition, so none of its states was read.
+    /// Returns `None` if a key is outside this partition, because no state can produce such a response.
     fn cells(&mut self, kvs: &[KeyValue]) -> Option<Vec<(usize, Cell)>> {
         kvs.iter().map(|kv| self.cell(kv)).collect()
     }
@@ -86,11 +86,11 @@ impl<'a> Names<'a> {
     fn try_action(&mut self, request: &Request, reply: Option<&Reply>) -> Option<Action> {
         Some(match (request, reply) {
             (Request::Range(range), reply) => {
-                let told = match reply {
-                    // An old state within a transaction says nothing about the present one.
+                let returned = match reply {
+                    // A historical read inside a transaction says nothing about the current state.
                     None => None,
                     Some(_) if range.revision > 0 => None,
-                    Some(Reply::Range(reply)) => Some(Told {
+                    Some(Reply::Range(reply)) => Some(ReadResult {
                         count: reply.count as usize,
                         more: reply.more,
                         cells: if range.count_only {
@@ -105,7 +105,7 @@ impl<'a> Names<'a> {
                 Action::Get {
                     keys: self.range(&range.key, &range.range_end),
                     limit: range.limit.max(0) as usize,
-                    told,
+                    returned,
                 }
             }
             (Request::Put(put), reply) => {

@@ -1,7 +1,6 @@
-//! The machine of one partition: a few keys by number, in their order, each with a cell.
+//! The sequential key-value model of one partition. Keys are numbered in sort order, and each has a cell.
 //!
-//! Everything is a number. Not here: where the numbers come from (`compile`), and how a state keeps its cells
-//! (`cells`).
+//! `compile` assigns the numbers, and `cells` stores the state.
 
 use super::cells::{Cell, Cells};
 use crate::checkers::linearizable::Model;
@@ -9,19 +8,19 @@ use crate::history::CompareResult;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-/// One request with what it was answered; None where the answer is not known or not looked at.
+/// A request with its response. A response field is `None` if it is unknown or not checked.
 #[derive(Clone, Debug)]
 pub enum Action {
     Get {
         keys: Range<usize>,
         limit: usize,
-        told: Option<Told>,
+        returned: Option<ReadResult>,
     },
     Put {
         key: usize,
-        /// None: the value stays.
+        /// `None` keeps the current value.
         value: Option<u32>,
-        /// Nothing or one.
+        /// The returned `prev_kv`, which has at most one entry.
         before: Option<Vec<(usize, Cell)>>,
     },
     Delete {
@@ -35,16 +34,16 @@ pub enum Action {
         success: Vec<Action>,
         failure: Vec<Action>,
     },
-    /// Cannot have been answered like this by any state.
+    /// A response that no state can produce.
     Never,
 }
 
-/// What a read told.
+/// The response to a read.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct ReadResult {
     pub count: usize,
     pub more: bool,
-    /// None for count_only. Of keys_only the values are not looked at.
+    /// `None` for a `count_only` read. Values are not compared for a `keys_only` read.
     pub cells: Option<Vec<(usize, Cell)>>,
     pub keys_only: bool,
 }
@@ -62,11 +61,11 @@ pub enum Target {
     Create(i64),
     Modified(i64),
     Value(String),
-    /// Partitions with leases are not searched: everybody has none.
+    /// Partitions with leased keys are not searched, so every key has lease 0.
     Lease(i64),
 }
 
-/// An action and the name of what it writes.
+/// An action and the revision that identifies its writes.
 #[derive(Clone, Debug)]
 pub struct Step {
     pub action: Action,
@@ -75,7 +74,7 @@ pub struct Step {
 
 pub struct KeyValues {
     pub keys: usize,
-    /// Texts of the values, by their numbers.
+    /// Interned values, indexed by ID.
     pub values: Vec<String>,
 }
 
@@ -98,16 +97,16 @@ impl Model for KeyValues {
 }
 
 impl KeyValues {
-    /// Whether the action can be answered as it was; `cells` are what they are afterwards. Compares, nested ones
-    /// too, are about what there was at the `start` of the whole step.
+    /// Applies the action to `cells` and returns whether it produces the recorded response. All compares, including
+    /// nested ones, read `start`, the state before the step.
     fn act(&self, start: &Cells, cells: &mut Cells, step: &Step, action: &Action) -> bool {
         match action {
-            Action::Get { keys, limit, told } => {
-                told.as_ref().is_none_or(|told| read(cells, keys.clone(), *limit, told))
-            }
+            Action::Get { keys, limit, returned } => returned
+                .as_ref()
+                .is_none_or(|returned| read(cells, keys.clone(), *limit, returned)),
             Action::Put { key, value, before } => {
                 if let Some(before) = before
-                    && !is_as_told(cells, *key, before.first().map(|(_, cell)| cell), false)
+                    && !matches_response(cells, *key, before.first().map(|(_, cell)| cell), false)
                 {
                     return false;
                 }
@@ -132,10 +131,9 @@ impl KeyValues {
                 }
                 let agrees = before.as_ref().is_none_or(|before| {
                     before.len() == found.len()
-                        && before
-                            .iter()
-                            .zip(&found)
-                            .all(|((told, cell), key)| told == key && is_as_told(cells, *key, Some(cell), false))
+                        && before.iter().zip(&found).all(|((returned, cell), key)| {
+                            returned == key && matches_response(cells, *key, Some(cell), false)
+                        })
                 });
                 for key in found {
                     cells.set(key, None);
@@ -185,39 +183,39 @@ impl KeyValues {
     }
 }
 
-fn read(cells: &mut Cells, keys: Range<usize>, limit: usize, told: &Told) -> bool {
+fn read(cells: &mut Cells, keys: Range<usize>, limit: usize, returned: &ReadResult) -> bool {
     let found: Vec<_> = keys.filter(|key| cells.get(*key).is_some()).collect();
-    if told.count != found.len() {
+    if returned.count != found.len() {
         return false;
     }
-    let Some(told_cells) = &told.cells else {
-        return !told.more;
+    let Some(returned_cells) = &returned.cells else {
+        return !returned.more;
     };
     let shown = if limit > 0 { limit.min(found.len()) } else { found.len() };
-    told.more == (shown < found.len())
-        && told_cells.len() == shown
-        && told_cells
+    returned.more == (shown < found.len())
+        && returned_cells.len() == shown
+        && returned_cells
             .iter()
             .zip(&found)
-            .all(|((key, cell), at)| key == at && is_as_told(cells, *at, Some(cell), told.keys_only))
+            .all(|((key, cell), at)| key == at && matches_response(cells, *at, Some(cell), returned.keys_only))
 }
 
-/// Whether a cell is what was told of it. A name that nobody knew is learnt from whoever tells it first.
-fn is_as_told(cells: &mut Cells, key: usize, told: Option<&Cell>, keys_only: bool) -> bool {
+/// Returns whether a cell matches the response. The first response that includes an unknown revision fixes it.
+fn matches_response(cells: &mut Cells, key: usize, returned: Option<&Cell>, keys_only: bool) -> bool {
     let held = cells.get(key);
-    let (Some(mut cell), Some(told)) = (held, told) else {
-        return held.is_none() && told.is_none();
+    let (Some(mut cell), Some(returned)) = (held, returned) else {
+        return held.is_none() && returned.is_none();
     };
     if cell.modified < 0 {
         if cell.create == cell.modified {
-            cell.create = told.create;
+            cell.create = returned.create;
         }
-        cell.modified = told.modified;
+        cell.modified = returned.modified;
     }
     if cell.create < 0 {
-        cell.create = told.create;
+        cell.create = returned.create;
     }
     cells.set(key, Some(cell));
-    let value = if keys_only { cell.value } else { told.value };
-    cell == Cell { value, ..*told }
+    let value = if keys_only { cell.value } else { returned.value };
+    cell == Cell { value, ..*returned }
 }

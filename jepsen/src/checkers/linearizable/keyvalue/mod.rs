@@ -1,25 +1,29 @@
-//! A history of key-value requests as partitions to search.
+//! Splits a key-value history into independent partitions and searches each for a linearization.
 //!
 //! ```text
 //!   get a   put a   txn{a, b}   |   put c   get c        two partitions: {a, b} and {c}
 //! ```
-//! A key alone is a partition, unless a transaction or a range connects it with others. Revisions are names here
-//! and no order: a read must tell the name that the write before it got, and a compare of mod revisions compares
-//! names; so a header that lies consistently is still found out by what was read.
-//! Lost outcomes: what the canonical log shows to have happened has happened by the time it was first seen; what
-//! a complete log does not show is left out. That only narrows them down. Of equal writes that may both have made a
-//! revision either will do: both were called before anybody saw it. Whatever was acknowledged is searched for as it
-//! was, whether the log has it or not.
+//!
+//! Each key is its own partition, unless a transaction or a range connects it to other keys. The model treats a
+//! revision as the name of a write, not as its position: a read must return the revision of the preceding write, and a
+//! compare of mod revisions compares these names. Reads therefore expose even consistently wrong headers.
+//!
+//! The canonical log narrows down writes with an unknown outcome. A write in the log took effect by the time its
+//! revision was first observed, and a write missing from a complete log is dropped. If identical writes could each have
+//! produced a revision, any of them will do, because all were called before it was observed. Acknowledged writes always
+//! take part in the search, whether or not they are in the log.
 //! ```text
 //!   put 1   |------- ?            log: 5 is put 1, first seen by C       happened between its call and C's return
-//!   put 2      |---- ?            log: nowhere, and complete             never happened
+//!   put 2      |---- ?            log: complete, and lacks it            never happened
 //!   C              |- get: 1 at 5 -|
 //! ```
-//! Revisions are a hint as well: operations are tried in the order that their headers claim. In a right history that
-//! order fits at once, however many overlap. The hint is no premise: the machine has to accept each step, real time
-//! holds, and when the order does not fit all others are tried. So headers that lie cannot make a wrong history pass.
-//! Left out: serializable reads, reads of old revisions, and partitions with keys on leases, which change by
-//! themselves. The revision checker has all of them.
+//!
+//! Revisions also serve as a hint: operations are first tried in header order. In a correct history this order fits on
+//! the first attempt, however many operations overlap. The model must still accept every step within real time, and all
+//! other orders are tried if this one fails, so wrong headers cannot make a wrong history pass.
+//!
+//! Serializable reads, historical reads and partitions with leased keys (which expire without a request) are skipped.
+//! The revision checker covers them.
 
 mod cells;
 mod compile;
@@ -32,7 +36,7 @@ use crate::checkers::{Anomaly, describe};
 use crate::expectations::Expectations;
 use crate::history::{NEVER, Operation, Outcome, Record, Reply, Request};
 use crate::model::{contains, revision_of};
-use compile::Names;
+use compile::Interner;
 use machine::{KeyValues, Step};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -49,25 +53,25 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
             let count = dead.linearized.len();
             let text =
                 format!("no order fits: {count} operations can be ordered, and then this cannot follow: {record}");
-            // The last ones before it are what it must be compared with.
-            let mut places: Vec<_> = dead.linearized[count.saturating_sub(6)..].to_vec();
-            places.push(dead.blocked);
-            vec![Anomaly::new(CHECKER, "not linearizable", text, &places)]
+            // Include the last operations of the order as context for the blocked one.
+            let mut indexes: Vec<_> = dead.linearized[count.saturating_sub(6)..].to_vec();
+            indexes.push(dead.blocked);
+            vec![Anomaly::new(CHECKER, "not linearizable", text, &indexes)]
         }
         Verdict::Unknown(why) => vec![Anomaly::new(CHECKER, "not judged", why, &[])],
     }
 }
 
-/// An operation, when it happened, and the name of what it wrote.
+/// An operation prepared for the search.
 struct Timed<'a> {
-    place: usize,
+    index: usize,
     operation: &'a Operation,
     end: u64,
-    /// Below 0 when nobody knows it yet.
+    /// The revision that identifies its writes, or a negative placeholder if that is unknown.
     name: i64,
-    /// Where it claims to be: at its revision, behind the write, reads in the order of their calls; at the end if it
-    /// claims nothing.
-    turn: (i64, bool, u64),
+    /// Sort key for the order hint: the revision, then the write before the reads, then the call time. Operations
+    /// without a revision sort last.
+    order_hint: (i64, bool, u64),
 }
 
 fn timed_operations<'a>(
@@ -78,53 +82,53 @@ fn timed_operations<'a>(
 ) -> Vec<Timed<'a>> {
     let floors = Floors::of(history);
     let log_is_complete = expectations.members > 0 && expectations.drained && log.last() > 1;
-    let timed = operations(history).filter(|(_, operation)| is_judged(operation));
-    let timed = timed.filter_map(|(place, operation)| {
-        let unnamed = -1 - place as i64;
+    let timed = operations(history).filter(|(_, operation)| is_searchable(operation));
+    let timed = timed.filter_map(|(index, operation)| {
+        let unnamed = -1 - index as i64;
         let (name, end) = match &operation.outcome {
             Outcome::Ok(reply) => (revision_of(reply).unwrap_or(unnamed), operation.returned),
             Outcome::Failed(_) => return None,
-            Outcome::Unknown(_) => match claims.revision_of(place) {
+            Outcome::Unknown(_) => match claims.revision_of(index) {
                 Some(revision) => (revision, floors.first_seen(revision)),
                 None if log_is_complete => return None,
                 None => (unnamed, NEVER),
             },
         };
         let revision = if name < 0 { i64::MAX } else { name };
-        let is_read = claims.revision_of(place) != Some(revision);
+        let is_read = claims.revision_of(index) != Some(revision);
         Some(Timed {
-            place,
+            index,
             operation,
             end,
             name,
-            turn: (revision, is_read, operation.invoked),
+            order_hint: (revision, is_read, operation.invoked),
         })
     });
     let mut timed: Vec<_> = timed.collect();
-    timed.sort_by_key(|timed| timed.turn);
+    timed.sort_by_key(|timed| timed.order_hint);
     timed
 }
 
-fn is_judged(operation: &Operation) -> bool {
+fn is_searchable(operation: &Operation) -> bool {
     let is_unknown_read = matches!(
         (&operation.request, &operation.outcome),
         (Request::Range(_), Outcome::Unknown(_))
     );
-    let is_about_now = match &operation.request {
+    let uses_current_state = match &operation.request {
         Request::Range(range) => !range.serializable && range.revision <= 0,
         Request::Txn(_) => crate::checkers::revision::is_linearizable(&operation.request),
         Request::Put(_) | Request::DeleteRange(_) => true,
         _ => false,
     };
-    is_about_now && !is_unknown_read
+    uses_current_state && !is_unknown_read
 }
 
-/// Keys, and which of them are connected.
+/// All keys, grouped into partitions.
 struct Partitions {
     keys: BTreeMap<String, usize>,
-    /// By key, another one of its partition, or itself: a forest.
+    /// Union-find forest over key numbers. A root is its own parent.
     parents: Vec<usize>,
-    /// By key, whether it was ever on a lease.
+    /// Whether each key was ever attached to a lease.
     leased: Vec<bool>,
 }
 
@@ -218,24 +222,24 @@ impl Partitions {
         }
         let mut operations: BTreeMap<usize, Vec<&Timed<'_>>> = BTreeMap::new();
         for timed in timed {
-            // Without any key it reads nothing where nothing ever was.
+            // An operation that touches no known key covers a range that is always empty.
             if let Some(first) = self.touched(&timed.operation.request).first() {
                 operations.entry(self.root(*first)).or_default().push(timed);
             }
         }
         let free = operations.into_iter().filter(|(root, _)| !leased[root]);
         free.map(|(root, operations)| {
-            let mut names = Names::new(members[&root].clone());
+            let mut interner = Interner::new(members[&root].clone());
             let intervals = operations
                 .into_iter()
                 .map(|timed| Interval {
                     call: timed.operation.invoked,
                     end: timed.end,
-                    place: timed.place,
-                    operation: names.compile(timed.operation, timed.name),
+                    index: timed.index,
+                    operation: interner.compile(timed.operation, timed.name),
                 })
                 .collect();
-            (names.into_machine(), intervals)
+            (interner.into_machine(), intervals)
         })
         .collect()
     }
