@@ -1,10 +1,10 @@
-//! Who asks for what, counted while somebody looks.
+//! Request statistics for `dipperctl top` and the console, collected only while there is a subscriber.
 //!
 //! ```text
-//!   nobody looks      a request costs one load
-//!   somebody does     each request is added to a list by client, user, method, prefix and key, for each who looks
+//!   no subscriber   a request costs one atomic load
+//!   subscribers     each request is added to each subscriber's lists by client, user, method, prefix and key
 //! ```
-//! A list that is full forgets its lesser half, so that its memory is bounded and who floods a member stays in it.
+//! A full list evicts the half of its rows with the fewest operations. This bounds memory and keeps the heavy hitters.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -23,28 +23,28 @@ use crate::{
     watchers::Watchers,
 };
 
-/// One request, or one of many on a stream.
+/// One unary request, or one operation on a stream.
 #[derive(Clone, Debug, Default)]
 pub struct Request<'a> {
     pub client: &'a str,
     pub user: &'a [u8],
     pub method: &'a str,
-    /// What it is about, or the first key of that; empty if it is about none.
+    /// The request's key, or its first key. Empty if it has none.
     pub key: &'a [u8],
-    /// Without a name.
+    /// The request's counts. The `name` field is unused.
     pub asked: Asked,
 }
 
-/// Whether somebody who asked for that wants to see this one. What they left empty leaves nothing out.
-fn is_wanted(by: &TopRequest, request: &Request<'_>) -> bool {
-    let is_it = |wanted: &[u8], is: &[u8]| wanted.is_empty() || wanted == is;
-    is_it(by.client.as_bytes(), request.client.as_bytes())
-        && is_it(&by.user, request.user)
-        && is_it(by.method.as_bytes(), request.method.as_bytes())
-        && request.key.starts_with(&by.prefix)
+/// Returns whether `request` matches a subscriber's filter. An empty filter field matches everything.
+fn matches_filter(filter: &TopRequest, request: &Request<'_>) -> bool {
+    let matches = |wanted: &[u8], is: &[u8]| wanted.is_empty() || wanted == is;
+    matches(filter.client.as_bytes(), request.client.as_bytes())
+        && matches(&filter.user, request.user)
+        && matches(filter.method.as_bytes(), request.method.as_bytes())
+        && request.key.starts_with(&filter.prefix)
 }
 
-/// Sums by name.
+/// Request totals grouped by name.
 #[derive(Debug, Default)]
 pub struct List(HashMap<Box<[u8]>, Asked>);
 
@@ -64,21 +64,21 @@ impl List {
         self.0.insert(name.into(), asked.clone());
     }
 
-    /// The first of them by `order`, from the largest down.
+    /// Returns the top `rows` rows by `order`, largest first.
     pub fn largest(self, rows: usize, order: Order) -> Vec<Asked> {
         let named = |(name, asked): (Box<[u8]>, _)| Asked {
             name: name.into_vec().into(),
             ..asked
         };
         let mut all: Vec<_> = self.0.into_iter().map(named).collect();
-        // By name where they are level, so that rows do not jump.
+        // Break ties by name, so that the order is stable between samples.
         all.sort_by(|a, b| order.of(b).cmp(&order.of(a)).then_with(|| a.name.cmp(&b.name)));
         all.truncate(rows);
         all
     }
 }
 
-/// What was asked for since somebody looked last.
+/// Statistics collected since a subscriber's previous sample.
 #[derive(Debug, Default)]
 pub struct Lists {
     pub all: Asked,
@@ -105,21 +105,21 @@ impl Lists {
     }
 }
 
-/// The first two parts of a path, or the first one if it has only two.
+/// Returns the first two components of a `/`-separated key, or the first component if it has only two.
 fn prefix(key: &[u8]) -> &[u8] {
     let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
     let last = slashes.take(2).last();
     last.map_or(key, |(at, _)| &key[..=at])
 }
 
-/// What a member tells of a time, `rows` of each list, but for leases.
+/// Builds this member's report for an interval of `micros`, with `rows` rows per list. The caller fills in `leases`.
 pub fn told(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (usize, Order)) -> TopResponse {
     let first = |list: List| list.largest(rows, order);
     let behind = watchers
         .behind(rows)
         .into_iter()
         .map(|(client, range, revisions)| Behind {
-            client: shown(client),
+            client: client_label(client),
             key: range.from().clone(),
             range_end: range
                 .to()
@@ -141,8 +141,8 @@ pub fn told(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (usiz
     }
 }
 
-/// A client as people find it: by its address, and on this machine, where all have the same, by its port.
-pub fn shown(client: Option<SocketAddr>) -> String {
+/// Returns a client's display name: its IP address, with the port for loopback clients because they share an address.
+pub fn client_label(client: Option<SocketAddr>) -> String {
     match client {
         Some(address) if address.ip().to_canonical().is_loopback() => address.to_string(),
         Some(address) => address.ip().to_canonical().to_string(),
@@ -150,34 +150,34 @@ pub fn shown(client: Option<SocketAddr>) -> String {
     }
 }
 
-/// Those who look, and what each of them sees.
+/// The usage subscribers and the statistics of each.
 #[derive(Debug, Default)]
 pub struct Usage {
-    lookers: AtomicUsize,
-    seen: Mutex<BTreeMap<u64, (TopRequest, Lists)>>,
+    subscriber_count: AtomicUsize,
+    subscribers: Mutex<BTreeMap<u64, (TopRequest, Lists)>>,
 }
 
 impl Usage {
-    /// Whether requests are to be counted.
+    /// Returns whether there is a subscriber, and requests must therefore be counted.
     pub fn is_looked_at(&self) -> bool {
-        self.lookers.load(Ordering::Relaxed) > 0
+        self.subscriber_count.load(Ordering::Relaxed) > 0
     }
 
-    /// Adds a request to the lists of all who look.
+    /// Adds a request to the lists of every subscriber whose filter matches.
     pub fn count(&self, request: &Request<'_>) {
-        for (by, lists) in self.seen().values_mut() {
-            if is_wanted(by, request) {
+        for (filter, lists) in self.subscribers().values_mut() {
+            if matches_filter(filter, request) {
                 lists.add(request);
             }
         }
     }
 
-    fn seen(&self) -> MutexGuard<'_, BTreeMap<u64, (TopRequest, Lists)>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn subscribers(&self) -> MutexGuard<'_, BTreeMap<u64, (TopRequest, Lists)>> {
+        self.subscribers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Somebody who looks, until it is dropped.
+/// A subscription to usage statistics, cancelled on drop.
 #[derive(Debug)]
 pub struct Looker {
     usage: Arc<Usage>,
@@ -186,32 +186,32 @@ pub struct Looker {
 
 impl Looker {
     pub fn new(usage: Arc<Usage>, request: TopRequest) -> Self {
-        let mut seen = usage.seen();
-        let number = seen.last_key_value().map_or(0, |(last, _)| last + 1);
-        seen.insert(number, (request, Lists::default()));
-        usage.lookers.store(seen.len(), Ordering::Relaxed);
-        drop(seen);
+        let mut subscribers = usage.subscribers();
+        let number = subscribers.last_key_value().map_or(0, |(last, _)| last + 1);
+        subscribers.insert(number, (request, Lists::default()));
+        usage.subscriber_count.store(subscribers.len(), Ordering::Relaxed);
+        drop(subscribers);
         Self { usage, number }
     }
 
-    /// Nobody else who looks now has it.
+    /// Returns an ID that is unique among the current subscribers.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Everything since the last time.
+    /// Returns and resets the statistics collected since the previous call.
     pub fn take(&self) -> Lists {
-        let mut seen = self.usage.seen();
-        let lists = seen.get_mut(&self.number).map(|(_, lists)| mem::take(lists));
+        let mut subscribers = self.usage.subscribers();
+        let lists = subscribers.get_mut(&self.number).map(|(_, lists)| mem::take(lists));
         lists.unwrap_or_default()
     }
 }
 
 impl Drop for Looker {
     fn drop(&mut self) {
-        let mut seen = self.usage.seen();
-        seen.remove(&self.number);
-        self.usage.lookers.store(seen.len(), Ordering::Relaxed);
+        let mut subscribers = self.usage.subscribers();
+        subscribers.remove(&self.number);
+        self.usage.subscriber_count.store(subscribers.len(), Ordering::Relaxed);
     }
 }
 
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn who_floods_stays_in_a_list_that_is_full() {
+    fn full_list_keeps_heavy_hitters() {
         let mut list = List::default();
         let one = &request("", b"").asked;
         for number in 0..10 * USAGE_ROWS_MAX as u64 {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn each_who_looks_sees_what_they_asked_for_once() {
+    fn each_subscriber_sees_matching_requests_once() {
         let usage = Arc::new(Usage::default());
         assert!(!usage.is_looked_at());
         let all = Looker::new(Arc::clone(&usage), TopRequest::default());
@@ -269,11 +269,11 @@ mod tests {
         ] {
             usage.count(&request(client, key));
         }
-        let seen = all.take();
-        assert_eq!(seen.all.operations, 4);
-        assert_eq!(names(seen.clients), ["b", "a"]);
-        assert_eq!(names(seen.prefixes), ["/registry/pods/", "order/", "plain"]);
-        assert_eq!(names(seen.keys), ["/registry/pods/x/1", "order/1", "plain"]);
+        let lists = all.take();
+        assert_eq!(lists.all.operations, 4);
+        assert_eq!(names(lists.clients), ["b", "a"]);
+        assert_eq!(names(lists.prefixes), ["/registry/pods/", "order/", "plain"]);
+        assert_eq!(names(lists.keys), ["/registry/pods/x/1", "order/1", "plain"]);
         assert_eq!(all.take().all, Asked::default());
         assert_eq!(pods.take().all.operations, 2);
         drop((all, pods));

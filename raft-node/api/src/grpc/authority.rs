@@ -1,22 +1,22 @@
-//! Requests whose `:authority` is none. etcd's clients send such texts, gRPC-Go's server never looks at them, and the `h2`
-//! crate answers a protocol error that no layer above it can help:
+//! Repairs requests with an invalid `:authority` header. etcd clients send such values and gRPC-Go's server ignores
+//! them, but the `h2` crate rejects them with a protocol error that no higher layer can intercept:
 //!
 //! ```text
-//!   http://127.0.0.1:2379                               etcdctl 3.4 with one endpoint (Status, HashKV, Defragment, ...)
+//!   http://127.0.0.1:2379                               etcdctl 3.4, one endpoint (Status, HashKV, Defragment, ...)
 //!   #initially=[http://127.0.0.1:2379;http://...]       clientv3 3.5.0
 //!   127.0.0.1:2379,127.0.0.1:22379                      gRPC's C core (Python, C++, Ruby, PHP) with several addresses
-//!   run%2Fdipper.sock                                   the same over a socket in the file system
+//!   run%2Fdipper.sock                                   gRPC's C core over a Unix socket
 //! ```
-//! So whatever a client sends is looked at before HTTP/2 gets it, and such an authority becomes another one that nobody
-//! reads. A client names it once, and then the entry in its HPACK table; a proxy puts the requests of many clients on one
-//! connection. That is why each request is looked at, where it was read to:
+//! This filter inspects the client's bytes before `h2` sees them and replaces an invalid authority with a placeholder.
+//! A client sends its authority once and then refers to the HPACK table entry, but a proxy multiplexes many clients on
+//! one connection. Every request is therefore inspected, in place in the read buffer:
 //!
 //! ```text
-//!   read --> preface --> frame --> frame ...       stay where they are: one look at the fields of a request
-//!                          \--> header block       held until it is whole, if it is not
-//!                                    \--> repaired, as one frame
+//!   read --> preface --> frame --> frame ...       not copied; the header fields of a request are scanned once
+//!                          \--> header block       buffered until it is complete
+//!                                    \--> repaired and emitted as one frame
 //! ```
-//! Not here: any other leniency. Rejected: a patched copy of `h2`, and encoding all headers again.
+//! No other protocol violation is tolerated. Rejected alternatives: patching `h2`, and re-encoding all headers.
 
 use super::hpack::{Repair, Table};
 use crate::limits::HEADER_BLOCK_BYTES_MAX;
@@ -33,97 +33,97 @@ const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
-/// What one connection's client has sent, as far as it matters.
+/// Per-connection filter that detects the protocol and repairs invalid authorities.
 #[derive(Default)]
-pub struct Authorities {
-    /// Read, and not passed on yet.
-    held: Vec<u8>,
-    /// So many of those may be.
+pub struct AuthorityFilter {
+    /// Bytes read from the socket but not yet passed on.
+    buffered: Vec<u8>,
+    /// Number of leading bytes of `buffered` that are ready to be passed on.
     ready: usize,
     next: Next,
     protocol: Option<Protocol>,
     table: Table,
 }
 
-/// HTTP/2 is gRPC here. The pages for probes and scrapers are HTTP/1.1.
+/// The protocol of a connection. HTTP/2 is treated as gRPC; probes and scrapers use HTTP/1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Grpc,
     Http1,
 }
 
-/// What comes next from the client.
+/// The input that the parser expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Next {
-    /// What tells HTTP/2 from HTTP/1.1.
+    /// The connection preface, which distinguishes HTTP/2 from HTTP/1.1.
     #[default]
     Preface,
     Frame,
-    /// So many bytes of a frame that has no headers.
+    /// The remaining payload bytes of a frame that is not a HEADERS frame.
     Payload(usize),
-    /// Nothing that is looked at.
-    Anything,
+    /// The rest of the connection, which is passed on without inspection.
+    Passthrough,
 }
 
-/// What to do with the first bytes of those that are there.
+/// The action to take on the leading bytes of the input.
 enum Step {
     Pass(usize),
-    /// They are not whole.
+    /// The input is incomplete; wait for more.
     Wait,
-    /// So many of them are a request that HTTP/2 would refuse; this one it takes.
+    /// Replace this many bytes, a header block that `h2` would reject, with the repaired frame.
     Replace(usize, Vec<u8>),
 }
 
-impl Authorities {
-    /// What the client speaks, once it has said so.
+impl AuthorityFilter {
+    /// Returns the client's protocol, or `None` if too few bytes have arrived to detect it.
     pub fn protocol(&self) -> Option<Protocol> {
         self.protocol
     }
 
-    /// Looks at what was read into `buffer` behind its first `before` bytes, and holds back what HTTP/2 must not see yet, or
-    /// not like that. Nothing read is the connection's end.
-    pub fn take_in(&mut self, buffer: &mut ReadBuf<'_>, before: usize) {
+    /// Inspects the bytes of `buffer` after offset `before`. Incomplete frames and frames that need repair are moved to
+    /// the internal buffer, along with everything after them. An empty read means end of stream.
+    pub fn inspect(&mut self, buffer: &mut ReadBuf<'_>, before: usize) {
         let read = &buffer.filled()[before..];
         if read.is_empty() {
-            self.next = Next::Anything;
+            self.next = Next::Passthrough;
         }
         let mut passed = 0;
-        while self.held.is_empty() && passed < read.len() {
+        while self.buffered.is_empty() && passed < read.len() {
             let Step::Pass(bytes) = self.step(&read[passed..]) else {
                 break;
             };
             passed += bytes;
         }
-        self.held.extend_from_slice(&read[passed..]);
+        self.buffered.extend_from_slice(&read[passed..]);
         buffer.set_filled(before + passed);
-        let mut held = std::mem::take(&mut self.held);
-        while self.ready < held.len() {
-            match self.step(&held[self.ready..]) {
+        let mut buffered = std::mem::take(&mut self.buffered);
+        while self.ready < buffered.len() {
+            match self.step(&buffered[self.ready..]) {
                 Step::Pass(bytes) => self.ready += bytes,
                 Step::Wait => break,
-                // It is looked at again, and passes then.
-                Step::Replace(bytes, request) => drop(held.splice(self.ready..self.ready + bytes, request)),
+                // The next iteration inspects the repaired frame and passes it.
+                Step::Replace(bytes, request) => drop(buffered.splice(self.ready..self.ready + bytes, request)),
             }
         }
-        self.held = held;
+        self.buffered = buffered;
     }
 
-    /// Passes on what was held back and may go now; false if that is nothing.
-    pub fn pass(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
+    /// Moves buffered bytes that are ready into `buffer`. Returns `false` if none were moved.
+    pub fn release(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
         let passed = self.ready.min(buffer.remaining());
         if passed == 0 {
             return false;
         }
-        buffer.put_slice(&self.held[..passed]);
-        self.held.drain(..passed);
+        buffer.put_slice(&self.buffered[..passed]);
+        self.buffered.drain(..passed);
         self.ready -= passed;
-        if self.held.is_empty() {
-            self.held = Vec::new();
+        if self.buffered.is_empty() {
+            self.buffered = Vec::new();
         }
         true
     }
 
-    /// Decides about the first of `bytes`; what is passed on counts as seen.
+    /// Decides how to handle the start of `bytes`. The parser state advances past the bytes that it passes.
     fn step(&mut self, bytes: &[u8]) -> Step {
         match self.next {
             Next::Preface => self.preface(bytes),
@@ -136,7 +136,7 @@ impl Authorities {
                 self.next = Next::Frame;
                 Step::Pass(length)
             }
-            Next::Anything => Step::Pass(bytes.len()),
+            Next::Passthrough => Step::Pass(bytes.len()),
         }
     }
 
@@ -163,9 +163,13 @@ impl Authorities {
             return Step::Pass(FRAME_HEADER_BYTES);
         }
         let Some(block) = Block::of(bytes) else {
-            // HTTP/2 refuses what is longer.
-            let may_come = bytes.len() <= HEADER_BLOCK_BYTES_MAX;
-            return if may_come { Step::Wait } else { self.give_up(bytes) };
+            // `h2` rejects larger header blocks, so there is no point in buffering them.
+            let is_within_limit = bytes.len() <= HEADER_BLOCK_BYTES_MAX;
+            return if is_within_limit {
+                Step::Wait
+            } else {
+                self.give_up(bytes)
+            };
         };
         match self.table.read(&block.fields) {
             Some(Ok(table)) => {
@@ -177,14 +181,14 @@ impl Authorities {
         }
     }
 
-    /// Leaves the rest of the connection to HTTP/2, which refuses what cannot be read here.
+    /// Stops inspecting the connection. Input that cannot be parsed here is left for hyper to handle or reject.
     fn give_up(&mut self, bytes: &[u8]) -> Step {
-        self.next = Next::Anything;
+        self.next = Next::Passthrough;
         Step::Pass(bytes.len())
     }
 }
 
-/// What a frame begins with.
+/// An HTTP/2 frame header.
 struct Header<'a> {
     length: usize,
     kind: u8,
@@ -204,17 +208,17 @@ impl<'a> Header<'a> {
     }
 }
 
-/// The headers of a request, or its trailers, with all frames that they came in.
+/// A header block (request headers or trailers), which may span several frames.
 struct Block<'a> {
     stream: &'a [u8],
-    /// Whether it ends the stream, and itself.
+    /// The `END_STREAM` and `END_HEADERS` flags.
     flags: u8,
     bytes: usize,
     fields: Cow<'a, [u8]>,
 }
 
 impl<'a> Block<'a> {
-    /// The one that `frames` begin with, if it is whole.
+    /// Parses the header block at the start of `frames`. Returns `None` if it is incomplete.
     fn of(frames: &'a [u8]) -> Option<Self> {
         let first = Header::of(frames)?;
         let (mut flags, mut bytes) = (first.flags, FRAME_HEADER_BYTES + first.length);
@@ -222,7 +226,7 @@ impl<'a> Block<'a> {
         while flags & END_HEADERS == 0 {
             let next = Header::of(&frames[bytes..])?;
             if (next.kind, next.stream) != (CONTINUATION, first.stream) {
-                // The block stays without its end, and HTTP/2 refuses it.
+                // The block lacks `END_HEADERS`, so `h2` will reject it.
                 break;
             }
             let from = bytes + FRAME_HEADER_BYTES;
@@ -237,15 +241,15 @@ impl<'a> Block<'a> {
         })
     }
 
-    /// The same in one frame, without padding and priority, which nobody needs.
-    fn repaired(&self, Repair { place, by }: &Repair) -> Vec<u8> {
-        let fields = [&self.fields[..place.start], by, &self.fields[place.end..]].concat();
+    /// Returns the repaired block as a single frame. Padding and priority are unused, so they are dropped.
+    fn repaired(&self, Repair { range, replacement }: &Repair) -> Vec<u8> {
+        let fields = [&self.fields[..range.start], replacement, &self.fields[range.end..]].concat();
         let length = (fields.len() as u32).to_be_bytes();
         [&length[1..], &[HEADERS, self.flags], self.stream, &fields].concat()
     }
 }
 
-/// The part of a HEADERS frame's payload that is HPACK; nothing if HTTP/2 refuses the frame.
+/// Returns the HPACK part of a HEADERS payload, or an empty slice if the frame is malformed.
 fn fields<'a>(frame: &Header<'_>, payload: &'a [u8]) -> &'a [u8] {
     let (padding, from) = match payload {
         [padding, ..] if frame.flags & PADDED != 0 => (usize::from(*padding), 1),

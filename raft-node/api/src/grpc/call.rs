@@ -1,7 +1,6 @@
-//! What every RPC does before and behind its own work: metadata checks, the deadline, the counters, and the
-//! translation of an error to a status.
+//! Steps common to every RPC: metadata checks, the deadline, counters, and conversion of errors to gRPC statuses.
 //!
-//! A helper that each handler calls, not a tower layer: a layer costs an allocation a request.
+//! This is a helper that each handler calls rather than a tower layer, which would cost one allocation per request.
 
 use super::{
     caller::Caller,
@@ -9,7 +8,7 @@ use super::{
     member::Member,
     names,
     rpcs::{Rpc, Who},
-    usage::Note,
+    usage::UsageRecord,
 };
 use crate::limits::{ANSWER_BEFORE_DEADLINE, RIGHTS_KNOWN_WITHIN};
 use bytes::Bytes;
@@ -22,26 +21,27 @@ use tonic::{
     metadata::{MetadataMap, MetadataValue},
 };
 
-/// Where an error that another member could have avoided names the leader's client URL; our client follows it.
+/// Metadata key for the leader's client URL, attached to errors that the leader could have avoided. `dipper-client`
+/// follows this hint.
 const LEADER_KEY: &str = "dipper-leader";
 
-/// No request waits longer than this, whatever deadline it brings.
+/// Upper bound on a request's timeout, regardless of the client's deadline.
 const DEADLINE_MAX: Duration = Duration::from_hours(24);
 
-/// What every service holds.
+/// State available to every RPC handler.
 pub struct Context<M> {
-    /// The member that is served.
+    /// The local member.
     pub member: Arc<M>,
-    /// The counts of its RPCs.
+    /// The member's RPC counters.
     pub counters: Arc<RpcCounters>,
-    /// The user whom the certificate of this connection's client names.
-    pub certified: Option<Bytes>,
-    /// Where that client is, unless it came by a socket of this machine.
+    /// The user named by this connection's client certificate.
+    pub certificate_user: Option<Bytes>,
+    /// The client's address, or `None` for a Unix socket.
     pub client: Option<SocketAddr>,
-    /// The same in words, for what it writes.
+    /// The client's address as text, recorded with its writes.
     pub client_name: Bytes,
-    /// For a request that somebody looks at.
-    pub note: Option<Arc<Note>>,
+    /// Collects usage statistics for this request. Set only while there is a usage subscriber.
+    pub usage_record: Option<Arc<UsageRecord>>,
 }
 
 impl<M> Clone for Context<M> {
@@ -49,24 +49,24 @@ impl<M> Clone for Context<M> {
         Self {
             member: Arc::clone(&self.member),
             counters: Arc::clone(&self.counters),
-            certified: self.certified.clone(),
+            certificate_user: self.certificate_user.clone(),
             client: self.client,
             client_name: self.client_name.clone(),
-            note: self.note.clone(),
+            usage_record: self.usage_record.clone(),
         }
     }
 }
 
-/// One admitted call.
+/// A call that has passed the admission checks.
 pub struct Call<'a, M> {
     context: &'a Context<M>,
     started: Started,
-    /// Who made it.
+    /// The caller's identity, deadline and trace context.
     pub caller: Caller,
 }
 
 impl<M: Member> Context<M> {
-    /// Counts and admits a call.
+    /// Counts a new call and runs the admission checks.
     pub async fn begin(&self, rpc: Rpc, metadata: &MetadataMap) -> Result<Call<'_, M>, Status> {
         let (started, trace) = self.counters.start(rpc, metadata);
         let caller = Caller {
@@ -87,8 +87,8 @@ impl<M: Member> Context<M> {
         }
         match admitted {
             Ok(principal) => {
-                if let Some(note) = &self.note {
-                    note.is_by(&principal.name);
+                if let Some(usage_record) = &self.usage_record {
+                    usage_record.set_user(&principal.name);
                 }
                 call.caller.principal = principal;
                 Ok(call)
@@ -97,17 +97,17 @@ impl<M: Member> Context<M> {
         }
     }
 
-    /// When the answer to a client that waits for so long is of no use any more.
+    /// Returns the server-side deadline for a request with the given client timeout.
     pub fn deadline(&self, timeout: Option<Duration>) -> Instant {
-        let timeout = timeout.map_or(self.member.limits().request_timeout, in_time);
+        let timeout = timeout.map_or(self.member.limits().request_timeout, with_response_margin);
         Instant::now() + timeout.min(DEADLINE_MAX)
     }
 
-    /// The status that tells a client of `error`.
+    /// Converts `error` to a gRPC status, with a leader hint where one helps.
     pub fn status(&self, error: &Error) -> Status {
         let mut status = Status::new(Code::from_i32(error.code() as i32), error.text());
         if let Some(url) = self.hint(error) {
-            // A URL that cannot be a header value cannot be followed either.
+            // A URL that is not a valid header value would be useless to the client anyway.
             if let Ok(url) = MetadataValue::try_from(url) {
                 status.metadata_mut().insert(LEADER_KEY, url);
             }
@@ -115,16 +115,17 @@ impl<M: Member> Context<M> {
         status
     }
 
-    /// Who a client is. Nobody while authentication is off: then neither tokens nor certificates are looked at.
+    /// Authenticates the client. While authentication is disabled, returns the anonymous principal and ignores tokens
+    /// and certificates.
     pub fn principal(&self, token: Option<&[u8]>) -> Result<Principal, Error> {
         let view = self.member.view();
         let auth = view.auth();
         if !auth.is_enabled() {
             return Ok(Principal::default());
         }
-        match (token, &self.certified) {
+        match (token, &self.certificate_user) {
             (Some(token), _) => self.member.tokens().principal(auth, token),
-            // A certificate is shown anew with each connection, and good as of now.
+            // A certificate is presented on every new connection, so it gets the current auth revision.
             (None, Some(name)) => Ok(Principal {
                 name: name.clone(),
                 revision: auth.revision(),
@@ -133,7 +134,7 @@ impl<M: Member> Context<M> {
         }
     }
 
-    /// Who asks, if they may ask at all.
+    /// Runs the learner, API version, leader and permission checks, and returns the caller's principal.
     fn admit(&self, rpc: Rpc, metadata: &MetadataMap, caller: &Caller) -> Result<Principal, Error> {
         if self.member.is_learner() && !rpc.is_for_learners() {
             return Err(Error::NotSupportedForLearner);
@@ -156,7 +157,7 @@ impl<M: Member> Context<M> {
         Ok(principal)
     }
 
-    /// The leader's client URL, if the leader could have done better.
+    /// Returns the leader's client URL if retrying on the leader could avoid `error`.
     pub fn hint(&self, error: &Error) -> Option<String> {
         let leader_would_help = Code::from_i32(error.code() as i32) == Code::Unavailable || *error == Error::NotLeader;
         leader_would_help.then(|| self.leader_url()).flatten()
@@ -171,17 +172,17 @@ impl<M: Member> Context<M> {
 }
 
 impl<M: Member> Call<'_, M> {
-    /// From now on it reads a range.
+    /// Marks the start of a range read, for the range latency histogram.
     pub fn reads(&mut self) {
         self.started.reads();
     }
 
-    /// It is a transaction that writes nothing.
+    /// Marks the call as a read-only transaction.
     pub fn only_reads(&mut self) {
         self.started.only_reads();
     }
 
-    /// Counts the end of a unary call; a failure becomes its status.
+    /// Records the end of a unary call and converts an error to its status.
     pub fn end<R>(mut self, result: Result<R, Error>) -> Result<R, Status> {
         match result {
             Ok(reply) => {
@@ -192,28 +193,28 @@ impl<M: Member> Call<'_, M> {
         }
     }
 
-    /// Counts the end of a call that failed and makes its status.
+    /// Records the end of a failed call and returns its status.
     pub fn refuse(mut self, error: &Error) -> Status {
         let status = self.context.status(error);
         self.started.end(status.code());
         status
     }
 
-    /// The counter of a call that lives on as a stream.
+    /// Returns the call's tracker, so that a streaming RPC can record its end later.
     pub fn into_stream(self) -> Started {
         self.started
     }
 }
 
-/// The token that a client shows.
+/// Returns the auth token from the request metadata.
 pub fn token_of(metadata: &MetadataMap) -> Option<&[u8]> {
-    // The second is what etcd's gateway and HTTP clients send.
+    // etcd's gateway and HTTP clients use `authorization`.
     let token = metadata.get("token").or_else(|| metadata.get("authorization"))?;
     let token = token.as_encoded_bytes();
     Some(token.strip_prefix(b"Bearer ").unwrap_or(token))
 }
 
-/// Whether a refusal may come from older users, roles and members than the client has been told of.
+/// Returns whether the error could be caused by this member's auth or membership state being stale.
 pub fn may_be_old(refusal: &Error) -> bool {
     matches!(
         refusal,
@@ -225,30 +226,30 @@ pub fn may_be_old(refusal: &Error) -> bool {
     )
 }
 
-/// Waits until this member knows the users, roles and members of all that was acknowledged; whether it does.
+/// Waits briefly until this member has applied all acknowledged auth and membership changes. Returns whether it has.
 pub async fn catch_up<M: Member>(member: &M, caller: &Caller) -> bool {
     let soon = caller.deadline.min(Instant::now() + RIGHTS_KNOWN_WITHIN);
     member.read_index(soon).await.is_ok()
 }
 
-/// Whether the client wants an error rather than an answer from a member that has no leader.
+/// Returns whether the client asked to fail fast when the member has no leader.
 fn requires_leader(metadata: &MetadataMap) -> bool {
     let value = metadata.as_ref().get(&names::HAS_LEADER);
     value.is_some_and(|value| value.as_bytes() == b"true")
 }
 
-/// Refuses what is not text. Any version is only counted, as by etcd.
+/// Returns `false` if the version is not UTF-8. As in etcd, any other value is accepted and only counted.
 fn client_api_version_is_served(metadata: &MetadataMap) -> bool {
     let version = metadata.as_ref().get(&names::CLIENT_API_VERSION);
     version.is_none_or(|version| std::str::from_utf8(version.as_bytes()).is_ok())
 }
 
-/// How long a request may wait so that its client hears the named error before its own deadline passes.
-fn in_time(timeout: Duration) -> Duration {
+/// Shortens a client timeout, so that the client receives the server's error before its own deadline expires.
+fn with_response_margin(timeout: Duration) -> Duration {
     timeout.saturating_sub((timeout / 10).min(ANSWER_BEFORE_DEADLINE))
 }
 
-/// The `grpc-timeout` header: at most eight digits and a unit.
+/// Parses the `grpc-timeout` header: at most 8 digits followed by a unit.
 fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.as_ref().get(&names::TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_is_a_client_api_version() {
+    fn any_utf8_client_api_version_is_accepted() {
         for (bytes, served) in [
             (&b"3.5"[..], true),
             (&b"2.9"[..], true),
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_word_true_requires_a_leader() {
+    fn hasleader_must_be_exactly_true() {
         assert!(requires_leader(&metadata("hasleader", "true")));
         assert!(!requires_leader(&metadata("hasleader", "1")));
     }

@@ -1,7 +1,7 @@
-//! Checks that need no log: they refuse a request before it is proposed. The state machine makes those that
-//! depend on the state again when it applies, because the state may have moved.
+//! Validates requests before they are proposed. The state machine repeats the state-dependent checks at apply time,
+//! because the state may have changed by then.
 //!
-//! The order is etcd's, where it can be seen: quota before validity, validity before size.
+//! Where clients can observe it, the order matches etcd's: quota, then validity, then size.
 
 use super::member::{Limits, Member};
 use prost::Message;
@@ -11,7 +11,7 @@ use proto::{
     node::{Command, command::Op},
 };
 
-/// Refuses a command that would grow the state above the quota, or on a full disk.
+/// Rejects a command that grows the state if it would exceed the quota or the disk is full.
 pub fn quota<M: Member>(member: &M, command: &Command) -> Result<(), Error> {
     let cost = kv::quota_cost(command);
     if cost == 0 {
@@ -28,7 +28,7 @@ pub fn quota<M: Member>(member: &M, command: &Command) -> Result<(), Error> {
     Ok(())
 }
 
-/// Refuses a malformed command; only operations that a client can get wrong are looked at.
+/// Rejects a malformed put, delete or transaction. Other operations need no validation here.
 pub fn validity(limits: &Limits, command: &Command) -> Result<(), Error> {
     match &command.op {
         Some(Op::Put(request)) => kv::check_put(request),
@@ -38,9 +38,10 @@ pub fn validity(limits: &Limits, command: &Command) -> Result<(), Error> {
     }
 }
 
-/// Refuses a command that is too large to replicate.
+/// Rejects a command that is too large to replicate.
 pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
-    // What another cluster took under the same limit is a little longer when it is followed. gRPC's own limit bounds it.
+    // `Follow` is exempt because it adds overhead to requests that the source cluster accepted under the same limit.
+    // The gRPC message size limit still bounds it.
     if command.encoded_len() > limits.max_request_bytes && !matches!(command.op, Some(Op::Follow(_))) {
         Err(Error::RequestTooLarge)
     } else {
@@ -48,14 +49,14 @@ pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
     }
 }
 
-/// How a transaction that writes nothing is read.
+/// Whether a transaction can be served as a read, and with which consistency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TxnRead {
-    /// It writes, or might: it goes through the log.
+    /// It may write, so it goes through the Raft log.
     No,
-    /// It must see every acknowledged write.
+    /// It is read-only and must observe every acknowledged write.
     Linearizable,
-    /// This member's state will do.
+    /// It is read-only and may be served from local state.
     Serializable,
 }
 

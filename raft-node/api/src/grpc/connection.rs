@@ -1,13 +1,13 @@
-//! A client's TCP connection, counted: how many are open (they take file descriptors that the state needs, too), and how
-//! many bytes went each way on those that speak gRPC. Below HTTP/2, so it sees what the wire sees.
+//! A client connection with accounting. It counts open connections, which compete with the store for file descriptors,
+//! and the bytes sent and received on gRPC connections. It sits below HTTP/2, so the counts include framing.
 //!
-//! A client that does not say which protocol it speaks is cut off after [`FIRST_BYTES_MAX`].
+//! A connection whose protocol is still unknown after [`FIRST_BYTES_MAX`] is closed.
 //!
-//! It is closed as a connection should be: first our half, and the rest when the client has closed theirs, too. A socket
-//! that is closed while bytes still come (a window update is enough) answers them with a reset, and a client that
-//! meets the reset before it has read the last replies takes its requests for lost.
+//! Shutdown uses a lingering close: the write half is closed first, and the socket once the client has closed its half.
+//! A closed socket responds to any incoming bytes (even a window update) with a TCP reset, and a client that gets the
+//! reset before reading the last responses would treat those requests as lost.
 
-use super::authority::{Authorities, Protocol};
+use super::authority::{AuthorityFilter, Protocol};
 use crate::limits::{FIRST_BYTES_MAX, LINGER_MAX, TCP_KEEPALIVE_IDLE, TCP_KEEPALIVE_INTERVAL, TCP_KEEPALIVE_PROBES};
 use hyper_util::server::graceful::Watcher;
 use proto::{socket::Socket, stream::Moving};
@@ -32,8 +32,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-/// Lets the kernel find out that a client is gone without a word, and how soon: a place among the connections is its own
-/// until then.
+/// Enables TCP keepalive, so that a client that disappears without closing does not hold its connection permit forever.
 fn keep_alive(stream: &impl AsFd) -> io::Result<()> {
     if sockopt::socket_domain(stream)? == AddressFamily::UNIX {
         return Ok(());
@@ -45,7 +44,7 @@ fn keep_alive(stream: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// What all client connections of a member did.
+/// Counters for all client connections of a member.
 #[derive(Default)]
 pub struct Traffic {
     connections: AtomicUsize,
@@ -55,22 +54,22 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Connections that are open.
+    /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Bytes that clients sent.
+    /// Returns the bytes received from gRPC clients.
     pub fn received_bytes(&self) -> u64 {
         self.received_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes that clients were sent.
+    /// Returns the bytes sent to gRPC clients.
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Ordering::Relaxed)
     }
 
-    /// Connections that were closed at once, because there were too many.
+    /// Returns the number of connections closed immediately because there were too many.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
@@ -79,48 +78,53 @@ impl Traffic {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A place among at most `max` open connections.
-    pub(super) fn place(self: &Arc<Self>, max: usize) -> Option<Place> {
+    /// Acquires a connection permit, or returns `None` if `max` connections are already open.
+    pub(super) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<ConnectionPermit> {
         let take = |open: usize| (open < max).then_some(open + 1);
         self.connections
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
             .ok()?;
-        Some(Place(Arc::clone(self)))
+        Some(ConnectionPermit(Arc::clone(self)))
     }
 }
 
-/// A place among the open connections; dropping it frees it.
-pub(super) struct Place(Arc<Traffic>);
+/// A permit for one open connection, released on drop.
+pub(super) struct ConnectionPermit(Arc<Traffic>);
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A connection with its place.
+/// An open client connection and its permit.
 pub(super) struct Connection {
     stream: Socket,
     client: Option<SocketAddr>,
-    place: Place,
-    authorities: Authorities,
-    /// When a client that has not said anything is cut off.
-    silent_until: Option<Pin<Box<Sleep>>>,
-    /// Bytes that came before it was known whether they are gRPC's.
+    permit: ConnectionPermit,
+    filter: AuthorityFilter,
+    /// Fires if the client does not identify its protocol in time.
+    first_bytes_timer: Option<Pin<Box<Sleep>>>,
+    /// Bytes received before the protocol was known.
     uncounted: usize,
-    /// Since our half is closed: when the client's must be.
+    /// Set once the write half is closed; limits the wait for the client to close its half.
     lingering: Option<Pin<Box<Sleep>>>,
-    /// A server that stops waits until this is gone, whatever the connection speaks by then.
+    /// Graceful shutdown waits until this is dropped, even after an upgrade to WebSocket.
     _open: Watcher,
 }
 
 impl Connection {
-    /// Takes over an accepted connection on the calling runtime.
-    pub(super) fn new(stream: Moving, place: Place, open: Watcher) -> io::Result<Self> {
-        Self::silent_for(stream, place, open, FIRST_BYTES_MAX)
+    /// Registers an accepted connection with the calling runtime.
+    pub(super) fn new(stream: Moving, permit: ConnectionPermit, open: Watcher) -> io::Result<Self> {
+        Self::with_first_bytes_timeout(stream, permit, open, FIRST_BYTES_MAX)
     }
 
-    fn silent_for(stream: Moving, place: Place, open: Watcher, silence_max: Duration) -> io::Result<Self> {
+    fn with_first_bytes_timeout(
+        stream: Moving,
+        permit: ConnectionPermit,
+        open: Watcher,
+        timeout: Duration,
+    ) -> io::Result<Self> {
         let stream = stream.enter()?;
         keep_alive(&stream)?;
         let client = getpeername(&stream).ok().flatten();
@@ -128,46 +132,46 @@ impl Connection {
         Ok(Self {
             client,
             stream: Socket::new(stream),
-            place,
-            authorities: Authorities::default(),
-            silent_until: Some(Box::pin(sleep(silence_max))),
+            permit,
+            filter: AuthorityFilter::default(),
+            first_bytes_timer: Some(Box::pin(sleep(timeout))),
             uncounted: 0,
             lingering: None,
             _open: open,
         })
     }
 
-    /// Where it comes from, unless that is a socket of this machine.
+    /// Returns the client's address, or `None` for a Unix socket.
     pub(super) fn client(&self) -> Option<SocketAddr> {
         self.client
     }
 
-    /// For whoever drives what is served on it.
+    /// Returns a handle to the socket for the task that drives the connection.
     pub(super) fn socket(&self) -> Socket {
         self.stream.clone()
     }
 
     fn count_sent(&self, sent: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let (Poll::Ready(Ok(bytes)), Some(Protocol::Grpc)) = (&sent, self.authorities.protocol()) {
-            self.place.0.sent_bytes.fetch_add(*bytes as u64, Ordering::Relaxed);
+        if let (Poll::Ready(Ok(bytes)), Some(Protocol::Grpc)) = (&sent, self.filter.protocol()) {
+            self.permit.0.sent_bytes.fetch_add(*bytes as u64, Ordering::Relaxed);
         }
         sent
     }
 
     fn count_received(&mut self, bytes: usize) {
         self.uncounted += bytes;
-        let protocol = self.authorities.protocol();
+        let protocol = self.filter.protocol();
         if protocol.is_some() {
-            self.silent_until = None;
+            self.first_bytes_timer = None;
         }
         if protocol == Some(Protocol::Grpc) {
             let bytes = std::mem::take(&mut self.uncounted) as u64;
-            self.place.0.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.permit.0.received_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.silent_until {
+    fn poll_first_bytes_timer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.first_bytes_timer {
             Some(until) => until.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into())),
             None => Poll::Pending,
         }
@@ -177,17 +181,17 @@ impl Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        while buf.remaining() > 0 && !self.authorities.pass(buf) {
+        while buf.remaining() > 0 && !self.filter.release(buf) {
             match Pin::new(&mut self.stream).poll_read(cx, buf) {
                 Poll::Ready(read) => read?,
-                Poll::Pending => return self.poll_silence(cx),
+                Poll::Pending => return self.poll_first_bytes_timer(cx),
             }
             let read = buf.filled().len() - before;
-            self.authorities.take_in(buf, before);
+            self.filter.inspect(buf, before);
             self.count_received(read);
             if read == 0 {
-                // What was held back comes before the end.
-                self.authorities.pass(buf);
+                // Deliver buffered bytes before reporting end of stream.
+                self.filter.release(buf);
                 break;
             }
             if buf.filled().len() > before {
@@ -232,7 +236,7 @@ impl AsyncWrite for Connection {
             let mut unwanted = ReadBuf::new(&mut scratch);
             match Pin::new(&mut this.stream).poll_read(cx, &mut unwanted) {
                 Poll::Ready(Ok(())) if !unwanted.filled().is_empty() => {}
-                // They have closed it, or it is broken, which is the same now.
+                // The client closed its half or the connection failed; either way the shutdown is complete.
                 Poll::Ready(_) => return Poll::Ready(Ok(())),
                 Poll::Pending => return until.as_mut().poll(cx).map(Ok),
             }
@@ -247,22 +251,23 @@ mod tests {
     use std::{net::TcpListener, time::Instant};
     use tokio::{io::AsyncReadExt as _, runtime::Builder};
 
-    fn pair(silence_max: Duration) -> (std::net::TcpStream, Connection, Arc<Traffic>) {
+    fn pair(timeout: Duration) -> (std::net::TcpStream, Connection, Arc<Traffic>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (stream, _) = listener.accept().unwrap();
         stream.set_nonblocking(true).unwrap();
         let traffic = Arc::new(Traffic::default());
-        let place = traffic.place(1).unwrap();
+        let permit = traffic.try_acquire(1).unwrap();
         (
             client,
-            Connection::silent_for(stream.into(), place, GracefulShutdown::new().watcher(), silence_max).unwrap(),
+            Connection::with_first_bytes_timeout(stream.into(), permit, GracefulShutdown::new().watcher(), timeout)
+                .unwrap(),
             traffic,
         )
     }
 
     #[test]
-    fn a_connection_without_a_word_ends_and_one_that_spoke_stays() {
+    fn only_connections_without_first_bytes_time_out() {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let silence = Duration::from_millis(50);
@@ -279,18 +284,18 @@ mod tests {
             assert_eq!(connection.read_u8().await.unwrap(), b'P');
             let mut rest = [0; 24];
             let more = tokio::time::timeout(4 * silence, connection.read_exact(&mut rest)).await;
-            assert!(more.is_err(), "an idle client of gRPC is welcome");
+            assert!(more.is_err(), "an idle gRPC connection must stay open");
             assert_eq!(traffic.received_bytes(), 24);
 
             let (mut client, mut connection, traffic) = pair(silence);
             io::Write::write_all(&mut client, b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
             assert_eq!(connection.read_u8().await.unwrap(), b'G');
-            assert_eq!(traffic.received_bytes(), 0, "a scrape is no client's traffic");
+            assert_eq!(traffic.received_bytes(), 0, "a scrape must not count as gRPC traffic");
         });
     }
 
     #[test]
-    fn the_kernel_looks_after_idle_clients() {
+    fn tcp_keepalive_is_enabled() {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();

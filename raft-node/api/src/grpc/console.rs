@@ -1,13 +1,13 @@
-//! The console: a page that shows people what their cluster does, and everything that it loads.
+//! Serves the web console: its static files and its RPC endpoint.
 //!
 //! ```text
 //!   GET  /console/                      the page, its styles and scripts
-//!   POST /console/rpc/SERVICE/METHOD    any RPC, as the JSON gateway has it, with the rights of the token that is shown
+//!   POST /console/rpc/SERVICE/METHOD    any RPC in the JSON gateway's format, authorized by the request's token
 //! ```
-//! Browsers send certificates by themselves, and what is open to a network they reach, too: a site that they have opened could
-//! ask for changes in their name. So an RPC wants a header that scripts of other sites may not send, whatever `--cors` allows
-//! them elsewhere, and the page stands in no frame. A site whose name points to this member would be no other site for a
-//! browser: without TLS, names have to be known.
+//! Browsers send client certificates automatically and can reach anything on their network, so a malicious site could
+//! make changes on a visitor's behalf (CSRF). To prevent that, RPCs require a custom header that cross-origin scripts
+//! cannot send, regardless of `--cors`, and the page cannot be framed. A site that points its own DNS name at this
+//! member would count as same-origin (DNS rebinding), so without TLS the host name must be a known one.
 
 use hyper::body::Incoming;
 use tonic::{
@@ -26,13 +26,13 @@ use super::{
 
 const PATH: &str = "/console";
 const RPC: &str = "rpc";
-/// What scripts of other sites may not send.
+/// Header required on console RPCs. Cross-origin scripts cannot send it.
 const FROM_CONSOLE: &str = "x-dipper-console";
 
 const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Its files, by their names below the path.
+/// Static files: name relative to `PATH`, content type, and content.
 const FILES: [(&str, &str, &str); 10] = [
     ("", HTML, include_str!("../../console/index.html")),
     (
@@ -58,31 +58,31 @@ const HEADERS: [(HeaderName, &str); 5] = [
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
-    // The next release has other scripts.
+    // The scripts change between releases.
     (header::CACHE_CONTROL, "no-store"),
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
-/// Whether a path is the console's.
-pub(super) fn has(path: &str) -> bool {
-    below(path).is_some()
+/// Returns whether `path` belongs to the console.
+pub(super) fn matches(path: &str) -> bool {
+    relative_path(path).is_some()
 }
 
-fn below(path: &str) -> Option<&str> {
+fn relative_path(path: &str) -> Option<&str> {
     path.strip_prefix(PATH)
         .filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Answers a request whose path is the console's. No message may be longer than `bytes_max`.
+/// Handles a console request. `bytes_max` limits the size of an RPC message.
 pub(super) async fn reply<M: Member>(
     context: Context<M>,
     request: http::Request<Incoming>,
     (web, is_plain): (&Web, bool),
     bytes_max: usize,
 ) -> HttpResponse {
-    let mut reply = match stranger(&context, &request, web).filter(|_| is_plain) {
+    let mut reply = match reject_unknown_host(&context, &request, web).filter(|_| is_plain) {
         Some(refusal) => refusal,
-        None => served(context, request, bytes_max).await,
+        None => route(context, request, bytes_max).await,
     };
     for (name, value) in HEADERS {
         reply.headers_mut().insert(name, HeaderValue::from_static(value));
@@ -90,22 +90,22 @@ pub(super) async fn reply<M: Member>(
     reply
 }
 
-fn stranger<M: Member, B>(context: &Context<M>, request: &http::Request<B>, web: &Web) -> Option<HttpResponse> {
+fn reject_unknown_host<M: Member, B>(
+    context: &Context<M>,
+    request: &http::Request<B>,
+    web: &Web,
+) -> Option<HttpResponse> {
     let view = context.member.view();
     let members = &view.membership().members;
     let urls = members.iter().flat_map(|member| &member.client_urls);
-    web.refuse_unknown(request, urls.map(String::as_str))
+    web.reject_unknown_host(request, urls.map(String::as_str))
 }
 
-async fn served<M: Member>(
-    mut context: Context<M>,
-    request: http::Request<Incoming>,
-    bytes_max: usize,
-) -> HttpResponse {
+async fn route<M: Member>(mut context: Context<M>, request: http::Request<Incoming>, bytes_max: usize) -> HttpResponse {
     let path = request.uri().path().to_owned();
-    let Some(name) = below(&path).and_then(|rest| rest.strip_prefix('/')) else {
+    let Some(name) = relative_path(&path).and_then(|rest| rest.strip_prefix('/')) else {
         let mut moved = page(StatusCode::TEMPORARY_REDIRECT, PLAIN, "");
-        // Relative, for those whose proxy has it elsewhere.
+        // The redirect is relative, so it also works behind a proxy that adds a path prefix.
         let to = HeaderValue::from_static("console/");
         moved.headers_mut().insert(header::LOCATION, to);
         return moved;
@@ -113,12 +113,12 @@ async fn served<M: Member>(
     if let Some(rpc) = name.strip_prefix(RPC).and_then(Rpc::of) {
         if request.method() != Method::POST || !request.headers().contains_key(FROM_CONSOLE) {
             let why =
-                format!("only scripts of the console, which send POST and the header {FROM_CONSOLE}, may ask here");
-            return gateway::refusal(&Status::permission_denied(why));
+                format!("only scripts of the console may call this endpoint: use POST with the {FROM_CONSOLE} header");
+            return gateway::error_response(&Status::permission_denied(why));
         }
-        // As with the gateway: the certificate may be a proxy's.
-        context.certified = None;
-        return gateway::answer_post(context, rpc, request, bytes_max).await;
+        // As in the gateway, ignore the client certificate because it may belong to a proxy.
+        context.certificate_user = None;
+        return gateway::handle_post(context, rpc, request, bytes_max).await;
     }
     match FILES.iter().find(|(file, ..)| *file == name) {
         Some((_, kind, content)) if request.method() == Method::GET => page(StatusCode::OK, kind, *content),

@@ -1,8 +1,7 @@
-//! What is noted of calls: how often each RPC was started, with which code it ended and how long it took, for
-//! `grpc_server_*` and `etcd_server_*`, and its span if it is traced. Plain atomics; the names and the rendering are the
-//! metrics page's.
+//! Per-RPC statistics for the `grpc_server_*` and `etcd_server_*` metrics: calls started, status codes and latencies.
+//! Also manages the span of a traced call. The counters are plain atomics; the `metrics` module names and renders them.
 //!
-//! Streams end when their response stream does. A call that the client abandons ends as Canceled.
+//! A streaming call ends when its response stream ends. A call that the client abandons is counted as `Canceled`.
 
 use super::{names, rpcs::Rpc};
 use crate::{
@@ -24,32 +23,32 @@ use tonic::{Code, Status, metadata::MetadataMap};
 /// gRPC's status codes are 0..=16.
 const CODES: usize = 17;
 
-/// Clients say which version of the API they speak: 3.0 to 3.30, and one place for those that say nothing of the kind.
+/// Number of client API version buckets: 3.0 to 3.30, plus one for missing or unrecognized versions.
 const VERSIONS: usize = 32;
 
-/// The counts of all RPCs.
+/// Counters for all RPCs.
 pub struct RpcCounters {
     counts: Vec<Count>,
-    /// Reads of a range that failed, and that did not, without the wait for a state that is new enough.
+    /// Latency of failed and successful range reads, excluding the wait for the read index.
     ranges: [SharedHistogram<100, 20>; 2],
-    /// Transactions that only read: that failed, and that did not. etcd counts them apart from those that may write.
+    /// Latency of failed and successful read-only transactions, which etcd reports separately from other transactions.
     read_only_txns: [SharedHistogram<1000, 14>; 2],
-    /// Other ranges that were read.
+    /// Number of range reads made by RPCs other than Range.
     other_ranges: AtomicU64,
     events: AtomicU64,
-    /// Unary calls, and streams.
+    /// Calls per client API version, for unary and for streaming RPCs.
     versions: [[AtomicU64; VERSIONS]; 2],
     observers: CallObservers,
     usage: Arc<Usage>,
 }
 
-/// What is noted beside the counts.
+/// Optional instrumentation in addition to the counters.
 #[derive(Default)]
 pub struct CallObservers {
-    /// Whether Go's histograms are kept, too: what `--metrics` says.
+    /// Whether to record `grpc_server_handling_seconds` (`--metrics=extensive`).
     pub is_extensive: bool,
     pub tracer: Tracer,
-    /// From how long on a read is worth a line in the log; writes have theirs from the apply thread.
+    /// Threshold and logger for slow-read warnings. Slow writes are logged by the apply thread.
     pub slow: Option<(Duration, Logger)>,
 }
 
@@ -57,10 +56,10 @@ pub struct CallObservers {
 struct Count {
     started: AtomicU64,
     handled: [AtomicU64; CODES],
-    /// Messages of streams.
+    /// Messages received on streams.
     received: AtomicU64,
     sent: AtomicU64,
-    /// Of calls that failed, and of those that did not.
+    /// Latency of failed and successful calls.
     took: [SharedHistogram<1000, 14>; 2],
     handling: [AtomicU64; Handling::BOUNDS_MS.len()],
 }
@@ -72,7 +71,7 @@ impl Default for RpcCounters {
 }
 
 impl RpcCounters {
-    /// Nothing is counted yet.
+    /// Creates counters that start at zero.
     pub fn new(observers: CallObservers) -> Self {
         Self {
             counts: Rpc::ALL.iter().map(|_| Count::default()).collect(),
@@ -86,12 +85,12 @@ impl RpcCounters {
         }
     }
 
-    /// What those see who look at requests.
+    /// Returns the usage statistics behind the Usage service.
     pub fn usage(&self) -> &Arc<Usage> {
         &self.usage
     }
 
-    /// Counts a call that begins; it ends when the returned value is told so, or dropped.
+    /// Counts a new call. The call ends when [`Started::end`] is called or the value is dropped.
     pub fn start(self: &Arc<Self>, rpc: Rpc, metadata: &MetadataMap) -> (Started, Trace) {
         self.of(rpc).started.fetch_add(1, Ordering::Relaxed);
         let version = metadata
@@ -117,36 +116,36 @@ impl RpcCounters {
         &self.counts[rpc as usize]
     }
 
-    /// How often `rpc` was started.
+    /// Returns how many calls of `rpc` have started.
     pub fn started(&self, rpc: Rpc) -> u64 {
         self.of(rpc).started.load(Ordering::Relaxed)
     }
 
-    /// How often `rpc` ended with `code`.
+    /// Returns how many calls of `rpc` have ended with `code`.
     pub fn handled(&self, rpc: Rpc, code: Code) -> u64 {
         self.of(rpc).handled[code as usize].load(Ordering::Relaxed)
     }
 
-    /// Counts ranges that were read by something else than a Range.
+    /// Counts range reads made by an RPC other than Range.
     pub fn read_ranges(&self, ranges: usize) {
         self.other_ranges.fetch_add(ranges as u64, Ordering::Relaxed);
     }
 
-    /// What sends the spans.
+    /// Returns the tracer that exports spans.
     pub fn tracer(&self) -> &Tracer {
         &self.observers.tracer
     }
 }
 
-/// The minor version of `3.x`.
+/// Parses the minor version from `3.x`.
 fn minor(version: &str) -> Option<usize> {
     let minor = version.strip_prefix("3.")?.split('.').next()?.parse().ok()?;
     (minor < VERSIONS - 1).then_some(minor)
 }
 
 impl RpcCounters {
-    /// The counts of every RPC and every code, for the metrics page: as with go-grpc-middleware they are there before
-    /// the first call.
+    /// Returns the counters of every RPC and status code for the metrics page. As in go-grpc-middleware, each series
+    /// exists before the first call.
     pub fn facts(&self) -> Vec<RpcFacts> {
         Rpc::ALL.iter().map(|&rpc| self.facts_of(rpc)).collect()
     }
@@ -158,7 +157,7 @@ impl RpcCounters {
             Rpc::Txn => [&took[..], &self.read_only_txns()].concat(),
             _ => took.to_vec(),
         };
-        // A unary call has one message each way, but for those that fail.
+        // A unary call receives one message, and sends one unless it fails.
         let (received, sent) = match rpc.kind() {
             "unary" => (started, self.handled(rpc, Code::Ok)),
             "server_stream" => (started, count.sent.load(Ordering::Relaxed)),
@@ -192,7 +191,7 @@ impl RpcCounters {
         self.read_only_txns.each_ref().map(SharedHistogram::load)
     }
 
-    /// What is counted for all of them together.
+    /// Returns the counters that are aggregated over all RPCs.
     pub fn requests(&self) -> RequestFacts {
         let mut versions = Vec::new();
         for (kind, counts) in ["unary", "stream"].into_iter().zip(&self.versions) {
@@ -216,7 +215,7 @@ impl RpcCounters {
     }
 }
 
-/// gRPC's codes by number, as Go names them: dashboards and alerts match on these.
+/// Go's names of the gRPC status codes, indexed by code. Dashboards and alerts match on these names.
 const CODE_NAMES: [&str; CODES] = [
     "OK",
     "Canceled",
@@ -237,12 +236,12 @@ const CODE_NAMES: [&str; CODES] = [
     "Unauthenticated",
 ];
 
-/// A call between its start and its end.
+/// Tracks a call in progress and records its outcome.
 pub struct Started {
     counters: Arc<RpcCounters>,
     rpc: Rpc,
     began: Instant,
-    /// Since it has a state to read.
+    /// When the range read began, after any wait for the read index.
     reading_since: Option<Instant>,
     is_read_only_txn: bool,
     span: CallSpan,
@@ -250,13 +249,13 @@ pub struct Started {
 }
 
 impl Started {
-    /// Counts the end; only the first one counts.
+    /// Records the end of the call. Later calls have no effect.
     pub fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
         let (counters, count, now) = (&self.counters, self.counters.of(self.rpc), Instant::now());
-        let is_well = usize::from(code == Code::Ok);
+        let is_ok = usize::from(code == Code::Ok);
         let took = now - self.began;
         count.handled[code as usize].fetch_add(1, Ordering::Relaxed);
         let durations = if self.is_read_only_txn {
@@ -264,9 +263,9 @@ impl Started {
         } else {
             &count.took
         };
-        durations[is_well].observe(took);
+        durations[is_ok].observe(took);
         if let Some(since) = self.reading_since {
-            counters.ranges[is_well].observe(now - since);
+            counters.ranges[is_ok].observe(now - since);
             self.warn_if_slow(took, now - since);
         }
         if counters.observers.is_extensive
@@ -277,7 +276,7 @@ impl Started {
             count.handling[bucket].fetch_add(1, Ordering::Relaxed);
         }
         self.span
-            .end(code as i32, (is_well == 0).then_some(CODE_NAMES[code as usize]));
+            .end(code as i32, (is_ok == 0).then_some(CODE_NAMES[code as usize]));
     }
 
     fn warn_if_slow(&self, took: Duration, read: Duration) {
@@ -287,30 +286,30 @@ impl Started {
         }
     }
 
-    /// Counts the end of a stream whose next message is an error.
+    /// Records the end of a stream if `result`, its next message, is an error.
     pub fn end_on_error<T>(&mut self, result: &Result<T, Status>) {
         if let Err(status) = result {
             self.end(status.code());
         }
     }
 
-    /// From now on it reads a range.
+    /// Marks the start of a range read, for the range latency histogram.
     pub fn reads(&mut self) {
         self.reading_since = Some(Instant::now());
     }
 
-    /// It is a transaction that writes nothing, whatever becomes of it.
+    /// Marks the call as a read-only transaction, whether or not it succeeds.
     pub fn only_reads(&mut self) {
         self.is_read_only_txn = true;
     }
 
-    /// Counts messages that a stream has got.
+    /// Counts messages received on a stream.
     pub fn received(&self, messages: usize) {
         let received = &self.counters.of(self.rpc).received;
         received.fetch_add(messages as u64, Ordering::Relaxed);
     }
 
-    /// Counts messages that a stream sends, and events in them.
+    /// Counts messages sent on a stream, and the watch events in them.
     pub fn sent(&self, messages: usize, events: usize) {
         let sent = &self.counters.of(self.rpc).sent;
         sent.fetch_add(messages as u64, Ordering::Relaxed);
@@ -329,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_ends_once() {
+    fn each_call_is_counted_once() {
         let counters = Arc::new(RpcCounters::new(CallObservers {
             is_extensive: true,
             ..CallObservers::default()
@@ -357,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_counted_by_their_clients_version() {
+    fn calls_are_counted_by_client_api_version() {
         let counters = Arc::new(RpcCounters::default());
         for version in ["3.5", "3.5", "3.99", "nonsense"] {
             let mut metadata = MetadataMap::new();

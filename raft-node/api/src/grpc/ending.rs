@@ -1,5 +1,5 @@
-//! Why an open stream must end although its client has not ended it: the member stops, or the client required a
-//! leader and there has been none for too long. Clients resume from either elsewhere.
+//! Detects when the server must close a stream: the member is shutting down, or the client requires a leader and there
+//! has been none for too long. In both cases clients resume on another member.
 
 use super::member::Member;
 use proto::Error;
@@ -9,17 +9,17 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// What a stream listens to besides its client.
+/// The server-side conditions that close a stream.
 pub struct Ending {
     stopping: watch::Receiver<bool>,
-    /// Only for clients that require a leader.
+    /// The current leader's ID. Set only if the client requires a leader.
     leader: Option<watch::Receiver<u64>>,
     leaderless_since: Option<Instant>,
     require_leader_after: Duration,
 }
 
 impl Ending {
-    /// For a stream that opens now.
+    /// Creates the conditions for a newly opened stream.
     pub fn new<M: Member>(member: &M, requires_leader: bool) -> Self {
         Self {
             stopping: member.stopping(),
@@ -29,11 +29,11 @@ impl Ending {
         }
     }
 
-    /// Completes when the stream must end. May be dropped and called again at any time.
+    /// Waits until the stream must close and returns the reason. This method is cancel safe.
     pub async fn ended(&mut self) -> Error {
         let leader = leaderless(&mut self.leader, &mut self.leaderless_since, self.require_leader_after);
         tokio::select! {
-            // A member that is gone has stopped, too.
+            // A dropped sender also means that the member has stopped.
             _ = self.stopping.wait_for(|&stopping| stopping) => Error::Stopped,
             () = leader => Error::NoLeader,
         }
@@ -49,14 +49,14 @@ async fn leaderless(leader: &mut Option<watch::Receiver<u64>>, since: &mut Optio
             *since = None;
             None
         };
-        let cut = async {
+        let expired = async {
             match end {
                 Some(end) => sleep_until(end).await,
                 None => pending().await,
             }
         };
         tokio::select! {
-            () = cut => return,
+            () = expired => return,
             changed = leader.changed() => if changed.is_err() { pending::<()>().await },
         }
     }

@@ -1,5 +1,5 @@
-//! The places where tonic's own words would reach a client instead of gRPC-Go's, which etcd's clients and tests match: a
-//! message above the size limit, and a path that nobody serves.
+//! Replaces tonic's error messages with gRPC-Go's where etcd's clients and tests match on the text: oversized messages
+//! and unknown paths.
 
 use super::rpcs::Rpc;
 use axum::response::{IntoResponse, Response};
@@ -7,12 +7,12 @@ use proto::Error;
 use std::fmt::Display;
 use tonic::{Status, codegen::http};
 
-/// The status of a broken request, in etcd's words.
+/// Rewrites the status of a request that could not be decoded to match etcd's.
 pub fn exact_status(status: Status) -> Status {
     too_large(&status).unwrap_or(status)
 }
 
-/// `Error, decoded message length too large: found N bytes, the limit is: M bytes`, as gRPC-Go says it.
+/// Translates tonic's `Error, decoded message length too large: found N bytes, the limit is: M bytes`.
 fn too_large(status: &Status) -> Option<Status> {
     let sizes = status
         .message()
@@ -22,23 +22,23 @@ fn too_large(status: &Status) -> Option<Status> {
     Some(larger_than_max(found, limit))
 }
 
-/// The refusal of a message by its size, in gRPC-Go's words.
+/// Returns gRPC-Go's status for an oversized message.
 pub fn larger_than_max(found: impl Display, limit: impl Display) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({found} vs. {limit})"))
 }
 
-/// An error as gRPC-Go prints it, where etcd's messages carry it as text.
+/// Formats an error as gRPC-Go does, for etcd responses that embed an error as text.
 pub fn go_text(error: &Error) -> String {
     format!("rpc error: code = {:?} desc = {}", error.code(), error.text())
 }
 
-/// Whether a request says that it is gRPC.
+/// Returns whether the request has a gRPC content type.
 pub fn is_grpc(headers: &http::HeaderMap) -> bool {
     let kind = headers.get(http::header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Answers a path that no service and no page has.
+/// Handles a path that matches no service or HTTP route.
 pub async fn unknown_path(request: axum::extract::Request) -> Response {
     if !is_grpc(request.headers()) {
         return (http::StatusCode::NOT_FOUND, "404 page not found\n").into_response();
@@ -59,7 +59,7 @@ mod tests {
     use tonic::Code;
 
     #[test]
-    fn too_large_is_said_as_grpc_go_says_it() {
+    fn oversized_message_status_matches_grpc_go() {
         let tonic = Status::out_of_range(
             "Error, decoded message length too large: found 3000000 bytes, the limit is: 2097152 bytes",
         );
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn other_refusals_are_left_alone() {
+    fn other_statuses_are_unchanged() {
         let compacted = Status::out_of_range("etcdserver: mvcc: required revision has been compacted");
         assert_eq!(exact_status(compacted.clone()).message(), compacted.message());
     }

@@ -1,4 +1,4 @@
-//! What the cluster did that this one follows, as `dipperctl` tells it.
+//! The Following service: applies changes that `dipperctl` forwards from the cluster that this one follows.
 
 use proto::{
     Error,
@@ -16,7 +16,7 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
             return Err(Error::LeaseTTLTooLarge);
         }
         for change in &mut journal.users {
-            // An archive has no key that signs tokens, and nobody could log in without one.
+            // Archives omit the token signing key, and users cannot log in without one.
             if let Some(Change::Enable(enable)) = &mut change.change {
                 enable.token_key = new_token_key();
             }
@@ -27,8 +27,8 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
             header: Some(header(member, revision)),
             place: Some(place),
         }),
-        Ok(other) => panic!("what another cluster did was applied as {other:?}"),
-        // Only a cluster that was made to follow one has the version for it.
+        Ok(other) => panic!("a Follow command was applied as {other:?}"),
+        // Only a cluster created as a follower has the cluster version that this command requires.
         Err(Error::NotCapable) => Err(::kv::FOLLOWS_NOBODY),
         Err(error) => Err(error),
     }

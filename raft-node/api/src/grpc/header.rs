@@ -1,11 +1,11 @@
-//! Response headers. The state machine fills in the revision, because only it knows which one an answer is
-//! of; who answers and in which term is added here, on top-level responses only: inside a transaction
-//! etcd leaves both empty.
+//! Builds response headers. The state machine sets the revision, because only it knows which revision a response
+//! reflects. This module adds the cluster ID, member ID and term. As in etcd, only top-level responses get them;
+//! responses nested in a transaction do not.
 
 use super::member::Member;
 use proto::etcdserverpb::ResponseHeader;
 
-/// A header with this revision.
+/// Returns a response header for `revision`.
 pub fn header<M: Member>(member: &M, revision: i64) -> ResponseHeader {
     let identity = member.identity();
     ResponseHeader {
@@ -16,7 +16,7 @@ pub fn header<M: Member>(member: &M, revision: i64) -> ResponseHeader {
     }
 }
 
-/// The header that goes out for one that came from the state machine.
+/// Completes a header produced by the state machine. Without one, uses the current revision.
 pub fn filled<M: Member>(member: &M, from_state: Option<ResponseHeader>) -> ResponseHeader {
     let revision = from_state.map_or_else(|| member.view().revision(), |header| header.revision);
     header(member, revision)

@@ -1,4 +1,5 @@
-//! The History service: who changed a key and when, and the revision of a time. Whoever may read a key may know who changed it.
+//! The History service: reports who changed a key and when, and maps a time to a revision. Read permission on a key
+//! also grants access to its history.
 
 use kv::{AtTime, Event, PrevKv, View, engine::Engine};
 use proto::{

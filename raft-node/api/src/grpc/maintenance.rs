@@ -1,5 +1,5 @@
-//! The Maintenance service: what an operator asks one member. Defragmenting is an immediate success, because
-//! there is nothing that would need it; the exact hash of a bbolt file and its snapshot are not served.
+//! The Maintenance service: operator requests to a single member. Defragment succeeds immediately because the store
+//! needs no defragmentation. Hash is unsupported because there is no bbolt file. Snapshot is in `snapshot`.
 
 use super::{
     caller::Caller,
@@ -22,7 +22,7 @@ pub fn defragment<M: Member>(_: &M, _: DefragmentRequest) -> DefragmentResponse 
     DefragmentResponse { header: None }
 }
 
-/// Activating an alarm of no kind changes nothing, so it is not proposed.
+/// Lists, activates or deactivates alarms. Activating `NONE` is a no-op, so it is not proposed.
 pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller) -> Result<AlarmResponse, Error> {
     let none = request.alarm == AlarmType::None as i32;
     if request.action != AlarmAction::Get as i32 {
@@ -30,10 +30,15 @@ pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller
     }
     if request.action == AlarmAction::Get as i32 {
         let view = member.read_index(caller.deadline).await?;
-        let asked = |alarm: &AlarmMember| {
+        let is_selected = |alarm: &AlarmMember| {
             (request.member_id == 0 || request.member_id == alarm.member_id) && (none || request.alarm == alarm.alarm)
         };
-        let alarms = view.alarms().iter().filter(|alarm| asked(alarm)).copied().collect();
+        let alarms = view
+            .alarms()
+            .iter()
+            .filter(|alarm| is_selected(alarm))
+            .copied()
+            .collect();
         return Ok(AlarmResponse {
             header: Some(header(member, view.revision())),
             alarms,
@@ -61,7 +66,7 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
         errors.push(Error::NoLeader.text().to_owned());
     }
     errors.extend(view.alarms().iter().map(alarm_text));
-    // All of the database is in use, and the quota counts the same bytes. etcdctl divides by them: they are never 0.
+    // Size, size in use and quota all count live bytes. etcdctl divides by the size, so it must never be 0.
     let size = view.live_bytes().max(1) as i64;
     StatusResponse {
         header: Some(header(member, view.revision())),
@@ -80,7 +85,7 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
     }
 }
 
-/// As Go prints the message: zero fields are left out, and one space ends each field.
+/// Formats an alarm as Go's protobuf library does: zero fields are omitted, and each field ends with a space.
 fn alarm_text(alarm: &AlarmMember) -> String {
     let member = if alarm.member_id == 0 {
         String::new()
@@ -99,7 +104,7 @@ pub async fn hash_kv<M: Member>(member: &M, request: HashKvRequest, _: &Caller) 
     let found = member.blocking(move || view.hash_kv(request.revision)).await??;
     Ok(HashKvResponse {
         header: Some(header(member, current)),
-        // That of an empty state is 0, which JSON leaves out, and clients look for it.
+        // An empty store hashes to 0, which JSON would omit, but clients expect the field.
         hash: found.hash.max(1),
         compact_revision: found.compact_revision,
         hash_revision: found.hash_revision,
@@ -135,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarms_are_printed_as_by_go() {
+    fn alarm_text_matches_go_format() {
         let alarm = AlarmMember {
             member_id: 7,
             alarm: AlarmType::Nospace as i32,

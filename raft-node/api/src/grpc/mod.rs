@@ -1,14 +1,15 @@
-//! The client-facing gRPC services: etcd's v3 API, unchanged on the wire. They wait and translate, and decide
-//! nothing: what a command does is `kv`'s, when it is done is the driver's.
+//! The client-facing gRPC services, wire-compatible with etcd's v3 API. Handlers only translate and wait: `kv` defines
+//! what a command does, and the driver decides when it runs.
 //!
 //! ```text
-//!   a request:   rpcs (the table) -> request (its message) -> call (metadata, deadline, counters) -> check (before
-//!                proposing) -> Member::propose / read_index -> header -> response_body
-//!   a stream:    a Source that the connection pulls from, when the client has room for a message (pulled)
+//!   unary:    rpcs (RPC table) -> request (decoding) -> call (metadata, deadline, counters) -> check (validation)
+//!             -> Member::propose / read_index -> header -> response_body
+//!   stream:   a Source that the connection polls when flow control allows another message (pulled)
 //! ```
 //!
-//! One file per service. What is not served says so in a sentence. The JSON gateway turns its requests into such ones.
-//! Not here: HTTP/1.1 pages (they are merged in as an axum Router), TLS, who leads.
+//! Each service has its own file. Unsupported RPCs return an error that explains why. The JSON gateway converts its
+//! requests to gRPC requests. HTTP/1.1 routes (merged in as an axum `Router`), TLS and leadership are handled
+//! elsewhere.
 
 mod auth;
 mod authority;

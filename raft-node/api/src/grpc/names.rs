@@ -1,4 +1,5 @@
-//! The names of headers that every request is asked for. As text each would be parsed again, request by request.
+//! Names of headers that are looked up on every request. They are pre-parsed, because a string name would be parsed
+//! again on each lookup.
 
 use tonic::codegen::http::HeaderName;
 

@@ -1,4 +1,5 @@
-//! The Overview service: how all members are, and what is wrong. What is wrong is found by `doctor`, which `dipperctl` has, too.
+//! The Overview service: reports the status of all members and any problems. The diagnosis comes from the `doctor`
+//! crate, which `dipperctl` also uses.
 
 use doctor::{Cluster, Told, Verdict};
 use proto::{
@@ -12,7 +13,11 @@ pub async fn look<M: Member>(member: &M, _: LookRequest, _: &Caller) -> Result<L
     let cluster = member.look().await;
     Ok(LookResponse {
         findings: doctor::findings(&cluster).into_iter().map(finding).collect(),
-        members: cluster.members.iter().map(|one| described(&cluster, one)).collect(),
+        members: cluster
+            .members
+            .iter()
+            .map(|one| member_overview(&cluster, one))
+            .collect(),
         asked: member.identity().member_id,
     })
 }
@@ -31,7 +36,7 @@ fn finding(found: doctor::Finding) -> Finding {
     }
 }
 
-fn described(cluster: &Cluster, member: &doctor::Member) -> overview::Member {
+fn member_overview(cluster: &Cluster, member: &doctor::Member) -> overview::Member {
     let known = overview::Member {
         id: member.id,
         name: member.name.clone(),
@@ -40,7 +45,7 @@ fn described(cluster: &Cluster, member: &doctor::Member) -> overview::Member {
         ..overview::Member::default()
     };
     match &member.told {
-        Ok(told) => with_numbers(known, cluster, told),
+        Ok(told) => with_metrics(known, cluster, told),
         Err(why) => overview::Member {
             silent: why.clone(),
             ..known
@@ -48,12 +53,12 @@ fn described(cluster: &Cluster, member: &doctor::Member) -> overview::Member {
     }
 }
 
-fn with_numbers(known: overview::Member, cluster: &Cluster, told: &Told) -> overview::Member {
+fn with_metrics(known: overview::Member, cluster: &Cluster, told: &Told) -> overview::Member {
     let number = |series: &str| told.now.get(series).unwrap_or_default();
     let rate = |series: &str| told.grown(series) / cluster.watched.as_secs_f64().max(0.001);
     let slowest = |histogram: &str, labels: &str| {
         let slowest = told.now.slowest(&told.before, histogram, labels);
-        // The last bucket has no end.
+        // The last bucket is unbounded, so report its lower bound.
         slowest.map_or(0.0, |slowest| {
             if slowest.within.is_finite() {
                 slowest.within

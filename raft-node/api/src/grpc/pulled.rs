@@ -1,7 +1,7 @@
-//! A response stream that is computed when the connection asks for its next message, and not before. The
-//! connection asks when HTTP/2 flow control lets it send, so a client that does not read costs the one message
-//! that it did not read: there is no channel to fill, and no task that runs ahead. Dropping the stream (the
-//! client went away) drops the source at whatever it awaits.
+//! A lazy response stream that computes a message only when the connection polls for it. The connection polls when
+//! HTTP/2 flow control allows sending, so a client that does not read costs one buffered message. There is no channel
+//! to fill and no task that runs ahead. When the client disconnects, dropping the stream cancels the source at its
+//! current `await`.
 
 use std::{
     future::{Future, poll_fn},
@@ -12,28 +12,28 @@ use std::{
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Something that computes a stream's next message; `None` ends it. Never called again after an error.
+/// Produces the messages of a response stream.
 pub trait Source: Send + 'static {
-    /// The message.
+    /// The message type.
     type Item: Send + 'static;
 
-    /// The next message.
+    /// Returns the next message, or `None` at the end of the stream. Never called again after an error.
     fn next(&mut self) -> impl Future<Output = Option<Result<Self::Item, Status>>> + Send;
 }
 
 type Item<S> = Result<<S as Source>::Item, Status>;
-/// From the source to whoever asked: at most one message.
+/// Passes one message at a time from the source to the stream's consumer.
 type Slot<S> = Arc<Mutex<Option<Item<S>>>>;
 
 /// The response stream of a [`Source`].
 pub struct Pulled<S: Source> {
-    /// One future for the stream's whole life: a source is large, and is not moved for each message.
+    /// A single future for the stream's lifetime, so that the large source is not moved for each message.
     run: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     slot: Slot<S>,
 }
 
 impl<S: Source> Pulled<S> {
-    /// A stream that has not computed anything yet.
+    /// Creates the stream. The source does not run until the stream is polled.
     pub fn new(source: S) -> Self {
         let slot = Slot::<S>::default();
         Self {
@@ -46,7 +46,7 @@ impl<S: Source> Pulled<S> {
 async fn run<S: Source>(mut source: S, slot: Slot<S>) {
     while let Some(item) = source.next().await {
         let is_last = item.is_err();
-        *slot.lock().expect("no panic is survived, so no lock is poisoned") = Some(item);
+        *slot.lock().expect("a panic aborts, so the lock is never poisoned") = Some(item);
         if is_last {
             return;
         }
@@ -54,7 +54,7 @@ async fn run<S: Source>(mut source: S, slot: Slot<S>) {
     }
 }
 
-/// Pending once, and without a wake-up: whoever takes the message asks again when they want the next one.
+/// Returns `Pending` once without scheduling a wake-up. The consumer polls again when it wants the next message.
 async fn pause() {
     let mut paused = false;
     poll_fn(|_| {
@@ -81,7 +81,7 @@ impl<S: Source> Stream for Pulled<S> {
         let item = self
             .slot
             .lock()
-            .expect("no panic is survived, so no lock is poisoned")
+            .expect("a panic aborts, so the lock is never poisoned")
             .take();
         if item.is_some() || has_ended {
             Poll::Ready(item)

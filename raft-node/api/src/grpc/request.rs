@@ -1,7 +1,7 @@
-//! A client's request as it comes: its messages, and what its headers say about them.
+//! Reads the messages and metadata of an incoming gRPC request.
 //!
-//! A unary request is read here and not by tonic, which copies a message through buffers of 8 KiB: that costs as much as
-//! what the call is about. A compressed one is tonic's.
+//! Uncompressed unary requests are read here instead of by tonic, whose copying through 8 KiB buffers costs as much as
+//! serving the request. Compressed requests go through tonic.
 
 use super::{
     call::{Call, Context},
@@ -31,10 +31,10 @@ use tonic::{
     metadata::{MetadataMap, MetadataValue},
 };
 
-/// gRPC's prefix: whether it is compressed, and the message's length.
+/// Size of the gRPC message prefix: a 1-byte compression flag and a 4-byte length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// Who asks for what.
+/// A request without its body: the RPC, its metadata and its context.
 pub(super) struct Head<M> {
     pub context: Context<M>,
     pub metadata: MetadataMap,
@@ -42,13 +42,13 @@ pub(super) struct Head<M> {
 }
 
 impl<M: Member> Head<M> {
-    /// Counts and admits the call.
+    /// Counts the call and runs the admission checks.
     pub async fn begin(&self) -> Result<Call<'_, M>, Status> {
         self.context.begin(self.rpc, &self.metadata).await
     }
 }
 
-/// Where the messages come from.
+/// The source of the request messages: a gRPC client or the JSON gateway.
 enum RequestBody {
     Wire(Incoming),
     Gateway(AnyBody),
@@ -66,23 +66,23 @@ impl Body for RequestBody {
     }
 }
 
-/// A client's request with its headers.
+/// A client request whose body has not been read yet.
 pub(super) struct Request<M> {
     head: Head<M>,
     body: RequestBody,
-    /// No message may be longer.
+    /// Maximum size of one message.
     bytes_max: usize,
 }
 
 impl<M: Member> Request<M> {
-    /// Nothing of its body is read yet.
+    /// Wraps a request from a gRPC client.
     pub fn new(rpc: Rpc, context: Context<M>, request: http::Request<Incoming>, bytes_max: usize) -> Self {
         let (parts, body) = request.into_parts();
         let metadata = MetadataMap::from_headers(parts.headers);
         Self::from_parts(Head { context, metadata, rpc }, RequestBody::Wire(body), bytes_max)
     }
 
-    /// One that came in another form, and is gRPC's now.
+    /// Wraps a request that the JSON gateway has converted to gRPC.
     pub fn translated(
         rpc: Rpc,
         context: Context<M>,
@@ -101,7 +101,7 @@ impl<M: Member> Request<M> {
         Self { head, body, bytes_max }
     }
 
-    /// The message of a request that has one.
+    /// Reads the only message of a unary or server-streaming request.
     pub async fn message(self) -> Result<(Head<M>, Bytes), Status> {
         let message = match compression(self.head.metadata.as_ref())? {
             None => message(self.body, self.bytes_max).await?,
@@ -111,13 +111,13 @@ impl<M: Member> Request<M> {
                 message.ok_or_else(missing)?
             }
         };
-        if let Some(note) = &self.head.context.note {
-            note.asks(self.head.rpc, &message);
+        if let Some(usage_record) = &self.head.context.usage_record {
+            usage_record.set_request(self.head.rpc, &message);
         }
         Ok((self.head, message))
     }
 
-    /// The messages of a stream.
+    /// Returns the decoded message stream of a client-streaming request.
     pub fn messages<Q: Message + Default + Send + 'static>(self) -> Result<(Head<M>, Streaming<Q>), Status> {
         let encoding = compression(self.head.metadata.as_ref())?;
         let decoder = FittingBuffers::<Q, Q>::default().decoder();
@@ -126,7 +126,7 @@ impl<M: Member> Request<M> {
     }
 }
 
-/// A message as it is.
+/// A decoder that returns the message bytes unchanged.
 pub(super) struct Raw;
 
 impl Decoder for Raw {
@@ -138,7 +138,7 @@ impl Decoder for Raw {
     }
 }
 
-/// How the client compresses its requests. What is served and what is refused, and in which words, is as tonic has it.
+/// Returns the request's compression encoding. The supported encodings and the error message match tonic's.
 fn compression(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> {
     let encoding = match headers.get(&names::ENCODING).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => return Ok(None),
@@ -152,24 +152,24 @@ fn compression(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Statu
     Err(status)
 }
 
-/// A message in its own type.
+/// Decodes a protobuf message.
 pub(super) fn decoded<R: Message + Default>(message: Bytes) -> Result<R, Status> {
     R::decode(message).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The one message of a request. Nearly always it comes in one frame, and is a slice of that.
+/// Reads a single uncompressed message. It almost always arrives in one frame and is then returned without copying.
 async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Status> {
     let mut read = Bytes::new();
     let mut more = BytesMut::new();
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         let frame = frame.map_err(Status::from_error)?;
-        // Trailers of a request say nothing that anybody reads.
+        // Request trailers are ignored.
         let Ok(data) = frame.into_data() else { continue };
         if read.is_empty() && more.is_empty() {
             read = data;
         } else {
             if more.is_empty() {
-                // What the prefix says, once: a buffer that doubles is held as long as the value that lies in it.
+                // Reserve the exact size once. The stored value keeps this buffer alive, including any spare capacity.
                 more.reserve(check_prefix(&read, bytes_max)?);
             }
             more.extend_from_slice(&std::mem::take(&mut read));
@@ -192,7 +192,7 @@ async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Statu
     }
 }
 
-/// Before more is read: what a message is said to be, and how many bytes it takes with its prefix.
+/// Validates the message prefix before more of the body is read. Returns the message size including the prefix.
 fn check_prefix(mut begun: &[u8], bytes_max: usize) -> Result<usize, Status> {
     if begun.len() < PREFIX_BYTES {
         return Ok(PREFIX_BYTES);

@@ -1,9 +1,9 @@
-//! The bodies of replies, as HTTP/2 takes them: pieces that are there, pieces that are encoded while they are sent, or the
-//! messages of a stream.
+//! gRPC response bodies: a single message, whose pieces are encoded in advance or while sending, or a stream of
+//! messages.
 //!
 //! ```text
-//!   one message     prefix, message | pieces of a long one, when there is room for them | trailers
-//!   a stream        prefix, message | when there is room, the next one ................ | trailers
+//!   one message     prefix, message | more pieces of a large one, as flow control allows | trailers
+//!   a stream        prefix, message | further messages, as flow control allows ......... | trailers
 //! ```
 
 use super::{
@@ -32,17 +32,17 @@ use tonic::{
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
-/// What goes back.
+/// An HTTP response on the client port.
 pub(super) type HttpResponse = http::Response<ResponseBody>;
 
-/// Its body.
+/// The body of an [`HttpResponse`].
 pub(super) enum ResponseBody {
     Pieces(Pieces),
     Other(AnyBody),
 }
 
 impl ResponseBody {
-    /// Of a reply that is one message.
+    /// Returns the size of a single-message body, or 0 for any other body.
     pub(super) fn bytes(&self) -> u64 {
         match self {
             Self::Pieces(pieces) => pieces.bytes as u64,
@@ -83,15 +83,15 @@ impl Body for ResponseBody {
     }
 }
 
-/// Pieces that are made when there is room for them.
-type Later = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Status>> + Send>>;
+/// Pieces that are encoded lazily, as flow control allows.
+type LazyPieces = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Status>> + Send>>;
 
-/// A message on its way out, and the trailers behind it.
+/// A body consisting of one message, sent in pieces, followed by the trailers.
 pub(super) struct Pieces {
     first: Option<Bytes>,
     others: vec::IntoIter<Bytes>,
-    later: Option<Later>,
-    /// Of all of it.
+    later: Option<LazyPieces>,
+    /// Total size of the message, including its prefix.
     bytes: usize,
     has_ended: bool,
 }
@@ -101,12 +101,13 @@ impl Pieces {
         Self::with_others(message, Vec::new(), 0, None)
     }
 
-    /// A message of a part that is still to be encoded, and others behind it that are, or will be.
+    /// Builds a message from `part`, which is encoded here, followed by the already encoded `others` and then by
+    /// `later_bytes` bytes from `later`.
     pub(super) fn with_others(
         part: &impl Message,
         others: Vec<Bytes>,
         later_bytes: usize,
-        later: Option<Later>,
+        later: Option<LazyPieces>,
     ) -> Result<Self, Status> {
         let more = others.iter().map(Bytes::len).sum::<usize>() + later_bytes;
         let first = prefixed(part, more)?;
@@ -119,13 +120,13 @@ impl Pieces {
         })
     }
 
-    /// Counts what is made among all that waits to be sent.
+    /// Counts the encoded message against the memory budget for unsent responses (see `held`).
     pub(super) fn held(mut self) -> Self {
         self.first = self.first.map(held);
         self
     }
 
-    fn next_here(&mut self) -> Option<Bytes> {
+    fn next_encoded(&mut self) -> Option<Bytes> {
         self.first.take().or_else(|| self.others.next())
     }
 }
@@ -137,7 +138,7 @@ impl Body for Pieces {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         loop {
-            if let Some(piece) = this.next_here() {
+            if let Some(piece) = this.next_encoded() {
                 return Poll::Ready(Some(Ok(Frame::data(piece))));
             }
             let Some(later) = &mut this.later else { break };
@@ -161,14 +162,14 @@ impl Body for Pieces {
     }
 }
 
-/// The messages of a stream, each encoded when there is room for it, and the status behind them.
+/// A body that encodes each message of a stream on demand and ends with the status trailers.
 struct Messages<S: Source> {
     source: Pulled<S>,
     has_ended: bool,
 }
 
 impl ResponseBody {
-    /// What `source` has to say.
+    /// Creates a streaming body from `source`.
     pub(super) fn stream<S: Source<Item: Message>>(source: S) -> Self {
         Self::Other(AnyBody::new(Messages {
             source: Pulled::new(source),
@@ -200,14 +201,14 @@ impl<S: Source<Item: Message>> Body for Messages<S> {
     }
 }
 
-/// A status behind what was sent.
+/// Returns the trailers frame that carries `status`.
 pub(super) fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
 }
 
-/// A message, or the first part of one of which `more` bytes follow, with gRPC's prefix.
+/// Encodes `part` with the gRPC prefix. The length in the prefix includes `more` bytes that are sent afterwards.
 pub(super) fn prefixed(part: &impl Message, more: usize) -> Result<Bytes, Status> {
     let length = part.encoded_len() + more;
     let Ok(prefix) = u32::try_from(length) else {
@@ -217,7 +218,7 @@ pub(super) fn prefixed(part: &impl Message, more: usize) -> Result<Bytes, Status
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + part.encoded_len());
     bytes.put_u8(0);
     bytes.put_u32(prefix);
-    part.encode(&mut bytes).expect("the buffer grows as it must");
+    part.encode(&mut bytes).expect("the buffer grows as needed");
     Ok(bytes.freeze())
 }
 
@@ -227,7 +228,7 @@ mod tests {
     use proto::etcdserverpb::PutRequest;
 
     #[test]
-    fn a_message_is_its_parts_behind_one_prefix() {
+    fn pieces_form_one_prefixed_message() {
         let part = PutRequest {
             key: "k".into(),
             ..PutRequest::default()
@@ -238,10 +239,10 @@ mod tests {
             ..PutRequest::default()
         };
         let others = vec![others.encode_to_vec().into()];
-        let pieces = Pieces::with_others(&part, others, 0, None).expect("it is short");
+        let pieces = Pieces::with_others(&part, others, 0, None).expect("the message is small");
         let wire: Vec<u8> = pieces.first.into_iter().chain(pieces.others).flatten().collect();
         assert_eq!(wire[..PREFIX_BYTES], [0, 0, 0, 0, (wire.len() - PREFIX_BYTES) as u8]);
-        let whole = PutRequest::decode(&wire[PREFIX_BYTES..]).expect("a message");
+        let whole = PutRequest::decode(&wire[PREFIX_BYTES..]).expect("the pieces form a valid message");
         assert_eq!(
             (&whole.key[..], &whole.value[..], whole.lease),
             (&b"k"[..], &b"v"[..], 7)

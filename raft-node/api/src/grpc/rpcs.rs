@@ -1,18 +1,18 @@
-//! Every RPC that the client port serves: its name, its kind and what answers it. Routes, counters and metrics read this
-//! table, and a test holds it against the protos.
+//! The table of all RPCs on the client port, with the name, kind, required access and handler of each. Routing,
+//! counters and metrics are derived from it, and a test checks it against the protos.
 //!
 //! ```text
-//!   anyone         also somebody without a name
-//!   user           whoever has one; whether they may do it with these keys depends on the request
-//!   root           who has the role root
+//!   anyone         no authentication required
+//!   user           any authenticated user; key permissions are checked per request
+//!   root           users with the root role
 //!
-//!   (async f)      what f makes of (member, request, caller)
-//!   (sync f)       what f makes of (member, request), at once
-//!   (queue f)      what f makes of (queue, request), which may have to wait for others
-//!   (refused e)    the error e: a client that gets no sentence cannot tell "not yet" from a typing error in an address
-//!   (own f)        what f makes of the request as it comes: streams, and long answers
-//!   "a/b"          where the JSON gateway has it, below /v3/; no path: etcd's has none, either
-//!   learner        a member without a vote serves it, too; others send its clients elsewhere
+//!   (async f)      awaits f(member, request, caller)
+//!   (sync f)       calls f(member, request)
+//!   (queue f)      awaits f(lock queue, request), which may wait for other clients
+//!   (refused e)    returns error e, whose message lets clients tell an unsupported RPC from a mistyped path
+//!   (own f)        passes the undecoded request to f: for streams and large responses
+//!   "a/b"          JSON gateway path, relative to /v3/; omitted if etcd has none
+//!   learner        learners serve it too; they reject all other RPCs, so that clients try another member
 //! ```
 
 use super::{
@@ -65,14 +65,14 @@ macro_rules! answer {
     };
 }
 
-/// Who may ask for an RPC while authentication is on.
+/// The access level that an RPC requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
-    /// Also somebody without a name.
+    /// No authentication is required.
     Anyone,
-    /// Whoever has one.
+    /// Any authenticated user.
     User,
-    /// Who has the role root.
+    /// Users with the root role.
     Root,
 }
 
@@ -90,7 +90,7 @@ macro_rules! who {
 
 macro_rules! rpcs {
     ($($service:literal { $($rpc:ident $kind:ident $who:ident $how:tt $($path:literal)* $($learner:ident)?;)* })*) => {
-        /// An RPC of the table.
+        /// An RPC served on the client port.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Rpc {
             $($(#[doc = $service] $rpc,)*)*
@@ -100,42 +100,42 @@ macro_rules! rpcs {
             /// Every RPC, in the order of the protos.
             pub const ALL: &'static [Rpc] = &[$($(Rpc::$rpc,)*)*];
 
-            /// The method's name.
+            /// Returns the method name.
             pub fn method(self) -> &'static str {
                 match self {
                     $($(Rpc::$rpc => stringify!($rpc),)*)*
                 }
             }
 
-            /// The service's full name.
+            /// Returns the fully qualified service name.
             pub fn service(self) -> &'static str {
                 match self {
                     $($(Rpc::$rpc => $service,)*)*
                 }
             }
 
-            /// Who may ask for it while authentication is on.
+            /// Returns the access level required while authentication is enabled.
             pub fn who(self) -> Who {
                 match self {
                     $($(Rpc::$rpc => who!($who),)*)*
                 }
             }
 
-            /// Whether a learner serves it.
+            /// Returns whether learners serve this RPC.
             pub fn is_for_learners(self) -> bool {
                 match self {
                     $($(Rpc::$rpc => [$(stringify!($learner))?].contains(&"learner"),)*)*
                 }
             }
 
-            /// Where the JSON gateway has it.
+            /// Returns the RPC's JSON gateway paths, relative to `/v3/`.
             pub fn paths(self) -> &'static [&'static str] {
                 match self {
                     $($(Rpc::$rpc => &[$($path),*],)*)*
                 }
             }
 
-            /// The label that go-grpc-middleware gives its kind.
+            /// Returns the RPC's `grpc_type` label, as defined by go-grpc-middleware.
             pub fn kind(self) -> &'static str {
                 match self {
                     $($(Rpc::$rpc => stringify!($kind),)*)*
@@ -143,8 +143,8 @@ macro_rules! rpcs {
             }
         }
 
-        /// The answer to a request.
-        pub(super) fn answer<M: Member>(rpc: Rpc, request: Request<M>) -> Answer {
+        /// Dispatches a request to the handler of `rpc`.
+        pub(super) fn answer<M: Member>(rpc: Rpc, request: Request<M>) -> ResponseFuture {
             match rpc {
                 $($(Rpc::$rpc => Box::pin(async move {
                     let result: Result<ResponseBody, Status> = async move { answer!(request, $how) }.await;
@@ -157,7 +157,7 @@ macro_rules! rpcs {
 
 rpcs! {
     "etcdserverpb.KV" {
-        // Only a serializable one.
+        // Learners serve only serializable ranges.
         Range unary user (own kv::answer_range) "kv/range" learner;
         RangeStream server_stream user (own kv::answer_range_stream);
         Put unary user (async kv::put) "kv/put";
@@ -166,7 +166,7 @@ rpcs! {
         Compact unary root (async kv::compact) "kv/compaction";
     }
     "etcdserverpb.Watch" {
-        // Each watch says why it is refused.
+        // Permissions are checked per watch, and each rejected watch reports its own reason.
         Watch bidi_stream anyone (own watch::answer) "watch";
     }
     "etcdserverpb.Lease" {
@@ -245,35 +245,35 @@ rpcs! {
     }
 }
 
-/// A reply to come.
-pub(super) type Answer = Pin<Box<dyn Future<Output = Result<HttpResponse, Infallible>> + Send>>;
+/// A future that resolves to an RPC's response.
+pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Result<HttpResponse, Infallible>> + Send>>;
 
 impl Rpc {
-    /// Whether its request is a stream of messages.
+    /// Returns whether the request is a stream.
     pub fn takes_stream(self) -> bool {
         self.kind() == "bidi_stream"
     }
 
-    /// Whether its answer is one.
+    /// Returns whether the response is a stream.
     pub fn gives_stream(self) -> bool {
         self.kind() != "unary"
     }
 
-    /// The RPC of a path, `/package.Service/Method`.
+    /// Looks up an RPC by its path, `/package.Service/Method`.
     pub fn of(path: &str) -> Option<Self> {
         let (service, method) = path.strip_prefix('/')?.split_once('/')?;
-        let is_meant = |rpc: &Self| rpc.method() == method && rpc.service() == service;
-        Self::ALL.iter().copied().find(is_meant)
+        let is_match = |rpc: &Self| rpc.method() == method && rpc.service() == service;
+        Self::ALL.iter().copied().find(is_match)
     }
 }
 
-/// Answers a request for an RPC. No message may be longer than `bytes_max`.
+/// Serves a gRPC request. `bytes_max` limits the size of a request message.
 pub(super) fn serve<M: Member>(
     rpc: Rpc,
     context: Context<M>,
     request: http::Request<Incoming>,
     bytes_max: usize,
-) -> Answer {
+) -> ResponseFuture {
     usage::counted(rpc, context, |context| Request::new(rpc, context, request, bytes_max))
 }
 

@@ -1,19 +1,20 @@
-//! The threads that serve clients: one accepts, and hands connections round-robin to N current-thread runtimes.
+//! The client-serving threads. One thread accepts connections and distributes them round-robin to N current-thread
+//! runtimes.
 //!
-//! A connection and all its requests stay on one thread: nothing is stolen, nothing contends for HTTP/2's locks
-//! (measured: 8 us of CPU a call against 13 on a multi-threaded runtime). Listening N times on the port was
-//! rejected: the kernel spreads few connections unevenly, and Kubernetes has few.
+//! A connection and all its requests stay on one thread, which avoids work stealing and contention on HTTP/2's locks
+//! (measured: 8 us of CPU per call, against 13 us on a multi-threaded runtime). One listener per thread was rejected:
+//! the kernel balances a small number of connections unevenly, and Kubernetes opens only a few.
 //!
-//! Stopping: no new connections, every open one is told to finish, streams end by the member's `stopping`; at
-//! the deadline the rest is cut.
+//! On shutdown the server stops accepting, asks open connections to finish, and streams end on the member's `stopping`
+//! signal. Connections still open at the deadline are dropped.
 
 use super::{
     call::Context,
-    connection::{Connection, Place, Traffic},
+    connection::{Connection, ConnectionPermit, Traffic},
     counters::RpcCounters,
     member::{Limits, Member},
     services::Services,
-    turns::{Turns, WithConnection},
+    turns::{ConnectionExecutor, FairScheduler},
     web::Web,
 };
 use crate::limits::{
@@ -45,13 +46,13 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
-/// The name under which gRPC health speaks of the whole member.
+/// The service name under which gRPC health checks report the status of the whole member.
 const WHOLE_MEMBER: &str = "";
 
-type Placed = (Accepted, Place);
+type Admitted = (Accepted, ConnectionPermit);
 type StopAt = Option<Instant>;
 
-/// The running threads.
+/// Handle to the running server threads.
 pub struct ServerHandle {
     stop: watch::Sender<StopAt>,
     threads: Vec<JoinHandle<()>>,
@@ -59,25 +60,23 @@ pub struct ServerHandle {
 }
 
 impl ServerHandle {
-    /// What the clients' connections did.
+    /// Returns the counters of the client connections.
     pub fn traffic(&self) -> &Arc<Traffic> {
         &self.traffic
     }
 
-    /// Ends serving: open requests may finish until `deadline`. Blocks until every thread is gone.
+    /// Shuts the server down, letting in-flight requests finish until `deadline`. Blocks until all threads have exited.
     pub fn stop(self, deadline: Instant) {
         self.stop.send_replace(Some(deadline));
         for thread in self.threads {
-            thread
-                .join()
-                .expect("a panic on a thread ends the process, so it cannot be met here");
+            thread.join().expect("a panic on a server thread aborts the process");
         }
     }
 }
 
-/// Serves `member`'s gRPC services, and `http` beside them, behind `listeners`. `http` must have no fallback; `web` says who may
-/// use it.
-#[allow(clippy::needless_pass_by_value)] // each runtime gets a copy, and nobody else needs it any more
+/// Serves `member`'s gRPC services and the `http` routes on `listeners` and `sockets`. `http` must not have a fallback.
+/// `web` controls which origins and hosts may use the HTTP routes.
+#[allow(clippy::needless_pass_by_value)] // Each runtime gets a clone, and the caller needs none.
 pub fn serve<M: Member>(
     member: Arc<M>,
     counters: Arc<RpcCounters>,
@@ -91,10 +90,10 @@ pub fn serve<M: Member>(
     let context = Context {
         member: Arc::clone(&member),
         counters,
-        certified: None,
+        certificate_user: None,
         client: None,
         client_name: Bytes::new(),
-        note: None,
+        usage_record: None,
     };
     let mut handles = Vec::new();
     let mut workers = Vec::new();
@@ -150,25 +149,25 @@ fn spawn<F: Future<Output = io::Result<()>>>(
     thread::Builder::new().name(name.to_owned()).spawn(run)
 }
 
-/// One runtime's part: serves the connections that it is given.
+/// Runs one worker runtime, which serves the connections assigned to it.
 async fn work<M: Member>(
     services: Services<M>,
-    http: auto::Builder<WithConnection>,
-    mut waiting: mpsc::Receiver<Placed>,
+    http: auto::Builder<ConnectionExecutor>,
+    mut waiting: mpsc::Receiver<Admitted>,
     stopping: watch::Receiver<StopAt>,
 ) -> io::Result<()> {
     let open = GracefulShutdown::new();
-    let mut stop = pin!(stop_asked(stopping));
+    let mut stop = pin!(shutdown_requested(stopping));
     let deadline = loop {
         tokio::select! {
             deadline = &mut stop => break deadline,
-            Some((accepted, place)) = waiting.recv() => {
-                let Ok(connection) = Connection::new(accepted.stream, place, open.watcher()) else { continue };
-                let services = services.clone().of_client(connection.client(), accepted.user, accepted.is_plain);
+            Some((accepted, permit)) = waiting.recv() => {
+                let Ok(connection) = Connection::new(accepted.stream, permit, open.watcher()) else { continue };
+                let services = services.clone().for_client(connection.client(), accepted.user, accepted.is_plain);
                 let socket = connection.socket();
                 let served = http.serve_connection_with_upgrades(TokioIo::new(connection), services);
-                let served = socket.drive(Turns::new(open.watch(served.into_owned())));
-                // How a connection ended is its client's affair: requests and streams had their own ends.
+                let served = socket.drive(FairScheduler::new(open.watch(served.into_owned())));
+                // Connection errors are ignored: each request and stream has recorded its own outcome.
                 tokio::spawn(async move { drop(served.await) });
             }
         }
@@ -181,12 +180,12 @@ async fn work<M: Member>(
     Ok(())
 }
 
-/// HTTP/2 with our bounds, and HTTP/1.1 for the pages.
-fn http2(limits: &Limits) -> auto::Builder<WithConnection> {
-    let mut http = auto::Builder::new(WithConnection);
+/// Configures HTTP/2 with Dipper's limits, and HTTP/1.1 for the plain HTTP routes.
+fn http2(limits: &Limits) -> auto::Builder<ConnectionExecutor> {
+    let mut http = auto::Builder::new(ConnectionExecutor);
     http.http2()
         .timer(TokioTimer::new())
-        // gRPC has no use for it, and it would be encoded with every reply.
+        // gRPC does not use the `date` header, which would be encoded into every response.
         .auto_date_header(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -198,22 +197,22 @@ fn http2(limits: &Limits) -> auto::Builder<WithConnection> {
     if let Some((_, timeout)) = limits.keep_alive {
         http.http2().keep_alive_timeout(timeout);
     }
-    // With it, a client that never ends its headers is cut off after hyper's 30 s.
+    // The timer enables hyper's 30 s timeout for reading request headers.
     http.http1().timer(TokioTimer::new());
     http
 }
 
-/// When to cut, once stopping has been asked for; never completes otherwise.
-async fn stop_asked(mut stopping: watch::Receiver<StopAt>) -> Instant {
+/// Waits for a shutdown request and returns its deadline.
+async fn shutdown_requested(mut stopping: watch::Receiver<StopAt>) -> Instant {
     match stopping.wait_for(Option::is_some).await.map(|deadline| *deadline) {
         Ok(Some(deadline)) => deadline,
-        // The handle was dropped without a stop: the threads serve as long as the process lives.
+        // The handle was dropped without calling `stop`, so keep serving until the process exits.
         Ok(None) | Err(_) => std::future::pending().await,
     }
 }
 
 struct Dispatcher {
-    workers: Vec<mpsc::Sender<Placed>>,
+    workers: Vec<mpsc::Sender<Admitted>>,
     connections_max: usize,
     traffic: Arc<Traffic>,
 }
@@ -225,7 +224,7 @@ async fn accept<M: Member>(
     member: Arc<M>,
     stopping: watch::Receiver<StopAt>,
 ) -> io::Result<()> {
-    // Before anyone can ask.
+    // Set the initial status before accepting any connection.
     health.set_service_status(WHOLE_MEMBER, ServingStatus::NotServing).await;
     let dispatcher = Arc::new(dispatcher);
     let mut tasks = tokio::task::JoinSet::new();
@@ -251,7 +250,7 @@ async fn accept<M: Member>(
     }
     drop(dispatcher);
     tasks.spawn(report_health(health, member));
-    stop_asked(stopping).await;
+    shutdown_requested(stopping).await;
     tasks.shutdown().await;
     Ok(())
 }
@@ -277,7 +276,7 @@ impl Dispatcher {
             match listener.accept().await {
                 Ok((stream, _)) => {
                     next = (next + 1) % self.workers.len();
-                    // Read and written by the same system calls, whatever the type is called.
+                    // Treat the Unix socket as a `TcpStream`: both use the same system calls for I/O.
                     let stream = stream.into_std().map(|stream| OwnedFd::from(stream).into());
                     self.hand_over(stream, acceptor, next);
                 }
@@ -286,7 +285,7 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a connection to a worker. When there are too many, it is closed.
+    /// Passes a connection to a worker, or closes it if there are too many connections.
     fn hand_over(&self, stream: io::Result<StdTcpStream>, acceptor: &Acceptor, worker: usize) {
         let handed_over = stream.ok().and_then(|stream| self.admit(stream, acceptor, worker));
         if handed_over.is_none() {
@@ -295,28 +294,28 @@ impl Dispatcher {
     }
 
     fn admit(&self, stream: StdTcpStream, acceptor: &Acceptor, worker: usize) -> Option<()> {
-        let place = self.traffic.place(self.connections_max)?;
+        let permit = self.traffic.try_acquire(self.connections_max)?;
         let worker = &self.workers[worker];
         if acceptor.is_plain() {
-            return worker.try_send((Accepted::plain(stream.into()), place)).ok();
+            return worker.try_send((Accepted::plain(stream.into()), permit)).ok();
         }
         let (acceptor, worker) = (acceptor.clone(), worker.clone());
         tokio::spawn(async move {
-            // Why somebody is not let in is in the log.
+            // The acceptor logs why it rejected a connection.
             if let Ok(accepted) = acceptor.admit(stream).await {
-                drop(worker.send((accepted, place)).await);
+                drop(worker.send((accepted, permit)).await);
             }
         });
         Some(())
     }
 }
 
-/// Keeps gRPC health at whether the member answers requests of clients. A learner refuses nearly all of them, and a member
-/// without a leader lets them wait for the next one.
+/// Keeps the gRPC health status up to date. A learner is `NOT_SERVING` because it rejects almost all requests. A member
+/// without a leader stays `SERVING` because its requests wait for the next leader.
 async fn report_health<M: Member>(health: HealthReporter, member: Arc<M>) {
     let (mut serving, mut stopping, mut members) = (member.serving(), member.stopping(), member.members());
     loop {
-        // Before what is looked at, so that no change is missed.
+        // Mark before reading the state, so that no change is missed.
         members.mark_unchanged();
         let is_serving = *serving.borrow_and_update() && !*stopping.borrow_and_update() && !member.is_learner();
         let status = if is_serving {

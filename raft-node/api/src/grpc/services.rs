@@ -1,11 +1,11 @@
-//! What answers a request: the table of RPCs by its path, the JSON gateway, and a router for everything else.
+//! Routes each request by its path: to the RPC table, the console, the JSON gateway, or a router for everything else.
 
 use super::{
     call::Context,
     console, exact, gateway,
     member::Member,
     response_body::{HttpResponse, ResponseBody},
-    rpcs::{self, Answer, Rpc},
+    rpcs::{self, ResponseFuture, Rpc},
     web::{self, Web},
 };
 use crate::{limits::GRPC_OVERHEAD_BYTES, usage};
@@ -25,7 +25,7 @@ pub(super) struct Services<M: Member> {
     request_bytes_max: usize,
     others: axum::Router,
     web: Arc<Web>,
-    /// Whether names of this member are looked at: see `web`.
+    /// Whether the connection is without TLS. If so, the `Host` header is checked (see `web`).
     is_plain: bool,
 }
 
@@ -42,7 +42,7 @@ impl<M: Member> Clone for Services<M> {
 }
 
 impl<M: Member> Services<M> {
-    /// The RPCs, gRPC's health, and `http` beside them, which has no fallback.
+    /// Combines the RPC table, the gRPC health service and the `http` routes. `http` must not have a fallback.
     pub(super) fn new(context: &Context<M>, health: HealthService, http: axum::Router, web: Web) -> Self {
         let others = Routes::default().add_service(HealthServer::new(health));
         Self {
@@ -56,21 +56,21 @@ impl<M: Member> Services<M> {
 }
 
 impl<M: Member> Services<M> {
-    /// For a connection, whose client may have proved to be somebody.
-    pub(super) fn of_client(mut self, client: Option<SocketAddr>, user: Option<Bytes>, is_plain: bool) -> Self {
-        (self.context.client, self.context.certified, self.is_plain) = (client, user, is_plain);
-        self.context.client_name = usage::shown(client).into();
+    /// Binds the services to one connection. `user` comes from the client certificate, if there is one.
+    pub(super) fn for_client(mut self, client: Option<SocketAddr>, user: Option<Bytes>, is_plain: bool) -> Self {
+        (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
+        self.context.client_name = usage::client_label(client).into();
         self
     }
 
-    /// The answer to what is not gRPC.
+    /// Handles a non-gRPC request.
     async fn page(mut self, request: http::Request<Incoming>) -> HttpResponse {
-        let refusal = self.web.refuse(&request).filter(|_| self.is_plain);
-        if let Some(refusal) = refusal.or_else(|| self.web.refuse_script(&request)) {
+        let refusal = self.web.reject_unlisted_host(&request).filter(|_| self.is_plain);
+        if let Some(refusal) = refusal.or_else(|| self.web.reject_cross_origin_websocket(&request)) {
             return refusal;
         }
-        if self.web.has_console && console::has(request.uri().path()) {
-            // Not shared with any other site.
+        if self.web.has_console && console::matches(request.uri().path()) {
+            // Console responses get no CORS headers.
             return console::reply(
                 self.context,
                 request,
@@ -79,19 +79,19 @@ impl<M: Member> Services<M> {
             )
             .await;
         }
-        let origin = self.web.allowed(&request);
+        let origin = self.web.allowed_origin(&request);
         let mut reply = if request.method() == http::Method::OPTIONS {
             web::preflight()
-        } else if self.web.has_gateway && gateway::has(request.uri().path()) {
-            // The certificate is that of the connection, which may be a proxy's: users of the gateway have tokens.
-            self.context.certified = None;
+        } else if self.web.has_gateway && gateway::matches(request.uri().path()) {
+            // Ignore the client certificate, which may belong to a proxy. Gateway users authenticate with tokens.
+            self.context.certificate_user = None;
             gateway::reply(self.context, request, self.request_bytes_max).await
         } else {
             let Ok(reply) = self.others.call(request).await;
             reply.map(|body| ResponseBody::Other(Body::new(body)))
         };
         if let Some(origin) = origin {
-            web::share(&mut reply, origin);
+            web::add_cors_headers(&mut reply, origin);
         }
         reply
     }
@@ -100,7 +100,7 @@ impl<M: Member> Services<M> {
 impl<M: Member> Service<http::Request<Incoming>> for Services<M> {
     type Response = HttpResponse;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
         if let Some(rpc) = Rpc::of(request.uri().path()) {

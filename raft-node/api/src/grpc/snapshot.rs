@@ -1,7 +1,7 @@
-//! Maintenance.Snapshot: the state as a file of etcd, in pieces, its SHA-256 behind it.
+//! Maintenance.Snapshot: streams the state as an etcd snapshot file in chunks, followed by its SHA-256.
 //!
-//! It holds what was acknowledged anywhere before it was asked for, as long as there is a leader to tell. Without one it is
-//! what this member has: that may be all that is left of a cluster.
+//! If a leader is available, the snapshot contains every write acknowledged before the request. Otherwise it contains
+//! this member's local state, which may be all that is left of the cluster.
 
 use host::backup::{CHECKSUM_BYTES, Outgoing, refused};
 use proto::{
@@ -27,8 +27,9 @@ pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBod
     let call = head.begin().await?;
     let deadline = call.caller.deadline;
     let started = call.into_stream();
-    // The answer begins at once: to look through many keys takes a while, and a client that hears nothing may ask another.
-    Ok(ResponseBody::stream(Pieces {
+    // Send the response headers immediately. Scanning many keys takes time, and a client that gets no response may try
+    // another member.
+    Ok(ResponseBody::stream(SnapshotStream {
         context: head.context,
         started,
         deadline,
@@ -36,17 +37,17 @@ pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBod
     }))
 }
 
-struct Pieces<M: Member> {
+struct SnapshotStream<M: Member> {
     context: Context<M>,
     started: Started,
     deadline: Instant,
     outgoing: Option<Outgoing>,
 }
 
-impl<M: Member> Pieces<M> {
+impl<M: Member> SnapshotStream<M> {
     async fn begin(&self) -> Result<Outgoing, Error> {
         let member = &self.context.member;
-        // Without a leader there is nobody to ask, and no reason to wait.
+        // Without a leader there is no read index to wait for.
         if member.cluster_status().leader != 0 {
             let catch_up = Instant::now() + limits::BACKUP_CATCHES_UP_WITHIN;
             drop(member.read_index(catch_up.min(self.deadline)).await);
@@ -64,9 +65,9 @@ impl<M: Member> Pieces<M> {
         };
         let outgoing = self.outgoing.insert(outgoing);
         Ok(Some(SnapshotResponse {
-            // etcd's have none.
+            // etcd sends no header either.
             header: None,
-            // As with etcd the checksum is not counted.
+            // As in etcd, the count excludes the checksum.
             remaining_bytes: outgoing.bytes_left.saturating_sub(CHECKSUM_BYTES as u64),
             blob,
             version: ETCD_CLUSTER_VERSION.to_owned(),
@@ -74,7 +75,7 @@ impl<M: Member> Pieces<M> {
     }
 }
 
-impl<M: Member> Source for Pieces<M> {
+impl<M: Member> Source for SnapshotStream<M> {
     type Item = SnapshotResponse;
 
     async fn next(&mut self) -> Option<Result<SnapshotResponse, Status>> {

@@ -1,7 +1,9 @@
-//! The requests of a connection run in its task, some at a time, and then it is the turn of the next connection.
+//! Schedules requests fairly across connections. A connection's requests run inside its task, a bounded number per
+//! poll, and then the task yields to other connections.
 //!
-//! As tasks of their own they would all stand in one line: a client with ten thousand requests at once makes everybody wait for
-//! those. Here it waits for itself. An answer leaves with the poll that made it, which saves a wake-up for each request.
+//! If each request were its own task, all would share one run queue, and a client with 10,000 concurrent requests would
+//! delay every other client. Here it delays only its own requests. A response is also sent in the poll that produced
+//! it, which saves one wake-up per request.
 
 use std::{
     cell::RefCell,
@@ -23,34 +25,34 @@ use crate::limits::REQUESTS_PER_TURN;
 type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 thread_local! {
-    /// Requests that the connection has read which is polled now.
-    static READ: RefCell<Vec<Request>> = const { RefCell::new(Vec::new()) };
+    /// Requests read by the connection that is currently being polled.
+    static NEW_REQUESTS: RefCell<Vec<Request>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Leaves requests to the [`Turns`] of their connection.
+/// A hyper executor that hands each request to its connection's [`FairScheduler`] instead of spawning a task.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct WithConnection;
+pub(super) struct ConnectionExecutor;
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for WithConnection {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
     fn execute(&self, request: F) {
-        READ.with_borrow_mut(|read| read.push(Box::pin(request)));
+        NEW_REQUESTS.with_borrow_mut(|read| read.push(Box::pin(request)));
     }
 }
 
-/// Wakes a connection, unless it is polled next anyway: each answer would ask for a poll of its own.
+/// Wakes a connection unless it is about to be polled anyway. Otherwise each response would trigger an extra poll.
 #[derive(Default)]
-struct Sleeper {
+struct ConnectionWaker {
     is_next: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Wake for Sleeper {
+impl Wake for ConnectionWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // What the connection is woken for was written before, and it reads that after it has cleared the mark.
+        // Pairs with the fence in `poll`: if `is_next` is still set, the upcoming poll sees the caller's writes.
         fence(Ordering::SeqCst);
         if !self.is_next.load(Ordering::Relaxed) {
             self.task.wake();
@@ -58,34 +60,34 @@ impl Wake for Sleeper {
     }
 }
 
-/// A connection and its requests.
-pub(super) struct Turns<C> {
+/// A future that drives a connection and its requests.
+pub(super) struct FairScheduler<C> {
     connection: Pin<Box<C>>,
-    sleeper: Arc<Sleeper>,
-    /// Of `sleeper`.
+    connection_waker: Arc<ConnectionWaker>,
+    /// The `Waker` form of `connection_waker`.
     waker: Waker,
-    /// Not begun yet.
+    /// Requests that have not been started yet.
     waiting: VecDeque<Request>,
-    begun: FuturesUnordered<Request>,
+    running: FuturesUnordered<Request>,
 }
 
-impl<C: Future> Turns<C> {
+impl<C: Future> FairScheduler<C> {
     pub(super) fn new(connection: C) -> Self {
-        let sleeper = Arc::new(Sleeper::default());
+        let connection_waker = Arc::new(ConnectionWaker::default());
         Self {
             connection: Box::pin(connection),
-            waker: Arc::clone(&sleeper).into(),
-            sleeper,
+            waker: Arc::clone(&connection_waker).into(),
+            connection_waker,
             waiting: VecDeque::new(),
-            begun: FuturesUnordered::new(),
+            running: FuturesUnordered::new(),
         }
     }
 
-    fn work(&mut self, cx: &mut Context<'_>) {
+    fn run_requests(&mut self, cx: &mut Context<'_>) {
         let new = self.waiting.len().min(REQUESTS_PER_TURN);
-        self.begun.extend(self.waiting.drain(..new));
+        self.running.extend(self.waiting.drain(..new));
         for _ in 0..REQUESTS_PER_TURN {
-            let Poll::Ready(Some(())) = self.begun.poll_next_unpin(cx) else {
+            let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) else {
                 if !self.waiting.is_empty() {
                     cx.waker().wake_by_ref();
                 }
@@ -96,23 +98,23 @@ impl<C: Future> Turns<C> {
     }
 }
 
-impl<C: Future> Future for Turns<C> {
+impl<C: Future> Future for FairScheduler<C> {
     type Output = C::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
         let this = &mut *self;
-        this.sleeper.task.register(cx.waker());
-        // First, so that the connection sends what they answer.
-        if !this.begun.is_empty() {
-            this.sleeper.is_next.store(true, Ordering::Relaxed);
-            this.work(cx);
-            this.sleeper.is_next.store(false, Ordering::Relaxed);
+        this.connection_waker.task.register(cx.waker());
+        // Run the requests first, so that polling the connection sends their responses.
+        if !this.running.is_empty() {
+            this.connection_waker.is_next.store(true, Ordering::Relaxed);
+            this.run_requests(cx);
+            this.connection_waker.is_next.store(false, Ordering::Relaxed);
             fence(Ordering::SeqCst);
         }
         let end = this.connection.as_mut().poll(&mut Context::from_waker(&this.waker));
-        READ.with_borrow_mut(|read| this.waiting.extend(read.drain(..)));
+        NEW_REQUESTS.with_borrow_mut(|read| this.waiting.extend(read.drain(..)));
         if end.is_pending() && !this.waiting.is_empty() {
-            this.work(cx);
+            this.run_requests(cx);
         }
         end
     }
@@ -133,14 +135,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_turn_is_short_and_all_requests_get_theirs() {
+    fn work_per_poll_is_bounded_and_all_requests_finish() {
         let requests = 10 * REQUESTS_PER_TURN;
         let done = Arc::new(AtomicUsize::new(0));
         let mut has_read = false;
         let connection = poll_fn(|_| {
             for number in 0..if has_read { 0 } else { requests } {
                 let done = Arc::clone(&done);
-                WithConnection.execute(async move {
+                ConnectionExecutor.execute(async move {
                     if number % 2 == 0 {
                         tokio::task::yield_now().await;
                     }
@@ -150,35 +152,39 @@ mod tests {
             has_read = true;
             Poll::<()>::Pending
         });
-        let mut turns = Turns::new(connection);
+        let mut scheduler = FairScheduler::new(connection);
         let cx = &mut Context::from_waker(noop_waker_ref());
         let mut before = 0;
         for _ in 0..20 * REQUESTS_PER_TURN {
-            assert!(Pin::new(&mut turns).poll(cx).is_pending());
+            assert!(Pin::new(&mut scheduler).poll(cx).is_pending());
             let now = done.load(Ordering::Relaxed);
-            assert!(now - before <= 2 * REQUESTS_PER_TURN, "{} in one turn", now - before);
+            assert!(
+                now - before <= 2 * REQUESTS_PER_TURN,
+                "{} requests completed in one poll",
+                now - before
+            );
             before = now;
         }
         assert_eq!(before, requests);
     }
 
     #[test]
-    fn requests_end_with_their_connection() {
+    fn requests_are_dropped_with_their_connection() {
         let cx = &mut Context::from_waker(noop_waker_ref());
         let held = Arc::new(());
         let request = Arc::clone(&held);
-        let mut turns = Turns::new(poll_fn(move |_| {
+        let mut scheduler = FairScheduler::new(poll_fn(move |_| {
             let request = Arc::clone(&request);
-            WithConnection.execute(async move {
+            ConnectionExecutor.execute(async move {
                 pending::<()>().await;
                 drop(request);
             });
             Poll::<()>::Pending
         }));
-        assert!(Pin::new(&mut turns).poll(cx).is_pending());
+        assert!(Pin::new(&mut scheduler).poll(cx).is_pending());
         assert!(Arc::strong_count(&held) > 2);
-        drop(turns);
+        drop(scheduler);
         assert_eq!(Arc::strong_count(&held), 1);
-        assert!(Pin::new(&mut Turns::new(ready(()))).poll(cx).is_ready());
+        assert!(Pin::new(&mut FairScheduler::new(ready(()))).poll(cx).is_ready());
     }
 }

@@ -1,4 +1,5 @@
-//! What is noted of requests while somebody looks, and the Usage service that shows it: see `proto/dipper/usage.proto`.
+//! Records per-request usage while there are subscribers, and implements the Usage service that reports it. See
+//! `proto/dipper/usage.proto`.
 
 use std::{
     sync::{
@@ -24,37 +25,37 @@ use super::{
     pulled::Source,
     request::{Request, decoded},
     response_body::ResponseBody,
-    rpcs::{Answer, Rpc, answer as answer_rpc},
+    rpcs::{ResponseFuture, Rpc, answer as answer_rpc},
 };
 use crate::{
     limits::{USAGE_INTERVAL, USAGE_INTERVAL_MIN, USAGE_ROWS, USAGE_ROWS_MAX, USAGE_ROWS_OF_OTHERS},
-    usage::{self, Looker, shown},
+    usage::{self, Looker, client_label},
 };
 
-/// What is found out about one request while it is answered.
+/// Usage details collected while one request is handled.
 #[derive(Debug, Default)]
-pub(super) struct Note {
+pub(super) struct UsageRecord {
     key: OnceLock<Bytes>,
     user: OnceLock<Bytes>,
     received_bytes: AtomicUsize,
 }
 
-impl Note {
-    /// Its message has come.
-    pub fn asks(&self, rpc: Rpc, message: &Bytes) {
+impl UsageRecord {
+    /// Records the size and key of the request message.
+    pub fn set_request(&self, rpc: Rpc, message: &Bytes) {
         self.received_bytes.store(message.len(), Ordering::Relaxed);
         drop(self.key.set(key_of(rpc, message)));
     }
 
-    pub fn is_by(&self, user: &Bytes) {
+    pub fn set_user(&self, user: &Bytes) {
         drop(self.user.set(user.clone()));
     }
 }
 
-/// The key that a request is about, or the first one.
+/// Returns the request's key, or the first key of its range or transaction. Empty for other RPCs.
 fn key_of(rpc: Rpc, message: &Bytes) -> Bytes {
     match rpc {
-        // All have it in the same field, and nothing else is looked at.
+        // All of these store the key in the same protobuf field, and only that field is used.
         Rpc::Range | Rpc::RangeStream | Rpc::Put | Rpc::DeleteRange => PutRequest::decode(message.clone())
             .map(|request| request.key)
             .unwrap_or_default(),
@@ -63,7 +64,7 @@ fn key_of(rpc: Rpc, message: &Bytes) -> Bytes {
     }
 }
 
-/// What it compares first, or does first.
+/// Returns the key of the transaction's first comparison or, if it has none, of its first success operation.
 pub(super) fn key_of_txn(message: &Bytes) -> Bytes {
     let Ok(Ok(txn)) = proto::decode_txn(message.clone()) else {
         return Bytes::new();
@@ -77,31 +78,31 @@ pub(super) fn key_of_txn(message: &Bytes) -> Bytes {
     })
 }
 
-/// Answers a request, and counts it if somebody looks.
+/// Serves a request and, if there are subscribers, records its usage.
 pub(super) fn counted<M: Member>(
     rpc: Rpc,
     mut context: Context<M>,
     request: impl FnOnce(Context<M>) -> Request<M>,
-) -> Answer {
+) -> ResponseFuture {
     if !context.counters.usage().is_looked_at() {
         return answer_rpc(rpc, request(context));
     }
     let (began, client) = (Instant::now(), context.client);
-    let (usage, note) = (Arc::clone(context.counters.usage()), Arc::new(Note::default()));
-    context.note = Some(Arc::clone(&note));
+    let (usage, record) = (Arc::clone(context.counters.usage()), Arc::new(UsageRecord::default()));
+    context.usage_record = Some(Arc::clone(&record));
     let answer = answer_rpc(rpc, request(context));
     Box::pin(async move {
         let Ok(reply) = answer.await;
         usage.count(&usage::Request {
-            client: &shown(client),
-            user: note.user.get().map_or(&[], |user| user),
+            client: &client_label(client),
+            user: record.user.get().map_or(&[], |user| user),
             method: rpc.method(),
-            key: note.key.get().map_or(&[], |key| key),
+            key: record.key.get().map_or(&[], |key| key),
             asked: Asked {
                 operations: 1,
-                // Where all went well the status comes behind the message.
+                // A successful response carries its status in the trailers, not the headers.
                 failures: u64::from(reply.headers().contains_key("grpc-status")),
-                received_bytes: note.received_bytes.load(Ordering::Relaxed) as u64,
+                received_bytes: record.received_bytes.load(Ordering::Relaxed) as u64,
                 sent_bytes: reply.body().bytes(),
                 micros: began.elapsed().as_micros() as u64,
                 ..Asked::default()
@@ -111,10 +112,10 @@ pub(super) fn counted<M: Member>(
     })
 }
 
-/// Counts what came on a stream.
+/// Records the usage of messages received on a stream.
 pub(super) fn count_parts<M: Member>(context: &Context<M>, user: &[u8], method: &str, key: &[u8], asked: Asked) {
     context.counters.usage().count(&usage::Request {
-        client: &shown(context.client),
+        client: &client_label(context.client),
         user,
         method,
         key,
@@ -122,7 +123,7 @@ pub(super) fn count_parts<M: Member>(context: &Context<M>, user: &[u8], method: 
     });
 }
 
-/// A Top.
+/// Handles Usage.Top.
 pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request: TopRequest = decoded(message)?;
@@ -142,7 +143,7 @@ pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBod
         },
         order: request.order(),
         everyone: request.everyone,
-        looker: Looker::new(Arc::clone(head.context.counters.usage()), request),
+        subscriber: Looker::new(Arc::clone(head.context.counters.usage()), request),
         context: head.context,
         since: Instant::now(),
     }))
@@ -152,7 +153,7 @@ struct Top<M: Member> {
     context: Context<M>,
     started: Started,
     ending: Ending,
-    looker: Looker,
+    subscriber: Looker,
     interval: Duration,
     rows: usize,
     order: Order,
@@ -174,17 +175,17 @@ impl<M: Member> Source for Top<M> {
             () = tokio::time::sleep_until(due.into()) => {}
         }
         self.started.sent(1, 0);
-        Some(Ok(self.look().await))
+        Some(Ok(self.sample().await))
     }
 }
 
 impl<M: Member> Top<M> {
-    async fn look(&mut self) -> TopResponse {
-        let lists = self.looker.take();
+    async fn sample(&mut self) -> TopResponse {
+        let lists = self.subscriber.take();
         let now = Instant::now();
         let micros = (now - std::mem::replace(&mut self.since, now)).as_micros() as u64;
         let member = &self.context.member;
-        // What is first in the cluster need not be first at each member.
+        // The top rows of the cluster need not be the top rows of each member, so collect extra rows.
         let rows = if self.everyone { USAGE_ROWS_OF_OTHERS } else { self.rows };
         let own = TopResponse {
             leases: member.view().leases().len() as u64,
@@ -193,7 +194,7 @@ impl<M: Member> Top<M> {
         if !self.everyone {
             return own;
         }
-        let others = member.usage_of_others(self.looker.number(), self.order).await;
+        let others = member.usage_of_others(self.subscriber.number(), self.order).await;
         TopResponse::sum(others.into_iter().chain([own]), self.order, self.rows)
     }
 }

@@ -1,5 +1,5 @@
-//! Which browsers and hosts may use what the client port serves over plain HTTP: the JSON gateway and the pages. etcd's
-//! rules of `--cors` and `--host-whitelist`. Not here: gRPC, which no browser speaks.
+//! Origin and host checks for the JSON gateway and the other HTTP routes on the client port, following etcd's rules for
+//! `--cors` and `--host-whitelist`. They do not apply to gRPC, which browsers cannot use.
 
 use std::net::IpAddr;
 
@@ -11,10 +11,10 @@ use tonic::{
 
 pub(super) const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// Stands for everybody.
+/// Wildcard that matches any origin or host.
 const ANY: &str = "*";
 
-/// What a browser is told that it may do.
+/// CORS response headers that list the allowed request headers and methods.
 const ALLOWED: [(HeaderName, &str); 2] = [
     (
         header::ACCESS_CONTROL_ALLOW_HEADERS,
@@ -23,16 +23,16 @@ const ALLOWED: [(HeaderName, &str); 2] = [
     (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE"),
 ];
 
-/// Which origins and hosts are served over plain HTTP.
+/// Settings for the non-gRPC routes on the client port.
 #[derive(Clone, Debug)]
 pub struct Web {
     /// Whether the JSON gateway is served.
     pub has_gateway: bool,
     /// Whether the console is served.
     pub has_console: bool,
-    /// The sites whose scripts may read answers, or `*`.
+    /// Origins whose scripts may read responses (`--cors`), or `*`.
     pub origins: Vec<String>,
-    /// The names by which this member may be called without TLS, or `*`.
+    /// Host names accepted on connections without TLS (`--host-whitelist`), or `*`.
     pub hosts: Vec<String>,
 }
 
@@ -48,8 +48,8 @@ impl Default for Web {
 }
 
 impl Web {
-    /// Refuses a request that a site's script has sent by way of a name that it pointed to this member.
-    pub(super) fn refuse<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+    /// Rejects a request whose host is not in `--host-whitelist`. This protects against DNS rebinding.
+    pub(super) fn reject_unlisted_host<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         if self.hosts.is_empty() || self.hosts.iter().any(|host| host == ANY) {
             return None;
         }
@@ -58,54 +58,53 @@ impl Web {
             return None;
         }
         let text = format!(
-            "This member does not know the host name {host:?}, and answers to the names of --host-whitelist alone \
-             unless TLS is used.\nIt protects from sites that point a name of theirs to this address.\n"
+            "Host {host:?} is not allowed. Add it to --host-whitelist, or connect with TLS.\n\
+             This check protects against DNS rebinding.\n"
         );
         Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Refuses a request that calls this member by a name which is none of these URLs', was not given and is no address. Any site
-    /// may point a name of its own here.
-    pub(super) fn refuse_unknown<'a, B>(
+    /// Rejects a request unless its host is an IP address, `localhost`, named in `--host-whitelist`, or the host of one
+    /// of `urls`. The `*` wildcard does not count, because any site can point its own name at this member.
+    pub(super) fn reject_unknown_host<'a, B>(
         &self,
         request: &http::Request<B>,
         mut urls: impl Iterator<Item = &'a str>,
     ) -> Option<HttpResponse> {
         let host = host(request).unwrap_or_default();
         let is_same = |known: &str| known.eq_ignore_ascii_case(host);
-        let is_here = is_same("localhost") || host.parse::<IpAddr>().is_ok();
-        let is_given = || self.hosts.iter().any(|known| is_same(known));
+        let is_ip_or_localhost = is_same("localhost") || host.parse::<IpAddr>().is_ok();
+        let is_listed = || self.hosts.iter().any(|known| is_same(known));
         let mut is_advertised =
             || urls.any(|url| http::Uri::try_from(url).is_ok_and(|url| url.host().is_some_and(is_same)));
-        if is_here || is_given() || is_advertised() {
+        if is_ip_or_localhost || is_listed() || is_advertised() {
             return None;
         }
         let text = format!(
-            "Without TLS the console answers to addresses, to localhost, and to names in --advertise-client-urls and \
-             --host-whitelist. {host:?} is none of them.\nTo allow it beside all others: --host-whitelist='*,{host}'\n"
+            "Without TLS the console accepts only IP addresses, localhost, and names in --advertise-client-urls and \
+             --host-whitelist. Host {host:?} is not allowed.\nTo allow it: --host-whitelist='*,{host}'\n"
         );
         Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Refuses a WebSocket to a script whose site may not read answers. A browser keeps that rule only for requests, and
-    /// sends a token along that is in a cookie.
-    pub(super) fn refuse_script<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+    /// Rejects a WebSocket upgrade from an origin that `--cors` does not allow. Browsers do not enforce CORS for
+    /// WebSockets, but they do send the token cookie.
+    pub(super) fn reject_cross_origin_websocket<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         let headers = request.headers();
         let origin = headers
             .get(header::ORIGIN)
             .filter(|_| headers.contains_key(header::UPGRADE))?;
         let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
         let is_own = site.is_some_and(|(_, site)| headers.get(header::HOST).is_some_and(|host| host == site));
-        if is_own || self.allowed(request).is_some() {
+        if is_own || self.allowed_origin(request).is_some() {
             return None;
         }
-        let text =
-            format!("This member opens no WebSocket to scripts of {origin:?}: --cors does not name that site.\n");
+        let text = format!("WebSocket connections from origin {origin:?} are not allowed. Add it to --cors.\n");
         Some(reply(StatusCode::FORBIDDEN, text))
     }
 
-    /// The site whose scripts may read the answer.
-    pub(super) fn allowed<B>(&self, request: &http::Request<B>) -> Option<HeaderValue> {
+    /// Returns the `Access-Control-Allow-Origin` value for the request, or `None` if its origin is not allowed.
+    pub(super) fn allowed_origin<B>(&self, request: &http::Request<B>) -> Option<HeaderValue> {
         if self.origins.iter().any(|origin| origin == ANY) {
             return Some(HeaderValue::from_static(ANY));
         }
@@ -116,13 +115,13 @@ impl Web {
     }
 }
 
-/// What a browser asks before it sends a request to another site.
+/// Returns the response to a CORS preflight request.
 pub(super) fn preflight() -> HttpResponse {
     reply(StatusCode::OK, String::new())
 }
 
-/// Tells the browser that scripts of `origin` may read the reply.
-pub(super) fn share(reply: &mut HttpResponse, origin: HeaderValue) {
+/// Adds the CORS headers that let scripts from `origin` read the response.
+pub(super) fn add_cors_headers(reply: &mut HttpResponse, origin: HeaderValue) {
     let headers = reply.headers_mut();
     for (name, value) in ALLOWED {
         headers.insert(name, HeaderValue::from_static(value));
@@ -134,7 +133,7 @@ fn reply(status: StatusCode, text: String) -> HttpResponse {
     page(status, PLAIN, text)
 }
 
-/// An answer of this kind.
+/// Builds a response with content type `kind`.
 pub(super) fn page(status: StatusCode, kind: &'static str, content: impl Into<axum::body::Body>) -> HttpResponse {
     let mut reply = http::Response::new(ResponseBody::Other(Body::new(content.into())));
     *reply.status_mut() = status;
@@ -144,7 +143,7 @@ pub(super) fn page(status: StatusCode, kind: &'static str, content: impl Into<ax
     reply
 }
 
-/// The name by which a request calls this member.
+/// Returns the host name that the request is addressed to, without the port.
 fn host<B>(request: &http::Request<B>) -> Option<&str> {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let host = host.or_else(|| request.uri().authority().map(http::uri::Authority::as_str))?;
@@ -154,7 +153,7 @@ fn host<B>(request: &http::Request<B>) -> Option<&str> {
     Some(without_port.map_or(host, |(name, _)| name).trim_matches(['[', ']']))
 }
 
-/// etcd wants a port in each of `--cors`, browsers leave out the usual one.
+/// Strips the scheme's default port. etcd requires a port in each `--cors` origin, but browsers omit the default.
 fn without_default_port(origin: &str) -> &str {
     let port = if origin.starts_with("https:") { ":443" } else { ":80" };
     origin.strip_suffix(port).unwrap_or(origin)
@@ -164,7 +163,7 @@ fn without_default_port(origin: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn asked(name: HeaderName, value: &str) -> http::Request<()> {
+    fn request_with(name: HeaderName, value: &str) -> http::Request<()> {
         http::Request::builder().header(name, value).body(()).unwrap()
     }
 
@@ -183,13 +182,21 @@ mod tests {
             ("good.example.bad", false),
             ("", false),
         ] {
-            assert_eq!(web.refuse(&asked(header::HOST, host)).is_none(), is_served, "{host}");
+            assert_eq!(
+                web.reject_unlisted_host(&request_with(header::HOST, host)).is_none(),
+                is_served,
+                "{host}"
+            );
         }
-        assert!(Web::default().refuse(&asked(header::HOST, "any")).is_none());
+        assert!(
+            Web::default()
+                .reject_unlisted_host(&request_with(header::HOST, "any"))
+                .is_none()
+        );
     }
 
     #[test]
-    fn the_console_answers_to_known_names_alone() {
+    fn console_accepts_only_known_hosts() {
         let web = Web {
             hosts: vec!["*".to_owned(), "proxy.example".to_owned()],
             ..Web::default()
@@ -206,19 +213,19 @@ mod tests {
             ("a.example.bad", false),
             ("", false),
         ] {
-            let refusal = web.refuse_unknown(&asked(header::HOST, host), urls.into_iter());
+            let refusal = web.reject_unknown_host(&request_with(header::HOST, host), urls.into_iter());
             assert_eq!(refusal.is_none(), is_served, "{host}");
         }
     }
 
     #[test]
-    fn a_websocket_is_for_scripts_of_known_sites() {
+    fn websocket_requires_an_allowed_origin() {
         let web = Web {
             origins: vec!["http://a.example".to_owned()],
             ..Web::default()
         };
-        let asked = |upgrade: bool, origin: Option<&str>| {
-            let mut request = asked(header::HOST, "m.example:2379");
+        let build = |upgrade: bool, origin: Option<&str>| {
+            let mut request = request_with(header::HOST, "m.example:2379");
             let headers = request.headers_mut();
             if let Some(origin) = origin {
                 headers.insert(header::ORIGIN, origin.parse().unwrap());
@@ -236,14 +243,18 @@ mod tests {
             (true, Some("http://m.example:2379"), false),
             (true, None, false),
         ] {
-            let refusal = web.refuse_script(&asked(upgrade, origin));
+            let refusal = web.reject_cross_origin_websocket(&build(upgrade, origin));
             assert_eq!(refusal.is_some(), is_refused, "{upgrade} {origin:?}");
         }
-        assert!(Web::default().refuse_script(&asked(true, Some("null"))).is_none());
+        assert!(
+            Web::default()
+                .reject_cross_origin_websocket(&build(true, Some("null")))
+                .is_none()
+        );
     }
 
     #[test]
-    fn answers_are_shared_with_known_origins() {
+    fn cors_allows_only_listed_origins() {
         let web = Web {
             origins: vec!["http://a.example:80".to_owned(), "https://b.example:8443".to_owned()],
             ..Web::default()
@@ -255,9 +266,14 @@ mod tests {
             ("https://b.example:8443", true),
             ("https://b.example", false),
         ] {
-            let shared = web.allowed(&asked(header::ORIGIN, origin));
+            let shared = web.allowed_origin(&request_with(header::ORIGIN, origin));
             assert_eq!(shared.is_some(), is_known, "{origin}");
         }
-        assert_eq!(Web::default().allowed(&asked(header::HOST, "any")).unwrap(), ANY);
+        assert_eq!(
+            Web::default()
+                .allowed_origin(&request_with(header::HOST, "any"))
+                .unwrap(),
+            ANY
+        );
     }
 }

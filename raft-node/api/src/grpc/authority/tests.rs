@@ -1,4 +1,4 @@
-//! What clients send, in every encoding that HPACK allows, in front of the `h2` crate. The encoder is another crate's.
+//! Feeds requests in every legal HPACK encoding through the filter into `h2`. The encoder is an independent crate.
 
 use super::*;
 use futures_util::FutureExt as _;
@@ -20,18 +20,18 @@ const BAD: [&str; 5] = [
 const GOOD: [&str; 4] = ["127.0.0.1:2379", "[::1]:2379", "node-a.example:2379", "etcd"];
 const NAMES: [&str; 4] = ["grpc-timeout", "user-agent", "k", "k-2"];
 
-/// A request, and how it is written.
+/// A request and its wire encoding.
 #[derive(Clone, Debug)]
 struct Request {
     authority: Vec<u8>,
     fields: Vec<(&'static str, String)>,
-    /// Of each field: literal or not, in Huffman code or not, and so on.
+    /// Encoder flags for each field: literal or indexed, Huffman-coded or plain, and so on.
     flags: Vec<u8>,
-    /// Where `:authority` stands among the pseudo-headers.
-    place: usize,
+    /// Position of `:authority` among the pseudo-headers.
+    position: usize,
     padding: Option<u8>,
     has_priority: bool,
-    /// Where its block is cut into frames.
+    /// Offsets at which the header block is split into frames.
     cuts: Vec<usize>,
 }
 
@@ -49,15 +49,15 @@ fn any_request() -> impl Strategy<Value = Request> {
         prop::collection::vec(any::<usize>(), 0..4),
     )
         .prop_map(
-            |(authority, fields, flags, place, padding, has_priority, cuts)| Request {
+            |(authority, fields, flags, position, padding, has_priority, cuts)| Request {
                 authority,
-                // HTTP/2 knows no space around a value.
+                // HTTP/2 forbids leading and trailing whitespace in a value.
                 fields: fields
                     .into_iter()
                     .map(|(name, value)| (name, value.trim().to_owned()))
                     .collect(),
                 flags,
-                place,
+                position,
                 padding,
                 has_priority,
                 cuts,
@@ -65,11 +65,11 @@ fn any_request() -> impl Strategy<Value = Request> {
         )
 }
 
-/// A client with its table.
+/// A client and its HPACK dynamic table.
 #[derive(Default)]
 struct Client {
     encoder: Encoder<'static>,
-    /// The names of the entries that it has made, the latest last.
+    /// Names of the dynamic table entries that the client has added, oldest first.
     entries: Vec<String>,
     bytes: Vec<u8>,
     streams: u32,
@@ -83,13 +83,13 @@ impl Client {
         }
     }
 
-    fn ask(&mut self, request: &Request) {
+    fn send(&mut self, request: &Request) {
         let mut fields = vec![
             (":method", b"POST".to_vec()),
             (":scheme", b"http".to_vec()),
             (":path", b"/a/b".to_vec()),
         ];
-        fields.insert(request.place, (":authority", request.authority.clone()));
+        fields.insert(request.position, (":authority", request.authority.clone()));
         fields.extend(
             request
                 .fields
@@ -108,7 +108,7 @@ impl Client {
 
     fn encode(&mut self, name: &str, value: Vec<u8>, flags: u8, block: &mut Vec<u8>) {
         let before = block.len();
-        // By the name of its oldest entry that is still there, or however the encoder likes it.
+        // Reference the name of the oldest matching entry that is still in the table, or let the encoder choose.
         let oldest = (0..self.entries.len()).find_map(|entry| {
             let number = (61 + self.entries.len() - entry) as u32;
             let is_named = flags & Encoder::BEST_FORMAT == 0 && flags & 1 == 0 && self.entries[entry] == name;
@@ -154,18 +154,18 @@ fn frames(request: &Request, stream: u32, block: &[u8]) -> Vec<u8> {
     frames
 }
 
-/// Everything that HTTP/2 gets of `bytes`, read in parts, into buffers with so much room.
+/// Returns the filter's output for `bytes`, read into buffers whose sizes cycle through `parts`.
 fn passed(bytes: &[u8], parts: &[usize]) -> Vec<u8> {
-    let (mut authorities, mut passed, mut rest) = (Authorities::default(), Vec::new(), bytes);
-    for room in parts.iter().cycle() {
-        let mut space = vec![0; *room];
+    let (mut filter, mut passed, mut rest) = (AuthorityFilter::default(), Vec::new(), bytes);
+    for capacity in parts.iter().cycle() {
+        let mut space = vec![0; *capacity];
         let mut buffer = ReadBuf::new(&mut space);
-        if !authorities.pass(&mut buffer) {
+        if !filter.release(&mut buffer) {
             let read;
-            (read, rest) = rest.split_at(rest.len().min(*room));
+            (read, rest) = rest.split_at(rest.len().min(*capacity));
             buffer.put_slice(read);
-            authorities.take_in(&mut buffer, 0);
-            if read.is_empty() && authorities.held.is_empty() {
+            filter.inspect(&mut buffer, 0);
+            if read.is_empty() && filter.buffered.is_empty() {
                 break;
             }
         }
@@ -174,12 +174,12 @@ fn passed(bytes: &[u8], parts: &[usize]) -> Vec<u8> {
     passed
 }
 
-/// The authority and the sorted fields of each request that `h2` takes.
+/// Returns the authority and the sorted header fields of each request that `h2` accepts.
 async fn served(bytes: Vec<u8>) -> Result<Vec<(String, Vec<(String, String)>)>, h2::Error> {
     let (mut client, server) = tokio::io::duplex(64 << 20);
     client.write_all(&bytes).await.unwrap();
     let (mut server, mut served) = (h2::server::handshake(server).await?, Vec::new());
-    // Everything is there: what it does not take now, it never will.
+    // All input is already written, so `Pending` means that there are no more requests.
     while let Some(Some(request)) = unconstrained(server.accept()).now_or_never() {
         let (request, _) = request?;
         assert_eq!((request.method(), request.uri().path()), (&Method::POST, "/a/b"));
@@ -215,12 +215,12 @@ fn every_encoding_of_every_authority_is_served() {
     let is_served = |(requests, parts): (Vec<Request>, Vec<usize>)| {
         let mut client = Client::new();
         for request in &requests {
-            client.ask(request);
+            client.send(request);
         }
         let passed = passed(&client.bytes, &parts);
         let authority = |request: &Request| Authority::try_from(&*request.authority).map(|good| good.to_string());
         if requests.iter().all(|request| authority(request).is_ok()) {
-            prop_assert!(passed == client.bytes, "nobody else's bytes change");
+            prop_assert!(passed == client.bytes, "valid requests must not be modified");
         }
         let wanted: Vec<_> = requests
             .iter()
@@ -237,7 +237,8 @@ fn every_encoding_of_every_authority_is_served() {
     TestRunner::new(seeded).run(&(requests, parts), is_served).unwrap();
 }
 
-/// `:method POST`, `:scheme http` and `:path /a/b` behind something else, on the first streams.
+/// Builds a connection with one request per element of `fields`. Each header block is that element followed by
+/// `:method POST`, `:scheme http` and `:path /a/b`.
 fn connection(fields: &[&[u8]]) -> Vec<u8> {
     let request = |(number, field): (usize, &&[u8])| {
         let block = [*field, &b"\x83\x86\x04\x04/a/b"[..]].concat();
@@ -254,20 +255,20 @@ fn connection(fields: &[&[u8]]) -> Vec<u8> {
 
 #[test]
 fn an_empty_authority_is_served() {
-    // The static table's entry; without an entry of its own; with one, and that entry.
+    // Four encodings: static table entry, literal without indexing, literal with indexing, and the new entry.
     let bytes = connection(&[b"\x81", b"\x01\0", b"\x41\0", b"\xbe"]);
     let served = runtime().block_on(served(passed(&bytes, &[4096]))).unwrap();
     assert_eq!(served, vec![("x".to_owned(), Vec::new()); 4]);
 }
 
 #[test]
-fn what_is_not_understood_is_left_to_http_2() {
+fn unparseable_input_passes_through_unchanged() {
     let headers = |flags, block: &[u8]| [PREFACE, &frame(HEADERS, flags, 1, block)].concat();
     let whole = connection(&[b"\x41\x0ehttp://a:1:2:3"]);
     for bytes in [
         b"GET / HTTP/1.1\r\nhost: http://a\r\n\r\n".to_vec(),
         vec![0xff; 300],
-        // A number, a code and a block that do not end.
+        // An unterminated integer, an invalid Huffman code, and unterminated header blocks.
         headers(END_HEADERS, b"\x41\xff\xff\xff\xff\xff\xff"),
         headers(END_HEADERS, b"\x41\x82\xff\xff"),
         [headers(0, b"\x83"), frame(0, END_STREAM, 1, b"data")].concat(),
@@ -275,7 +276,7 @@ fn what_is_not_understood_is_left_to_http_2() {
     ] {
         assert!(passed(&bytes, &[100]) == bytes, "{:02x?}", &bytes[..30]);
     }
-    // Any part of a connection: no length leads out of what is there.
+    // Truncating the input at any offset must not cause an out-of-bounds read.
     for length in 0..whole.len() {
         assert!(passed(&whole[..length], &[7]).len() <= length);
     }

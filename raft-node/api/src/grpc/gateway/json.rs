@@ -1,5 +1,5 @@
-//! Messages as JSON and back, by the descriptors of the protos: names as they stand there, 64-bit numbers as texts, bytes
-//! in base64, enums by name, and nothing that has its default. Fields that are not known are skipped.
+//! Converts protobuf messages to and from JSON using their descriptors. Field names are those in the protos, 64-bit
+//! integers are strings, bytes are base64, enums are names, and default values are omitted. Unknown fields are ignored.
 
 use crate::{
     grpc::{member::Member, rpcs::Rpc},
@@ -11,45 +11,45 @@ use std::sync::LazyLock;
 use tonic::Status;
 
 static PROTOS: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).expect("the build has made them"));
+    LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).expect("the build script generates valid descriptors"));
 
-/// What an RPC takes and gives.
+/// The request and response descriptors of an RPC.
 #[derive(Clone)]
-pub struct Form {
+pub struct Descriptors {
     pub input: MessageDescriptor,
     pub output: MessageDescriptor,
 }
 
-impl Form {
+impl Descriptors {
     pub fn of(rpc: Rpc) -> Self {
         let service = PROTOS.get_service_by_name(rpc.service());
         let method = service.and_then(|service| service.methods().find(|method| method.name() == rpc.method()));
-        let method = method.expect("a test holds the table against the protos");
+        let method = method.expect("a test checks the RPC table against the protos");
         Self {
             input: method.input(),
             output: method.output(),
         }
     }
 
-    /// An answer as text.
+    /// Converts an encoded response message to JSON.
     pub async fn json<M: Member>(&self, member: &M, message: Bytes) -> Result<Bytes, Status> {
         let output = self.output.clone();
-        aside(member, message, move |message| to_json(output.clone(), message)).await
+        offload_if_large(member, message, move |message| to_json(output.clone(), message)).await
     }
 }
 
-/// Does what may take long where it holds up no other client.
-pub async fn aside<M: Member, T: Send + 'static>(
+/// Runs `translate`, on the blocking pool if the input is large, so that it does not stall other clients.
+pub async fn offload_if_large<M: Member, T: Send + 'static>(
     member: &M,
     text: Bytes,
     translate: impl Fn(Bytes) -> Result<T, Status> + Clone + Send + 'static,
 ) -> Result<T, Status> {
     if text.len() > GATEWAY_INLINE_BYTES {
-        let (there, copy) = (translate.clone(), text.clone());
-        if let Ok(translated) = member.blocking(move || there(copy)).await {
+        let (task, copy) = (translate.clone(), text.clone());
+        if let Ok(translated) = member.blocking(move || task(copy)).await {
             return translated;
         }
-        // What was asked for may be done already: a pool that is full is no reason to keep the answer back.
+        // The pool is full. The request may already have been executed, so translate inline instead of failing.
     }
     translate(text)
 }
@@ -64,9 +64,9 @@ fn to_json(output: MessageDescriptor, message: Bytes) -> Result<Bytes, Status> {
     Ok(json.into())
 }
 
-/// A request's message.
+/// Parses a request message from JSON.
 pub fn from_json(input: MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, Status> {
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     DynamicMessage::deserialize_with_options(input, &mut serde_json::Deserializer::from_slice(json), &options)
-        .map_err(|error| Status::invalid_argument(format!("the body of the request: {error}")))
+        .map_err(|error| Status::invalid_argument(format!("invalid request body: {error}")))
 }

@@ -1,16 +1,16 @@
-//! The JSON gateway: every RPC that has a path in the table, over plain HTTP, for those who cannot speak gRPC.
+//! The JSON gateway: serves every RPC that has a path in the RPC table over plain HTTP, for clients without gRPC.
 //!
 //! ```text
 //!   POST /v3/kv/put {"key":"Zm9v","value":"YmFy"}
-//!       objects -> messages of gRPC -> what answers the RPC on the wire, too -> messages -> JSON
+//!       JSON objects -> gRPC messages -> the regular RPC handler -> gRPC messages -> JSON
 //!
 //!   one message     200 {"header":{...}}                400 {"code":3,"message":"etcdserver: key is not provided"}
-//!   a stream        200 {"result":{...}}                a line for each message, as it comes
-//!                       {"error":{"code":...}}          the last line of a stream that breaks off
+//!   a stream        200 {"result":{...}}                one line per message, sent as it is produced
+//!                       {"error":{"code":...}}          the last line of a stream that fails
 //! ```
 //!
-//! Or over a WebSocket (`websocket`). Paths, status codes and names are etcd's. Not here: which origins and hosts may ask
-//! (`web`).
+//! The same paths are available over WebSocket (see `websocket`). Paths, status codes and field names match etcd's.
+//! Origin and host checks are in `web`.
 
 mod json;
 mod objects;
@@ -27,7 +27,7 @@ use super::{
 use crate::grpc::pulled::{Pulled, Source};
 use bytes::Bytes;
 use hyper::body::Incoming;
-use json::Form;
+use json::Descriptors;
 use objects::Objects;
 use std::sync::Arc;
 use tonic::{
@@ -37,14 +37,14 @@ use tonic::{
     metadata::MetadataMap,
 };
 
-/// Where the paths of the table begin, and where they did in etcd 3.3.
+/// Path prefixes of the gateway: the current one, and that of etcd 3.3.
 const ROOTS: [&str; 2] = ["/v3/", "/v3beta/"];
 
-/// What a client puts before the name of a header that is meant for the RPC.
+/// Prefix of HTTP headers that are forwarded to the RPC as metadata.
 const METADATA: &str = "grpc-metadata-";
 
-/// Whether a path is the gateway's, known or not.
-pub(super) fn has(path: &str) -> bool {
+/// Returns whether `path` has a gateway prefix, even if it names no RPC.
+pub(super) fn matches(path: &str) -> bool {
     below_root(path).is_some()
 }
 
@@ -52,7 +52,7 @@ fn below_root(path: &str) -> Option<&str> {
     ROOTS.iter().find_map(|root| path.strip_prefix(root))
 }
 
-/// Answers a request whose path is the gateway's. No message may be longer than `bytes_max`.
+/// Handles a gateway request. `bytes_max` limits the size of a request message.
 pub(super) async fn reply<M: Member>(
     context: Context<M>,
     request: http::Request<Incoming>,
@@ -60,30 +60,30 @@ pub(super) async fn reply<M: Member>(
 ) -> HttpResponse {
     let path = below_root(request.uri().path()).unwrap_or_default();
     let Some(rpc) = Rpc::ALL.iter().copied().find(|rpc| rpc.paths().contains(&path)) else {
-        return refusal(&Status::not_found("Not Found"));
+        return error_response(&Status::not_found("Not Found"));
     };
-    if websocket::is_wanted(request.headers()) {
+    if websocket::is_upgrade(request.headers()) {
         return websocket::open(context, rpc, request, bytes_max);
     }
     if request.method() != Method::POST {
-        return refusal(&Status::unimplemented("Method Not Allowed"));
+        return error_response(&Status::unimplemented("Method Not Allowed"));
     }
-    answer_post(context, rpc, request, bytes_max).await
+    handle_post(context, rpc, request, bytes_max).await
 }
 
-/// Answers a request for an RPC, whatever its path.
-pub(super) async fn answer_post<M: Member>(
+/// Handles a POST request for `rpc`, regardless of its path.
+pub(super) async fn handle_post<M: Member>(
     context: Context<M>,
     rpc: Rpc,
     request: http::Request<Incoming>,
     bytes_max: usize,
 ) -> HttpResponse {
     let (parts, body) = request.into_parts();
-    answered(context, rpc, metadata(&parts.headers), Body::new(body), bytes_max).await
+    call_rpc(context, rpc, metadata(&parts.headers), Body::new(body), bytes_max).await
 }
 
-/// The answer of `rpc` to the objects in `body`.
-async fn answered<M: Member>(
+/// Calls `rpc` with the JSON objects in `body` and returns the JSON response.
+async fn call_rpc<M: Member>(
     context: Context<M>,
     rpc: Rpc,
     metadata: MetadataMap,
@@ -91,52 +91,52 @@ async fn answered<M: Member>(
     bytes_max: usize,
 ) -> HttpResponse {
     let member = Arc::clone(&context.member);
-    let form = Form::of(rpc);
+    let descriptors = Descriptors::of(rpc);
     let objects = Objects::new(
         Arc::clone(&member),
         body,
-        form.input.clone(),
+        descriptors.input.clone(),
         rpc.takes_stream(),
         bytes_max,
     );
     let messages = Body::new(axum::body::Body::from_stream(Pulled::new(objects)));
     let request = |context| Request::translated(rpc, context, metadata, messages, bytes_max);
-    // An answer is never an error: what is wrong stands in its status.
+    // The handler is infallible: it reports errors in the gRPC status.
     let Ok(reply) = counted(rpc, context, request).await;
-    match translated(member, rpc, form, reply).await {
+    match to_json_response(member, rpc, descriptors, reply).await {
         Ok(reply) => reply,
         Err(status) if rpc.gives_stream() => {
             let body = axum::body::Body::from(error_line(&status));
             json_reply(http_status(status.code()), Body::new(body))
         }
-        Err(status) => refusal(&status),
+        Err(status) => error_response(&status),
     }
 }
 
-/// What the RPC is told of the headers: who asks and for how long, and what is marked as meant for it.
+/// Builds the RPC metadata from the authorization, timeout and tracing headers, and those with the metadata prefix.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
-    let mut told = HeaderMap::new();
+    let mut forwarded = HeaderMap::new();
     for (name, value) in headers {
         let text = name.as_str();
-        let meant = match text.strip_prefix(METADATA) {
-            Some(meant) => HeaderName::try_from(meant).ok(),
+        let key = match text.strip_prefix(METADATA) {
+            Some(key) => HeaderName::try_from(key).ok(),
             None if ["authorization", "grpc-timeout", "traceparent", "tracestate"].contains(&text) => {
                 Some(name.clone())
             }
             None => None,
         };
-        if let Some(name) = meant {
-            told.insert(name, value.clone());
+        if let Some(name) = key {
+            forwarded.insert(name, value.clone());
         }
     }
-    MetadataMap::from_headers(told)
+    MetadataMap::from_headers(forwarded)
 }
 
-/// A reply of gRPC as one of the gateway.
-async fn translated<M: Member>(
+/// Converts a gRPC response to a gateway response.
+async fn to_json_response<M: Member>(
     member: Arc<M>,
     rpc: Rpc,
-    form: Form,
+    descriptors: Descriptors,
     reply: HttpResponse,
 ) -> Result<HttpResponse, Status> {
     let (parts, body) = reply.into_parts();
@@ -144,18 +144,18 @@ async fn translated<M: Member>(
         return Err(status);
     }
     let mut messages = Streaming::new_response(Raw, body, StatusCode::OK, None, Some(usize::MAX));
-    // A stream that fails before it has said anything has a status of its own, as with etcd.
+    // As in etcd, a stream that fails before its first message gets an HTTP error status.
     let first = messages.message().await?;
     if !rpc.gives_stream() {
-        let message = first.ok_or_else(|| Status::internal("the RPC ended without an answer"))?;
+        let message = first.ok_or_else(|| Status::internal("the RPC ended without a response"))?;
         return Ok(json_reply(
             StatusCode::OK,
-            Body::new(axum::body::Body::from(form.json(&*member, message).await?)),
+            Body::new(axum::body::Body::from(descriptors.json(&*member, message).await?)),
         ));
     }
     let lines = Lines {
         member,
-        form,
+        descriptors,
         first,
         messages,
         has_ended: false,
@@ -166,11 +166,11 @@ async fn translated<M: Member>(
     ))
 }
 
-/// The messages of a stream, a line each.
+/// The messages of a response stream, one JSON line each.
 struct Lines<M> {
     member: Arc<M>,
-    form: Form,
-    /// The message that was read to learn whether there is one.
+    descriptors: Descriptors,
+    /// The first message, which was read ahead to determine the HTTP status.
     first: Option<Bytes>,
     messages: Streaming<Bytes>,
     has_ended: bool,
@@ -185,7 +185,7 @@ impl<M: Member> Source for Lines<M> {
         }
         let line = match self.next_message().await {
             Ok(None) => return None,
-            Ok(Some(message)) => self.form.json(&*self.member, message).await,
+            Ok(Some(message)) => self.descriptors.json(&*self.member, message).await,
             Err(status) => Err(status),
         };
         Some(Ok(match line {
@@ -213,14 +213,14 @@ fn json_reply(status: StatusCode, body: Body) -> HttpResponse {
     let headers = reply.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     if status == StatusCode::OK {
-        // etcd's clients that look for it take its absence for a proxy's answer.
+        // Some etcd clients assume that a response without this header came from a proxy.
         let name = HeaderName::from_static("grpc-metadata-content-type");
         headers.insert(name, HeaderValue::from_static("application/grpc"));
     }
     reply
 }
 
-pub(super) fn refusal(status: &Status) -> HttpResponse {
+pub(super) fn error_response(status: &Status) -> HttpResponse {
     let body = axum::body::Body::from(error_json(status));
     json_reply(http_status(status.code()), Body::new(body))
 }
@@ -233,11 +233,11 @@ fn error_json(status: &Status) -> String {
     serde_json::json!({ "code": status.code() as i32, "message": status.message() }).to_string()
 }
 
-/// As grpc-gateway has it.
+/// Maps a gRPC status code to an HTTP status, as grpc-gateway does.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::from_u16(499).expect("it has three digits"),
+        Code::Cancelled => StatusCode::from_u16(499).expect("499 is a valid status code"),
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         Code::NotFound => StatusCode::NOT_FOUND,

@@ -1,7 +1,7 @@
-//! The JSON objects of a request's body, one after the other and as they come: a client may hold a watch's request open and
-//! add to it. What stands between objects is skipped; a body without any is an empty object.
+//! Splits a request body into JSON objects as it arrives, because a client may keep a watch request open and append to
+//! it. Whitespace between objects is skipped. For a unary request, an empty body counts as `{}`.
 
-use super::json::{aside, from_json};
+use super::json::{from_json, offload_if_large};
 use crate::grpc::{exact, member::Member, pulled::Source, response_body::prefixed};
 use bytes::{Bytes, BytesMut};
 use http_body::Body as _;
@@ -9,13 +9,13 @@ use prost_reflect::MessageDescriptor;
 use std::{future::poll_fn, ops::Range, pin::Pin, sync::Arc};
 use tonic::{Status, body::Body};
 
-/// A text of JSON is longer than its message: base64 takes a third more, names and spaces the rest.
+/// Allowed ratio of JSON size to protobuf size. Base64 adds 33%; field names and whitespace account for the rest.
 pub const TEXT_FACTOR: usize = 2;
 
-/// What some editors write before a text.
+/// The UTF-8 byte order mark, which some editors write at the start of a file.
 const BYTE_ORDER_MARK: [u8; 3] = [0xef, 0xbb, 0xbf];
 
-/// The JSON objects of a request's body, in order.
+/// The JSON objects of a request body, in order.
 pub struct Objects<M> {
     member: Arc<M>,
     body: Body,
@@ -23,7 +23,7 @@ pub struct Objects<M> {
     is_stream: bool,
     message_bytes_max: usize,
     read: BytesMut,
-    end: End,
+    scanner: ObjectScanner,
     has_ended: bool,
 }
 
@@ -42,24 +42,24 @@ impl<M: Member> Objects<M> {
             is_stream,
             message_bytes_max,
             read: BytesMut::new(),
-            end: End::default(),
+            scanner: ObjectScanner::default(),
             has_ended: false,
         }
     }
 
-    /// The text of the next object.
+    /// Returns the JSON text of the next object, or `None` at the end of the body.
     async fn next_text(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(object) = self.end.find(&self.read)? {
-                self.end = End::default();
+            if let Some(object) = self.scanner.find(&self.read)? {
+                self.scanner = ObjectScanner::default();
                 return Ok(Some(self.read.split_to(object.end).split_off(object.start).freeze()));
             }
             if self.read.len() > TEXT_FACTOR * self.message_bytes_max {
                 return Err(exact::larger_than_max(self.read.len(), self.message_bytes_max));
             }
             let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await else {
-                let is_cut = self.end.is_inside();
-                return if is_cut {
+                let is_truncated = self.scanner.is_inside();
+                return if is_truncated {
                     Err(Status::invalid_argument("unexpected EOF"))
                 } else {
                     Ok(None)
@@ -73,7 +73,7 @@ impl<M: Member> Objects<M> {
 }
 
 impl<M: Member> Source for Objects<M> {
-    /// A message with gRPC's prefix.
+    /// An encoded message with its gRPC length prefix.
     type Item = Bytes;
 
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
@@ -89,31 +89,31 @@ impl<M: Member> Source for Objects<M> {
         self.has_ended = !self.is_stream;
         let input = self.input.clone();
         let translate = move |text: Bytes| prefixed(&from_json(input.clone(), &text)?, 0);
-        Some(aside(&*self.member, text, translate).await)
+        Some(offload_if_large(&*self.member, text, translate).await)
     }
 }
 
-/// Where an object ends, found in one pass however its text comes in.
+/// Incremental scanner that finds the end of a JSON object in one pass, however the input is chunked.
 #[derive(Default)]
-struct End {
+struct ObjectScanner {
     start: usize,
     seen: usize,
     depth: usize,
-    in_text: bool,
+    in_string: bool,
     is_escaped: bool,
 }
 
-impl End {
+impl ObjectScanner {
     fn is_inside(&self) -> bool {
         self.depth > 0
     }
 
-    /// Looks at what has come since the last time, and tells where the object is.
+    /// Scans the bytes added since the last call. Returns the object's range once it is complete.
     fn find(&mut self, read: &[u8]) -> Result<Option<Range<usize>>, Status> {
         while let Some(&byte) = read.get(self.seen) {
             self.seen += 1;
-            if self.in_text {
-                self.in_text = self.is_escaped || byte != b'"';
+            if self.in_string {
+                self.in_string = self.is_escaped || byte != b'"';
                 self.is_escaped = !self.is_escaped && byte == b'\\';
                 continue;
             }
@@ -126,13 +126,13 @@ impl End {
                 }
                 b'}' if self.depth == 1 => return Ok(Some(self.start..self.seen)),
                 b'}' if self.depth > 1 => self.depth -= 1,
-                b'"' if self.depth > 0 => self.in_text = true,
+                b'"' if self.depth > 0 => self.in_string = true,
                 _ if self.depth > 0 || byte.is_ascii_whitespace() || BYTE_ORDER_MARK.contains(&byte) => {}
                 _ => {
                     let found = char::from(byte);
                     return Err(Status::invalid_argument(format!(
-                        "the body of the request must be an object of JSON, such as {{\"key\":\"Zm9v\"}}; it has {found:?} \
-                         in its place"
+                        "the request body must be a JSON object, such as {{\"key\":\"Zm9v\"}}, but found {found:?} \
+                         instead"
                     )));
                 }
             }
@@ -146,11 +146,11 @@ mod tests {
     use super::*;
 
     fn split(text: &str, piece: usize) -> Result<Vec<String>, Status> {
-        let (mut read, mut end, mut found) = (BytesMut::new(), End::default(), Vec::new());
+        let (mut read, mut scanner, mut found) = (BytesMut::new(), ObjectScanner::default(), Vec::new());
         for piece in text.as_bytes().chunks(piece) {
             read.extend_from_slice(piece);
-            while let Some(object) = end.find(&read)? {
-                end = End::default();
+            while let Some(object) = scanner.find(&read)? {
+                scanner = ObjectScanner::default();
                 let text = read.split_to(object.end).split_off(object.start);
                 found.push(String::from_utf8(text.to_vec()).unwrap());
             }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_end_where_json_says_so_in_whatever_pieces_they_come() {
+    fn objects_are_split_correctly_at_any_chunk_size() {
         let text = "\u{feff} ".to_owned()
             + r#"{"a":"}\"{\\"} {"b":{"c":[{}]}}
             {}"#;
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_is_refused_before_more_is_read() {
+    fn non_object_input_is_rejected() {
         for text in ["[{}]", "5", "\"{}\"", "{}}"] {
             assert!(split(text, 1).is_err(), "{text}");
         }

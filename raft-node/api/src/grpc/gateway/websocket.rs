@@ -1,9 +1,10 @@
-//! The gateway over a WebSocket, by which a browser's script can send while it reads: a message for each object, and one for
-//! each line of the answer. Every path has it, as in etcd.
+//! The JSON gateway over WebSocket, which lets a browser script send and receive concurrently. Each request object and
+//! each response line is one WebSocket message. As in etcd, every gateway path supports it.
 //!
-//! A script can set no header. So its user's token comes as the subprotocol behind `Bearer`, or as the cookie `token`.
+//! Browser scripts cannot set WebSocket headers, so the auth token is passed either as the subprotocol after `Bearer`
+//! or in the `token` cookie.
 
-use super::{answered, metadata, objects::TEXT_FACTOR, refusal};
+use super::{call_rpc, error_response, metadata, objects::TEXT_FACTOR};
 use crate::{
     grpc::{
         call::Context,
@@ -45,13 +46,13 @@ use tonic::{
 const BEARER: &str = "Bearer";
 const TOKEN_COOKIE: &str = "token=";
 
-/// Whether a client wants to go on over a WebSocket.
-pub fn is_wanted(headers: &HeaderMap) -> bool {
+/// Returns whether the client requests a WebSocket upgrade.
+pub fn is_upgrade(headers: &HeaderMap) -> bool {
     let to = headers.get(header::UPGRADE);
     to.is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Agrees to it, and serves it once the client has heard that.
+/// Accepts the upgrade and spawns a task that serves the WebSocket once the response has been sent.
 pub fn open<M: Member>(
     context: Context<M>,
     rpc: Rpc,
@@ -60,7 +61,11 @@ pub fn open<M: Member>(
 ) -> HttpResponse {
     let mut reply = match create_response_with_body(&request, ResponseBody::default) {
         Ok(reply) => reply,
-        Err(error) => return refusal(&Status::invalid_argument(format!("no WebSocket: {error}"))),
+        Err(error) => {
+            return error_response(&Status::invalid_argument(format!(
+                "invalid WebSocket handshake: {error}"
+            )));
+        }
     };
     let mut metadata = metadata(request.headers());
     if let Some(token) = token(request.headers()) {
@@ -77,7 +82,7 @@ pub fn open<M: Member>(
         ending: Ending::new(&*context.member, false),
         text_bytes_max: TEXT_FACTOR * bytes_max,
         objects,
-        lines: Lines::new(async move { answered(context, rpc, metadata, body, bytes_max).await }),
+        lines: Lines::new(async move { call_rpc(context, rpc, metadata, body, bytes_max).await }),
     };
     tokio::spawn(session.serve(hyper::upgrade::on(&mut request)));
     reply
@@ -87,7 +92,7 @@ fn protocols(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()
 }
 
-/// What the client shows of its user.
+/// Returns the auth token from the cookie or, failing that, from the subprotocol list.
 fn token(headers: &HeaderMap) -> Option<MetadataValue<Ascii>> {
     let cookies = headers.get_all(header::COOKIE).iter();
     let mut cookies = cookies
@@ -98,7 +103,7 @@ fn token(headers: &HeaderMap) -> Option<MetadataValue<Ascii>> {
     token.trim().parse().ok()
 }
 
-/// What is between a client and an RPC.
+/// Connects a WebSocket client to an RPC.
 struct Session {
     objects: mpsc::Sender<Bytes>,
     lines: Lines,
@@ -108,7 +113,7 @@ struct Session {
 
 impl Session {
     async fn serve(mut self, opening: OnUpgrade) {
-        // Whoever leaves before it is open wants nothing any more.
+        // The client disconnected before the upgrade completed.
         let Ok(upgraded) = opening.await else { return };
         let Ok(parts) = upgrade::downcast::<TokioIo<Connection>>(upgraded) else {
             return;
@@ -123,14 +128,14 @@ impl Session {
         let conversation = async {
             let read = parts.read_buf.into();
             let mut client = WebSocketStream::from_partially_read(connection, read, Role::Server, Some(config)).await;
-            let why = match self.talk(&mut client).await {
+            let why = match self.relay(&mut client).await {
                 Err(Error::Capacity(error)) => Some(CloseFrame {
                     code: CloseCode::Size,
                     reason: error.to_string().into(),
                 }),
                 _ => None,
             };
-            // Whether a client that leaves hears the last words is their affair.
+            // Closing is best effort: the client may already be gone.
             drop(client.close(why).await);
             drop(timeout(LINGER_MAX, async { while let Some(Ok(_)) = client.next().await {} }).await);
             drop(client.get_mut().shutdown().await);
@@ -138,62 +143,62 @@ impl Session {
         socket.drive(conversation).await;
     }
 
-    /// Carries objects and lines until there are no more lines, or the client is gone.
-    async fn talk(&mut self, client: &mut WebSocketStream<Connection>) -> tungstenite::Result<()> {
-        let mut has_asked = false;
+    /// Relays requests and responses until the response ends or the client disconnects.
+    async fn relay(&mut self, client: &mut WebSocketStream<Connection>) -> tungstenite::Result<()> {
+        let mut has_request = false;
         loop {
             tokio::select! {
                 line = self.lines.next() => match line {
                     Some(line) => client.send(Message::Text(line)).await?,
                     None => return Ok(()),
                 },
-                (room, message) = next(client, &self.objects) => match message.unwrap_or(Err(Error::ConnectionClosed))? {
+                (slot, read) = next(client, &self.objects) => match read.unwrap_or(Err(Error::ConnectionClosed))? {
                     Message::Close(_) => return Err(Error::ConnectionClosed),
                     message if message.is_text() || message.is_binary() => {
-                        has_asked = true;
-                        // Without room, the RPC has all that it takes.
-                        if let Some(room) = room {
-                            room.send(message.into_data());
+                        has_request = true;
+                        // No channel slot means that the RPC has stopped reading requests.
+                        if let Some(slot) = slot {
+                            slot.send(message.into_data());
                         }
                     }
-                    // The library answers pings.
+                    // tungstenite responds to pings itself.
                     _ => {}
                 },
-                // Whoever has asked for something is told by the answer.
-                _ = self.ending.ended(), if !has_asked => return Ok(()),
+                // Once the client has sent a request, the RPC's response reports the shutdown.
+                _ = self.ending.ended(), if !has_request => return Ok(()),
             }
         }
     }
 }
 
-/// Reads no message before the RPC has taken the one before.
+/// Reads the next message once the RPC has consumed the previous one, which applies backpressure to the client.
 async fn next<'a>(
     client: &mut WebSocketStream<Connection>,
     objects: &'a mpsc::Sender<Bytes>,
 ) -> (Option<mpsc::Permit<'a, Bytes>>, Option<tungstenite::Result<Message>>) {
-    let room = objects.reserve().await.ok();
-    (room, client.next().await)
+    let slot = objects.reserve().await.ok();
+    (slot, client.next().await)
 }
 
-/// The answer, line by line.
+/// The RPC's response, line by line.
 struct Lines {
-    asked: Option<Pin<Box<dyn Future<Output = HttpResponse> + Send>>>,
+    pending: Option<Pin<Box<dyn Future<Output = HttpResponse> + Send>>>,
     body: ResponseBody,
 }
 
 impl Lines {
-    fn new(answer: impl Future<Output = HttpResponse> + Send + 'static) -> Self {
+    fn new(response: impl Future<Output = HttpResponse> + Send + 'static) -> Self {
         Self {
-            asked: Some(Box::pin(answer)),
+            pending: Some(Box::pin(response)),
             body: ResponseBody::default(),
         }
     }
 
-    /// May be dropped and called again at any time.
+    /// Returns the next line. This method is cancel safe.
     async fn next(&mut self) -> Option<Utf8Bytes> {
-        if let Some(answer) = &mut self.asked {
-            self.body = answer.await.into_body();
-            self.asked = None;
+        if let Some(response) = &mut self.pending {
+            self.body = response.await.into_body();
+            self.pending = None;
         }
         let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await?;
         let mut line = frame.ok()?.into_data().ok()?;
