@@ -1,14 +1,14 @@
-//! Whether a member connects from where its certificate is, as etcd judges it.
+//! Checks that a peer connects from an address that its certificate covers, following etcd's rules.
 //!
-//! | The certificate names | It is good at |
+//! | Subject alternative name | Accepted source addresses |
 //! |---|---|
-//! | an address | that address |
-//! | `m1.example.com` | the addresses of that name, and those that have it among their names |
-//! | `*.example.com` | the addresses that have a name with that end |
-//! | nothing of these | every address |
+//! | an IP address | that address |
+//! | `m1.example.com` | addresses that the name resolves to, or whose reverse lookup returns it |
+//! | `*.example.com` | addresses whose reverse lookup returns a name with that suffix |
+//! | none of these | any address |
 //!
-//! Names are looked up on threads that may wait, and both ways at once, since either may be broken. Whoever comes from an
-//! address that its certificate names waits for none of them. Not here: the handshake, which bounds the time of all this.
+//! DNS lookups run on blocking threads. Forward and reverse lookups run concurrently, because either may be broken. A
+//! peer whose IP address is in its certificate needs no lookup. The handshake timeout bounds the whole check.
 
 use std::{
     io,
@@ -26,7 +26,7 @@ use tokio::{sync::Semaphore, task::spawn_blocking};
 use super::certificate::Certificate;
 use crate::limits::ADDRESS_LOOKUPS_MAX;
 
-/// Checks that a certificate is for the address that shows it.
+/// Checks source addresses against certificates, with a limit on concurrent DNS lookups.
 pub struct Lookups(Arc<Semaphore>);
 
 impl Default for Lookups {
@@ -36,7 +36,7 @@ impl Default for Lookups {
 }
 
 impl Lookups {
-    /// Refuses somebody who comes from elsewhere.
+    /// Returns an error if `certificate` does not cover `address`.
     pub async fn check(&self, certificate: Certificate, address: IpAddr) -> Result<(), String> {
         let address = address.to_canonical();
         let Certificate { addresses, hosts, .. } = certificate;
@@ -49,9 +49,9 @@ impl Lookups {
         }
         let hosts: Arc<[String]> = hosts.into();
         let named = Arc::clone(&hosts);
-        let by_names = self.run(move || is_named(&named, &dns::names_of(address)?));
-        let by_hosts = self.run(move || is_placed(&hosts, address));
-        let (first, other) = match select(by_names.boxed(), by_hosts.boxed()).await {
+        let reverse = self.run(move || check_reverse(&named, &dns::names_of(address)?));
+        let forward = self.run(move || check_forward(&hosts, address));
+        let (first, other) = match select(reverse.boxed(), forward.boxed()).await {
             Either::Left(done) | Either::Right(done) => done,
         };
         let Err(first) = first else { return Ok(()) };
@@ -59,35 +59,35 @@ impl Lookups {
         Err(format!("{refusal} ({first}; {second})"))
     }
 
-    /// Runs one that may wait for longer than anybody waits for it.
+    /// Runs a blocking lookup. The lookup may outlive its caller, so it holds the permit until it finishes.
     async fn run(&self, lookup: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
-        let place = Arc::clone(&self.0).acquire_owned().await.map_err(io::Error::other)?;
+        let permit = Arc::clone(&self.0).acquire_owned().await.map_err(io::Error::other)?;
         let done = spawn_blocking(move || {
             let done = lookup();
-            drop(place);
+            drop(permit);
             done
         });
         done.await?
     }
 }
 
-/// Whether one of `names`, which an address has, is among those of a certificate.
-fn is_named(hosts: &[String], names: &[String]) -> io::Result<()> {
-    let is_good = |name: &String| {
+/// Checks that one of `names`, the result of a reverse lookup, matches one of the certificate's `hosts`.
+fn check_reverse(hosts: &[String], names: &[String]) -> io::Result<()> {
+    let is_match = |name: &String| {
         hosts.iter().any(|host| match host.strip_prefix('*') {
             Some(end) if end.starts_with('.') => name.ends_with(end),
             _ => name == host,
         })
     };
-    if names.iter().any(is_good) {
+    if names.iter().any(is_match) {
         return Ok(());
     }
-    Err(io::Error::other(format!("the names of the address are {names:?}")))
+    Err(io::Error::other(format!("reverse DNS lookup returned {names:?}")))
 }
 
-/// Whether one of the hosts of a certificate has the address.
-fn is_placed(hosts: &[String], address: IpAddr) -> io::Result<()> {
-    let mut failure = io::Error::other("no name has the address");
+/// Checks that one of the certificate's `hosts` resolves to `address`.
+fn check_forward(hosts: &[String], address: IpAddr) -> io::Result<()> {
+    let mut failure = io::Error::other("no host name in the certificate resolves to the address");
     for host in hosts.iter().filter(|host| !host.starts_with('*')) {
         let found = (host.as_str(), 0).to_socket_addrs();
         match found.map(|mut found| found.any(|found| found.ip().to_canonical() == address)) {
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_needs_no_lookup_waits_for_none() {
+    async fn checks_without_dns_do_not_wait_for_a_permit() {
         let all_taken = Lookups(Arc::new(Semaphore::new(0)));
         let at = |addresses: &[IpAddr], hosts: &[&str]| Certificate {
             addresses: addresses.to_vec(),
@@ -129,13 +129,13 @@ mod tests {
 
     #[test]
     fn names_match_as_in_etcd() {
-        let is_named = |host: &str, name: &str| is_named(&[host.to_owned()], &[name.to_owned()]).is_ok();
+        let is_match = |host: &str, name: &str| check_reverse(&[host.to_owned()], &[name.to_owned()]).is_ok();
         for (host, name) in [
             ("*.x.test", "m1.x.test"),
             ("*.x.test", "a.m1.x.test"),
             ("m1.x.test", "m1.x.test"),
         ] {
-            assert!(is_named(host, name), "{host} {name}");
+            assert!(is_match(host, name), "{host} {name}");
         }
         for (host, name) in [
             ("*.x.test", "x.test"),
@@ -146,7 +146,7 @@ mod tests {
             ("*", "m1"),
             ("*x.test", "mx.test"),
         ] {
-            assert!(!is_named(host, name), "{host} {name}");
+            assert!(!is_match(host, name), "{host} {name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a certificate says about whoever shows it.
+//! Extracts the identity of a client or peer from its X.509 certificate.
 
 use std::net::IpAddr;
 
@@ -7,31 +7,30 @@ use proto::tls::server_name;
 use rustls::{client::verify_server_name, pki_types::CertificateDer, server::ParsedCertificate};
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
-/// Name, addresses and serial number of a certificate.
+/// The fields of a certificate that Dipper uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its common name.
+    /// The subject's common name.
     pub name: Option<Bytes>,
-    /// Without leading zeros.
+    /// The serial number, without leading zeros.
     pub serial: Vec<u8>,
-    /// When it ends, in seconds since 1970.
-    pub ends: i64,
-    /// Where it is good.
+    /// Expiry time in Unix seconds.
+    pub expires_at: i64,
+    /// IP addresses among the subject alternative names.
     pub addresses: Vec<IpAddr>,
-    /// The same; one that begins with `*.` stands for all below it.
+    /// DNS names among the subject alternative names. A name that starts with `*.` covers all subdomains.
     pub hosts: Vec<String>,
 }
 
 impl Certificate {
-    /// Reads one that was checked.
+    /// Parses a certificate without verifying it.
     pub fn read(der: &CertificateDer<'_>) -> Result<Self, String> {
-        let (_, read) =
-            parse_x509_certificate(der).map_err(|error| format!("a certificate cannot be read: {error}"))?;
+        let (_, read) = parse_x509_certificate(der).map_err(|error| format!("cannot parse certificate: {error}"))?;
         let name = read.subject().iter_common_name().last();
         let mut found = Self {
             name: name.map(|name| Bytes::copy_from_slice(name.as_slice())),
-            serial: trimmed(read.raw_serial()),
-            ends: read.validity().not_after.timestamp(),
+            serial: strip_leading_zeros(read.raw_serial()),
+            expires_at: read.validity().not_after.timestamp(),
             ..Self::default()
         };
         let others = read.subject_alternative_name().map_err(|error| error.to_string())?;
@@ -45,14 +44,14 @@ impl Certificate {
         Ok(found)
     }
 
-    /// As openssl prints it.
+    /// Returns the serial number in hexadecimal, as OpenSSL prints it.
     pub fn serial_hex(&self) -> String {
         self.serial.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
 
-/// A number without leading zeros.
-pub fn trimmed(number: &[u8]) -> Vec<u8> {
+/// Strips the leading zero bytes from a big-endian number.
+pub fn strip_leading_zeros(number: &[u8]) -> Vec<u8> {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     number[zeros..].to_vec()
 }
@@ -66,8 +65,8 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
         .map(|sixteen| IpAddr::from(sixteen).to_canonical())
 }
 
-/// Whether a certificate is for a host.
-pub fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+/// Returns whether the certificate is valid for `host`.
+pub fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let (Ok(certificate), Ok(host)) = (ParsedCertificate::try_from(certificate), server_name(host)) else {
         return false;
     };

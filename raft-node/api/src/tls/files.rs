@@ -1,4 +1,4 @@
-//! The files of one side, as TLS needs them.
+//! Loads the TLS files of one side (client or peer) into rustls configurations.
 
 use std::{
     collections::BTreeSet,
@@ -21,23 +21,23 @@ use x509_parser::{parse_x509_crl, pem::parse_x509_pem};
 
 use super::{
     Shown, Side, TlsSettings,
-    certificate::{Certificate, trimmed},
+    certificate::{Certificate, strip_leading_zeros},
 };
 
-/// Certificates, keys and authorities of one side, ready for rustls.
+/// The loaded certificates, keys and CAs of one side.
 pub struct Files {
     pub server: Arc<ServerConfig>,
     pub client: Arc<ClientConfig>,
-    /// Serial numbers.
+    /// Serial numbers of revoked certificates.
     pub revoked: BTreeSet<Vec<u8>>,
-    /// When the first certificate that is shown ends, in seconds since 1970.
-    pub ends: i64,
+    /// Earliest expiry time of the member's own certificates, in Unix seconds.
+    pub expires_at: i64,
 }
 
-/// By which a file that was written again is known: its size, its number, and when it was written.
+/// Size, inode and modification time (seconds, nanoseconds) of a file, used to detect changes.
 pub type Stamp = Option<(u64, u64, i64, i64)>;
 
-/// Of all files that `settings` name.
+/// Returns the stamps of all files named in `settings`.
 pub fn stamps(settings: &TlsSettings) -> Vec<Stamp> {
     let shown = match &settings.shown {
         Shown::Files { certificate, key } => vec![certificate, key],
@@ -50,22 +50,22 @@ pub fn stamps(settings: &TlsSettings) -> Vec<Stamp> {
     let others = settings.authorities.iter().chain(&settings.revoked);
     let files = shown.into_iter().chain(dialling).chain(others);
     let stamp = |file| {
-        let facts = fs::metadata(file).ok()?;
-        Some((facts.size(), facts.ino(), facts.mtime(), facts.mtime_nsec()))
+        let metadata = fs::metadata(file).ok()?;
+        Some((metadata.size(), metadata.ino(), metadata.mtime(), metadata.mtime_nsec()))
     };
     files.map(stamp).collect()
 }
 
-/// Seconds since 1970.
+/// Returns the current time in Unix seconds.
 pub fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_secs() as i64)
 }
 
 impl Files {
-    /// Reads all of them, or says which one is wrong.
+    /// Loads all files in `settings`. The error names the file that could not be loaded.
     pub fn read(settings: &TlsSettings) -> Result<Self, String> {
-        let provider = Arc::new(of_suites(&settings.suites));
+        let provider = Arc::new(provider_with_suites(&settings.suites));
         let shown = identity(&settings.shown)?;
         let dialling = match &settings.shown_when_dialling {
             Some((certificate, key)) => Some(identity_of(certificate, key)?),
@@ -75,9 +75,9 @@ impl Files {
             Some(file) => Some(read(file, certificates)?),
             None => None,
         };
-        let mut ends = i64::MAX;
+        let mut expires_at = i64::MAX;
         for (certificates, _) in [Some(&shown), dialling.as_ref()].into_iter().flatten() {
-            ends = ends.min(Certificate::read(&certificates[0])?.ends);
+            expires_at = expires_at.min(Certificate::read(&certificates[0])?.expires_at);
         }
         let trust = match (&settings.shown, &authorities) {
             (Shown::Made { .. }, _) => Trust::Anyone,
@@ -86,7 +86,7 @@ impl Files {
         };
         let dialling = dialling.unwrap_or_else(|| clone(&shown));
         let client = match settings.side {
-            // Nobody dials clients.
+            // Members never connect to clients, so this configuration is unused.
             Side::Clients => client_config(Arc::clone(&provider), &settings.versions, &Trust::Anyone, None)?,
             Side::Peers => client_config(Arc::clone(&provider), &settings.versions, &trust, Some(dialling))?,
         };
@@ -97,7 +97,7 @@ impl Files {
                 Some(file) => read(file, revoked)?,
                 None => BTreeSet::new(),
             },
-            ends,
+            expires_at,
         })
     }
 }
@@ -120,20 +120,21 @@ fn server_config(
     if settings.side == Side::Clients {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }
-    // Connections live long; and whoever came back to a former session would not be asked who they are.
+    // Disable session resumption. Connections are long-lived, and a resumed session would skip client authentication.
     (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
     Ok(config)
 }
 
-/// Whether there is a cipher suite of this name. Go names those of TLS 1.3 without the version, and takes them for always on.
+/// Returns whether the named cipher suite is supported. Go's names for TLS 1.3 suites, which start with `TLS_` instead
+/// of `TLS13_`, are accepted too. As in Go, those suites are always enabled.
 pub fn is_served(name: &str) -> bool {
     let served = provider().cipher_suites;
     let mut served = served.iter().filter_map(|suite| suite.suite().as_str());
     served.any(|served| served == name || served.replacen("TLS13_", "TLS_", 1) == name)
 }
 
-/// All suites of TLS 1.3, and of those of TLS 1.2 the named ones.
-fn of_suites(names: &[String]) -> CryptoProvider {
+/// Returns a provider with all TLS 1.3 suites and the named TLS 1.2 suites, or with all suites if `names` is empty.
+fn provider_with_suites(names: &[String]) -> CryptoProvider {
     let mut provider = provider();
     if !names.is_empty() {
         provider.cipher_suites.retain(|suite| {
@@ -147,7 +148,7 @@ fn of_suites(names: &[String]) -> CryptoProvider {
 fn identity(shown: &Shown) -> Result<Identity, String> {
     match shown {
         Shown::Files { certificate, key } => identity_of(certificate, key),
-        Shown::Made { hosts, years } => made(hosts, *years).map_err(|error| error.to_string()),
+        Shown::Made { hosts, years } => self_signed(hosts, *years).map_err(|error| error.to_string()),
     }
 }
 
@@ -159,7 +160,7 @@ fn clone((certificates, key): &Identity) -> Identity {
     (certificates.clone(), key.clone_key())
 }
 
-fn made(hosts: &[String], years: u32) -> Result<Identity, rcgen::Error> {
+fn self_signed(hosts: &[String], years: u32) -> Result<Identity, rcgen::Error> {
     let mut params = CertificateParams::new(hosts.to_vec())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "dipper");
@@ -184,9 +185,9 @@ fn read<T>(file: &Path, how: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, S
 fn revoked(content: &[u8]) -> Result<BTreeSet<Vec<u8>>, String> {
     let pem = parse_x509_pem(content).map(|(_, pem)| pem.contents).ok();
     let der = pem.as_deref().unwrap_or(content);
-    let (_, list) = parse_x509_crl(der).map_err(|error| format!("it is no list of revoked certificates: {error}"))?;
+    let (_, list) = parse_x509_crl(der).map_err(|error| format!("not a certificate revocation list: {error}"))?;
     Ok(list
         .iter_revoked_certificates()
-        .map(|revoked| trimmed(revoked.raw_serial()))
+        .map(|revoked| strip_leading_zeros(revoked.raw_serial()))
         .collect())
 }

@@ -1,5 +1,4 @@
-//! Where TLS begins: on a thread of its own, so that neither those who accept connections nor those who drive consensus wait
-//! for its arithmetic.
+//! Runs TLS handshakes on a dedicated thread, so that their CPU cost delays neither the accept loop nor Raft traffic.
 
 use std::{
     collections::VecDeque,
@@ -16,16 +15,16 @@ use tokio::{
 
 use crate::limits::{HANDSHAKE_MAX, HANDSHAKES_MAX};
 
-/// The thread of all TLS handshakes.
+/// The thread that runs all TLS handshakes.
 pub struct Handshakes {
-    /// There until it is dropped.
+    /// `None` only during drop.
     runtime: Option<Runtime>,
-    /// Oldest first.
+    /// Handshakes in progress, oldest first.
     pending: Mutex<VecDeque<AbortHandle>>,
 }
 
 impl Handshakes {
-    /// Starts the thread, which ends with this value.
+    /// Starts the thread. It stops when this value is dropped.
     pub fn start() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -38,24 +37,25 @@ impl Handshakes {
         })
     }
 
-    /// Runs one. When there are too many the oldest goes: those who say nothing cannot lock others out.
+    /// Runs a handshake. If too many are in progress, the oldest is aborted, so idle connections cannot lock out
+    /// others.
     pub async fn run<T: Send + 'static>(
         &self,
         handshake: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
-        let runtime = self.runtime.as_ref().expect("it is there until it is dropped");
-        // The timer is made on this runtime: the caller's may end before the handshake, and a timer of a runtime that has
-        // ended panics.
+        let runtime = self.runtime.as_ref().expect("the runtime is taken only on drop");
+        // Create the timer on the handshake runtime. The caller's runtime may shut down first, and polling a timer of a
+        // stopped runtime panics.
         let task = runtime.spawn(async { timeout(HANDSHAKE_MAX, handshake).await });
-        self.remember(task.abort_handle());
+        self.track(task.abort_handle());
         match task.await {
             Ok(Ok(done)) => done,
-            Ok(Err(_)) => Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")),
-            Err(_) => Err(io::Error::other("too many connections are in their TLS handshake")),
+            Ok(Err(_)) => Err(io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")),
+            Err(_) => Err(io::Error::other("too many concurrent TLS handshakes")),
         }
     }
 
-    fn remember(&self, task: AbortHandle) {
+    fn track(&self, task: AbortHandle) {
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         while pending.front().is_some_and(AbortHandle::is_finished) {
             pending.pop_front();
@@ -74,7 +74,7 @@ impl Handshakes {
 
 impl Drop for Handshakes {
     fn drop(&mut self) {
-        // Whoever drops it may be on a runtime itself, which must not wait.
+        // The drop may happen inside another runtime, where blocking is not allowed.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -93,28 +93,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handshake_outlives_the_runtime_that_asked_for_it() {
+    fn handshake_survives_shutdown_of_the_calling_runtime() {
         let handshakes = Arc::new(Handshakes::start().unwrap());
-        let asking = Builder::new_multi_thread()
+        let caller = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
         let (has_begun, begun) = mpsc::sync_channel(1);
         let (has_ended, ended) = mpsc::sync_channel(1);
-        let (go_on, is_alone) = oneshot::channel::<()>();
+        let (go_on, caller_is_gone) = oneshot::channel::<()>();
         let handshake = async move {
             has_begun.send(()).unwrap();
-            is_alone.await.unwrap();
-            // Whoever is not done yet has its timer looked at.
+            caller_is_gone.await.unwrap();
+            // Returning `Pending` makes `timeout` poll its timer.
             yield_now().await;
             has_ended.send(()).unwrap();
             Ok(())
         };
-        let asked = Arc::clone(&handshakes);
-        asking.spawn(async move { asked.run(handshake).await });
+        let shared = Arc::clone(&handshakes);
+        caller.spawn(async move { shared.run(handshake).await });
         begun.recv().unwrap();
-        asking.shutdown_timeout(Duration::from_secs(5));
+        caller.shutdown_timeout(Duration::from_secs(5));
         go_on.send(()).unwrap();
         ended.recv_timeout(Duration::from_secs(5)).unwrap();
     }

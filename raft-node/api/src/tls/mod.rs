@@ -1,14 +1,14 @@
-//! TLS for the connections of a member: who is let in, and what this member shows.
+//! TLS for a member's connections: the certificates that it presents, and the clients and peers that it accepts.
 //!
 //! ```text
 //!   accepted -> Acceptor::admit --plain--------------------------------> Accepted
-//!                       \--TLS-> handshake on a thread of its own -> judged by its certificate -> Accepted, with its user
-//!   dialled  -> Tls::connect --> the same thread
+//!                       \--TLS-> handshake thread -> certificate checks -> Accepted, with its user
+//!   dialled  -> Tls::connect --> handshake thread
 //! ```
-//! Certificates, keys, authorities and lists of revoked certificates are read again when their files change. Whoever is
-//! connected stays; what is wrong with the new files is logged, and the former ones stay in use until it is mended.
+//! Certificates, keys, CAs and revocation lists are reloaded when their files change. Existing connections stay open.
+//! If the new files are invalid, the error is logged and the previous ones stay in use until the files are fixed.
 //!
-//! Not here: the flags (`config::tls`), and what a user may do.
+//! The flags are parsed in `config::tls`. User permissions are checked elsewhere.
 
 mod address;
 mod certificate;
@@ -45,17 +45,17 @@ pub use self::{
 };
 use crate::limits;
 
-/// Whom a member talks to.
+/// The kind of connection that a TLS configuration applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Those whom it serves.
+    /// Connections from clients.
     Clients,
-    /// The other members.
+    /// Connections between members.
     Peers,
 }
 
 impl Side {
-    /// Its name in messages and metrics.
+    /// Returns the name used in messages and metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::Clients => "client",
@@ -64,47 +64,47 @@ impl Side {
     }
 }
 
-/// The certificate that a member shows.
+/// The certificate that a member presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// Of two files.
+    /// Loaded from a certificate file and a key file.
     Files { certificate: PathBuf, key: PathBuf },
-    /// One that it makes for these hosts at each start. Nobody can know it, so nobody checks it.
+    /// Self-signed for these hosts at each startup. Other members cannot know it in advance, so they do not verify it.
     Made { hosts: Vec<String>, years: u32 },
 }
 
-/// Of those whose certificate is good, who is let in.
+/// Restricts which valid certificates are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Allowed {
-    /// All.
+    /// Any valid certificate.
     Everybody,
-    /// Those with one of these common names.
+    /// Certificates with one of these common names.
     Names(Vec<String>),
-    /// Those whose certificate is for one of these hosts.
+    /// Certificates that are valid for one of these hosts.
     Hosts(Vec<String>),
 }
 
-/// What the flags say about one side.
+/// The TLS settings of one side, from the flags.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TlsSettings {
     pub side: Side,
     pub shown: Shown,
-    /// Shown instead where this member opens the connection.
+    /// Certificate and key to present on outgoing connections instead of `shown`.
     pub shown_when_dialling: Option<(PathBuf, PathBuf)>,
-    /// Who vouches for others. With it everybody needs a certificate.
+    /// The trusted CA file. If it is set, every client or peer must present a certificate.
     pub authorities: Option<PathBuf>,
-    /// The common name of a certificate names a user.
+    /// Whether a certificate's common name is used as the user name.
     pub names_users: bool,
     pub revoked: Option<PathBuf>,
     pub allowed: Allowed,
-    /// Whoever connects has to do so from an address that their certificate names, if it names any.
+    /// Whether the source address must match the certificate, if that lists any addresses or host names.
     pub checks_address: bool,
     pub versions: Vec<&'static SupportedProtocolVersion>,
-    /// Names of cipher suites of TLS 1.2; all good ones if there is none. What is not served is left out.
+    /// Names of the TLS 1.2 cipher suites to enable; empty enables all supported ones. Unsupported names are ignored.
     pub suites: Vec<String>,
 }
 
-/// One side, ready for handshakes.
+/// The TLS state of one side, ready for handshakes.
 pub struct Tls {
     settings: TlsSettings,
     files: ArcSwap<Files>,
@@ -114,17 +114,17 @@ pub struct Tls {
     logger: Logger,
 }
 
-/// Who was let in.
+/// An accepted connection.
 pub struct Accepted {
     pub stream: Moving,
-    /// The user whom their certificate names.
+    /// The user named by the client certificate.
     pub user: Option<Bytes>,
-    /// Whether they speak without TLS.
+    /// Whether the connection is without TLS.
     pub is_plain: bool,
 }
 
 impl Accepted {
-    /// Nobody in particular, without TLS.
+    /// Wraps an anonymous connection without TLS.
     pub fn plain(stream: Moving) -> Self {
         Self {
             stream,
@@ -134,15 +134,15 @@ impl Accepted {
     }
 }
 
-/// How those who come to a port are let in.
+/// Admits the incoming connections of a port, with or without TLS.
 #[derive(Clone, Default)]
 pub struct Acceptor {
     tls: Option<Arc<Tls>>,
-    /// Beside TLS, on the same port.
+    /// Whether the port accepts plaintext connections in addition to TLS.
     is_plain_too: bool,
 }
 
-/// A port, or a socket, that is bound.
+/// A bound TCP port or Unix socket, and its acceptor.
 pub struct Listener<L = TcpListener> {
     pub socket: L,
     pub acceptor: Acceptor,
@@ -156,18 +156,18 @@ impl From<TcpListener> for Listener {
 }
 
 impl Acceptor {
-    /// For TLS, and perhaps for others too.
+    /// Creates an acceptor for TLS and, if `is_plain_too`, for plaintext as well.
     pub fn new(tls: Arc<Tls>, is_plain_too: bool) -> Self {
         let tls = Some(tls);
         Self { tls, is_plain_too }
     }
 
-    /// Whether nobody is asked anything.
+    /// Returns whether this acceptor has no TLS configuration.
     pub fn is_plain(&self) -> bool {
         self.tls.is_none()
     }
 
-    /// Lets somebody in, or says why not.
+    /// Admits a connection, running the TLS handshake and certificate checks if they are required.
     pub async fn admit(&self, stream: StdTcpStream) -> io::Result<Accepted> {
         match &self.tls {
             None => Ok(Accepted::plain(stream.into())),
@@ -175,7 +175,7 @@ impl Acceptor {
         }
     }
 
-    /// The same for a connection that stays on its runtime.
+    /// Like [`Self::admit`], for a connection that stays on the calling runtime.
     pub async fn admit_here(&self, stream: TcpStream) -> io::Result<Stream> {
         if self.is_plain() {
             Ok(stream.into())
@@ -186,7 +186,7 @@ impl Acceptor {
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the TLS files.
     pub fn start(
         settings: TlsSettings,
         handshakes: &Arc<Handshakes>,
@@ -199,7 +199,8 @@ impl Tls {
         let stamps = files::stamps(&settings);
         let files = Files::read(&settings).map_err(refused)?;
         for suite in settings.suites.iter().filter(|suite| !is_served(suite)) {
-            warn!(logger, "a cipher suite of etcd is not served, and left out"; "side" => settings.side.name(), "suite" => suite);
+            warn!(logger, "a cipher suite of etcd is not served, and left out";
+                "side" => settings.side.name(), "suite" => suite);
         }
         Ok(Arc::new(Self {
             settings,
@@ -211,22 +212,22 @@ impl Tls {
         }))
     }
 
-    /// Which side it is.
+    /// Returns the side that this configuration applies to.
     pub fn side(&self) -> Side {
         self.settings.side
     }
 
-    /// Whether nobody comes in without a certificate that somebody vouches for.
+    /// Returns whether every connection must present a certificate signed by a trusted CA.
     pub fn knows_others(&self) -> bool {
         self.settings.authorities.is_some()
     }
 
-    /// When the first of the certificates that this member shows ends, in seconds since 1970.
+    /// Returns the earliest expiry time of this member's certificates, in Unix seconds.
     pub fn ends(&self) -> i64 {
-        self.files.load().ends
+        self.files.load().expires_at
     }
 
-    /// Reads the files again if they have changed.
+    /// Reloads the files if they have changed, and renews a self-signed certificate that expires soon.
     pub fn refresh(&self) {
         let stamps = files::stamps(&self.settings);
         let mut known = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
@@ -242,14 +243,14 @@ impl Tls {
                 info!(self.logger, "TLS files have changed: new connections use them"; "side" => side);
             }
             Err(why) => {
-                warn!(self.logger, "TLS files have changed and cannot be used: the former ones stay in use";
+                warn!(self.logger, "TLS files have changed and cannot be used: keeping the previous ones";
                     "side" => side, "error" => why);
             }
         }
     }
 
     async fn accept(self: &Arc<Self>, stream: StdTcpStream, is_plain_too: bool) -> io::Result<Accepted> {
-        // A unix socket has none.
+        // A Unix socket has no peer address.
         let (tls, address) = (Arc::clone(self), stream.peer_addr().ok());
         let accepted = self.handshakes.run(async move {
             let stream = TcpStream::from_std(stream)?;
@@ -260,14 +261,19 @@ impl Tls {
             let files = tls.files.load_full();
             let acceptor = TlsAcceptor::from(Arc::clone(&files.server));
             let stream = Stream::tls(acceptor.accept(Tcp::from(stream)).await?);
-            let who = tls.judge(&files, stream.certificates())?;
-            if let Some(who) = &who
+            let certificate = tls.authorize(&files, stream.certificates())?;
+            if let Some(certificate) = &certificate
                 && tls.settings.checks_address
             {
-                let address = address.ok_or_else(|| refused("nobody knows from where it comes"))?;
-                tls.lookups.check(who.clone(), address.ip()).await.map_err(refused)?;
+                let address = address.ok_or_else(|| refused("cannot determine the remote address"))?;
+                tls.lookups
+                    .check(certificate.clone(), address.ip())
+                    .await
+                    .map_err(refused)?;
             }
-            let user = who.and_then(|who| who.name).filter(|_| tls.settings.names_users);
+            let user = certificate
+                .and_then(|certificate| certificate.name)
+                .filter(|_| tls.settings.names_users);
             let stream = stream.leave()?;
             Ok(Accepted {
                 stream,
@@ -282,7 +288,7 @@ impl Tls {
         })
     }
 
-    /// Shakes hands with the member that was dialled at `host`.
+    /// Performs the client side of the TLS handshake with the member at `host`.
     pub async fn connect(self: &Arc<Self>, stream: TcpStream, host: &str) -> io::Result<Stream> {
         let (tls, name, stream) = (
             Arc::clone(self),
@@ -294,23 +300,24 @@ impl Tls {
             let connector = TlsConnector::from(Arc::clone(&files.client));
             let stream = connector.connect(name, TcpStream::from_std(stream)?.into()).await?;
             let stream = Stream::tls(stream);
-            tls.judge(&files, stream.certificates())?;
+            tls.authorize(&files, stream.certificates())?;
             stream.leave()
         });
         connected.await?.enter()
     }
 
-    /// The same for a thread that may wait.
+    /// Wraps a connection to the member at `host` in TLS, for use on a blocking thread.
     pub fn connect_blocking(&self, stream: StdTcpStream, host: &str) -> io::Result<Box<dyn Duplex>> {
         let name = server_name(host).map_err(refused)?;
         let session = ClientConnection::new(Arc::clone(&self.files.load().client), name).map_err(io::Error::other)?;
         Ok(Box::new(StreamOwned::new(session, stream)))
     }
 
-    /// Looks at a certificate that is good as such. Whoever shows none was not asked for one.
-    fn judge(&self, files: &Files, shown: &[CertificateDer<'_>]) -> io::Result<Option<Certificate>> {
+    /// Checks a verified certificate chain against the revocation list and the allowed names or hosts. Returns the leaf
+    /// certificate, or `None` if the chain is empty because no certificate was required.
+    fn authorize(&self, files: &Files, shown: &[CertificateDer<'_>]) -> io::Result<Option<Certificate>> {
         let Some(first) = shown.first() else { return Ok(None) };
-        let mut own = None;
+        let mut leaf = None;
         for certificate in shown {
             let certificate = Certificate::read(certificate).map_err(refused)?;
             if files.revoked.contains(&certificate.serial) {
@@ -319,18 +326,18 @@ impl Tls {
                     certificate.serial_hex()
                 )));
             }
-            own.get_or_insert(certificate);
+            leaf.get_or_insert(certificate);
         }
         let is_allowed = match &self.settings.allowed {
             Allowed::Everybody => true,
             Allowed::Names(names) => {
-                let name = own.as_ref().and_then(|own| own.name.as_deref()).unwrap_or_default();
+                let name = leaf.as_ref().and_then(|leaf| leaf.name.as_deref()).unwrap_or_default();
                 names.iter().any(|allowed| allowed.as_bytes() == name)
             }
-            Allowed::Hosts(hosts) => hosts.iter().any(|host| certificate::is_for(first, host)),
+            Allowed::Hosts(hosts) => hosts.iter().any(|host| certificate::is_valid_for(first, host)),
         };
         if is_allowed {
-            Ok(own)
+            Ok(leaf)
         } else {
             Err(refused("client certificate authentication failed"))
         }
@@ -341,7 +348,7 @@ fn refused(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why.into())
 }
 
-/// The first byte of a handshake is one that no other protocol here begins with.
+/// Returns whether the first byte starts a TLS handshake. No other protocol served here starts with that byte.
 async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     stream.peek(&mut first).await?;

@@ -1,4 +1,4 @@
-//! Names and attributes of the spans of single operations: those of etcd.
+//! Span names and attributes for individual operations. They match etcd's.
 
 use opentelemetry::KeyValue;
 use proto::{
@@ -6,7 +6,7 @@ use proto::{
     node::command::Op,
 };
 
-use super::Described;
+use super::SpanDescription;
 
 fn text(name: &'static str, bytes: &[u8]) -> KeyValue {
     KeyValue::new(name, String::from_utf8_lossy(bytes).into_owned())
@@ -16,8 +16,8 @@ fn count(name: &'static str, items: usize) -> KeyValue {
     KeyValue::new(name, items as i64)
 }
 
-/// A command that a client asks for.
-pub fn of_write(op: &Op) -> Described {
+/// Describes the span of a write command.
+pub fn of_write(op: &Op) -> SpanDescription {
     let attributes = match op {
         Op::Put(put) => vec![text("key", &put.key)],
         Op::DeleteRange(delete) => vec![text("range_begin", &delete.key), text("range_end", &delete.range_end)],
@@ -28,7 +28,7 @@ pub fn of_write(op: &Op) -> Described {
         ],
         Op::LeaseGrant(grant) => vec![KeyValue::new("id", grant.id), KeyValue::new("ttl", grant.ttl)],
         Op::LeaseRevoke(revoke) => vec![KeyValue::new("id", revoke.id)],
-        // The span's name says it all.
+        // Other commands have no attributes.
         _ => Vec::new(),
     };
     (op.row().span, attributes)
@@ -62,15 +62,15 @@ fn of_txn(txn: &TxnRequest) -> Vec<KeyValue> {
     attributes
 }
 
-/// A Range.
-pub fn of_range(range: &RangeRequest) -> Described {
+/// Describes the span of a Range request.
+pub fn of_range(range: &RangeRequest) -> SpanDescription {
     let (_, mut attributes) = of_range_stream(range);
     attributes.push(KeyValue::new("keys_only", range.keys_only));
     ("range", attributes)
 }
 
-/// A RangeStream.
-pub fn of_range_stream(range: &RangeRequest) -> Described {
+/// Describes the span of a RangeStream request.
+pub fn of_range_stream(range: &RangeRequest) -> SpanDescription {
     let attributes = vec![
         text("range_begin", &range.key),
         text("range_end", &range.range_end),
@@ -81,8 +81,8 @@ pub fn of_range_stream(range: &RangeRequest) -> Described {
     ("range_streaming", attributes)
 }
 
-/// A watch that is opened.
-pub fn of_watch(watch: &WatchCreateRequest) -> Described {
+/// Describes the span of a watch creation.
+pub fn of_watch(watch: &WatchCreateRequest) -> SpanDescription {
     let attributes = vec![
         text("key", &watch.key),
         text("range_end", &watch.range_end),
@@ -94,7 +94,7 @@ pub fn of_watch(watch: &WatchCreateRequest) -> Described {
     ("watch", attributes)
 }
 
-/// A lease that is kept alive.
-pub fn of_renewal(id: i64) -> Described {
+/// Describes the span of a lease renewal.
+pub fn of_renewal(id: i64) -> SpanDescription {
     ("lease_renew", vec![KeyValue::new("id", id)])
 }

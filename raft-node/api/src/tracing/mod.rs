@@ -1,15 +1,15 @@
-//! Traces over OTLP, for those who want to know where the time of one request went. Names, flags and sampling are etcd's;
-//! the parent comes in W3C's `traceparent`.
+//! Distributed tracing over OTLP, which shows where a request spent its time. Span names, flags and sampling match
+//! etcd's. The parent span comes from the W3C `traceparent` header.
 //!
 //! ```text
-//!   etcdserverpb.KV/Put ............................................   the call, on the member that was asked
-//!     put ......................................................       what it asks for
-//!       queue .....                                                    until its entry is written
-//!                  log_sync ......  quorum ...........  apply ...      on every member, told by the apply thread
+//!   etcdserverpb.KV/Put ............................................   the RPC, on the member that received it
+//!     put ......................................................       the operation
+//!       queue .....                                                    until the log write begins
+//!                  log_sync ......  quorum ...........  apply ...      on every member, from the apply thread
 //!                                                                answer
 //! ```
-//! A command carries the ids of its span through the log, so each member can tell what it did for it. Without
-//! `--enable-distributed-tracing` all of this is one look at an empty value.
+//! A command carries its span context through the Raft log, so every member can report its own phases. Without
+//! `--enable-distributed-tracing`, the only cost is checking an `Option`.
 
 mod described;
 
@@ -44,43 +44,43 @@ use opentelemetry_sdk::{
 use slog::{Logger, info, warn};
 use tokio::runtime::Builder;
 
-/// How long the last spans may take to leave when the member stops.
+/// Timeout for exporting the remaining spans at shutdown.
 const STOP_WITHIN: Duration = Duration::from_secs(1);
 
-/// A span's name, and what stands beside it.
-pub type Described = (&'static str, Vec<KeyValue>);
+/// A span's name and attributes.
+pub type SpanDescription = (&'static str, Vec<KeyValue>);
 
-/// Where traces go, and which.
+/// Exporter and sampling settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// `host:port` of a collector that takes OTLP over gRPC.
+    /// `host:port` of a collector that accepts OTLP over gRPC.
     pub address: String,
     pub service_name: String,
-    /// May be empty.
+    /// The `service.instance.id` attribute. Omitted if empty.
     pub instance_id: String,
-    /// Of a million requests without a parent so many are traced. Those with one are as it says.
+    /// Sampling rate, per million, for requests without a parent span. Other requests follow their parent's decision.
     pub per_million: u32,
 }
 
-/// Makes spans, if it is on.
+/// Creates spans. The default value is disabled and does nothing.
 #[derive(Clone, Default)]
-pub struct Tracer(Option<Arc<On>>);
+pub struct Tracer(Option<Arc<Enabled>>);
 
-struct On {
+struct Enabled {
     provider: SdkTracerProvider,
     tracer: SdkTracer,
     member: String,
 }
 
 impl Tracer {
-    /// Begins to send, on a thread of its own as long as the process lives.
+    /// Starts exporting spans on a dedicated thread that runs until the process exits.
     pub fn start(settings: &Settings, member: MemberId, logger: &Logger) -> Result<Self, String> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("traces")
             .enable_all()
             .build();
-        // Spans end on threads that may not wait for the end of a runtime.
+        // Leak the runtime: the last span may be dropped on a thread that must not block on a runtime shutdown.
         let runtime = Box::leak(Box::new(runtime.map_err(|error| error.to_string())?));
         let _inside = runtime.enter();
         let exporter = SpanExporter::builder()
@@ -88,7 +88,7 @@ impl Tracer {
             .with_endpoint(format!("http://{}", settings.address))
             .build()
             .map_err(|error| error.to_string())?;
-        let exporter = Noted {
+        let exporter = LoggingExporter {
             exporter,
             address: settings.address.clone(),
             is_failing: AtomicBool::new(false),
@@ -104,28 +104,30 @@ impl Tracer {
             .with_sampler(Sampler::ParentBased(Box::new(roots)))
             .with_resource(resource.build())
             .build();
-        Ok(Self(Some(Arc::new(On {
+        Ok(Self(Some(Arc::new(Enabled {
             tracer: provider.tracer("dipper"),
             provider,
             member: member.to_string(),
         }))))
     }
 
-    /// Sends what is left.
+    /// Exports the remaining spans and stops the exporter.
     pub fn stop(&self) {
-        if let Some(on) = &self.0 {
-            // Whoever did not take it is in the log already.
-            drop(on.provider.shutdown_with_timeout(STOP_WITHIN));
+        if let Some(enabled) = &self.0 {
+            // Export failures have already been logged.
+            drop(enabled.provider.shutdown_with_timeout(STOP_WITHIN));
         }
     }
 
-    /// Begins the span of a call. `header` tells what the client has said.
+    /// Starts the span of an RPC. `header` looks up a request header by name.
     pub fn call<'a>(
         &self,
         (service, method): (&'static str, &'static str),
         header: impl Fn(&str) -> Option<&'a str>,
     ) -> (CallSpan, Trace) {
-        let Some(on) = &self.0 else { return Default::default() };
+        let Some(enabled) = &self.0 else {
+            return Default::default();
+        };
         let headers = Headers([header("traceparent"), header("tracestate")]);
         let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &headers);
         let builder = SpanBuilder::from_name(format!("{service}/{method}"))
@@ -135,7 +137,7 @@ impl Tracer {
                 KeyValue::new("rpc.service", service),
                 KeyValue::new("rpc.method", method),
             ]);
-        let span = on.tracer.build_with_context(builder, &parent);
+        let span = enabled.tracer.build_with_context(builder, &parent);
         if !span.span_context().is_sampled() {
             return Default::default();
         }
@@ -143,9 +145,9 @@ impl Tracer {
         (CallSpan(Some(Box::new(span))), trace)
     }
 
-    /// Tells what this member did for a command that carries these bytes.
+    /// Emits a span for each of this member's phases of a command. `of` is the span context from [`Step::bytes`].
     pub fn tell(&self, of: &[u8], times: &Times) {
-        let (Some(on), Some(parent)) = (&self.0, read(of)) else {
+        let (Some(enabled), Some(parent)) = (&self.0, parse_span_context(of)) else {
             return;
         };
         let parent = Context::new().with_remote_span_context(parent);
@@ -156,23 +158,24 @@ impl Tracer {
                 .with_kind(SpanKind::Internal)
                 .with_start_time(at(from))
                 .with_attributes([
-                    KeyValue::new("member", on.member.clone()),
+                    KeyValue::new("member", enabled.member.clone()),
                     KeyValue::new("index", times.index as i64),
                 ]);
-            on.tracer
+            enabled
+                .tracer
                 .build_with_context(builder, &parent)
                 .end_with_timestamp(at(to));
         }
     }
 }
 
-/// When a member did what for an entry.
+/// Timestamps of one log entry's phases on this member.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
     pub index: u64,
-    /// When the request arrived, on the member that was asked.
+    /// When the request arrived. Set only on the member that received it.
     pub asked: Option<Instant>,
-    /// Its write to this member's log, if that is not long ago.
+    /// Start and end of the write to this member's log, if it is recent enough to be remembered.
     pub synced: Option<(Instant, Instant)>,
     pub committed: Instant,
     pub applying: Instant,
@@ -181,7 +184,7 @@ pub struct Times {
 }
 
 impl Times {
-    /// Those that are known, in their order.
+    /// Returns the name, start and end of each known phase, in order.
     pub fn phases(&self) -> impl Iterator<Item = (&'static str, Instant, Instant)> + use<> {
         let queue = self
             .asked
@@ -197,12 +200,12 @@ impl Times {
     }
 }
 
-/// The span of a call; it ends with its status, or when it is dropped.
+/// The span of an RPC. It ends with a call to [`Self::end`] or on drop.
 #[derive(Default)]
 pub struct CallSpan(Option<Box<Span>>);
 
 impl CallSpan {
-    /// Ends it. `failure` is the text of an error.
+    /// Ends the span with a gRPC status code. `failure` describes the error, if there was one.
     pub fn end(&mut self, code: i32, failure: Option<&'static str>) {
         if let Some(mut span) = self.0.take() {
             span.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(code)));
@@ -214,7 +217,7 @@ impl CallSpan {
     }
 }
 
-/// The span for which something is done, if it is traced.
+/// The trace context of a request. Empty if the request is not traced.
 #[derive(Clone, Default)]
 pub struct Trace(Option<(Tracer, SpanContext)>);
 
@@ -227,15 +230,15 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// Begins a span below it. `describe` is called only if somebody will see it.
-    pub fn step(&self, describe: impl FnOnce() -> Described) -> Step {
-        let Some((Tracer(Some(on)), context)) = &self.0 else {
+    /// Starts a child span. `describe` is called only if the request is traced.
+    pub fn step(&self, describe: impl FnOnce() -> SpanDescription) -> Step {
+        let Some((Tracer(Some(enabled)), context)) = &self.0 else {
             return Step(None);
         };
         let parent = Context::new().with_remote_span_context(context.clone());
         let (name, attributes) = describe();
         let builder = SpanBuilder::from_name(name).with_attributes(attributes);
-        Step(Some(Box::new(on.tracer.build_with_context(builder, &parent))))
+        Step(Some(Box::new(enabled.tracer.build_with_context(builder, &parent))))
     }
 }
 
@@ -243,14 +246,14 @@ impl Trace {
 pub struct Step(Option<Box<Span>>);
 
 impl Step {
-    /// Notes something that happens now.
+    /// Adds an event to the span at the current time.
     pub fn event(&mut self, name: &'static str) {
         if let Some(span) = &mut self.0 {
             span.add_event(name, Vec::new());
         }
     }
 
-    /// What a command carries to the other members; nothing if it is not traced.
+    /// Serializes the span context for a command to carry to other members. Empty if the request is not traced.
     pub fn bytes(&self) -> Bytes {
         let Some(span) = &self.0 else { return Bytes::new() };
         let context = span.span_context();
@@ -259,8 +262,8 @@ impl Step {
     }
 }
 
-/// The reverse of [`Step::bytes`].
-fn read(bytes: &[u8]) -> Option<SpanContext> {
+/// Parses a span context serialized by [`Step::bytes`].
+fn parse_span_context(bytes: &[u8]) -> Option<SpanContext> {
     let (trace, rest) = bytes.split_first_chunk::<16>()?;
     let (span, flags) = rest.split_first_chunk::<8>()?;
     Some(SpanContext::new(
@@ -272,7 +275,7 @@ fn read(bytes: &[u8]) -> Option<SpanContext> {
     ))
 }
 
-/// `traceparent` and `tracestate`.
+/// The values of the `traceparent` and `tracestate` headers.
 struct Headers<'a>([Option<&'a str>; 2]);
 
 impl Extractor for Headers<'_> {
@@ -285,24 +288,25 @@ impl Extractor for Headers<'_> {
     }
 }
 
-/// Says in the log when a collector does not take traces, and when it does again.
+/// An exporter that logs when exports start failing and when they recover.
 #[derive(Debug)]
-struct Noted {
+struct LoggingExporter {
     exporter: SpanExporter,
     address: String,
     is_failing: AtomicBool,
     logger: Logger,
 }
 
-impl Exporter for Noted {
+impl Exporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let sent = self.exporter.export(batch).await;
         let was_failing = self.is_failing.swap(sent.is_err(), Ordering::Relaxed);
         match &sent {
             Err(error) if !was_failing => {
-                warn!(self.logger, "traces are not taken, and are dropped"; "address" => &self.address, "error" => %error);
+                warn!(self.logger, "cannot export traces; dropping spans";
+                    "address" => &self.address, "error" => %error);
             }
-            Ok(()) if was_failing => info!(self.logger, "traces are taken again"; "address" => &self.address),
+            Ok(()) if was_failing => info!(self.logger, "trace export recovered"; "address" => &self.address),
             _ => {}
         }
         sent
@@ -322,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn phases_follow_on_each_other() {
+    fn phases_are_reported_in_order() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut times = Times {
@@ -334,7 +338,7 @@ mod tests {
             applied: at(8),
             answered: at(9),
         };
-        let told = |times: &Times| {
+        let phases = |times: &Times| {
             times
                 .phases()
                 .map(|(name, from, to)| (name, from - start, to - start))
@@ -342,7 +346,7 @@ mod tests {
         };
         let ms = Duration::from_millis;
         assert_eq!(
-            told(&times),
+            phases(&times),
             [
                 ("queue", ms(0), ms(1)),
                 ("log_sync", ms(1), ms(5)),
@@ -352,15 +356,15 @@ mod tests {
             ]
         );
         (times.asked, times.synced) = (None, None);
-        assert_eq!(told(&times), [("apply", ms(6), ms(8))]);
+        assert_eq!(phases(&times), [("apply", ms(6), ms(8))]);
     }
 
     #[test]
-    fn what_is_off_tells_nothing() {
+    fn disabled_tracer_creates_no_spans() {
         let (_, trace) = Tracer::default().call(("s", "m"), |_| {
             Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")
         });
-        assert_eq!(trace.step(|| unreachable!("nobody will see it")).bytes(), "");
-        assert!(read(&[0; 24]).is_none() && read(&[1; 25]).is_some());
+        assert_eq!(trace.step(|| unreachable!("tracing is disabled")).bytes(), "");
+        assert!(parse_span_context(&[0; 24]).is_none() && parse_span_context(&[1; 25]).is_some());
     }
 }

@@ -1,14 +1,15 @@
-//! Events as they stand in a WatchResponse, encoded once and shared by everybody who is told of them: ten thousand
-//! streams that wait for their clients hold references to the same bytes.
+//! Cache of events encoded as `WatchResponse` fields. Each event is encoded once and shared, so 10,000 streams that
+//! wait for slow clients all reference the same bytes.
 //!
 //! ```text
-//!   alive    every encoding that somebody still holds, found by (revision, sub, form); holds none itself
-//!   recent   the newest encodings, so that streams that come one after the other find what the one before them sent
+//!   alive    weak references to every encoding still in use, keyed by (revision, sub-revision, has previous value)
+//!   recent   strong references to the newest encodings, so that a stream can reuse what another one just sent
 //! ```
 //!
-//! Also what all streams together have copied and not sent: beyond a bound they copy less and share more.
+//! The module also tracks how many bytes all streams have copied but not yet sent. Above a limit, streams copy less and
+//! send more by reference.
 //!
-//! Not here: who is told of what (`grpc/watch`), how the bytes leave (`grpc/watch_body`).
+//! `grpc/watch` decides which events a watch receives, and `grpc/watch_body` sends the bytes.
 
 use crate::limits::{
     WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES, WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
@@ -27,27 +28,27 @@ use std::{
     },
 };
 
-/// `WatchResponse.events`.
+/// Field number of `WatchResponse.events`.
 const EVENTS_TAG: u32 = 11;
-/// Before the table of living encodings has so many rows, nobody looks for dead ones.
+/// Minimum size of the `alive` map before it is swept for dead references.
 const SWEEP_FROM: usize = 1024;
 
-/// One event as a field of a WatchResponse: tag, length and message.
+/// One event encoded as a `WatchResponse` field: tag, length and message.
 pub struct Encoded(Vec<u8>);
 
-/// Some events in order, as one kind of watch wants them.
+/// A sequence of encoded events, either with or without previous values.
 pub type SharedEvents = Arc<[Arc<Encoded>]>;
 
-/// The encodings of one member.
+/// A member's cache of encoded events.
 #[derive(Default)]
 pub struct Encodings {
-    known: Mutex<EncodingCache>,
-    /// Bytes that were copied for streams and that HTTP/2 has not sent.
+    cache: Mutex<EncodingCache>,
+    /// Bytes copied into stream chunks that HTTP/2 has not sent yet.
     copied: AtomicUsize,
 }
 
-/// Revision, position in it, and whether with what the event replaced. An event whose predecessor is forgotten has
-/// one form only, so the last part says what was encoded, not what was asked for.
+/// Revision, sub-revision, and whether the encoding includes the previous value. The flag describes what was encoded,
+/// not what was requested, because an event without a previous value has only one encoding.
 type Key = (i64, i64, bool);
 
 #[derive(Default)]
@@ -66,16 +67,16 @@ impl Encoded {
         encode_key(EVENTS_TAG, WireType::LengthDelimited, &mut field);
         message
             .encode_length_delimited(&mut field)
-            .expect("a vector grows as it must");
+            .expect("a Vec grows as needed");
         Self(field)
     }
 
-    /// Its bytes on the wire.
+    /// Returns the encoded bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The same bytes for HTTP/2, which holds on to them until they are sent.
+    /// Returns the encoded bytes without copying. The result keeps the encoding alive until HTTP/2 has sent it.
     pub fn shared(self: &Arc<Self>) -> Bytes {
         struct Owner(Arc<Encoded>);
         impl AsRef<[u8]> for Owner {
@@ -88,13 +89,16 @@ impl Encoded {
 }
 
 impl Encodings {
-    /// The encodings of events, each made if nobody holds it.
+    /// Returns the encodings of `events`, encoding those that are not cached.
     pub fn of<'a>(&self, events: impl Iterator<Item = &'a Event>, prev_kv: PrevKv) -> SharedEvents {
-        let mut known = self.known.lock().expect("no panic is survived, so no lock is poisoned");
-        events.map(|event| known.encoding(event, prev_kv)).collect()
+        let mut cache = self
+            .cache
+            .lock()
+            .expect("a panic aborts, so the lock is never poisoned");
+        events.map(|event| cache.encoding(event, prev_kv)).collect()
     }
 
-    /// How much a stream may copy into one chunk; what is larger it sends as a reference.
+    /// Returns the maximum size that a stream may copy into one chunk. Larger events are sent by reference.
     pub fn chunk_bytes(&self) -> usize {
         if self.copied.load(Ordering::Relaxed) < WATCH_COPIED_BYTES {
             WATCH_CHUNK_BYTES
@@ -103,7 +107,7 @@ impl Encodings {
         }
     }
 
-    /// A chunk for HTTP/2, counted until it has been sent.
+    /// Wraps a chunk for HTTP/2 and counts its size as unsent until it is dropped.
     pub fn copied(self: &Arc<Self>, chunk: BytesMut) -> Bytes {
         struct Copied(BytesMut, Arc<Encodings>);
         impl AsRef<[u8]> for Copied {
@@ -125,8 +129,8 @@ impl EncodingCache {
     fn encoding(&mut self, event: &Event, prev_kv: PrevKv) -> Arc<Encoded> {
         let has_prev = prev_kv == PrevKv::With && event.prev.is_some();
         let key = (event.revision, event.sub, has_prev);
-        if let Some(known) = self.alive.get(&key).and_then(Weak::upgrade) {
-            return known;
+        if let Some(cached) = self.alive.get(&key).and_then(Weak::upgrade) {
+            return cached;
         }
         let encoded = Arc::new(Encoded::of(event, prev_kv));
         if self.alive.len() >= self.sweep_at {
@@ -142,9 +146,9 @@ impl EncodingCache {
         self.recent_bytes += encoded.0.len();
         self.recent.push_back((key, encoded));
         while self.recent_bytes > WATCH_RECENT_BYTES || self.recent.len() > WATCH_RECENT_EVENTS {
-            let (key, oldest) = self.recent.pop_front().expect("bytes are only held by encodings");
+            let (key, oldest) = self.recent.pop_front().expect("a queue over its limit is not empty");
             self.recent_bytes -= oldest.0.len();
-            // Mostly it is sent by now, and no sweep has to find it.
+            // Usually the encoding has been sent by now, so remove it here instead of waiting for a sweep.
             if Arc::into_inner(oldest).is_some() {
                 self.alive.remove(&key);
             }
@@ -185,16 +189,16 @@ mod tests {
         assert!(Arc::ptr_eq(&without, &one(&again, PrevKv::Without)));
         let with = one(&first, PrevKv::With);
         assert!(!Arc::ptr_eq(&without, &with));
-        // What it replaced has been forgotten in between.
+        // The previous value has been compacted in the meantime.
         assert!(Arc::ptr_eq(&without, &one(&event(5, 10, false), PrevKv::With)));
         for (encoded, prev_kv) in [(without, PrevKv::Without), (with, PrevKv::With)] {
-            let response = WatchResponse::decode(encoded.bytes()).expect("it is a field of one");
+            let response = WatchResponse::decode(encoded.bytes()).expect("the bytes are a WatchResponse field");
             assert_eq!(response.events, [first.to_proto(prev_kv)]);
         }
     }
 
     #[test]
-    fn what_nobody_holds_is_bounded_and_what_somebody_holds_is_found() {
+    fn cache_is_bounded_and_finds_encodings_in_use() {
         let encodings = Encodings::default();
         let held = encodings.of([&event(1, 100_000, false)].into_iter(), PrevKv::Without);
         for revision in 2..4_000 {
@@ -203,14 +207,14 @@ mod tests {
         }
         let again = encodings.of([&event(1, 100_000, false)].into_iter(), PrevKv::Without);
         assert!(Arc::ptr_eq(&held[0], &again[0]));
-        let known = encodings.known.lock().expect("no test panics with it");
-        let alive = known.alive.values().filter_map(Weak::upgrade);
+        let cache = encodings.cache.lock().expect("the lock is not poisoned");
+        let alive = cache.alive.values().filter_map(Weak::upgrade);
         let bytes: usize = alive.map(|encoded| encoded.0.len()).sum();
         assert!(bytes <= WATCH_RECENT_BYTES + 2 * 100_100, "{bytes} bytes");
         assert!(
-            known.alive.len() <= 2 * SWEEP_FROM.max(known.recent.len() + 2),
+            cache.alive.len() <= 2 * SWEEP_FROM.max(cache.recent.len() + 2),
             "{}",
-            known.alive.len()
+            cache.alive.len()
         );
     }
 

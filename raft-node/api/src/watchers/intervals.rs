@@ -1,21 +1,20 @@
-//! A map from ranges of keys to values that answers "whose range holds this key?" in O(log n + found): a treap
-//! ordered by (from, to), each node knowing the furthest end below it. Ten thousand watches on nested ranges
-//! must neither be walked for each event (a list) nor be copied into each other's segments (a segment map).
+//! An interval tree that maps key ranges to values and finds all ranges containing a key in O(log n + matches). It is a
+//! treap ordered by (from, to) in which each node stores the largest end in its subtree. With 10,000 watches on nested
+//! ranges, a list would be scanned in full for each event, and a segment map would copy each watch into many segments.
 //!
-//! Equal ranges share one entry: most watches of a prefix are on the same prefix. Empty ranges hold no key and
-//! must not be put in.
+//! Equal ranges share one entry, because many watches use the same prefix. Empty ranges must not be inserted.
 
-// A link is an option that is written through, and walked by the same name when it is only read.
+// `Link` is an `Option` alias that mutating and read-only traversals both take by reference.
 #![allow(clippy::ref_option)]
 
 use bytes::Bytes;
 use proto::KeyRange;
 use std::cmp::Ordering;
 
-/// Ranges, each with a value.
+/// A map from key ranges to values.
 pub struct Intervals<T> {
     root: Link<T>,
-    /// Priorities come from a counter through a mixer: balanced for any order of insertion, no randomness.
+    /// Hashed to produce node priorities, which balances the tree for any insertion order without randomness.
     counter: u64,
 }
 
@@ -23,10 +22,10 @@ type Link<T> = Option<Box<Node<T>>>;
 
 struct Node<T> {
     from: Bytes,
-    /// The first key behind the range; `None` is no end.
+    /// The exclusive end of the range. `None` means unbounded.
     to: Option<Bytes>,
     /// The largest `to` in this subtree.
-    furthest: Option<Bytes>,
+    max_end: Option<Bytes>,
     priority: u64,
     value: T,
     left: Link<T>,
@@ -40,12 +39,12 @@ impl<T> Default for Intervals<T> {
 }
 
 impl<T: Default> Intervals<T> {
-    /// The value of exactly this range, made if it was not there.
+    /// Returns the value for exactly this range, inserting the default if it is absent.
     pub fn entry(&mut self, range: &KeyRange) -> &mut T {
         let (from, to) = (range.from().clone(), range.to());
         if find(&self.root, &from, to.as_ref()).is_none() {
             self.counter += 1;
-            let furthest = to.clone();
+            let max_end = to.clone();
             let (left, right, priority) = (None, None, mix(self.counter));
             let value = T::default();
             insert(
@@ -53,7 +52,7 @@ impl<T: Default> Intervals<T> {
                 Box::new(Node {
                     from: from.clone(),
                     to: to.clone(),
-                    furthest,
+                    max_end,
                     priority,
                     value,
                     left,
@@ -64,12 +63,12 @@ impl<T: Default> Intervals<T> {
         find_mut(&mut self.root, &from, to.as_ref()).expect("it was found or inserted above")
     }
 
-    /// Takes exactly this range out.
+    /// Removes the entry for exactly this range.
     pub fn remove(&mut self, range: &KeyRange) {
         remove(&mut self.root, range.from(), range.to().as_ref());
     }
 
-    /// Calls `found` with the value of each range that holds `key`.
+    /// Calls `found` with the value of each range that contains `key`.
     pub fn containing<'a>(&'a self, key: &[u8], found: &mut impl FnMut(&'a T)) {
         containing(&self.root, key, found);
     }
@@ -82,7 +81,7 @@ impl<T: Default> Intervals<T> {
 
 fn containing<'a, T>(link: &'a Link<T>, key: &[u8], found: &mut impl FnMut(&'a T)) {
     let Some(node) = link else { return };
-    if node.furthest.as_ref().is_some_and(|end| end.as_ref() <= key) {
+    if node.max_end.as_ref().is_some_and(|end| end.as_ref() <= key) {
         return;
     }
     containing(&node.left, key, found);
@@ -102,7 +101,7 @@ fn each<'a, T>(link: &'a Link<T>, found: &mut impl FnMut(&'a T)) {
     }
 }
 
-/// Orders ends: no end is behind every end.
+/// Compares range ends. An unbounded end is greater than any other.
 fn compare_ends(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
     match (a, b) {
         (None, None) => Ordering::Equal,
@@ -121,8 +120,8 @@ impl<T> Node<T> {
         let below = [&self.left, &self.right]
             .into_iter()
             .flatten()
-            .map(|child| child.furthest.as_ref());
-        self.furthest = below
+            .map(|child| child.max_end.as_ref());
+        self.max_end = below
             .chain([self.to.as_ref()])
             .max_by(|a, b| compare_ends(*a, *b))
             .expect("the node's own end is always there")
@@ -173,15 +172,15 @@ fn insert<T>(link: &mut Link<T>, mut new: Box<Node<T>>) {
 fn split<T>(link: Link<T>, from: &Bytes, to: Option<&Bytes>) -> (Link<T>, Link<T>) {
     let Some(mut node) = link else { return (None, None) };
     if node.compare(from, to) == Ordering::Less {
-        let (before, behind) = split(node.left.take(), from, to);
-        node.left = behind;
+        let (before, after) = split(node.left.take(), from, to);
+        node.left = after;
         node.update();
         (before, Some(node))
     } else {
-        let (before, behind) = split(node.right.take(), from, to);
+        let (before, after) = split(node.right.take(), from, to);
         node.right = before;
         node.update();
-        (Some(node), behind)
+        (Some(node), after)
     }
 }
 
@@ -214,7 +213,7 @@ fn merge<T>(left: Link<T>, right: Link<T>) -> Link<T> {
     }
 }
 
-/// splitmix64's finaliser.
+/// Hashes `counter` with the splitmix64 finalizer.
 fn mix(counter: u64) -> u64 {
     let mut z = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -232,7 +231,7 @@ mod tests {
         let key = prop::collection::vec(0..4u8, 0..3);
         (key.clone(), key)
             .prop_map(|(from, to)| KeyRange::new(from.into(), to.into()))
-            .prop_filter("only ranges that hold a key are put in", |range| {
+            .prop_filter("empty and single-key ranges are never inserted", |range| {
                 !range.is_empty() && !matches!(range, KeyRange::Key(_))
             })
     }
@@ -241,7 +240,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
         #[test]
-        fn finds_what_a_list_finds(steps in prop::collection::vec((any::<bool>(), range()), 0..120)) {
+        fn lookups_match_a_linear_scan(steps in prop::collection::vec((any::<bool>(), range()), 0..120)) {
             let mut intervals: Intervals<Option<KeyRange>> = Intervals::default();
             let mut list = BTreeSet::new();
             for (put, range) in steps {
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn stays_shallow_in_any_order() {
+    fn tree_stays_balanced_with_sorted_inserts() {
         fn depth<T>(link: &Link<T>) -> usize {
             link.as_ref()
                 .map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))

@@ -1,18 +1,18 @@
-//! Who watches what. The driver calls [`Watchers::published`] after each apply, before any reply goes out; it
-//! looks up which watches the new events match and wakes just the streams that own them.
+//! The index of all watches. The driver calls [`Watchers::published`] after each apply, before any response is sent. It
+//! finds the watches that match the new events, marks them, and wakes only their streams.
 //!
-//! A watch is a cursor, not a queue: a wake-up carries no event, only "something at this revision matches you".
-//! The stream pulls the events itself from the View. What the index promises, and what makes it exact:
+//! A watch is a cursor, not a queue. A mark carries no event, only the first revision with a matching event, and the
+//! stream reads the events from the `View` itself. The index guarantees:
 //!
 //! ```text
-//!   registered at N      every event at a revision > N that matches leaves a mark  (N: notified() at that time)
-//!   events <= N          are the stream's own business: it pulls them (catch-up)
-//!   notified() == R      every mark for a revision <= R has been left: a watch without a mark that had caught
-//!                        up has seen everything up to R, without anybody having looked at it
+//!   registered at N      every matching event at a revision > N marks the watch  (N: notified() at registration)
+//!   events <= N          are not marked; the stream reads them itself (catch-up)
+//!   notified() == R      all marks for revisions <= R are set, so a caught-up watch without a mark has seen
+//!                        every event up to R, without having been visited
 //! ```
 //!
-//! So a quiet watch costs nothing, is never behind a compaction, and progress R can be claimed for it in O(1).
-//! Not here: which events there are (`kv`), how they are sent (`grpc/watch`).
+//! An idle watch therefore costs no CPU, never falls behind a compaction, and can report progress R in O(1). Events are
+//! stored by `kv` and sent by `grpc/watch`.
 
 mod encoded;
 mod intervals;
@@ -25,7 +25,7 @@ use bytes::Bytes;
 use intervals::Intervals;
 use kv::{Auth, View, engine::Engine};
 use proto::{Error, KeyRange};
-use runtime_waker::{Listed, RuntimeWaker};
+use runtime_waker::{Queued, RuntimeWaker};
 use std::{
     collections::{BTreeMap, HashMap},
     mem,
@@ -46,26 +46,26 @@ pub struct Watchers {
     streams: AtomicUsize,
 }
 
-/// One client stream: where its wake-ups go.
+/// The wake-up state of one client watch stream.
 #[derive(Default)]
 pub struct Stream {
-    /// Ids of watches with a mark. At most one entry a watch, so it is bounded by their number.
+    /// IDs of the marked watches. Each watch appears at most once, which bounds the length.
     marked: Mutex<Vec<i64>>,
     wake: Notify,
-    /// `None`: it is woken by itself.
+    /// The waker of the stream's runtime. If `None`, the stream is woken directly.
     waker: Option<Arc<RuntimeWaker>>,
-    listed: Listed,
-    /// Where its client is.
+    queued: Queued,
+    /// The client's address.
     client: Option<SocketAddr>,
 }
 
-/// One watch in the index. Lives until [`Watchers::unregister`].
+/// One watch in the index. It stays there until [`Watchers::unregister`] is called.
 pub struct Registration {
     number: u64,
     watch_id: i64,
     range: KeyRange,
     stream: Arc<Stream>,
-    /// The first revision since the mark was last taken that holds an event in `range`; 0 is none.
+    /// The first revision with an event in `range` since the mark was last taken, or 0 if there is none.
     mark: AtomicI64,
 }
 
@@ -74,16 +74,16 @@ type Group = BTreeMap<u64, Arc<Registration>>;
 #[derive(Default)]
 struct Index {
     notified: i64,
-    /// The users and roles that every stream has heard of.
+    /// The auth state that all streams were last notified of.
     auth: Arc<Auth>,
     numbers: u64,
     keys: HashMap<Bytes, Group>,
     ranges: Intervals<Group>,
-    at_next: Vec<Arc<Stream>>,
+    wake_on_publish: Vec<Arc<Stream>>,
 }
 
 impl Watchers {
-    /// An empty index of a member whose state is at `revision`.
+    /// Creates an empty index for a member whose state is at `revision`.
     pub fn new(revision: i64) -> Self {
         Self {
             index: Mutex::new(Index {
@@ -97,13 +97,13 @@ impl Watchers {
         }
     }
 
-    /// Marks and wakes the watches that the events up to `view`'s revision match. Call it after each publication
-    /// of a View, from one thread, before anything else tells a client of the new revision.
+    /// Marks and wakes the watches that match events up to `view`'s revision. Must be called after each `View` is
+    /// published, from a single thread, and before any client can learn of the new revision.
     pub fn published<E: Engine>(&self, view: &View<E>) {
         let mut index = self.lock();
-        let mut woken = mem::take(&mut index.at_next);
+        let mut woken = mem::take(&mut index.wake_on_publish);
         if !Arc::ptr_eq(&index.auth, view.auth()) {
-            // Each looks whether it may still see what it watches.
+            // Wake every stream, so that it rechecks the permissions of its watches.
             index.auth = Arc::clone(view.auth());
             index.each(&mut |registration| woken.push(Arc::clone(&registration.stream)));
         }
@@ -118,12 +118,12 @@ impl Watchers {
         runtime_waker::wake(woken);
     }
 
-    /// The revision up to which every mark has been left.
+    /// Returns the revision up to which all marks have been set.
     pub fn notified(&self) -> i64 {
         self.notified.load(Ordering::Acquire)
     }
 
-    /// Adds a watch. Also returns the revision up to which it gets no marks: see the file's promise.
+    /// Adds a watch. Also returns the revision up to which the watch gets no marks (N in the module documentation).
     pub fn register(
         &self,
         stream: &Arc<Stream>,
@@ -149,44 +149,44 @@ impl Watchers {
         Ok((registration, index.notified))
     }
 
-    /// Takes a watch out. Marks left before stay on the stream and name an id that it no longer knows.
+    /// Removes a watch. Its ID may still appear in [`Stream::take_marked`], so the stream must ignore unknown IDs.
     pub fn unregister(&self, registration: &Registration) {
         if self.lock().remove(registration) {
             self.watches.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Wakes `stream` at the next publication, whatever it holds; at once if `revision` has been notified.
+    /// Wakes `stream` when the next `View` is published, or immediately if `revision` has already been notified.
     pub fn wake_after(&self, stream: &Arc<Stream>, revision: i64) {
         let mut index = self.lock();
         if index.notified >= revision {
             stream.wake.notify_one();
-        } else if !index.at_next.iter().any(|waiting| Arc::ptr_eq(waiting, stream)) {
-            index.at_next.push(Arc::clone(stream));
+        } else if !index.wake_on_publish.iter().any(|waiting| Arc::ptr_eq(waiting, stream)) {
+            index.wake_on_publish.push(Arc::clone(stream));
         }
     }
 
-    /// The events that watches are told of, as bytes.
+    /// Returns the cache of encoded events.
     pub fn encodings(&self) -> &Arc<Encodings> {
         &self.encodings
     }
 
-    /// Counts a stream that begins.
+    /// Counts a newly opened stream.
     pub fn stream_opened(&self) {
         self.streams.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a stream that ended.
+    /// Counts a closed stream.
     pub fn stream_closed(&self) {
         self.streams.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// How many watches are registered.
+    /// Returns the number of registered watches.
     pub fn watches(&self) -> usize {
         self.watches.load(Ordering::Relaxed)
     }
 
-    /// Watches with events that their clients have not taken, and for how many revisions; those furthest behind first.
+    /// Returns up to `rows` watches with undelivered events, and their lag in revisions, largest lag first.
     pub fn behind(&self, rows: usize) -> Vec<(Option<SocketAddr>, KeyRange, i64)> {
         let index = self.lock();
         let mut behind = Vec::new();
@@ -203,18 +203,20 @@ impl Watchers {
         behind
     }
 
-    /// How many client streams are open.
+    /// Returns the number of open client streams.
     pub fn streams(&self) -> usize {
         self.streams.load(Ordering::Relaxed)
     }
 
     fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().expect("no panic is survived, so no lock is poisoned")
+        self.index
+            .lock()
+            .expect("a panic aborts, so the lock is never poisoned")
     }
 }
 
 impl Stream {
-    /// A stream that is served on the calling current-thread runtime.
+    /// Creates a stream that is served on the calling current-thread runtime.
     pub fn on_this_runtime(client: Option<SocketAddr>) -> Self {
         Self {
             client,
@@ -223,40 +225,41 @@ impl Stream {
         }
     }
 
-    /// Completes when a watch was marked or an awaited publication happened since the last time.
+    /// Waits until the stream has been woken since the previous wait, for example by a mark or by
+    /// [`Watchers::wake_after`].
     pub async fn woken(&self) {
         self.wake.notified().await;
     }
 
-    /// The ids of watches that have got a mark.
+    /// Returns and clears the IDs of the marked watches.
     pub fn take_marked(&self) -> Vec<i64> {
         mem::take(
             &mut *self
                 .marked
                 .lock()
-                .expect("no panic is survived, so no lock is poisoned"),
+                .expect("a panic aborts, so the lock is never poisoned"),
         )
     }
 }
 
 impl Registration {
-    /// The first matching revision since the last call, if there was one.
+    /// Clears the mark and returns the first matching revision since the previous call, if any.
     pub fn take_mark(&self) -> Option<i64> {
         Some(self.mark.swap(0, Ordering::AcqRel)).filter(|&revision| revision > 0)
     }
 
-    /// Whether a mark waits to be taken.
+    /// Returns whether the watch has a mark that has not been taken.
     pub fn is_marked(&self) -> bool {
         self.mark.load(Ordering::Acquire) > 0
     }
 
-    /// What is watched.
+    /// Returns the watched key range.
     pub fn range(&self) -> &KeyRange {
         &self.range
     }
 
-    /// Adds the stream to `woken` with the first mark that it has not taken.
-    fn leave_mark(&self, revision: i64, woken: &mut Vec<Arc<Stream>>) {
+    /// Marks the watch unless it is already marked. Adds the stream to `woken` if it had no marked watch yet.
+    fn set_mark(&self, revision: i64, woken: &mut Vec<Arc<Stream>>) {
         if self
             .mark
             .compare_exchange(0, revision, Ordering::AcqRel, Ordering::Relaxed)
@@ -266,7 +269,7 @@ impl Registration {
                 .stream
                 .marked
                 .lock()
-                .expect("no panic is survived, so no lock is poisoned");
+                .expect("a panic aborts, so the lock is never poisoned");
             if marked.is_empty() {
                 woken.push(Arc::clone(&self.stream));
             }
@@ -311,8 +314,8 @@ impl Index {
         if from > view.revision() {
             return;
         }
-        // The events are not in memory when the state jumped (a snapshot was installed). Everybody looks for
-        // themselves, off this thread; a stream that finds nothing has lost a moment, not an event.
+        // After a snapshot install the events are not in memory. Mark every watch and let each stream read the events
+        // on its own thread. A spurious mark costs only time and never loses an event.
         if from < view.compact_revision() || !view.changed_keys(from, |key, at| self.mark_key(key, at, woken)) {
             self.mark_all(from, woken);
         }
@@ -320,24 +323,24 @@ impl Index {
 
     fn mark_key(&self, key: &[u8], revision: i64, woken: &mut Vec<Arc<Stream>>) {
         for registration in self.keys.get(key).into_iter().flat_map(BTreeMap::values) {
-            registration.leave_mark(revision, woken);
+            registration.set_mark(revision, woken);
         }
         self.ranges.containing(key, &mut |group| {
             for registration in group.values() {
-                registration.leave_mark(revision, woken);
+                registration.set_mark(revision, woken);
             }
         });
     }
 
     fn mark_all(&self, revision: i64, woken: &mut Vec<Arc<Stream>>) {
-        self.each(&mut |registration| registration.leave_mark(revision, woken));
+        self.each(&mut |registration| registration.set_mark(revision, woken));
     }
 
-    fn each(&self, see: &mut impl FnMut(&Registration)) {
+    fn each(&self, visit: &mut impl FnMut(&Registration)) {
         for registration in self.keys.values().flat_map(BTreeMap::values) {
-            see(registration);
+            visit(registration);
         }
         self.ranges
-            .each(&mut |group| group.values().for_each(|registration| see(registration)));
+            .each(&mut |group| group.values().for_each(|registration| visit(registration)));
     }
 }

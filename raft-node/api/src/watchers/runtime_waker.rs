@@ -1,6 +1,6 @@
-//! Wakes the streams of one runtime together. Waking a task from another thread costs a system call, and a task that
-//! comes alone sends its bytes alone: with one waker for each runtime, a thousand streams that are told of an
-//! event are one wake-up, and their connections send what all of them had to say.
+//! Batches the wake-ups of the streams on one runtime. Waking a task from another thread costs a system call, and a
+//! task that is woken alone also writes to its socket alone. With one waker per runtime, notifying 1,000 streams takes
+//! one cross-thread wake-up, and each connection sends the responses of all its streams together.
 
 use super::Stream;
 use std::{
@@ -15,35 +15,35 @@ use tokio::sync::Notify;
 /// The waker of one runtime.
 #[derive(Default)]
 pub struct RuntimeWaker {
-    /// Who is to be woken; each stream at most once.
+    /// The streams to wake. Each appears at most once.
     streams: Mutex<Vec<Arc<Stream>>>,
-    called: Notify,
+    notify: Notify,
 }
 
-/// Whether a stream waits for its waker.
+/// Whether a stream is already queued in its [`RuntimeWaker`].
 #[derive(Default)]
-pub struct Listed(AtomicBool);
+pub struct Queued(AtomicBool);
 
 thread_local! {
     static WAKER: Arc<RuntimeWaker> = RuntimeWaker::spawn();
 }
 
 impl RuntimeWaker {
-    /// The waker of the current-thread runtime that calls.
+    /// Returns the waker of the calling current-thread runtime.
     pub fn of_this_thread() -> Arc<Self> {
         WAKER.with(Arc::clone)
     }
 
-    /// Its task ends with its runtime.
+    /// Spawns the waker's task, which runs until the runtime shuts down.
     fn spawn() -> Arc<Self> {
         let waker = Arc::<Self>::default();
         let task = Arc::clone(&waker);
         tokio::spawn(async move {
             loop {
-                task.called.notified().await;
+                task.notify.notified().await;
                 for stream in mem::take(&mut *task.lock()) {
-                    // Before it is woken, so that what happens from here on lists it again.
-                    stream.listed.0.store(false, Ordering::Release);
+                    // Clear the flag before waking, so that any later event queues the stream again.
+                    stream.queued.0.store(false, Ordering::Release);
                     stream.wake.notify_one();
                 }
             }
@@ -54,7 +54,7 @@ impl RuntimeWaker {
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Arc<Stream>>> {
         self.streams
             .lock()
-            .expect("no panic is survived, so no lock is poisoned")
+            .expect("a panic aborts, so the lock is never poisoned")
     }
 }
 
@@ -66,7 +66,7 @@ pub fn wake(streams: Vec<Arc<Stream>>) {
             stream.wake.notify_one();
             continue;
         };
-        if !stream.listed.0.swap(true, Ordering::AcqRel) {
+        if !stream.queued.0.swap(true, Ordering::AcqRel) {
             waker.lock().push(stream);
             if !wakers.iter().any(|known| Arc::ptr_eq(known, &waker)) {
                 wakers.push(waker);
@@ -74,6 +74,6 @@ pub fn wake(streams: Vec<Arc<Stream>>) {
         }
     }
     for waker in wakers {
-        waker.called.notify_one();
+        waker.notify.notify_one();
     }
 }
