@@ -1,9 +1,10 @@
-//! How long things take: counts in buckets that double, in plain numbers.
+//! Latency histograms with exponential buckets.
 //!
-//! A histogram belongs to the thread that observes; a published `Status` carries a copy, so there is no
-//! lock and no registry. The threads that answer clients share theirs, in atomics. Not for percentiles: Prometheus computes those from the buckets.
+//! A [`Histogram`] is owned by the thread that records into it. The published `Status` carries a copy, so no lock or
+//! registry is needed. The client-serving threads use the atomic [`SharedHistogram`]. Percentiles are left to
+//! Prometheus, which computes them from the buckets.
 //!
-//! The bounds are etcd's `ExponentialBuckets(first, 2, n)`, because dashboards and alerts name them:
+//! The bounds match etcd's `ExponentialBuckets(first, 2, n)`, because dashboards and alerts refer to them:
 //!
 //! ```text
 //! Histogram<1000, 14>   1 ms  2 ms  4 ms  ...  8.192 s  | above
@@ -14,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-/// Durations in `BUCKETS` buckets, the first up to `FIRST_US` microseconds, each next one twice as wide.
+/// A histogram with `BUCKETS` buckets. The first upper bound is `FIRST_US` microseconds, and each further one doubles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<const FIRST_US: u64, const BUCKETS: usize> {
     counts: [u64; BUCKETS],
@@ -23,7 +24,7 @@ pub struct Histogram<const FIRST_US: u64, const BUCKETS: usize> {
 }
 
 impl<const FIRST_US: u64, const BUCKETS: usize> Histogram<FIRST_US, BUCKETS> {
-    /// An empty histogram.
+    /// Creates an empty histogram.
     pub const fn new() -> Self {
         assert!(
             FIRST_US > 0 && BUCKETS > 0 && BUCKETS < 40,
@@ -36,7 +37,7 @@ impl<const FIRST_US: u64, const BUCKETS: usize> Histogram<FIRST_US, BUCKETS> {
         }
     }
 
-    /// What somebody else counted in the same buckets, not cumulated, with all that was longer and the sum.
+    /// Creates a histogram from non-cumulative bucket counts, the count above the last bound, and the sum.
     pub fn from_counts(counts: [u64; BUCKETS], above: u64, sum: Duration) -> Self {
         Self {
             counts,
@@ -45,19 +46,19 @@ impl<const FIRST_US: u64, const BUCKETS: usize> Histogram<FIRST_US, BUCKETS> {
         }
     }
 
-    /// Counts one duration.
+    /// Records one duration.
     pub fn observe(&mut self, duration: Duration) {
         self.observe_each(duration, 1);
     }
 
-    /// Counts the same duration so many times.
+    /// Records the same duration `times` times.
     pub fn observe_each(&mut self, duration: Duration, times: u64) {
         let ns = nanoseconds(duration);
         *self.counts.get_mut(bucket(ns, FIRST_US)).unwrap_or(&mut self.above) += times;
         self.sum_ns = self.sum_ns.saturating_add(ns.saturating_mul(times));
     }
 
-    /// Adds what another thread observed.
+    /// Adds the observations of `other`.
     pub fn merge(&mut self, other: &Self) {
         for (mine, theirs) in self.counts.iter_mut().zip(other.counts) {
             *mine += theirs;
@@ -66,22 +67,22 @@ impl<const FIRST_US: u64, const BUCKETS: usize> Histogram<FIRST_US, BUCKETS> {
         self.sum_ns = self.sum_ns.saturating_add(other.sum_ns);
     }
 
-    /// How many durations were observed.
+    /// Returns the number of observations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum::<u64>() + self.above
     }
 
-    /// Their sum in seconds.
+    /// Returns the sum of all observations in seconds.
     pub fn sum_seconds(&self) -> f64 {
         self.sum_ns as f64 / 1e9
     }
 
-    /// Upper bound in seconds and number of durations up to it, for every bucket but the last, unbounded one.
+    /// Returns the upper bound in seconds and the cumulative count of each bucket, excluding `+Inf`.
     pub fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
         let mut up_to = 0;
         self.counts.iter().enumerate().map(move |(bucket, count)| {
             up_to += count;
-            // Divided last, so that 2 ms is the nearest double to 0.002 and prints as that.
+            // Divide last, so that 2 ms becomes the `f64` nearest to 0.002 and prints as `0.002`.
             ((FIRST_US << bucket) as f64 / 1e6, up_to)
         })
     }
@@ -97,7 +98,7 @@ fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A bound belongs to the bucket below it, as in Prometheus (`le`).
+/// Returns the bucket index for `ns`. Upper bounds are inclusive, as in Prometheus (`le`).
 fn bucket(ns: u64, first_us: u64) -> usize {
     let widths = ns.div_ceil(first_us * 1000);
     if widths <= 1 {
@@ -107,7 +108,7 @@ fn bucket(ns: u64, first_us: u64) -> usize {
     }
 }
 
-/// The same for threads that count together.
+/// A [`Histogram`] that several threads can update concurrently.
 pub struct SharedHistogram<const FIRST_US: u64, const BUCKETS: usize> {
     counts: [AtomicU64; BUCKETS],
     above: AtomicU64,
@@ -115,7 +116,7 @@ pub struct SharedHistogram<const FIRST_US: u64, const BUCKETS: usize> {
 }
 
 impl<const FIRST_US: u64, const BUCKETS: usize> SharedHistogram<FIRST_US, BUCKETS> {
-    /// Counts one duration.
+    /// Records one duration.
     pub fn observe(&self, duration: Duration) {
         let ns = nanoseconds(duration);
         let count = self.counts.get(bucket(ns, FIRST_US)).unwrap_or(&self.above);
@@ -123,7 +124,7 @@ impl<const FIRST_US: u64, const BUCKETS: usize> SharedHistogram<FIRST_US, BUCKET
         self.sum_ns.fetch_add(ns, Ordering::Relaxed);
     }
 
-    /// What was counted so far.
+    /// Returns a copy of the current counts.
     pub fn load(&self) -> Histogram<FIRST_US, BUCKETS> {
         Histogram {
             counts: self.counts.each_ref().map(|count| count.load(Ordering::Relaxed)),
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_double_and_belong_to_the_bucket_below() {
+    fn bounds_double_and_are_inclusive() {
         let mut histogram = Small::new();
         for duration in [
             us(0),
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_one_counts_alike() {
+    fn shared_histogram_matches_plain_histogram() {
         let (shared, mut own) = (SharedHistogram::<1000, 3>::default(), Small::new());
         for duration in [us(0), us(1001), us(4000), us(4001)] {
             shared.observe(duration);
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_is_adding() {
+    fn merge_adds_observations() {
         let (mut one, mut two, mut both) = (Small::new(), Small::new(), Small::new());
         for n in 0..10_000 {
             let part = if n % 3 == 0 { &mut one } else { &mut two };

@@ -1,9 +1,13 @@
-//! All that clients of a member speak to. It waits and translates; what it asks for is done behind the trait [`grpc::Member`].
+//! The client-facing API of a member. This crate translates requests and waits for their results; the work is done
+//! behind the [`grpc::Member`] trait.
 //!
 //! ```text
-//!   grpc       etcd's calls, the same as JSON, watches        http      health, metrics and version over plain HTTP
-//!   auth       passwords and tokens                           tls       whom a port lets in
-//!   watchers   which streams an applied entry wakes           metrics, tracing, status, work   what operators see
+//!   grpc       etcd's RPCs, the JSON gateway and the console
+//!   http       health, metrics and version over plain HTTP
+//!   auth       passwords and tokens
+//!   tls        TLS handshakes and certificate checks
+//!   watchers   the index that maps changed keys to watch streams
+//!   metrics, tracing, status, usage, work   observability
 //! ```
 
 pub mod auth;

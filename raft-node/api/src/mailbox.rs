@@ -1,6 +1,6 @@
-//! Where the outcomes of one stream's writes arrive: one lock and one wake-up for a whole batch of them.
+//! Delivers write results to an operations stream, with one wake-up for a whole batch.
 //!
-//! Not here: who puts them there (`driver/outcomes`) and what is made of them (`grpc/operations`).
+//! The producer is `driver/outcomes`, and the consumer is `grpc/operations`.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -8,19 +8,19 @@ use kv::Response;
 use proto::Error;
 use tokio::sync::Notify;
 
-/// The id under which a write was submitted, and what became of it.
+/// The ID under which a write was submitted, and its result.
 pub type Written = (u64, Result<Response, Error>);
 
-/// The outcomes of one stream's writes.
+/// The undelivered write results of one stream.
 #[derive(Default)]
 pub struct Mailbox {
-    // Bounded by the stream: it submits no more while much is in flight.
+    // Bounded by the stream's limit on operations in flight.
     outcomes: Mutex<Vec<Written>>,
     arrived: Notify,
 }
 
 impl Mailbox {
-    /// Adds one; its reader hears of it with [`Self::announce`].
+    /// Adds a result without waking the reader. Call [`Self::announce`] after the batch.
     pub fn put(&self, outcome: Written) {
         self.outcomes
             .lock()
@@ -33,12 +33,12 @@ impl Mailbox {
         self.arrived.notify_one();
     }
 
-    /// Everything that has arrived, in the order in which it did.
+    /// Removes and returns all results, in arrival order.
     pub fn take(&self) -> Vec<Written> {
         std::mem::take(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Completes when something has been announced since the last call.
+    /// Waits until [`Self::announce`] has been called since the previous wait.
     pub async fn arrived(&self) {
         self.arrived.notified().await;
     }

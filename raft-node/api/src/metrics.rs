@@ -1,9 +1,9 @@
-//! The page at `/metrics`: etcd's names, types and buckets wherever the fact exists here, so that its
-//! dashboards and alert rules work unchanged.
+//! Renders `/metrics`. Wherever Dipper has an equivalent of an etcd metric, it uses etcd's name, type and buckets, so
+//! that etcd's dashboards and alert rules work unchanged.
 //!
-//! Nothing is counted here. `render` writes what others counted ([`Facts`]); a fact that a member does not
-//! have is a missing line, never a zero that looks like one: no `go_*`, no bbolt page counts. What only Dipper has is called `dipper_*`. HTTP's own counts (health checks) are added by
-//! `http/metrics_page.rs`.
+//! This module only formats values that are collected elsewhere ([`Facts`]). Metrics without an equivalent, such as
+//! `go_*` and bbolt page counts, are omitted rather than reported as 0. Dipper's own metrics are named `dipper_*`.
+//! `http/metrics_page.rs` adds the health check counters.
 
 pub mod exposition;
 mod network;
@@ -19,77 +19,77 @@ use process::Process;
 pub use requests::{Handling, RequestFacts, RpcFacts};
 use std::sync::Arc;
 
-/// Everything that one scrape shows, taken at about the same moment.
+/// The data for one scrape, sampled at about the same time.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// As the driver published it last.
+    /// The status that the driver published last.
     pub status: Arc<Status>,
-    /// As the last View tells.
+    /// Statistics from the latest `View`.
     pub store: StoreFacts,
-    /// Every other member.
+    /// Statistics for each peer.
     pub peers: Vec<PeerFacts>,
-    /// Every method.
+    /// Statistics for each RPC method.
     pub rpcs: Vec<RpcFacts>,
-    /// All of them together.
+    /// Statistics aggregated over all RPCs.
     pub requests: RequestFacts,
-    /// What applying them did.
+    /// Statistics of applies, flushes and log writes.
     pub work: Work,
-    /// What clients sent and got, where it is counted.
+    /// Client traffic, if it is measured.
     pub client_bytes: Option<ClientBytes>,
-    /// Open watches, where they are counted.
+    /// Watch counts, if they are measured.
     pub watches: Option<WatchFacts>,
-    /// Growing writes are refused beyond it; none without a quota.
+    /// The storage quota, if any. Writes that would exceed it are rejected.
     pub quota_bytes: Option<u64>,
-    /// The sides with TLS, and when the certificate that they are shown ends, in seconds since 1970.
+    /// Certificate expiry time in Unix seconds for each side (client, peer) that uses TLS.
     pub certificates: Vec<(&'static str, i64)>,
-    /// Backups that the member writes by itself, if it does.
+    /// Automatic backups, if they are configured.
     pub backups: Option<BackupFacts>,
-    /// The archive that it writes, if it does: what is the age of a change that is not in it yet?
+    /// The change archive, if it is configured. The age is that of the oldest change not yet archived.
     pub archive: Option<BackupFacts>,
 }
 
-/// See [`Facts::backups`].
+/// Statistics of [`Facts::backups`] or [`Facts::archive`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupFacts {
-    /// Of the last good one; before the first, the time since the start.
+    /// For backups, the time since the last successful one, or since startup if there is none.
     pub age_seconds: u64,
-    /// Those that could not be written, or not be read again.
+    /// Number of attempts that failed to write or to verify.
     pub failures: u64,
 }
 
-/// What the state machine holds.
+/// Statistics of the state machine.
 #[derive(Clone, Debug, Default)]
 pub struct StoreFacts {
     /// The newest revision.
     pub revision: i64,
-    /// Below it history is gone; negative before the first compaction.
+    /// History below this revision is compacted. Negative before the first compaction.
     pub compact_revision: i64,
-    /// Live keys.
+    /// Number of live keys.
     pub keys: u64,
-    /// Live keys and values: what the quota counts.
+    /// Size of the live keys and values, which counts against the quota.
     pub live_bytes: u64,
-    /// The files of the state machine.
+    /// Size of the state machine's files.
     pub disk_bytes: u64,
-    /// Leases that have not ended.
+    /// Number of active leases.
     pub leases: u64,
-    /// What all members can read.
+    /// The cluster version, which determines the formats that all members can read.
     pub cluster_version: u32,
-    /// Counts the changes of users and roles.
+    /// Incremented by every change to users or roles.
     pub auth_revision: u64,
-    /// Active alarms: member and etcd's name of the alarm.
+    /// Active alarms, as member ID and etcd's alarm name.
     pub alarms: Vec<(u64, &'static str)>,
 }
 
-/// Open watches.
+/// Counts of open watches.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchFacts {
-    /// gRPC streams.
+    /// Number of gRPC watch streams.
     pub streams: u64,
-    /// Watches on them.
+    /// Number of watches on those streams.
     pub watchers: u64,
 }
 
-/// The page for these facts, without the counts of the HTTP server.
+/// Writes all metrics to `page`, except the HTTP server's health check counters.
 pub fn render(page: &mut Page, facts: &Facts, process: &Process) {
     server(page, &facts.status, facts.quota_bytes);
     outcomes(page, &facts.status);
@@ -112,7 +112,7 @@ pub fn render(page: &mut Page, facts: &Facts, process: &Process) {
     process::render(page, process);
 }
 
-/// Ids as etcd prints them in labels.
+/// Formats an ID in hexadecimal, as etcd does in labels.
 fn hex(id: u64) -> String {
     format!("{id:x}")
 }
@@ -132,7 +132,7 @@ fn server(page: &mut Page, status: &Status, quota_bytes: Option<u64>) {
     )
     .series(&[("server_version", proto::ETCD_VERSION)], 1);
     if status.raft.serving {
-        // Without the patch, as etcd writes it here alone.
+        // etcd omits the patch version in this metric only.
         let version = proto::ETCD_CLUSTER_VERSION;
         let version = version.rsplit_once('.').map_or(version, |(minor, _patch)| minor);
         page.family(
@@ -172,7 +172,7 @@ fn server(page: &mut Page, status: &Status, quota_bytes: Option<u64>) {
 }
 
 fn outcomes(page: &mut Page, status: &Status) {
-    // Two of these are gauges in etcd, in spite of their names.
+    // Despite their `_total` suffix, the first two are gauges in etcd.
     page.gauge(
         "etcd_server_proposals_committed_total",
         "The total number of consensus proposals committed.",
@@ -230,8 +230,9 @@ fn disk(page: &mut Page, status: &Status) {
 }
 
 fn store(page: &mut Page, store: &StoreFacts, member_id: u64) {
-    // etcd's alerts divide the first by the quota, which counts live bytes, and the second by the first, where a small
-    // share asks for a defragmentation. There is none to ask for; what the files take is `dipper_store_disk_bytes`.
+    // Both metrics report live bytes. etcd's quota alert divides the first by the quota, which counts live bytes. Its
+    // fragmentation alert divides the second by the first, and Dipper never needs defragmenting. The actual file size
+    // is in `dipper_store_disk_bytes`.
     for (name, help) in [
         (
             "etcd_mvcc_db_total_size_in_bytes",
@@ -269,13 +270,13 @@ fn store(page: &mut Page, store: &StoreFacts, member_id: u64) {
     }
     page.gauge(
         "dipper_store_disk_bytes",
-        "Files of the state machine in bytes.",
+        "Size of the state machine's files in bytes.",
         store.disk_bytes,
     );
-    page.gauge("dipper_leases", "Leases that have not ended.", store.leases);
+    page.gauge("dipper_leases", "Number of active leases.", store.leases);
     page.gauge(
         "dipper_cluster_version",
-        "The version of the cluster: it rises when all members run a release that knows it.",
+        "Cluster version. It increases once all members run a release that supports the next version.",
         store.cluster_version,
     );
 }

@@ -1,90 +1,90 @@
-//! What a member is doing, as one value: the driver publishes a `Status` a turn, everything that reports
-//! (metrics, health, Maintenance.Status, response headers) renders the last one.
+//! A snapshot of a member's status. The driver publishes a `Status` on each event-loop iteration, and metrics, health
+//! checks, Maintenance.Status and response headers read the latest one.
 //!
-//! Plain data only. Nothing here is counted by those who read it, and nothing here decides anything; what
-//! the state machine holds (revision, keys, alarms) is in its View, not here.
+//! This is plain data that readers never update. The contents of the state machine (revision, keys, alarms) are in its
+//! `View` instead.
 
 use crate::histogram::Histogram;
 use replica::{RaftStatus, Role};
 
-/// Durations with the bounds that etcd gives to syncs, commits and requests: 1 ms to 8 s.
+/// Histogram with etcd's buckets for fsyncs, commits and requests: 1 ms to 8 s.
 pub type SlowHistogram = Histogram<1000, 14>;
-/// Durations with the bounds that etcd gives to applies: 0.1 ms to 52 s.
+/// Histogram with etcd's buckets for applies: 0.1 ms to 52 s.
 pub type FineHistogram = Histogram<100, 20>;
 
-/// Durations with the bounds that etcd gives to snapshots between members: 0.1 s to 51 s.
+/// Histogram with etcd's buckets for snapshot transfers: 0.1 s to 51 s.
 pub type LongHistogram = Histogram<100_000, 10>;
 
-/// One member at the end of one turn of its driver.
-// Each of them is a fact of its own, not a state of one machine.
+/// The status of a member at the end of one event-loop iteration of its driver.
+// The bools are independent flags, not the states of one state machine.
 #[allow(clippy::struct_excessive_bools)]
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// Of the cluster, by etcd's algorithm.
+    /// The cluster ID, computed with etcd's algorithm.
     pub cluster_id: u64,
-    /// Of this member.
+    /// This member's ID.
     pub member_id: u64,
-    /// What its replica says of itself.
+    /// The status of the Raft replica.
     pub raft: RaftStatus,
-    /// Whether it takes part without a vote.
+    /// Whether this member is a learner.
     pub is_learner: bool,
-    /// Whether new work is refused because the member stops.
+    /// Whether the member is shutting down and rejects new requests.
     pub stopping: bool,
-    /// The newest entry that the state machine holds on disk.
+    /// Index of the newest entry that the state machine has flushed to disk.
     pub flushed_index: u64,
-    /// What the log takes on disk.
+    /// Size of the Raft log on disk.
     pub log_bytes: u64,
-    /// Heartbeats that were dropped on the way to a peer.
+    /// Number of outgoing heartbeats that were dropped.
     pub heartbeat_send_failures: u64,
-    /// Applies of a batch that took longer than the limit for a warning.
+    /// Number of apply batches that exceeded the slow-apply warning threshold.
     pub slow_applies: u64,
-    /// Snapshots that replaced the state of this member since it started.
+    /// Number of snapshots installed since startup.
     pub snapshots_installed: u64,
-    /// Whether one is replacing it now.
+    /// Whether a snapshot is being installed.
     pub snapshot_installing: bool,
-    /// Unsynced bytes behind MARK that were cut at this start.
+    /// Unsynced bytes truncated from the end of the log at startup, after the durable index in `MARK`.
     pub torn_tail_cut_bytes: u64,
     /// Every bounded queue of the member.
     pub queues: Vec<Queue>,
-    /// What took how long.
+    /// Latency histograms.
     pub timings: Timings,
 }
 
-/// One bounded queue.
+/// Statistics of one bounded queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
-    /// As in `limits.rs`.
+    /// The queue's name, as used in `limits.rs`.
     pub name: &'static str,
-    /// How many wait in it.
+    /// Number of queued items.
     pub depth: u64,
-    /// How many may wait.
+    /// Maximum number of queued items, or 0 if the queue has no limit of its own.
     pub capacity: u64,
-    /// How many were refused or dropped because it was full.
+    /// Number of items rejected or dropped because the queue was full.
     pub dropped: u64,
 }
 
-/// Durations, each observed by one thread and copied here.
+/// Latency histograms, each recorded by one thread and copied here.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Timings {
-    /// One synced write of the log.
+    /// Time to write and fsync one batch of the Raft log.
     pub log_sync: SlowHistogram,
-    /// One WriteBatch of the state machine.
+    /// Time to commit one write batch of the state machine.
     pub backend_commit: SlowHistogram,
-    /// One batch of entries, from the first to the published View.
+    /// Time to apply one batch of entries and publish the `View`.
     pub apply: FineHistogram,
-    /// From the inbox's door until the driver takes it.
+    /// Time that committed entries wait for the apply thread.
     pub queue_wait: FineHistogram,
-    /// A proposal, from acceptance to its answer.
+    /// Latency of a proposal, from acceptance to response.
     pub proposal: SlowHistogram,
 }
 
 impl Status {
-    /// Whether a leader is known.
+    /// Returns whether a leader is known.
     pub fn has_leader(&self) -> bool {
         self.raft.leader != 0
     }
 
-    /// Whether this member leads.
+    /// Returns whether this member is the leader.
     pub fn is_leader(&self) -> bool {
         self.raft.role == Role::Leader
     }

@@ -1,4 +1,4 @@
-//! What the threads have done since the start, beyond what a `Status` has: read by a scrape, and by nobody else.
+//! Cumulative statistics of the driver's threads that are not part of `Status`. Only the metrics page reads them.
 
 use std::time::Duration;
 
@@ -7,22 +7,22 @@ use proto::Counted;
 
 use crate::status::{FineHistogram, SlowHistogram};
 
-/// Counts and durations of the threads, for metrics.
+/// Counters and latencies of applies, flushes and log writes.
 #[derive(Clone, Debug, Default)]
 pub struct Work {
     pub tally: Tally,
-    /// By kind of command, and by whether it was refused or not: how long the batch took in which it was applied.
+    /// Duration of the batch in which each command was applied, by command kind and outcome (failed, succeeded).
     pub applied: [[FineHistogram; 2]; Counted::ALL.len()],
-    /// One flush of the state, or one checkpoint.
+    /// Duration of state flushes and checkpoints.
     pub flushes: SlowHistogram,
-    /// Entries that were written to the log.
+    /// Bytes of entries written to the Raft log.
     pub log_bytes: u64,
-    /// How often all keys were read and found as they were written.
+    /// Number of integrity scans of all keys that found no corruption.
     pub row_checks: u64,
 }
 
 impl Work {
-    /// Adds one batch.
+    /// Records one applied batch.
     pub fn add(&mut self, outcomes: &[EntryOutcome], took: Duration) {
         let mut tally = Tally::default();
         for outcome in outcomes {

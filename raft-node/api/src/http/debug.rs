@@ -1,5 +1,5 @@
-//! `/debug/vars`: how the process was started, for those who look there with etcd, and what differs between members that should
-//! be alike: release, flags and clock.
+//! `/debug/vars`: reports the command line, as etcd does, plus the version, flags and clock, so that differences
+//! between members can be detected.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use serde_json::{Value, json};
 use super::{HealthSource, Member};
 use crate::metrics::process::Process;
 
-/// The page as of now.
+/// Handles `/debug/vars`.
 pub(super) async fn page<S: HealthSource>(State(member): Member<S>) -> Response {
     let kind = [(header::CONTENT_TYPE, "application/json; charset=utf-8")];
     (kind, variables(&member.source.flags()).to_string()).into_response()
 }
 
-/// What stands there.
+/// Returns the JSON body of `/debug/vars`.
 pub fn variables(flags: &BTreeMap<&'static str, String>) -> Value {
     let started: Vec<String> = std::env::args_os()
         .map(|word| word.to_string_lossy().into_owned())

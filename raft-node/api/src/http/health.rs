@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz`: may this member be sent work, or should somebody look at it?
+//! The health endpoints: `/health`, `/livez` and `/readyz`.
 //!
 //! ```text
 //! GET /health                    200 {"health":"true","reason":""}
@@ -7,8 +7,9 @@
 //! GET /readyz                    503 [-]linearizable_read failed: etcdserver: no leader ...
 //! ```
 //!
-//! Bodies are etcd's to the byte, the newline that Go's `http.Error` adds to failures included; the order of
-//! the checks, random in etcd, is fixed. The checks read; none of them repairs or restarts anything.
+//! Response bodies match etcd's byte for byte, including the newline that Go's `http.Error` appends to failures. The
+//! order of the checks is fixed, whereas in etcd it is random. Checks are read-only: they never repair or restart
+//! anything.
 
 use super::{HealthSource, Member, plain_text};
 use axum::extract::{Path, Query, State};
@@ -22,14 +23,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 type Parameters = Query<Vec<(String, String)>>;
 
-/// Which question a check belongs to.
+/// The endpoint that a check belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Livez,
     Readyz,
 }
 
-/// One thing that can be wrong.
+/// A single health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Check {
     DataCorruption,
@@ -38,7 +39,7 @@ pub(super) enum Check {
     NonLearner,
 }
 
-/// The checks of each question, in the order of their lines.
+/// The checks of each endpoint, in output order.
 pub(super) const CHECKS_BY_KIND: [(Kind, &[Check]); 2] = [
     (Kind::Livez, &[Check::SerializableRead]),
     (
@@ -52,7 +53,7 @@ pub(super) const CHECKS_BY_KIND: [(Kind, &[Check]); 2] = [
     ),
 ];
 
-/// What became of one check since the start.
+/// The results of one check since startup.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CheckCount {
     pub(super) successes: u64,
@@ -60,7 +61,7 @@ pub(super) struct CheckCount {
     pub(super) last_was_success: bool,
 }
 
-/// Counts of the checks that were asked for; this server's own, so they live here and not in the Status.
+/// Counters of the health checks served. They belong to the HTTP server, so they are not part of `Status`.
 #[derive(Default)]
 pub(super) struct Checks {
     healthy: AtomicU64,
@@ -68,7 +69,7 @@ pub(super) struct Checks {
     by_name: Mutex<BTreeMap<(Kind, Check), CheckCount>>,
 }
 
-/// `/health`: alarms, leader, a read; the first failure is the reason.
+/// Handles `/health`. Checks alarms, then the leader, then a read, and reports the first failure.
 pub(super) async fn health<S: HealthSource>(State(shared): Member<S>, Query(parameters): Parameters) -> Response {
     let excluded: Vec<&str> = values(&parameters, "exclude").collect();
     let serializable = values(&parameters, "serializable").next() == Some("true");
@@ -101,17 +102,17 @@ async fn unhealthy_because<S: HealthSource>(source: &S, excluded: &[&str], seria
     read.err().map(|error| format!("RANGE ERROR:{error}"))
 }
 
-/// `/livez`: should the process be restarted?
+/// Handles `/livez`. A failure means that the process should be restarted.
 pub(super) async fn livez<S: HealthSource>(member: Member<S>, parameters: Parameters) -> Response {
     all_checks(Kind::Livez, member, parameters).await
 }
 
-/// `/readyz`: should it be sent work?
+/// Handles `/readyz`. A failure means that the member should not receive traffic.
 pub(super) async fn readyz<S: HealthSource>(member: Member<S>, parameters: Parameters) -> Response {
     all_checks(Kind::Readyz, member, parameters).await
 }
 
-/// `/livez/<check>`.
+/// Handles `/livez/<check>`.
 pub(super) async fn livez_check<S: HealthSource>(
     name: Path<String>,
     member: Member<S>,
@@ -120,7 +121,7 @@ pub(super) async fn livez_check<S: HealthSource>(
     one_check(Kind::Livez, name, member, parameters).await
 }
 
-/// `/readyz/<check>`.
+/// Handles `/readyz/<check>`.
 pub(super) async fn readyz_check<S: HealthSource>(
     name: Path<String>,
     member: Member<S>,
@@ -130,7 +131,7 @@ pub(super) async fn readyz_check<S: HealthSource>(
 }
 
 async fn all_checks<S: HealthSource>(kind: Kind, member: Member<S>, Query(parameters): Parameters) -> Response {
-    // A name that no check has excludes nothing, and is no error.
+    // Unknown check names are ignored.
     let excluded: Vec<&str> = values(&parameters, "exclude").collect();
     let checks: Vec<_> = kind
         .checks()
@@ -189,14 +190,14 @@ fn values<'a>(parameters: &'a [(String, String)], name: &'a str) -> impl Iterato
 }
 
 async fn read_local<S: HealthSource>(source: &S) -> Result<(), proto::Error> {
-    within(source, source.read_local()).await
+    with_timeout(source, source.read_local()).await
 }
 
 async fn read_linearizable<S: HealthSource>(source: &S) -> Result<(), proto::Error> {
-    within(source, source.read_linearizable()).await
+    with_timeout(source, source.read_linearizable()).await
 }
 
-async fn within<S: HealthSource>(
+async fn with_timeout<S: HealthSource>(
     source: &S,
     read: impl Future<Output = Result<(), proto::Error>>,
 ) -> Result<(), proto::Error> {
@@ -269,7 +270,7 @@ impl Checks {
     }
 
     fn by_name(&self) -> MutexGuard<'_, BTreeMap<(Kind, Check), CheckCount>> {
-        // Numbers cannot be left half-changed.
+        // A panic cannot leave the counters inconsistent, so poisoning is ignored.
         self.by_name.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

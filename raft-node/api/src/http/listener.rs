@@ -1,5 +1,5 @@
-//! A listener that has at most so many connections open: each takes a file descriptor that the state needs, too. More are
-//! closed at once, and so is one that stays without a first byte.
+//! A listener that limits its open connections, because they compete with the store for file descriptors. Excess
+//! connections are closed immediately, and connections that send no first byte time out.
 
 use std::{
     future::Future as _,
@@ -24,23 +24,23 @@ use crate::{
     tls::{Acceptor, Listener},
 };
 
-/// A listener with a bound on its open connections.
-pub struct Bounded {
+/// A listener with a limit on open connections.
+pub struct BoundedListener {
     address: SocketAddr,
-    arrivals: mpsc::Receiver<(Placed, SocketAddr)>,
-    /// Accepts until this is dropped.
+    arrivals: mpsc::Receiver<(Connection, SocketAddr)>,
+    /// The accept task, aborted on drop.
     _accepting: JoinSet<()>,
 }
 
-/// A connection with its place among the open ones.
-pub struct Placed {
+/// An accepted connection and its permit.
+pub struct Connection {
     stream: Stream,
-    /// When it is closed if nothing has come.
-    silent_until: Option<Pin<Box<Sleep>>>,
-    _place: OwnedSemaphorePermit,
+    /// Fires if the client sends no first byte in time.
+    first_bytes_timer: Option<Pin<Box<Sleep>>>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Bounded {
+impl BoundedListener {
     pub fn new(
         Listener {
             socket: listener,
@@ -61,16 +61,16 @@ impl Bounded {
     }
 }
 
-async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, arrived: mpsc::Sender<(Placed, SocketAddr)>) {
-    let places = Arc::new(Semaphore::new(PAGE_CONNECTIONS_MAX));
+async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, arrived: mpsc::Sender<(Connection, SocketAddr)>) {
+    let permits = Arc::new(Semaphore::new(PAGE_CONNECTIONS_MAX));
     loop {
-        match (listener.accept().await, Arc::clone(&places).try_acquire_owned()) {
-            (Ok((stream, address)), Ok(place)) => {
+        match (listener.accept().await, Arc::clone(&permits).try_acquire_owned()) {
+            (Ok((stream, address)), Ok(permit)) => {
                 let (acceptor, arrived) = (Arc::clone(&acceptor), arrived.clone());
-                // Nobody waits for the handshake of another one.
+                // Spawn a task, so that a slow handshake does not delay other connections.
                 tokio::spawn(async move {
-                    if let Ok(placed) = admit(&acceptor, stream, place).await {
-                        drop(arrived.send((placed, address)).await);
+                    if let Ok(connection) = admit(&acceptor, stream, permit).await {
+                        drop(arrived.send((connection, address)).await);
                     }
                 });
             }
@@ -80,22 +80,22 @@ async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, arrived: mpsc::S
     }
 }
 
-async fn admit(acceptor: &Acceptor, stream: TcpStream, place: OwnedSemaphorePermit) -> io::Result<Placed> {
-    Ok(Placed {
+async fn admit(acceptor: &Acceptor, stream: TcpStream, permit: OwnedSemaphorePermit) -> io::Result<Connection> {
+    Ok(Connection {
         stream: acceptor.admit_here(stream).await?,
-        silent_until: Some(Box::pin(sleep(FIRST_BYTES_MAX))),
-        _place: place,
+        first_bytes_timer: Some(Box::pin(sleep(FIRST_BYTES_MAX))),
+        _permit: permit,
     })
 }
 
-impl axum::serve::Listener for Bounded {
-    type Io = Placed;
+impl axum::serve::Listener for BoundedListener {
+    type Io = Connection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Placed, SocketAddr) {
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
         match self.arrivals.recv().await {
             Some(arrival) => arrival,
-            // Only while everything is dropped.
+            // The channel closes only during shutdown.
             None => std::future::pending().await,
         }
     }
@@ -105,20 +105,20 @@ impl axum::serve::Listener for Bounded {
     }
 }
 
-impl AsyncRead for Placed {
+impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        match &mut self.silent_until {
+        match &mut self.first_bytes_timer {
             Some(until) if read.is_pending() => until.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into())),
             _ => {
-                self.silent_until = None;
+                self.first_bytes_timer = None;
                 read
             }
         }
     }
 }
 
-impl AsyncWrite for Placed {
+impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

@@ -1,4 +1,4 @@
-//! `/metrics`: the member's facts and this server's own counts of health checks, in one page.
+//! `/metrics`: the member's metrics, plus the HTTP server's health check counters.
 
 use super::health::{CHECKS_BY_KIND, Checks};
 use super::{HealthSource, Member};
@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 
-/// The page as of now.
+/// Handles `/metrics`.
 pub(super) async fn metrics<S: HealthSource>(State(shared): Member<S>) -> Response {
     let mut page = Page::default();
     render(&mut page, &shared.source.facts(), &Process::this());
@@ -34,7 +34,7 @@ fn health_checks(page: &mut Page, checks: &Checks) {
             .map(|name| (kind.name(), name.name(), checks.count(*kind, *name)))
     });
     let counted: Vec<_> = counted.collect();
-    // Before the first check there is no result.
+    // A check has no result until it has run once.
     let mut with_result = counted
         .iter()
         .filter(|(_, _, count)| count.successes + count.errors > 0)

@@ -1,8 +1,8 @@
-//! What the client port answers over plain HTTP: health, version and metrics. The same routes serve
-//! `--listen-metrics-urls`.
+//! The plain HTTP routes on the client port: health, version and metrics. `--listen-metrics-urls` serves the same
+//! routes.
 //!
-//! Paths, bodies and status codes are etcd's. Not here: the JSON gateway, and gRPC, whose routes are merged
-//! with these by `grpc/`. Handlers ask a [`HealthSource`] and format; they decide nothing about the member.
+//! Paths, bodies and status codes match etcd's. Handlers only query a [`HealthSource`] and format the result. The
+//! `grpc` module merges these routes with gRPC and the JSON gateway.
 
 mod debug;
 mod health;
@@ -22,46 +22,47 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use health::Checks;
-use listener::Bounded;
+use listener::BoundedListener;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the answers in flight may take when the metrics server stops; a scrape takes milliseconds.
+/// Grace period for in-flight responses when the metrics server stops. A scrape takes milliseconds.
 const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What a member tells about itself; `Node` is one, tests have another.
+/// The member state that the HTTP handlers report. The node implements it; tests use a fake.
 pub trait HealthSource: Send + Sync + 'static {
-    /// As the driver published it last.
+    /// Returns the status that the driver published last.
     fn status(&self) -> Arc<Status>;
 
-    /// Active alarms by etcd's names, `NOSPACE` and `CORRUPT`, that concern this member: those of all, if they stop all.
+    /// Returns the active alarms that affect this member, by etcd's names (`NOSPACE`, `CORRUPT`). `CORRUPT` is included
+    /// only if it stops the whole cluster.
     fn alarms(&self) -> Vec<&'static str>;
 
-    /// Reads one key of the local state, as a serializable range would, and fails as it would.
+    /// Reads one key from local state, with the same errors as a serializable range.
     fn read_local(&self) -> impl Future<Output = Result<(), proto::Error>> + Send;
 
-    /// The same at a fresh read index: succeeds only with a leader that a majority follows.
+    /// Reads one key at a fresh read index, which succeeds only if a leader has a quorum.
     fn read_linearizable(&self) -> impl Future<Output = Result<(), proto::Error>> + Send;
 
-    /// How long a check may take: etcd's request timeout, 5 s and two election timeouts.
+    /// Returns the timeout of a check. It equals etcd's request timeout: 5 s plus two election timeouts.
     fn check_time_max(&self) -> Duration;
 
-    /// Everything that the metrics page shows.
+    /// Returns the data for the metrics page.
     fn facts(&self) -> Facts;
 
-    /// What counts of each flag, whether it was given or not.
+    /// Returns the effective value of every flag, including defaults.
     fn flags(&self) -> BTreeMap<&'static str, String>;
 }
 
-/// What every handler gets: the member, and the counts of this server's own checks.
+/// State shared by all handlers: the member and the health check counters.
 struct Shared<S> {
     source: S,
     checks: Checks,
 }
 
-/// The routes, for whoever serves them; clones share one count of checks.
+/// Builds the router. Its clones share the health check counters.
 pub fn router<S: HealthSource>(source: S) -> Router {
     let shared = Arc::new(Shared {
         source,
@@ -80,17 +81,17 @@ pub fn router<S: HealthSource>(source: S) -> Router {
         .with_state(shared)
 }
 
-/// Serves the routes on a listener of their own until `stop` resolves, then finishes what is in flight.
+/// Serves `routes` on a dedicated listener until `stop` resolves, then lets in-flight requests finish.
 pub async fn serve_metrics(
     listener: Listener,
     routes: Router,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let listener = Bounded::new(listener)?;
+    let listener = BoundedListener::new(listener)?;
     let (stopped, stopping) = tokio::sync::oneshot::channel();
     let until = async move {
         stop.await;
-        // Nobody listens only if serving has ended already.
+        // Sending fails only if the server has already exited.
         let _ = stopped.send(());
     };
     let serving = axum::serve(listener, routes).with_graceful_shutdown(until);
@@ -101,12 +102,13 @@ pub async fn serve_metrics(
     });
     tokio::select! {
         served = serving => served,
-        // Whoever still reads its answer now reads a closed connection when the runtime goes.
+        // Connections that are still open are closed when the runtime shuts down.
         () = bound => Ok(()),
     }
 }
 
-/// etcd answers any other method, HEAD included, with 405, but for the pages that libraries of Go's make.
+/// Rejects every method but GET, including HEAD, with 405. etcd does the same, except on `/metrics` and `/debug/vars`,
+/// which it serves through Go libraries.
 async fn only_get(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
@@ -118,7 +120,7 @@ async fn only_get(request: Request, next: Next) -> Response {
     response
 }
 
-/// A text answer with the headers that Go's `http.Error` sets.
+/// Builds a text response with the headers that Go's `http.Error` sets.
 fn plain_text(status: StatusCode, text: String) -> Response {
     let headers = [
         (header::CONTENT_TYPE, "text/plain; charset=utf-8"),

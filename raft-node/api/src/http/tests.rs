@@ -1,4 +1,4 @@
-//! Every route against a member made of plain fields, byte by byte, over a real socket.
+//! Tests the exact response of every route over a real socket, against a fake member.
 
 use replica::RaftStatus;
 
@@ -14,11 +14,11 @@ struct Fields {
     status: Status,
     alarms: Vec<&'static str>,
     local: Result<(), proto::Error>,
-    linearizable: Answer,
+    linearizable: ReadResult,
 }
 
 #[derive(Clone)]
-enum Answer {
+enum ReadResult {
     Now(Result<(), proto::Error>),
     Never,
 }
@@ -34,10 +34,10 @@ impl HealthSource for Fake {
         self.0.lock().unwrap().local.clone()
     }
     async fn read_linearizable(&self) -> Result<(), proto::Error> {
-        let answer = self.0.lock().unwrap().linearizable.clone();
-        match answer {
-            Answer::Now(result) => result,
-            Answer::Never => std::future::pending().await,
+        let response = self.0.lock().unwrap().linearizable.clone();
+        match response {
+            ReadResult::Now(result) => result,
+            ReadResult::Never => std::future::pending().await,
         }
     }
     fn check_time_max(&self) -> Duration {
@@ -54,7 +54,7 @@ impl HealthSource for Fake {
     }
 }
 
-/// A served fake; ends with the test.
+/// An HTTP server for a fake member, stopped on drop.
 struct Server {
     fake: Fake,
     address: SocketAddr,
@@ -76,7 +76,7 @@ impl Server {
             status,
             alarms: vec![],
             local: Ok(()),
-            linearizable: Answer::Now(Ok(())),
+            linearizable: ReadResult::Now(Ok(())),
         };
         let fake = Fake(Arc::new(Mutex::new(fields)));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -104,8 +104,8 @@ impl Server {
         change(&mut self.fake.0.lock().unwrap());
     }
 
-    /// The whole answer to one request.
-    fn ask(&self, method: &str, path: &str) -> String {
+    /// Sends one request and returns the raw response.
+    fn request(&self, method: &str, path: &str) -> String {
         let mut stream = TcpStream::connect(self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         write!(
@@ -113,15 +113,15 @@ impl Server {
             "{method} {path} HTTP/1.1\r\nHost: member\r\nConnection: close\r\n\r\n"
         )
         .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 
-    /// Status code and body.
+    /// Sends a GET request and returns the status code and body.
     fn get(&self, path: &str) -> (u16, String) {
-        let answer = self.ask("GET", path);
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let response = self.request("GET", path);
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head[9..12].parse().unwrap(), body.to_owned())
     }
 
@@ -148,7 +148,7 @@ fn unhealthy(reason: &str) -> String {
 fn health_tries_alarms_then_leader_then_a_read() {
     let server = Server::start();
     server.assert("/health", 200, HEALTHY);
-    server.set(|fields| fields.linearizable = Answer::Now(Err(proto::Error::LeaderChanged)));
+    server.set(|fields| fields.linearizable = ReadResult::Now(Err(proto::Error::LeaderChanged)));
     server.assert("/health", 503, &unhealthy("RANGE ERROR:etcdserver: leader changed"));
     server.assert("/health?serializable=true", 200, HEALTHY);
     server.set(|fields| fields.status.raft.leader = 0);
@@ -171,9 +171,9 @@ fn health_tries_alarms_then_leader_then_a_read() {
 }
 
 #[test]
-fn a_read_that_never_answers_fails_in_time() {
+fn hanging_read_times_out() {
     let server = Server::start();
-    server.set(|fields| fields.linearizable = Answer::Never);
+    server.set(|fields| fields.linearizable = ReadResult::Never);
     server.assert("/health", 503, &unhealthy("RANGE ERROR:etcdserver: request timed out"));
     server.assert("/livez", 200, "ok\n");
     let details = "[-]linearizable_read failed: etcdserver: request timed out\n\n";
@@ -181,7 +181,7 @@ fn a_read_that_never_answers_fails_in_time() {
 }
 
 #[test]
-fn livez_and_readyz_name_their_checks() {
+fn livez_and_readyz_list_their_checks() {
     let server = Server::start();
     server.assert("/livez", 200, "ok\n");
     server.assert("/livez?verbose", 200, "[+]serializable_read ok\nok\n");
@@ -193,7 +193,7 @@ fn livez_and_readyz_name_their_checks() {
 }
 
 #[test]
-fn failures_always_come_with_details_and_can_be_excluded() {
+fn failed_checks_are_detailed_and_can_be_excluded() {
     let server = Server::start();
     server.set(|fields| {
         fields.alarms = vec!["CORRUPT"];
@@ -214,13 +214,13 @@ fn failures_always_come_with_details_and_can_be_excluded() {
         "[-]data_corruption failed: alarm activated: CORRUPT\n\n",
     );
     server.assert("/livez", 200, "ok\n");
-    // Another alarm is no corruption.
+    // NOSPACE does not fail the corruption check.
     server.set(|fields| fields.alarms = vec!["NOSPACE"]);
     server.assert("/readyz/data_corruption", 200, "ok\n");
 }
 
 #[test]
-fn version_waits_for_the_cluster() {
+fn cluster_version_is_undecided_until_serving() {
     let server = Server::start();
     server.assert(
         "/version",
@@ -229,7 +229,7 @@ fn version_waits_for_the_cluster() {
     );
     assert!(
         server
-            .ask("GET", "/version")
+            .request("GET", "/version")
             .contains("content-type: application/json\r\n")
     );
     server.set(|fields| fields.status.raft.serving = false);
@@ -241,28 +241,28 @@ fn version_waits_for_the_cluster() {
 }
 
 #[test]
-fn other_methods_are_refused_and_other_paths_unknown() {
+fn unsupported_methods_and_paths_are_rejected() {
     let server = Server::start();
     for path in ["/health", "/livez", "/readyz/non_learner", "/version"] {
         for method in ["POST", "PUT", "DELETE", "HEAD", "OPTIONS"] {
-            let answer = server.ask(method, path);
-            assert!(answer.starts_with("HTTP/1.1 405 "), "{method} {path}: {answer}");
-            assert!(answer.contains("allow: GET\r\n"), "{answer}");
+            let response = server.request(method, path);
+            assert!(response.starts_with("HTTP/1.1 405 "), "{method} {path}: {response}");
+            assert!(response.contains("allow: GET\r\n"), "{response}");
         }
     }
     for path in ["/metrics", "/debug/vars"] {
         for method in ["POST", "HEAD"] {
-            let answer = server.ask(method, path);
-            assert!(answer.starts_with("HTTP/1.1 200 "), "{method} {path}: {answer}");
-            let body = answer.split_once("\r\n\r\n").unwrap().1;
-            assert_eq!(body.is_empty(), method == "HEAD", "{method} {path}: {answer}");
+            let response = server.request(method, path);
+            assert!(response.starts_with("HTTP/1.1 200 "), "{method} {path}: {response}");
+            let body = response.split_once("\r\n\r\n").unwrap().1;
+            assert_eq!(body.is_empty(), method == "HEAD", "{method} {path}: {response}");
         }
     }
     assert_eq!(server.get("/nothing").0, 404);
 }
 
 #[test]
-fn metrics_count_the_checks_that_were_asked_for() {
+fn metrics_count_health_checks() {
     let server = Server::start();
     let before = server.get("/metrics").1;
     assert!(!before.contains("etcd_server_healthcheck{"), "there is no result yet");
@@ -274,10 +274,10 @@ fn metrics_count_the_checks_that_were_asked_for() {
     server.get("/livez");
     server.set(|fields| fields.local = Err(proto::Error::Stopped));
     server.get("/livez");
-    let answer = server.ask("GET", "/metrics");
+    let response = server.request("GET", "/metrics");
     assert!(
-        answer.contains("content-type: text/plain; version=0.0.4; charset=utf-8\r\n"),
-        "{answer}"
+        response.contains("content-type: text/plain; version=0.0.4; charset=utf-8\r\n"),
+        "{response}"
     );
     for line in [
         "etcd_server_health_success 1",
@@ -287,15 +287,15 @@ fn metrics_count_the_checks_that_were_asked_for() {
         "etcd_server_healthchecks_total{type=\"livez\",name=\"serializable_read\",status=\"success\"} 1",
         "etcd_server_healthchecks_total{type=\"livez\",name=\"serializable_read\",status=\"error\"} 1",
     ] {
-        assert!(answer.lines().any(|served| served == line), "{line} in\n{answer}");
+        assert!(response.lines().any(|served| served == line), "{line} in\n{response}");
     }
 }
 
 #[test]
-fn a_client_that_never_reads_does_not_hold_up_the_stop() {
+fn stalled_client_does_not_block_shutdown() {
     let server = Server::start();
     let mut idle = TcpStream::connect(server.address).unwrap();
-    // Half a request: graceful shutdown alone would wait for its end.
+    // Send an incomplete request, for which graceful shutdown alone would keep waiting.
     write!(idle, "GET /metrics HTTP/1.1\r\nHost: ").unwrap();
     server.get("/livez");
     let before = std::time::Instant::now();

@@ -1,11 +1,11 @@
-//! Prometheus' text format, version 0.0.4: the few lines of it that a page of numbers needs.
+//! A minimal writer for the Prometheus text format, version 0.0.4.
 //!
-//! Why not the `prometheus-client` crate: it appends `_total` to every counter and writes OpenMetrics, while
-//! etcd has counters without it (`etcd_server_health_success`, `etcd_network_snapshot_send_success`) and gauges
-//! with it, and dashboards and alerts know exactly those names. It also wants to own the numbers, which here
-//! belong to whoever counted them.
+//! The `prometheus-client` crate does not fit. It writes OpenMetrics and appends `_total` to every counter, but etcd
+//! has counters without that suffix (`etcd_server_health_success`, `etcd_network_snapshot_send_success`) and gauges
+//! with it, and dashboards and alerts depend on the exact names. The crate also has to own the values, whereas here
+//! they belong to the components that collect them.
 //!
-//! Not here: which metrics exist. A family is written in one go, so its head stands once and before its series.
+//! Each metric family is written in one go, so its `HELP` and `TYPE` lines appear once, before its series.
 
 use crate::histogram::Histogram;
 use std::fmt::{Display, Write};
@@ -13,7 +13,7 @@ use std::fmt::{Display, Write};
 /// The content type that the page is served with.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Names and values that tell the series of one family apart.
+/// Label names and values that identify a series within its family.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
 /// A page being written.
@@ -23,27 +23,27 @@ pub struct Page {
 }
 
 impl Page {
-    /// The finished page.
+    /// Returns the finished page.
     pub fn into_text(self) -> String {
         self.text
     }
 
-    /// A number that goes up and down, without labels.
+    /// Writes a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.family(name, "gauge", help).series(&[], value);
     }
 
-    /// A number that only grows, without labels.
+    /// Writes a counter without labels.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.family(name, "counter", help).series(&[], value);
     }
 
-    /// A histogram without labels.
+    /// Writes a histogram without labels.
     pub fn histogram<const F: u64, const B: usize>(&mut self, name: &str, help: &str, values: &Histogram<F, B>) {
         self.family(name, "histogram", help).histogram(&[], values);
     }
 
-    /// Begins a family whose series have labels; `kind` is gauge, counter or histogram.
+    /// Starts a metric family by writing its `HELP` and `TYPE` lines. `kind` is `gauge`, `counter` or `histogram`.
     pub fn family<'a>(&'a mut self, name: &'a str, kind: &str, help: &str) -> Family<'a> {
         // Writing into a String cannot fail.
         let _ = write!(self.text, "# HELP {name} {}\n# TYPE {name} {kind}\n", escaped(help));
@@ -54,24 +54,24 @@ impl Page {
     }
 }
 
-/// A family whose head is written.
+/// Writer for the series of one metric family.
 pub struct Family<'a> {
     text: &'a mut String,
     name: &'a str,
 }
 
 impl Family<'_> {
-    /// One number.
+    /// Writes one series.
     pub fn series(&mut self, labels: Labels, value: impl Display) {
         self.line("", labels, None, value);
     }
 
-    /// One histogram: a line for each bound, then sum and count.
+    /// Writes one histogram: a line per bucket, then the sum and the count.
     pub fn histogram<const F: u64, const B: usize>(&mut self, labels: Labels, values: &Histogram<F, B>) {
         self.buckets(labels, values.cumulative(), (values.sum_seconds(), values.count()));
     }
 
-    /// The same from its numbers: bounds with how many are up to them, the sum of all, and how many there are.
+    /// Writes one histogram from `(upper bound, cumulative count)` pairs, the sum and the count.
     pub fn buckets(&mut self, labels: Labels, buckets: impl Iterator<Item = (f64, u64)>, (sum, count): (f64, u64)) {
         for (bound, up_to) in buckets {
             self.line("_bucket", labels, Some(&bound.to_string()), up_to);
@@ -103,7 +103,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_page() {
+    fn page_is_written_in_prometheus_text_format() {
         let mut page = Page::default();
         page.gauge("up", "Whether it is.", 1);
         let mut family = page.family("sent", "counter", "Bytes.");

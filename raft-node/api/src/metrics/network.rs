@@ -1,59 +1,59 @@
-//! The part of the page that is about the other members, and snapshots to and from them.
+//! Metrics for peer traffic and snapshot transfers.
 //!
-//! Labels are etcd's: `To`, `From`, `Local`, `Remote` with ids in hexadecimal.
+//! The labels match etcd's: `To`, `From`, `Local` and `Remote`, with member IDs in hexadecimal.
 
 use super::exposition::Page;
 use super::hex;
 use crate::histogram::Histogram;
 use crate::status::{LongHistogram, SlowHistogram, Status};
 
-/// Round trips with etcd's bounds: 0.1 ms to 3.3 s.
+/// Round-trip times, with etcd's buckets: 0.1 ms to 3.3 s.
 pub type RoundTrips = Histogram<100, 16>;
 
-/// What passed between this member and another one.
+/// Traffic statistics for one peer.
 #[derive(Clone, Debug, Default)]
 pub struct PeerFacts {
-    /// The other member.
+    /// The peer's member ID.
     pub id: u64,
-    /// Whether frames flow now.
+    /// Whether the peer is currently connected.
     pub connected: bool,
-    /// How often they ceased to.
+    /// Number of times that the connection was lost.
     pub disconnects: u64,
-    /// Bytes to it.
+    /// Bytes sent to the peer.
     pub sent_bytes: u64,
-    /// Bytes from it.
+    /// Bytes received from the peer.
     pub received_bytes: u64,
-    /// Frames that did not reach it: no connection, a broken one, a full queue.
+    /// Frames not delivered because the connection was missing or broken, or the queue was full.
     pub send_failures: u64,
-    /// Broken or refused input from it.
+    /// Number of times that input from the peer was malformed or rejected.
     pub receive_failures: u64,
-    /// Pings answered, where they are timed.
+    /// Ping round-trip times, if they are measured.
     pub round_trips: Option<RoundTrips>,
-    /// Snapshots streamed to it completely.
+    /// Snapshots sent successfully.
     pub snapshots_sent: u64,
-    /// Snapshots broken off on the way to it.
+    /// Snapshot sends that were aborted.
     pub snapshots_send_failures: u64,
-    /// Snapshots taken from it completely.
+    /// Snapshots received successfully.
     pub snapshots_received: u64,
-    /// Snapshots broken off, or found damaged, on the way from it.
+    /// Incoming snapshots that were aborted or corrupt.
     pub snapshots_receive_failures: u64,
-    /// How long the complete ones took to it, and from it.
+    /// Durations of successful snapshot sends and receives.
     pub snapshot_sends: LongHistogram,
     pub snapshot_receives: LongHistogram,
-    /// Syncs of files of those from it.
+    /// Latency of fsyncs on received snapshot files.
     pub snapshot_syncs: SlowHistogram,
 }
 
-/// Bytes of clients' calls.
+/// Bytes transferred on gRPC client connections.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClientBytes {
-    /// From clients.
+    /// Bytes received from clients.
     pub received: u64,
-    /// To clients.
+    /// Bytes sent to clients.
     pub sent: u64,
 }
 
-/// Connections, bytes, failures, round trips and snapshots by peer.
+/// Writes the per-peer metrics: connections, bytes, failures, round-trip times and snapshots.
 pub(super) fn peers(page: &mut Page, status: &Status, peers: &[PeerFacts]) {
     if peers.is_empty() {
         return;

@@ -1,60 +1,60 @@
-//! The part of the page that etcd does not have: queues, the log, and where time goes between acceptance and
-//! answer. Every name begins with `dipper_`.
+//! Metrics that etcd does not have: queues, the Raft log, backups, and the latency of each stage of a write. All names
+//! begin with `dipper_`.
 //!
-//! Not here: anything that etcd's dashboards already show under a name of theirs.
+//! Values for which etcd has a metric are exported elsewhere, under etcd's name.
 
 use super::{BackupFacts, exposition::Page};
 use crate::status::{Queue, Status};
 
-/// All of it.
+/// Writes the metrics that are derived from `Status`.
 pub(super) fn render(page: &mut Page, status: &Status) {
     page.gauge(
         "dipper_ready",
-        "Whether a current leader's commit index has been applied since the start.",
+        "Whether the member has caught up with a leader's commit index since it started.",
         u8::from(status.raft.serving),
     );
     page.gauge(
         "dipper_stopping",
-        "Whether new work is refused because the member stops.",
+        "Whether the member is shutting down and rejects new requests.",
         u8::from(status.stopping),
     );
     page.counter(
         "dipper_snapshots_installed_total",
-        "Snapshots that replaced the state of this member since it started.",
+        "Number of snapshots installed since the member started.",
         status.snapshots_installed,
     );
     page.gauge(
         "dipper_reads_pending",
-        "Linearizable reads that wait for a read index.",
+        "Number of linearizable reads waiting for a read index.",
         status.raft.reads_waiting,
     );
     page.histogram(
         "dipper_apply_duration_seconds",
-        "One batch of entries, from the first to the published view.",
+        "Time to apply one batch of entries and publish the result to readers.",
         &status.timings.apply,
     );
     page.histogram(
         "dipper_queue_wait_seconds",
-        "From the driver's inbox until the driver takes it.",
+        "Time that committed entries wait for the apply thread.",
         &status.timings.queue_wait,
     );
     page.histogram(
         "dipper_proposal_duration_seconds",
-        "A proposal, from acceptance to its answer.",
+        "Latency of a proposal, from acceptance to response.",
         &status.timings.proposal,
     );
-    own_log(page, status);
+    raft_log(page, status);
     queues(
         page,
         status,
-        ("dipper_queue_depth", "gauge", "How many wait in a queue."),
+        ("dipper_queue_depth", "gauge", "Number of items in the queue."),
         |queue| Some(queue.depth),
     );
     queues(
         page,
         status,
-        ("dipper_queue_capacity", "gauge", "How many may wait in a queue."),
-        // What waits in the others is bounded by the replica.
+        ("dipper_queue_capacity", "gauge", "Capacity of the queue."),
+        // Queues with capacity 0 have no limit of their own; the replica bounds them.
         |queue| (queue.capacity > 0).then_some(queue.capacity),
     );
     queues(
@@ -63,13 +63,13 @@ pub(super) fn render(page: &mut Page, status: &Status) {
         (
             "dipper_queue_dropped_total",
             "counter",
-            "How many were refused or dropped by a full queue.",
+            "Number of items rejected or dropped because the queue was full.",
         ),
         |queue| (queue.name == REFUSING_QUEUE).then_some(queue.dropped),
     );
 }
 
-/// The only queue that refuses by itself. What the replica refuses is among the failed proposals.
+/// The only queue that rejects items itself. Rejections by the replica are counted as failed proposals.
 const REFUSING_QUEUE: &str = "raft";
 
 fn queues(
@@ -91,7 +91,7 @@ fn queues(
     }
 }
 
-/// When the certificates end that the member shows.
+/// Writes the expiry times of the member's certificates.
 pub(super) fn certificates(page: &mut Page, certificates: &[(&'static str, i64)]) {
     if certificates.is_empty() {
         return;
@@ -99,62 +99,70 @@ pub(super) fn certificates(page: &mut Page, certificates: &[(&'static str, i64)]
     let mut family = page.family(
         "dipper_certificate_ends_seconds",
         "gauge",
-        "When the certificate that clients or peers are shown ends, in seconds since 1970.",
+        "Expiry time of the certificate presented to clients or peers, in Unix seconds.",
     );
     for (side, ends) in certificates {
         family.series(&[("side", side)], *ends);
     }
 }
 
-/// How old the last good backup is, and the first change that is in none.
+/// Writes the age and failure count of the archive and of automatic backups.
 pub(super) fn backups(page: &mut Page, backups: Option<BackupFacts>, archive: Option<BackupFacts>) {
     if let Some(archive) = archive {
         page.gauge(
             "dipper_archive_age_seconds",
-            "Age of the oldest change that --backup-to does not have yet; 0 at members that do not lead.",
+            "Age of the oldest change not yet archived to --backup-to; 0 unless this member is the leader.",
             archive.age_seconds,
         );
         page.counter(
             "dipper_archive_failures_total",
-            "Attempts to write there that failed.",
+            "Number of failed attempts to write to --backup-to.",
             archive.failures,
         );
     }
     let Some(backups) = backups else { return };
     page.gauge(
         "dipper_backup_age_seconds",
-        "Time since the last backup that was written and read again, or since the start if there is none.",
+        "Time since the last verified backup, or since startup if there is none.",
         backups.age_seconds,
     );
     page.counter(
         "dipper_backup_failures_total",
-        "Backups that could not be written, or not be read again.",
+        "Number of backups that could not be written or verified.",
         backups.failures,
     );
 }
 
-fn own_log(page: &mut Page, status: &Status) {
-    page.gauge("dipper_raft_term", "The current term.", status.raft.term);
-    page.gauge("dipper_raft_voters", "Members with a vote.", status.raft.voters.len());
+fn raft_log(page: &mut Page, status: &Status) {
+    page.gauge("dipper_raft_term", "Current Raft term.", status.raft.term);
+    page.gauge(
+        "dipper_raft_voters",
+        "Number of voting members.",
+        status.raft.voters.len(),
+    );
     page.gauge(
         "dipper_log_first_index",
-        "The first entry that is still in the log.",
+        "Index of the oldest entry in the Raft log.",
         status.raft.truncated + 1,
     );
     page.gauge(
         "dipper_log_last_index",
-        "The newest entry in the log.",
+        "Index of the newest entry in the Raft log.",
         status.raft.last_index,
     );
-    page.gauge("dipper_log_bytes", "The log on disk in bytes.", status.log_bytes);
+    page.gauge(
+        "dipper_log_bytes",
+        "Size of the Raft log on disk in bytes.",
+        status.log_bytes,
+    );
     page.gauge(
         "dipper_flushed_index",
-        "The newest entry that the state machine holds on disk.",
+        "Index of the newest entry that the state machine has flushed to disk.",
         status.flushed_index,
     );
     page.gauge(
         "dipper_torn_tail_cut_bytes",
-        "Unsynced bytes of the log that were cut when this member started.",
+        "Unsynced bytes truncated from the end of the Raft log at startup.",
         status.torn_tail_cut_bytes,
     );
 }

@@ -1,33 +1,33 @@
-//! What the operating system says about this process, read at the moment of a scrape.
+//! Process metrics, read from `/proc` on each scrape.
 //!
-//! A fact that cannot be read is absent, never zero. Not here: the machine's memory, disks or load; a node
-//! exporter reports those.
+//! A value that cannot be read is omitted rather than reported as 0. Host memory, disks and load are left to a node
+//! exporter.
 
 use super::exposition::Page;
 use std::fs;
 use std::path::Path;
 
-/// Facts about a process; each is `None` where the system does not tell.
+/// Resource usage of a process. A field is `None` if the system does not report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Process {
-    /// Memory in use.
+    /// Resident memory size.
     pub resident_bytes: Option<u64>,
-    /// Address space in use.
+    /// Virtual memory size.
     pub virtual_bytes: Option<u64>,
-    /// Processor time used, of all threads, user and system.
+    /// User and system CPU time of all threads.
     pub cpu_seconds: Option<f64>,
-    /// Open file descriptors.
+    /// Number of open file descriptors.
     pub open_files: Option<u64>,
-    /// How many may be open.
+    /// Limit on open file descriptors.
     pub open_files_max: Option<u64>,
-    /// Threads.
+    /// Number of threads.
     pub threads: Option<u64>,
-    /// When it started, in seconds since 1970.
+    /// Start time in Unix seconds.
     pub start_seconds: Option<f64>,
 }
 
 impl Process {
-    /// The process that asks.
+    /// Samples the current process.
     pub fn this() -> Process {
         let status = read("/proc/self/status");
         let stat = read("/proc/self/stat");
@@ -37,7 +37,7 @@ impl Process {
             virtual_bytes: number_after(&status, "VmSize:").map(|kib| kib * 1024),
             threads: number_after(&status, "Threads:"),
             cpu_seconds: cpu_ticks(&stat).map(|used| used as f64 / ticks),
-            // The listing itself holds one open.
+            // Exclude the descriptor that the directory listing itself uses.
             open_files: fs::read_dir("/proc/self/fd")
                 .ok()
                 .map(|files| (files.count() as u64).saturating_sub(1)),
@@ -47,7 +47,7 @@ impl Process {
     }
 }
 
-/// The names that every Prometheus client gives these facts, and etcd's two.
+/// Writes the standard Prometheus `process_*` metrics and etcd's two `os_fd_*` metrics.
 pub(super) fn render(page: &mut Page, process: &Process) {
     let gauges = [
         (
@@ -99,17 +99,17 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The first number behind a line's name.
+/// Returns the first number on the line that starts with `name`.
 fn number_after(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// Field `number` of /proc/self/stat as proc(5) counts them. The second is the program's name in brackets
-/// and may hold spaces and brackets, so it is counted from behind it.
+/// Returns field `number` of `/proc/self/stat`, numbered as in proc(5). Field 2 is the program name in parentheses. It
+/// may itself contain spaces and parentheses, so counting starts after the last `)`.
 fn stat_field(stat: &str, number: usize) -> Option<u64> {
-    let (_, behind_name) = stat.rsplit_once(')')?;
-    behind_name.split_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
 }
 
 fn cpu_ticks(stat: &str) -> Option<u64> {
@@ -128,14 +128,14 @@ mod tests {
     const STAT: &str = "7 (a (b) c) S 1 7 7 0 -1 4194560 2170 0 0 0 150 50 0 0 20 0 9 0 1000 9 9 9";
 
     #[test]
-    fn a_name_with_brackets_moves_no_field() {
+    fn stat_parsing_handles_parentheses_in_the_name() {
         assert_eq!(cpu_ticks(STAT), Some(200));
         assert_eq!(start_seconds(STAT, "cpu 1 2\nbtime 500\n", 100.0), Some(510.0));
         assert_eq!(cpu_ticks("nonsense"), None);
     }
 
     #[test]
-    fn this_process_is_alive() {
+    fn current_process_reports_plausible_values() {
         let process = Process::this();
         assert!(process.resident_bytes.is_some_and(|bytes| bytes > 100_000));
         assert!(process.open_files.is_some_and(|files| files >= 3));

@@ -1,4 +1,4 @@
-//! The part of the page that is about clients' calls. Labels are etcd's, and the four `grpc_*` of the Go gRPC middleware.
+//! Metrics for client requests. The labels match etcd's, including the four `grpc_*` labels of go-grpc-middleware.
 
 use super::{
     ClientBytes,
@@ -6,33 +6,33 @@ use super::{
 };
 use crate::status::{FineHistogram, SlowHistogram};
 
-/// Calls of one gRPC method.
+/// Statistics for one gRPC method.
 #[derive(Clone, Debug, Default)]
 pub struct RpcFacts {
     /// `unary`, `server_stream`, `client_stream` or `bidi_stream`.
     pub kind: &'static str,
-    /// With its package: `etcdserverpb.KV`.
+    /// The fully qualified service name, such as `etcdserverpb.KV`.
     pub service: &'static str,
-    /// `Put`.
+    /// The method name, such as `Put`.
     pub method: &'static str,
-    /// Calls that arrived.
+    /// Number of calls started.
     pub started: u64,
-    /// Calls that ended, by Go's name of the gRPC code: `OK`, `InvalidArgument`. Every code is there, or a rate over the
-    /// first error of its kind would be 0.
+    /// Completed calls by Go's name of the status code, such as `OK` or `InvalidArgument`. Every code is included even
+    /// at 0, because `rate()` would otherwise miss the first error of each kind.
     pub handled: Vec<(&'static str, u64)>,
-    /// Messages.
+    /// Number of messages received and sent.
     pub received: u64,
     pub sent: u64,
-    /// How long calls took that failed, and those that did not.
+    /// Latency of failed and successful calls.
     pub took: [SlowHistogram; 2],
-    /// With `--metrics=extensive`.
+    /// Set only with `--metrics=extensive`.
     pub handling: Option<Handling>,
 }
 
-/// Durations within the bounds that Go's client of Prometheus has.
+/// A latency histogram with the default buckets of the Prometheus Go client.
 #[derive(Clone, Debug, Default)]
 pub struct Handling {
-    /// Not cumulated; what is longer than the last bound is only in `count`.
+    /// Non-cumulative bucket counts. Durations above the last bound appear only in `count`.
     pub counts: [u64; Handling::BOUNDS_MS.len()],
     pub sum_seconds: f64,
     pub count: u64,
@@ -42,24 +42,24 @@ impl Handling {
     pub const BOUNDS_MS: [u128; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 }
 
-/// Of all calls.
+/// Statistics aggregated over all RPCs.
 #[derive(Clone, Debug, Default)]
 pub struct RequestFacts {
-    /// How long reads took that failed, and those that did not.
+    /// Latency of failed and successful range reads.
     pub ranges: [FineHistogram; 2],
-    /// The same of transactions that only read, which etcd keeps apart from the others.
+    /// Latency of failed and successful read-only transactions, which etcd reports separately.
     pub read_only_txns: [SlowHistogram; 2],
-    /// Reads of other calls.
+    /// Number of range reads made by RPCs other than Range.
     pub other_ranges: u64,
-    /// That watches were sent.
+    /// Number of events sent to watchers.
     pub events: u64,
-    /// Calls by kind and the client's version.
+    /// Number of calls by RPC type and client API version.
     pub versions: Vec<(&'static str, String, u64)>,
 }
 
 const SUCCESS: [&str; 2] = ["false", "true"];
 
-/// Calls by method and outcome.
+/// Writes the request metrics, by method and outcome.
 pub(super) fn render(page: &mut Page, rpcs: &[RpcFacts], requests: &RequestFacts, bytes: Option<&ClientBytes>) {
     if let Some(bytes) = bytes {
         page.counter(
@@ -152,11 +152,11 @@ fn durations(page: &mut Page, rpcs: &[RpcFacts], requests: &RequestFacts) {
     for (success, took) in SUCCESS.into_iter().zip(&requests.ranges) {
         ranges.histogram(&[("success", success)], took);
     }
-    let mut asked = rpcs
+    let mut called = rpcs
         .iter()
         .filter(|rpc| rpc.kind == "unary" && rpc.started > 0)
         .peekable();
-    if asked.peek().is_none() {
+    if called.peek().is_none() {
         return;
     }
     let mut family = page.family(
@@ -164,8 +164,8 @@ fn durations(page: &mut Page, rpcs: &[RpcFacts], requests: &RequestFacts) {
         "histogram",
         "Response latency distribution in seconds for each type.",
     );
-    for rpc in asked {
-        durations_of(&mut family, &name_in_log(rpc), &rpc.took);
+    for rpc in called {
+        durations_of(&mut family, &etcd_request_type(rpc), &rpc.took);
     }
     if requests.read_only_txns.iter().any(|took| took.count() > 0) {
         durations_of(&mut family, "ReadonlyTxn", &requests.read_only_txns);
@@ -178,8 +178,8 @@ fn durations_of(family: &mut Family<'_>, kind: &str, took: &[SlowHistogram; 2]) 
     }
 }
 
-/// What etcd calls the request of a method in its log.
-fn name_in_log(rpc: &RpcFacts) -> String {
+/// Returns etcd's name for the method's request type, as used in its log and in the `type` label.
+fn etcd_request_type(rpc: &RpcFacts) -> String {
     match rpc.method {
         "Compact" => "Compaction".to_owned(),
         method if method.starts_with("User") || method.starts_with("Role") => format!("Auth{method}"),
@@ -194,7 +194,7 @@ fn by_method(page: &mut Page, rpcs: &[RpcFacts], name: &str, what: &str, number:
     }
 }
 
-/// In the order of their names, as Go's clients write them: scripts look for the text.
+/// Returns the method's labels sorted by name, as the Go client writes them, because scripts match the exact text.
 fn method_labels(rpc: &RpcFacts) -> [(&'static str, &'static str); 3] {
     [
         ("grpc_method", rpc.method),

@@ -1,4 +1,4 @@
-//! The page is read back as Prometheus reads it.
+//! Renders the metrics page and parses it as Prometheus would.
 
 use super::*;
 use replica::{RaftStatus, Role};
@@ -7,8 +7,8 @@ use crate::status::{Queue, SlowHistogram};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What the alert rules of etcd's mixin, its dashboard and others ask for.
-const ASKED_BY_ALERTS_AND_DASHBOARD: &[&str] = &[
+/// Metrics used by the alert rules and dashboard of etcd's mixin, and by other dashboards.
+const USED_BY_ALERTS_AND_DASHBOARDS: &[&str] = &[
     "etcd_network_peer_sent_failures_total",
     "etcd_server_has_leader",
     "etcd_server_leader_changes_seen_total",
@@ -145,7 +145,7 @@ fn page(facts: &Facts) -> String {
     page.into_text()
 }
 
-/// Kind of each family and value of each series; panics where the format is broken.
+/// A parsed page: the type of each family and the value of each series. Parsing panics on malformed input.
 #[derive(Default)]
 struct Parsed {
     kinds: BTreeMap<String, String>,
@@ -155,21 +155,21 @@ struct Parsed {
 fn parse(text: &str) -> Parsed {
     let mut parsed = Parsed::default();
     let (mut helped, mut current) = (BTreeSet::new(), String::new());
-    assert!(text.ends_with('\n'), "the last line ends like the others");
+    assert!(text.ends_with('\n'), "the page must end with a newline");
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             let (name, help) = rest.split_once(' ').expect("a help text");
             assert!(
                 !help.is_empty() && helped.insert(name.to_owned()),
-                "one help for {name}"
+                "empty or duplicate HELP for {name}"
             );
             name.clone_into(&mut current);
         } else if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').expect("a type");
-            assert_eq!(name, current, "the type follows its help");
+            assert_eq!(name, current, "TYPE must follow its HELP");
             assert!(
                 parsed.kinds.insert(name.to_owned(), kind.to_owned()).is_none(),
-                "one type for {name}"
+                "duplicate TYPE for {name}"
             );
         } else {
             sample(&mut parsed, &current, line);
@@ -187,7 +187,7 @@ fn sample(parsed: &mut Parsed, family: &str, line: &str) {
     );
     let suffix = name
         .strip_prefix(family)
-        .unwrap_or_else(|| panic!("{name} under the head of {family}"));
+        .unwrap_or_else(|| panic!("{name} does not belong to family {family}"));
     let allowed: &[&str] = if parsed.kinds[family] == "histogram" {
         &["_bucket", "_sum", "_count"]
     } else {
@@ -199,7 +199,7 @@ fn sample(parsed: &mut Parsed, family: &str, line: &str) {
     assert!(value.is_finite());
     assert!(
         parsed.series.insert(series.to_owned(), value).is_none(),
-        "{series} twice"
+        "duplicate series {series}"
     );
 }
 
@@ -214,13 +214,13 @@ fn prometheus_can_read_every_line() {
                 "{name} is a {kind}"
             );
             let named = |series: &String| series.starts_with(name.as_str());
-            assert!(parsed.series.keys().any(named), "{name} has a head and no series");
+            assert!(parsed.series.keys().any(named), "{name} has no series");
         }
     }
 }
 
 #[test]
-fn histogram_buckets_only_grow_and_end_with_the_count() {
+fn histogram_buckets_are_cumulative_and_match_the_count() {
     let text = page(&busy_member());
     let mut previous: Option<(String, f64)> = None;
     let mut ends = 0;
@@ -262,9 +262,9 @@ fn histogram_buckets_only_grow_and_end_with_the_count() {
 }
 
 #[test]
-fn the_names_that_alerts_and_dashboards_ask_for_exist() {
+fn metrics_used_by_alerts_and_dashboards_exist() {
     let parsed = parse(&page(&busy_member()));
-    for name in ASKED_BY_ALERTS_AND_DASHBOARD {
+    for name in USED_BY_ALERTS_AND_DASHBOARDS {
         assert!(parsed.kinds.contains_key(*name), "{name} is missing");
     }
     // Types that differ from what the name suggests.
@@ -273,7 +273,7 @@ fn the_names_that_alerts_and_dashboards_ask_for_exist() {
 }
 
 #[test]
-fn values_and_labels_are_what_the_facts_say() {
+fn values_and_labels_match_the_input() {
     let series = parse(&page(&busy_member())).series;
     let expected = [
         ("etcd_server_is_leader", 1.0),
@@ -305,7 +305,7 @@ fn values_and_labels_are_what_the_facts_say() {
     assert_eq!(series.get(put), Some(&5.0));
 }
 
-/// etcdDatabaseQuotaLowSpace and etcdDatabaseHighFragmentationRatio of etcd's mixin, as it writes them.
+/// Evaluates the etcd mixin's `etcdDatabaseQuotaLowSpace` and `etcdDatabaseHighFragmentationRatio` alerts.
 fn alerts_on_space(series: &BTreeMap<String, f64>) -> (bool, bool) {
     let total = series["etcd_mvcc_db_total_size_in_bytes"];
     let in_use = series["etcd_mvcc_db_total_size_in_use_in_bytes"];
@@ -314,7 +314,7 @@ fn alerts_on_space(series: &BTreeMap<String, f64>) -> (bool, bool) {
 }
 
 #[test]
-fn alerts_on_space_compare_what_the_quota_counts() {
+fn space_alerts_use_live_bytes() {
     let mut facts = busy_member();
     assert_eq!(alerts_on_space(&parse(&page(&facts)).series), (false, false));
     facts.store.live_bytes = (2 << 30) / 100 * 96;
@@ -322,7 +322,7 @@ fn alerts_on_space_compare_what_the_quota_counts() {
 }
 
 #[test]
-fn only_queues_with_a_bound_of_their_own_have_a_capacity() {
+fn only_queues_with_their_own_limit_report_capacity() {
     let series = parse(&page(&busy_member())).series;
     let queues = |name: &str| series.keys().filter(|series| series.starts_with(name)).count();
     assert_eq!((queues("dipper_queue_depth"), queues("dipper_queue_capacity")), (2, 1));
@@ -330,7 +330,7 @@ fn only_queues_with_a_bound_of_their_own_have_a_capacity() {
 }
 
 #[test]
-fn what_a_member_does_not_know_is_not_there() {
+fn unavailable_metrics_are_omitted() {
     let kinds = parse(&page(&Facts::default())).kinds;
     for name in [
         "etcd_cluster_version",

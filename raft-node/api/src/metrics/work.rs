@@ -1,10 +1,10 @@
-//! The part of the page that is about what applying, flushing and writing the log have done.
+//! Metrics for applying entries, flushing the state and writing the Raft log.
 
 use super::exposition::Page;
 use crate::work::Work;
 use proto::Counted;
 
-/// `ranges` were read by clients outside of the log.
+/// Writes the metrics of `work`. `ranges` is the number of client reads that did not go through the Raft log.
 pub(super) fn render(page: &mut Page, work: &Work, ranges: u64) {
     let tally = &work.tally;
     let [granted, revoked] = [Counted::LeaseGrant, Counted::LeaseRevoke].map(|kind| tally.commands[kind as usize][1]);
@@ -52,10 +52,10 @@ pub(super) fn render(page: &mut Page, work: &Work, ranges: u64) {
     }
     page.counter(
         "dipper_row_checks_total",
-        "Times that all keys were read and found as they were written.",
+        "Number of integrity scans of all keys that found no corruption.",
         work.row_checks,
     );
-    // A gauge in etcd, in spite of its name.
+    // Despite its `_total` suffix, this is a gauge in etcd.
     page.gauge(
         "etcd_disk_wal_write_bytes_total",
         "Total number of bytes written in WAL.",
