@@ -225,7 +225,7 @@ fn a_collector_that_is_not_there_is_named_and_holds_up_nobody() {
         let rpc = harness::rpc::Rpc::connect(&url);
         rpc.put(b"k", b"v").unwrap();
         let said = cluster.member(0).log_text();
-        if said.contains("traces are not taken") {
+        if said.contains("cannot export traces") {
             break said;
         }
         assert!(began.elapsed() < WITHIN, "{said}");

@@ -1,11 +1,11 @@
-//! The client-facing services, spoken to over a socket, in front of a member that applies at once (`fake`).
+//! Tests the client-facing services over a socket, against a fake member that applies commands immediately (`fake`).
 
-// A test that meets what it does not expect ends right there.
+// Test helpers panic on unexpected results.
 #![allow(clippy::unwrap_used)]
 
 mod auth_service;
 #[path = "../../../tests/cluster/harness/authority.rs"]
-#[allow(dead_code, unreachable_pub)] // Others revoke certificates, too.
+#[allow(dead_code, unreachable_pub)] // Only other test programs use its revocation helpers.
 mod authority;
 mod cluster_service;
 mod fake;

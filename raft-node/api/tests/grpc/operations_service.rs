@@ -1,4 +1,4 @@
-//! The stream of operations, as a client sees it.
+//! Tests the Operations stream from the client's side.
 
 use crate::fake::{OWN, Served, TERM, get, nested, put, row};
 use api::limits::OPERATIONS_IN_FLIGHT_MAX;
@@ -43,12 +43,15 @@ impl Stream {
             .unwrap()
     }
 
-    /// Exactly so many outcomes, by their ids.
+    /// Receives exactly `count` outcomes, keyed by operation ID.
     async fn outcomes(&mut self, count: usize) -> BTreeMap<u64, Outcomes> {
         let mut outcomes = BTreeMap::new();
         while outcomes.len() < count {
             for Outcome { id, result } in self.next().await.unwrap().unwrap().outcomes {
-                assert!(outcomes.insert(id, result.unwrap()).is_none(), "two outcomes of {id}");
+                assert!(
+                    outcomes.insert(id, result.unwrap()).is_none(),
+                    "duplicate outcome for operation {id}"
+                );
             }
         }
         assert_eq!(outcomes.len(), count);
@@ -79,7 +82,7 @@ fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.revision
 }
 
-/// Until the member has been given so many writes.
+/// Waits until `count` writes have been submitted to the member.
 async fn submitted(served: &Served, count: u64) {
     let given = async {
         while served.fake.submitted.load(Ordering::SeqCst) < count {
@@ -149,13 +152,13 @@ async fn each_operation_of_a_request_has_its_own_outcome() {
         .send(vec![operation(8, Op::Txn(deletes.encode_to_vec().into()))])
         .await;
     assert!(matches!(&stream.outcomes(1).await[&8], Outcomes::Txn(txn) if revision(txn.header.as_ref()) == 4));
-    // The end of the requests is the end of the stream.
+    // Closing the request stream also closes the response stream.
     drop(stream.requests);
     assert_eq!(stream.responses.message().await.unwrap(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_that_cannot_be_decoded_fails_alone() {
+async fn undecodable_transaction_does_not_fail_the_stream() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     let txn = |id, bytes: Vec<u8>| operation(id, Op::Txn(bytes.into()));
@@ -185,7 +188,7 @@ async fn a_transaction_that_cannot_be_decoded_fails_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_id_in_flight_is_not_taken_again() {
+async fn duplicate_in_flight_id_is_rejected() {
     let served = Served::start();
     served.fake.silent.store(true, Ordering::SeqCst);
     let mut stream = Stream::open(&served).await;
@@ -201,7 +204,7 @@ async fn an_id_in_flight_is_not_taken_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_a_leader_refuses_whoever_needs_one() {
+async fn leaderless_member_rejects_operations_that_require_a_leader() {
     let served = Served::start();
     served.fake.leader.send_replace(0);
     let mut stream = Stream::open(&served).await;
@@ -218,12 +221,12 @@ async fn a_member_without_a_leader_refuses_whoever_needs_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_more_is_taken_than_may_be_in_flight() {
+async fn in_flight_limit_applies_backpressure() {
     let served = Served::start();
     served.fake.silent.store(true, Ordering::SeqCst);
     let mut stream = Stream::open(&served).await;
     let mut id = 0;
-    // In requests of 64, until the member takes no more and the windows are full.
+    // Send batches of 64 until the member stops reading and the flow-control windows are full.
     let full = loop {
         let operations = (0..64)
             .map(|i| operation(id + i, Op::Put(put("k", &"v".repeat(512)))))
@@ -243,14 +246,17 @@ async fn no_more_is_taken_than_may_be_in_flight() {
         (OPERATIONS_IN_FLIGHT_MAX..OPERATIONS_IN_FLIGHT_MAX + 64).contains(&taken),
         "{taken}"
     );
-    assert!(full as usize > taken, "the client was not held back");
-    // Nothing is lost: it goes on where it stood.
+    assert!(
+        full as usize > taken,
+        "some sent operations must still be waiting for the member"
+    );
+    // Once the member resumes, every operation completes.
     served.fake.release();
     assert_eq!(stream.outcomes(full as usize).await.len(), full as usize);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_is_told_of_what_was_canceled() {
+async fn canceled_operations_get_no_outcome() {
     let served = Served::start();
     served.fake.silent.store(true, Ordering::SeqCst);
     let mut stream = Stream::open(&served).await;
@@ -273,7 +279,7 @@ async fn nobody_is_told_of_what_was_canceled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_stops_says_so_and_answers_what_it_is_sent() {
+async fn stopping_member_sends_a_notice_and_keeps_responding() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream.send(vec![operation(1, Op::Put(put("a", "1")))]).await;
@@ -281,7 +287,7 @@ async fn a_member_that_stops_says_so_and_answers_what_it_is_sent() {
     served.fake.stopping.send_replace(true);
     let notice = stream.next().await.unwrap().unwrap();
     assert!(notice.closing && notice.outcomes.is_empty());
-    // It had left before the notice came.
+    // Simulates a request that was sent before the client received the notice.
     stream.send(vec![operation(2, Op::Put(put("a", "2")))]).await;
     assert!(matches!(stream.outcomes(1).await[&2], Outcomes::Put(_)));
     drop(stream.requests);

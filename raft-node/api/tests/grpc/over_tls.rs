@@ -1,4 +1,4 @@
-//! The same services behind TLS: a member with certificates, and channels of those who have one.
+//! Test helpers that serve the fake member over TLS and connect to it with client certificates.
 
 use crate::{
     authority::{Authority, Certified},
@@ -19,7 +19,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// A served member, and who vouches for its clients.
+/// A fake member served over TLS, and the CA that signs its clients' certificates.
 pub struct OverTls {
     pub served: Served,
     authority: Authority,
@@ -27,12 +27,12 @@ pub struct OverTls {
 }
 
 impl OverTls {
-    /// Everybody needs a certificate if it `is_mutual`.
+    /// Starts the member. If `is_mutual`, every client must present a certificate.
     pub fn start(is_mutual: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let authority = Authority::new(directory.path(), "ca");
         let own = authority.certify("member", 1);
-        let terms = TlsSettings {
+        let settings = TlsSettings {
             side: Side::Clients,
             shown: Shown::Files {
                 certificate: own.certificate,
@@ -49,9 +49,9 @@ impl OverTls {
         };
         let handshakes = Arc::new(Handshakes::start().unwrap());
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let acceptor = Acceptor::new(Tls::start(terms, &handshakes, &logger).unwrap(), false);
+        let acceptor = Acceptor::new(Tls::start(settings, &handshakes, &logger).unwrap(), false);
         let mut served = Served::behind(limits(), 64 << 20, acceptor);
-        // Whose certificate names nobody.
+        // The default client's certificate has an empty common name, so it identifies no user.
         let own = is_mutual.then(|| authority.certify("", 2));
         served.channel = channel(served.address, &authority, own.as_ref());
         Self {
@@ -61,7 +61,7 @@ impl OverTls {
         }
     }
 
-    /// The same member for somebody whose certificate has this common name.
+    /// Returns a handle to the same member whose client certificate has the common name `name`.
     pub fn of_user(&self, name: &str) -> Served {
         let mut served = self.served.share();
         let own = self.authority.certify(name, 3);
@@ -71,7 +71,7 @@ impl OverTls {
 }
 
 impl OverTls {
-    /// What the JSON gateway answers to somebody whose certificate has this common name.
+    /// Posts to the JSON gateway with a client certificate for `name` and returns the raw response.
     pub async fn post(&self, name: &str, path: &str, headers: &str, body: &str) -> String {
         let config = config(&self.authority, Some(&self.authority.certify(name, 4)));
         let tcp = TcpStream::connect(self.served.address).await.unwrap();
@@ -80,9 +80,9 @@ impl OverTls {
         let length = body.len();
         let request = format!("POST {path} HTTP/1.0\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     }
 }
 

@@ -1,11 +1,11 @@
-//! The table of RPCs against the protos that clients are generated from.
+//! Checks the RPC table against the protos that clients are generated from.
 
 use api::grpc::Rpc;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
 #[test]
-fn the_table_has_every_rpc_of_the_protos_and_no_other() {
+fn rpc_table_matches_the_protos() {
     let mut described = Vec::new();
     for file in FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file {
         for service in &file.service {

@@ -1,4 +1,4 @@
-//! Cluster, Maintenance, health, what is not served, HTTP/1.1 beside gRPC, and stopping.
+//! Tests the Cluster, Maintenance and health services, unsupported RPCs, HTTP/1.1 on the gRPC port, and shutdown.
 
 use crate::fake::{OTHER, OWN, Served, TERM, limits, refusal, row};
 use api::grpc::{Limits, Rpc};
@@ -39,7 +39,7 @@ async fn member_list_is_sorted_and_without_a_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn maintenance_answers_an_operator() {
+async fn maintenance_rpcs_return_expected_results() {
     let served = Served::start();
     let mut maintenance = MaintenanceClient::new(served.channel.clone());
     KvClient::new(served.channel.clone())
@@ -113,7 +113,7 @@ async fn maintenance_answers_an_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_quota_is_told_as_the_flag_says_it() {
+async fn status_reports_no_quota_as_minus_one() {
     let unlimited = Limits {
         quota_bytes: None,
         ..limits()
@@ -173,26 +173,26 @@ async fn alarms_are_listed_and_printed() {
             .alarms
             .is_empty()
     );
-    // A member that is cut off does not know which alarms are on.
+    // A member without a leader cannot know which alarms are active.
     served.fake.leader.send_replace(0);
     assert_eq!(refusal(maintenance.alarm(act(0, 0)).await), row(&Error::Timeout));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_served_says_so() {
+async fn unsupported_rpc_returns_an_explanation() {
     let served = Served::start();
     let channel = || served.channel.clone();
-    let sentence = |result: (Code, String)| {
+    let assert_explained = |result: (Code, String)| {
         assert_eq!(result.0, Code::Unimplemented);
         assert!(result.1.starts_with("dipper "), "{}", result.1);
     };
-    sentence(refusal(MaintenanceClient::new(channel()).hash(HashRequest {}).await));
+    assert_explained(refusal(MaintenanceClient::new(channel()).hash(HashRequest {}).await));
     assert_eq!(served.counters.handled(Rpc::Hash, Code::Unimplemented), 1);
 }
 
-/// clientv3 with a user and a password asks for a token first, and goes on without one when it hears this.
+/// clientv3 with a user and password first requests a token, and continues without one on this error.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_with_a_password_hears_that_authentication_is_off() {
+async fn authenticate_reports_that_auth_is_disabled() {
     let served = Served::start();
     let mut auth = AuthClient::new(served.channel.clone());
     let request = proto::etcdserverpb::AuthenticateRequest {
@@ -207,7 +207,7 @@ async fn a_client_with_a_password_hears_that_authentication_is_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_follows_the_member() {
+async fn grpc_health_tracks_member_state() {
     let served = Served::start();
     let mut health = HealthClient::new(served.channel.clone());
     let mut updates = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
@@ -223,7 +223,7 @@ async fn health_follows_the_member() {
     until(ServingStatus::NotServing).await;
     served.fake.set_learner(false);
     until(ServingStatus::Serving).await;
-    // Its requests wait for the next one.
+    // A member without a leader stays `SERVING`, because its requests wait for the next leader.
     served.fake.leader.send_replace(0);
     let check = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(check.status, ServingStatus::Serving as i32);
@@ -258,7 +258,7 @@ async fn http_1_is_served_on_the_same_port() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_is_not_reset_under_a_client_that_still_writes() {
+async fn closing_connection_lingers_while_the_client_writes() {
     let served = Served::start();
     let mut stream = tokio::net::TcpStream::connect(served.address).await.unwrap();
     let request = "GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
@@ -266,12 +266,13 @@ async fn a_connection_is_not_reset_under_a_client_that_still_writes() {
     let mut reply = String::new();
     stream.read_to_string(&mut reply).await.unwrap();
     assert!(reply.contains("{\"health\":\"true\"}"), "{reply}");
-    // The server's half is closed. A reset would answer the first of these, and the second would fail.
+    // The server has closed its write half. Had it closed the socket, the first write would trigger a reset and the
+    // second would fail.
     for _ in 0..2 {
         stream.write_all(b"more").await.unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // But it does not wait for ever.
+    // The server lingers only for a limited time.
     let closed = async {
         while stream.write_all(b"more").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -280,9 +281,10 @@ async fn a_connection_is_not_reset_under_a_client_that_still_writes() {
     tokio::time::timeout(Duration::from_secs(5), closed).await.unwrap();
 }
 
-/// A request costs its client two frames if they take it back at once, and must not cost the member more.
+/// HTTP/2 rapid reset: opening and immediately resetting a stream costs the client two frames, and must be just as
+/// cheap for the member.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_of_requests_that_are_taken_back_holds_up_nobody() {
+async fn rapid_reset_flood_does_not_block_other_clients() {
     let served = Served::start();
     let mut flood = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     for stream in (1_u32..100_000).step_by(2) {
@@ -296,7 +298,7 @@ async fn a_flood_of_requests_that_are_taken_back_holds_up_nobody() {
         let mut connections = 0;
         loop {
             let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-            // It is cut off long before it has said all.
+            // The member closes the connection long before the whole flood is written.
             let cut = stream.write_all(&flood).await;
             connections += 1;
             if cut.is_ok() {
@@ -316,14 +318,14 @@ async fn a_flood_of_requests_that_are_taken_back_holds_up_nobody() {
             ..PutRequest::default()
         };
         let answer = tokio::time::timeout(Duration::from_secs(1), kv.put(put)).await;
-        answer.expect("others are answered").unwrap();
+        answer.expect("other clients must still be served").unwrap();
         answers += 1;
     }
     flooding.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_waits_for_the_deadline_and_not_longer() {
+async fn shutdown_drops_open_streams_at_the_deadline() {
     let mut served = Served::start();
     let mut kv = KvClient::new(served.channel.clone());
     kv.put(PutRequest {
@@ -332,7 +334,7 @@ async fn stopping_waits_for_the_deadline_and_not_longer() {
     })
     .await
     .unwrap();
-    // A stream that nobody ends is cut.
+    // A stream that is still open at the deadline is dropped.
     let (requests, receive) = tokio::sync::mpsc::channel(1);
     let stream = tokio_stream::wrappers::ReceiverStream::new(receive);
     let mut watch = WatchClient::new(served.channel.clone())
@@ -348,9 +350,9 @@ async fn stopping_waits_for_the_deadline_and_not_longer() {
     drop(requests);
 }
 
-/// etcdctl 3.4 sends a URL as authority when it asks one member; without the repair these four fail.
+/// etcdctl 3.4 sends a URL as `:authority` when it targets one member. Without the repair, these four commands fail.
 #[tokio::test(flavor = "multi_thread")]
-async fn old_clients_may_call_a_url_an_authority() {
+async fn url_as_authority_is_accepted() {
     let served = Served::start();
     for (command, answer) in [
         ("endpoint status", "3.7.1"),

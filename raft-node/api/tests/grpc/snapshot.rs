@@ -1,4 +1,4 @@
-//! Maintenance.Snapshot on the wire: what its messages say, who may ask, and clients that go away.
+//! Tests Maintenance.Snapshot over the wire: message contents, learners, and clients that disconnect.
 
 use super::fake::{Served, put};
 use api::grpc::Rpc;
@@ -25,10 +25,10 @@ async fn fill(served: &Served) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn its_messages_count_down_to_the_checksum() {
+async fn remaining_bytes_count_down_to_the_checksum() {
     let served = Served::start();
     fill(&served).await;
-    // Also of a member without a vote.
+    // Learners serve snapshots too.
     served.fake.set_learner(true);
     let mut stream = pieces(&served).await;
     let (mut file, mut left) = (0, None);
@@ -43,19 +43,28 @@ async fn its_messages_count_down_to_the_checksum() {
         left = Some(piece.remaining_bytes);
     }
     assert_eq!((left, last), (Some(0), CHECKSUM_BYTES));
-    assert_eq!(file % 512, CHECKSUM_BYTES as u64, "so that etcd finds the checksum");
+    assert_eq!(
+        file % 512,
+        CHECKSUM_BYTES as u64,
+        "etcd detects the checksum by this remainder"
+    );
     assert!(file > 4_000_000);
     assert_eq!(served.counters.handled(Rpc::Snapshot, Code::Ok), 1);
 }
 
-/// Each holds a place, and the state as it was, until it is noticed.
+/// Each snapshot stream holds a permit and a view of the state until the member notices the disconnect.
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_go_away_leave_room_for_others() {
+async fn disconnected_clients_release_their_permits() {
     let served = Served::start();
     fill(&served).await;
     for _ in 0..3 * BACKUPS_MAX {
         let mut stream = pieces(&served).await;
         let first = tokio::time::timeout(Duration::from_secs(10), stream.message()).await;
-        assert!(first.expect("there is a place").unwrap().is_some());
+        assert!(
+            first
+                .expect("a snapshot permit must become available")
+                .unwrap()
+                .is_some()
+        );
     }
 }
