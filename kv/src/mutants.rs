@@ -30,6 +30,9 @@
 //! | nested-unchecked | a user may do anything in a transaction within a transaction |
 //! | rotten-row | a bit of every hundredth row is not as it was written |
 //! | unordered-apply | the keys of an ended lease are deleted in any order |
+//! | renewals-wait-for-apply | a lease can expire while its renewal waits for apply |
+//! | unknown-members-refused | a returning member refuses the members that joined while it was down |
+//! | late-responses-dropped | a follower resends a read under a new id, and drops the late response |
 
 #![allow(
     clippy::disallowed_types,

@@ -111,6 +111,9 @@ pub const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
 pub const LEARNERS_MAX: u64 = 32;
 /// A removed member that nobody tells so ends by itself after this time.
 pub const REMOVAL_TOLD_WITHIN: Duration = Duration::from_secs(10);
+/// How long a member that removes itself on request waits for its other clients to disconnect. Together with the
+/// leadership transfer it leaves half of [`STOP_DRAIN`] for the commit.
+pub const LEAVE_DRAIN_MAX: Duration = Duration::from_millis(500);
 /// A learner takes the place of a voter when it lacks no more entries than this.
 pub const REPLACEMENT_LAG_MAX: u64 = 1000;
 /// A member that joins asks so long for the cluster.
@@ -125,9 +128,13 @@ pub const BACKUPS_KEPT_MAX: u64 = 10_000;
 /// Log lines that wait for a slow stderr; more are dropped and counted, so that no thread waits for a terminal.
 pub const LOG_LINES_QUEUED_MAX: usize = 4096;
 
-// Peers.
-/// How long a dial may take: members are near each other, and an unanswered SYN tells nothing for seconds.
-pub const PEER_DIAL: Duration = Duration::from_millis(300);
+// Peers. The timeouts for dials, stalls and silence are minimums: see `peer/timeouts.rs`.
+/// Timeout of a TCP connect. It covers the kernel's first retransmission of the SYN, after 1 s. Later ones come at longer
+/// intervals than a new dial does.
+pub const PEER_DIAL: Duration = Duration::from_millis(1_500);
+/// Timeout of a DNS lookup, for a resolver that hangs. The C library gives up sooner by default: after 2 attempts of 5 s
+/// for each of 3 name servers. Giving up earlier would only discard a slow response and start the same lookup again.
+pub const PEER_LOOKUP_MAX: Duration = Duration::from_mins(1);
 /// Dials without a pause after a stream has ended: a refusal says that the peer's process has. The kernel closes its port after its
 /// streams, so the first dial is often taken and reset, and only the second refused.
 pub const PEER_DIALS_AT_ONCE: u32 = 2;
@@ -137,8 +144,12 @@ pub const PEER_REDIAL_MIN: Duration = Duration::from_millis(50);
 pub const PEER_REDIAL_MAX: Duration = Duration::from_millis(500);
 /// The pause after a refusal: only an operator changes the answer.
 pub const PEER_REFUSED: Duration = Duration::from_secs(2);
-/// A Hello, a Welcome and a Pong are below 200 bytes: whoever sends more is no member.
+/// Maximum size of a Welcome or a Pong, which are below 200 bytes. Earlier releases apply it to a Hello too.
 pub const PEER_HANDSHAKE_BYTES_MAX: usize = 4 << 10;
+/// Maximum size of a Hello with a member table: 8 bytes for each of 16,000 members that were ever added.
+pub const PEER_HELLO_BYTES_MAX: usize = 128 << 10;
+/// Maximum total length of the URLs in a Hello, so that earlier releases can read it.
+pub const PEER_ANNOUNCED_URL_BYTES_MAX: usize = 2 << 10;
 /// Connections that have not yet said who they are; the oldest goes when one more comes.
 pub const PEER_GREETINGS_MAX: usize = 256;
 /// The request of `GET /version` with its headers.

@@ -1,12 +1,12 @@
 //! Bounds of what clients may ask for, with their reasons.
+//!
+//! A timeout that is marked as scaled grows in proportion to `--election-timeout`: see `Limits::scaled`.
 
 use std::time::Duration;
 
 /// A request with a deadline ends this much earlier, or a tenth of its time: its client must hear why.
 pub const ANSWER_BEFORE_DEADLINE: Duration = Duration::from_millis(100);
-/// How long a snapshot waits for what this member lacks.
-pub const BACKUP_CATCHES_UP_WITHIN: Duration = Duration::from_secs(2);
-/// A change of members waits so long for the cluster's version, which a new cluster raises in its first second.
+/// A change of members waits so long for the cluster's version, which a new cluster raises in its first second. Scaled.
 pub const VERSION_WITHIN: Duration = Duration::from_secs(3);
 /// A member that is to be removed has so long to send its clients away.
 pub const DISMISSED_WITHIN: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub const OPERATIONS_BYTES_MAX: usize = 4 << 20;
 pub const OUTCOMES_CHUNK_BYTES: usize = 64 << 10;
 /// What a request may be larger on the wire than max-request-bytes: etcd's allowance for gRPC's own framing.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
-/// Who is refused for their rights waits so long at most for a member that may not have heard of new ones.
+/// Who is refused for their rights waits so long at most for a member that may not have heard of new ones. Scaled.
 pub const RIGHTS_KNOWN_WITHIN: Duration = Duration::from_secs(1);
 /// A longer text of the JSON gateway is translated aside: this much takes a fraction of a millisecond.
 pub const GATEWAY_INLINE_BYTES: usize = 64 << 10;
@@ -108,6 +108,9 @@ pub const BLOCKING_RETRY: Duration = Duration::from_millis(10);
 pub const LEASE_TTL_MIN: i64 = 2;
 /// Leases of one keep-alive stream that are renewed in one round. 100,000 leases take 25 rounds.
 pub const LEASES_PER_RENEWAL_MAX: usize = 4096;
+/// Maximum number of undecided leases on one keep-alive stream, which then stops reading requests. They are all
+/// requested again in each round, in about 600 kB.
+pub const LEASES_UNDECIDED_MAX: usize = 16 * LEASES_PER_RENEWAL_MAX;
 /// The longest lease, in seconds, as etcd's.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 

@@ -79,7 +79,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
         let led_for = self.members.led_for(now);
         let refused = |error| {
-            if led_for < limits::MEMBER_HEARD_WITHIN {
+            if led_for < self.members.silence_max {
                 Verdict::Later
             } else {
                 Verdict::Refused(error)
@@ -105,7 +105,7 @@ impl<W, R: LogReader> Replica<W, R> {
             Change::Remove(id) => self.here_for(*id, now).is_some() && !self.is_leaving(*id),
         };
         // Whoever has been here since this member leads may have been here before, unless nobody has been for so long.
-        let since_it_leads = led_for.saturating_sub(limits::MEMBER_HEARD_WITHIN);
+        let since_it_leads = led_for.saturating_sub(self.members.silence_max);
         let long = if now < limits::MEMBER_HERE_FOR {
             limits::MEMBER_HERE_FOR
         } else {

@@ -10,6 +10,9 @@
 //! With base = 50 ticks of 10 ms and three voters that is 530, 580 or 630 ms. The turn moves on with the
 //! term, so a member that cannot win does not stand first for ever. Voters give no vote within `base` of the leader's last
 //! word, and do not hear that at the same moment: the margin keeps the first one from asking too early.
+//!
+//! A step that is shorter than the network delay lets two candidates split the vote in every term. So the step doubles
+//! with each further term that has no leader.
 
 /// The election clock of one member, in ticks.
 #[derive(Clone, Copy, Debug)]
@@ -25,17 +28,21 @@ const JITTER: u64 = 3;
 const MARGIN: usize = 3;
 /// The least ticks between two voters: some round trips, and two syncs.
 const STEP_MIN: usize = 5;
+/// Maximum doublings of the step. Three take it close to the election timeout, which exceeds any usable delay.
+const STEP_DOUBLINGS_MAX: u64 = 3;
 
 impl Stagger {
     fn step(&self) -> usize {
         (self.base / 10).max(STEP_MIN)
     }
 
-    /// The timeout of `member` in `term`. `voters` need not be sorted; who is not among them ranks last.
-    pub fn timeout(&self, member: u64, voters: &[u64], term: u64) -> usize {
+    /// Returns the timeout of `member` in `term`. `voters` need not be sorted. `led_term` is the last term that is known
+    /// to have had a leader.
+    pub fn timeout(&self, member: u64, voters: &[u64], term: u64, led_term: u64) -> usize {
+        let step = self.step() << term.saturating_sub(led_term + 1).min(STEP_DOUBLINGS_MAX);
         let turn = Self::turn(member, voters, term) as usize;
         let jitter = mix(self.seed ^ member ^ term.rotate_left(32)) % JITTER;
-        self.base + MARGIN + self.step() * turn + jitter as usize
+        self.base + MARGIN + step * turn + jitter as usize
     }
 
     /// Whose turn it is first, second, ... in `term`.
@@ -47,7 +54,7 @@ impl Stagger {
 
     /// Above every timeout: raft-rs wants an exclusive bound.
     pub fn upper_bound(&self) -> usize {
-        self.base + MARGIN + self.step() * (STEPS_MAX - 1) + JITTER as usize
+        self.base + MARGIN + (self.step() << STEP_DOUBLINGS_MAX) * (STEPS_MAX - 1) + JITTER as usize
     }
 }
 
@@ -68,7 +75,7 @@ mod tests {
         let stagger = Stagger { base: 15, seed: 7 };
         let voters = [30, 10, 20];
         for term in 0..100 {
-            let mut timeouts = voters.map(|voter| stagger.timeout(voter, &voters, term));
+            let mut timeouts = voters.map(|voter| stagger.timeout(voter, &voters, term, term / 10 * 10));
             timeouts.sort_unstable();
             assert!(
                 timeouts[0] + 2 < timeouts[1] && timeouts[1] + 2 < timeouts[2],

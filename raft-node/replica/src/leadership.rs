@@ -106,7 +106,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Answers the clients of a member that lost its leader long ago, so that they go elsewhere. At a start they wait
     /// for the first leader.
     pub(super) fn abandon_if_leaderless(&mut self) {
-        let patience = limits::LEADERLESS_MAX.max(limits::TICK * self.stagger.base as u32 / 2);
+        let patience = limits::LEADERLESS_MAX.max(self.timing.election / 2);
         if self
             .leaders
             .none_since
@@ -126,6 +126,9 @@ impl<W, R: LogReader> Replica<W, R> {
         // Not before everything of earlier terms is applied: a lease may just have been revoked there. The cluster that this one
         // follows ends its leases itself.
         if !self.leads() || !self.raw.raft.apply_to_current_term() || self.members.table.follows {
+            return;
+        }
+        if self.expiry_pause_ticks > 0 {
             return;
         }
         let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_TURN_MAX);
@@ -209,7 +212,7 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn watch_disk(&mut self) {
         self.abandon_if_hung();
         let since = self.disk.unpersisted.front().map(|(_, since, _)| *since);
-        let hangs = since.is_some_and(|since| self.now.saturating_sub(since) >= limits::SLOW_SYNC);
+        let hangs = since.is_some_and(|since| self.now.saturating_sub(since) >= self.timing.scaled(limits::SLOW_SYNC));
         if !hangs || !self.leads() || !self.is_overtaken() {
             self.leaders.handed_over_at = None;
             return;
@@ -219,7 +222,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.leaves_because(Departure::SlowDisk);
         }
         let since = *self.leaders.handed_over_at.get_or_insert(self.now);
-        if self.now.saturating_sub(since) < limits::HAND_OVER_SLOW_DISK {
+        if self.now.saturating_sub(since) < self.timing.scaled(limits::HAND_OVER_SLOW_DISK) {
             self.hand_over();
             return;
         }
@@ -238,7 +241,7 @@ impl<W, R: LogReader> Replica<W, R> {
         let Some(hung) = self.disk.hung_write else { return };
         match self.disk.unpersisted.front() {
             Some((number, since, _)) if *number == hung => {
-                if !self.leads() && self.now.saturating_sub(*since) >= limits::HUNG_SYNC {
+                if !self.leads() && self.now.saturating_sub(*since) >= self.timing.scaled(limits::HUNG_SYNC) {
                     self.disk.hung_write = None;
                     // Not the error of a lost leader: that would tell clients that this member is a good one to stay with.
                     let failed = self.pending.abandon_sent(&Error::Timeout);

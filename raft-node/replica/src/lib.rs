@@ -13,6 +13,7 @@
 //!   idle() -> Idle                 what need not make a step, and until when
 //! ```
 
+mod admission;
 mod change_rules;
 mod checkpoints;
 mod config;
@@ -29,6 +30,7 @@ mod proposals;
 mod reads;
 mod ready;
 mod recovery;
+mod renewals;
 mod replica;
 mod snapshot;
 mod storage;
@@ -36,6 +38,7 @@ mod succession;
 #[cfg(test)]
 mod tests;
 mod ticks;
+mod timing;
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,12 +50,15 @@ use proto::{
 };
 use raft::eraftpb::{HardState, MessageType};
 
+pub use admission::{joined_later, member_ids};
 pub use election::mix;
 pub use members::founding;
 pub use proposals::Idle;
 pub use recovery::{behind_installation, recover, replay};
+pub use renewals::LEASE_UNDECIDED;
 pub use replica::{Replica, ReplicaConfig};
 pub use succession::Departure;
+pub use timing::{request_timeout, scale_timeout};
 
 use crate::log::{EntryId, LogWrite};
 
@@ -180,7 +186,7 @@ pub fn is_heartbeat_answer(frame: &PeerFrame) -> bool {
     matches!(&frame.body, Some(Body::Raft(message)) if message.starts_with(&answer))
 }
 
-/// A group for the log thread. Numbers rise by one.
+/// A group for the log thread. Numbers never decrease; a write of only the commit index repeats the last one.
 #[derive(Debug)]
 pub struct Write {
     pub number: u64,
@@ -234,6 +240,7 @@ pub enum Answer {
     /// The state that is published from now on is new enough.
     Read,
     /// The seconds of each lease that was asked for: granted again, or remaining; 0 or -1 where it does not exist.
+    /// A renewal may also get [`LEASE_UNDECIDED`].
     Leases(Vec<i64>),
     /// Leadership moved.
     Moved,

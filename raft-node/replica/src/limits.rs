@@ -1,4 +1,6 @@
 //! Bounds of a replica and of its log, with their reasons.
+//!
+//! A timeout that is marked as scaled is the value for the default timing flags. It grows with them: see `timing.rs`.
 
 use std::time::Duration;
 
@@ -38,8 +40,10 @@ pub const PROPOSALS_WAITING_MAX: usize = 20_000;
 pub const PROPOSALS_WAITING_BYTES_MAX: usize = 64 << 20;
 /// etcd's maxGapBetweenApplyAndCommitIndex: entries committed and not yet applied.
 pub const APPLY_GAP_MAX: u64 = 5_000;
-/// Reads without an answer.
-pub const READS_WAITING_MAX: usize = 50_000;
+/// Maximum number of reads and lease requests without a response.
+pub const READS_WAITING_MAX: usize = 60_000;
+/// The part of [`READS_WAITING_MAX`] that only renewals may use. Reads pile up while apply stalls.
+pub const READS_RESERVED_FOR_RENEWALS: usize = 10_000;
 /// Rounds of ReadIndex at once: the second one keeps a read from waiting for the whole first one.
 pub const READ_ROUNDS_MAX: usize = 2;
 /// Forwarded requests at once; each carries what arrived while the ones before were on their way.
@@ -60,21 +64,35 @@ pub const GATHER_MAX: Duration = Duration::from_millis(3);
 /// Followers may hear of a batch's commit with the next batch, if batches come this often, and this long after it was cut
 /// at the latest: what they show is as much older, and a member on a loaded machine is by more.
 pub const COMMIT_ANNOUNCE_DELAY_MAX: Duration = Duration::from_millis(3);
-/// Questions to the leader at once; each stands for all reads that waited.
+/// Maximum number of read requests in flight to the leader; each stands for all reads that waited. A request stops
+/// counting once it is resent, so that a slow one does not block the next.
 pub const READS_ASKED_MAX: usize = 4;
-/// A question to the leader without a word is asked again, with a new id.
+/// Delay before a read request without a response is resent to the leader. It doubles up to [`READ_RETRY_MAX`]. The
+/// request keeps its id, so a late response to any copy counts.
 pub const READ_RETRY: Duration = Duration::from_millis(200);
+pub const READ_RETRY_MAX: Duration = Duration::from_secs(1);
+/// How long a renewal waits for apply before the leader decodes the unapplied entries instead.
+pub const RENEWAL_APPLY_WAIT_MAX: Duration = Duration::from_millis(20);
+/// Maximum bytes of unapplied entries that one tick decodes, so that heartbeats are not delayed.
+pub const RENEWAL_SCAN_BYTES_PER_TICK_MAX: usize = 2 << 20;
+/// How long an undecided lease may hold up the others in its batch. Far below the minimum TTL of 2 s.
+pub const RENEWAL_DECIDED_WITHIN: Duration = Duration::from_millis(250);
+/// Ticks without lease expiry after the leader's process has stalled: renewals may still be in the socket buffers.
+pub const EXPIRY_PAUSE_TICKS: u32 = 10;
+/// How long the log must be idle before a commit index is written on its own. Under load it goes with the next entry.
+pub const COMMIT_PERSISTED_AFTER: Duration = Duration::from_millis(200);
 /// A forwarded write whose leader leads no more waits until that member has been silent for this long. A living one says
 /// what became of it within a round trip; a silent one never does, and its clients are without service meanwhile.
+/// Scaled.
 pub const FORMER_LEADER_SILENCE: Duration = Duration::from_millis(400);
-/// A leader that resigns has answered what it had received: its answers are here within this time.
+/// A leader that resigns has answered what it had received: its answers are here within this time. Scaled.
 pub const RESIGNED_ANSWERS_WITHIN: Duration = Duration::from_millis(100);
 /// A member that has lost its leader for this long, or for half an election timeout where that is longer, tells its clients
 /// that what it has sent may or may not be done, and sends reads elsewhere: the others have had an election by then, so
 /// this member cannot hear them. Clients move on within a second.
 pub const LEADERLESS_MAX: Duration = Duration::from_millis(250);
 /// When a leader is known to be gone, its voters stand one after the other: a vote before and the vote itself, with two
-/// syncs, take less than this on a good disk.
+/// syncs, take less than this on a good disk. Scaled.
 pub const STAND_EVERY: Duration = Duration::from_millis(30);
 /// A member whose turn comes this much later than planned stood still: its processor was taken away, or its process was
 /// stopped. Limits of containers do that for up to 100 ms in each 100 ms, all the time.
@@ -83,6 +101,7 @@ pub const STOOD_STILL: Duration = Duration::from_millis(100);
 pub const LEASES_EXPIRED_PER_TURN_MAX: usize = 1_000;
 
 /// A leader that has heard of a member within this time takes it for one that is here: several heartbeats, and a pause.
+/// Scaled.
 pub const MEMBER_HEARD_WITHIN: Duration = Duration::from_millis(500);
 /// A change of members is refused unless a majority has been here for so long, as with etcd.
 pub const MEMBER_HERE_FOR: Duration = Duration::from_secs(5);
@@ -90,13 +109,13 @@ pub const MEMBER_HERE_FOR: Duration = Duration::from_secs(5);
 pub const MEMBERS_MAX: usize = 64;
 
 /// A leader whose oldest write is not durable after this long, while the others commit without it, hands leadership
-/// over.
+/// over. Scaled.
 pub const SLOW_SYNC: Duration = Duration::from_millis(300);
-/// How long it tries to; then it steps down, and the others elect whom they like.
+/// How long it tries to; then it steps down, and the others elect whom they like. Scaled.
 pub const HAND_OVER_SLOW_DISK: Duration = Duration::from_millis(150);
 /// When the same sync still hangs after this long, the former leader tells its clients that it does not know what
 /// became of what was sent: it may be committed, but nothing is applied here before it is durable here, and a hung
-/// disk may stay so. In between the others have had time to elect a leader.
+/// disk may stay so. In between the others have had time to elect a leader. Scaled.
 pub const HUNG_SYNC: Duration = Duration::from_millis(600);
 
 /// Inputs that wait for the raft thread: some turns' worth at full load.

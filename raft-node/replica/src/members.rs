@@ -26,10 +26,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, E
 use super::{
     Time, change_rules::Verdict, pending::Waiting, proposals::FromPeer, replica::Replica, succession::Departure,
 };
-use crate::{
-    limits,
-    log::{EntryId, LogReader},
-};
+use crate::log::{EntryId, LogReader};
 
 /// What a replica knows of the members.
 pub(super) struct Members {
@@ -45,6 +42,8 @@ pub(super) struct Members {
     /// Since when this member leads, and when it heard of the others since.
     led_since: Time,
     heard: BTreeMap<u64, Heard>,
+    /// How long a peer may be silent and still count as reachable.
+    pub silence_max: Time,
     /// Changes that peers have forwarded.
     asked: VecDeque<FromPeer>,
 }
@@ -58,7 +57,7 @@ struct Heard {
 }
 
 impl Members {
-    pub fn new(table: Arc<Membership>, applied: u64) -> Self {
+    pub fn new(table: Arc<Membership>, applied: u64, silence_max: Time) -> Self {
         Self {
             table,
             next: None,
@@ -67,6 +66,7 @@ impl Members {
             is_news: false,
             led_since: Time::ZERO,
             heard: BTreeMap::new(),
+            silence_max,
             asked: VecDeque::new(),
         }
     }
@@ -107,7 +107,7 @@ impl Members {
 
     pub fn heard_of(&mut self, id: u64, now: Time) {
         let heard = self.heard.entry(id).or_insert(Heard { since: now, last: now });
-        if now.saturating_sub(heard.last) >= limits::MEMBER_HEARD_WITHIN {
+        if now.saturating_sub(heard.last) >= self.silence_max {
             heard.since = now;
         }
         heard.last = now;
@@ -129,7 +129,7 @@ impl Members {
     /// How long a member has been heard of without a break, if it was lately.
     pub fn heard_for(&self, id: u64, now: Time) -> Option<Time> {
         let heard = self.heard.get(&id)?;
-        (now.saturating_sub(heard.last) < limits::MEMBER_HEARD_WITHIN).then(|| now.saturating_sub(heard.since))
+        (now.saturating_sub(heard.last) < self.silence_max).then(|| now.saturating_sub(heard.since))
     }
 
     /// How long this member has led.

@@ -1,8 +1,8 @@
 //! What members ask of each other, and how reads and lease questions get their answer.
 //!
 //! A follower serves every request by asking the leader: it forwards writes and is told their entry, asks
-//! for a read index, or passes a lease question on. Everything asked carries an id that is never used
-//! twice; an answer to an id that is not open any more is dropped.
+//! for a read index, or passes a lease question on. Every request has a unique id, and a response to an id that
+//! is no longer open is dropped. Reads are idempotent, so they are resent under the same id. Writes are never resent.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -18,13 +18,13 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{
     Answer, Outgoing, Time,
-    lessor::Renewal,
     members::{changes_raft, reconfigures},
     pending::Waiting,
     proposals::FromPeer,
     reads::{Question, Read, ReadOrigin},
     replica::Replica,
     snapshot::encode,
+    timing::request_timeout,
 };
 use crate::{
     limits,
@@ -80,6 +80,8 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     fn request(&mut self, now: Time, from: u64, request: PeerRequest) {
+        let accepts_undecided =
+            matches!(&request.body, Some(RequestBody::LeaseRenew(renew)) if renew.accepts_undecided);
         let question = match request.body {
             Some(RequestBody::Forward(forward)) => {
                 // A command of a kind that this build does not know would stop every member that applies it.
@@ -110,12 +112,14 @@ impl<W, R: LogReader> Replica<W, R> {
             Some(RequestBody::LeaseRemaining(remaining)) => Question::Remaining(remaining.id),
             None => return,
         };
-        if self.leads() && self.reads.open() < limits::READS_WAITING_MAX {
+        self.extend_on_arrival(&question);
+        if self.leads() && !self.reads.is_full_for(&question) {
             let origin = ReadOrigin::Peer {
                 member: from,
                 request: request.id,
+                accepts_undecided,
             };
-            let deadline = now + limits::READ_RETRY * 5;
+            let deadline = now + request_timeout(self.timing.election);
             self.reads.waiting.push_back(Read {
                 question,
                 origin,
@@ -149,9 +153,9 @@ impl<W, R: LogReader> Replica<W, R> {
                 self.confirm(index, reads);
             }
             Some(ReplyBody::LeaseTimes(times)) => {
-                let mut seconds = times.seconds.into_iter();
-                for read in self.reads.answered(reply.id) {
-                    let seconds = seconds.by_ref().take(read.question.leases()).collect();
+                for (offset, read) in self.reads.answered_with_offsets(reply.id) {
+                    let seconds = times.seconds.iter().skip(offset).take(read.question.leases());
+                    let seconds = seconds.copied().collect();
                     if let ReadOrigin::Local(waiter) = read.origin {
                         self.answers.push((waiter, Answer::Leases(seconds)));
                     }
@@ -195,7 +199,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.not_done(member, request, false);
         }
         for read in self.reads.take_of_peers() {
-            if let ReadOrigin::Peer { member, request } = read.origin {
+            if let ReadOrigin::Peer { member, request, .. } = read.origin {
                 self.not_done(member, request, false);
             }
         }
@@ -287,7 +291,7 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     fn ask_leader(&mut self, now: Time) {
-        if self.reads.asked() >= limits::READS_ASKED_MAX {
+        if self.reads.recently_sent(now) >= limits::READS_ASKED_MAX {
             return;
         }
         let leader = self.leader();
@@ -310,22 +314,38 @@ impl<W, R: LogReader> Replica<W, R> {
                 Question::Renew(ids) => ids.clone(),
                 _ => Vec::new(),
             });
-            let body = RequestBody::LeaseRenew(LeaseRenew { ids: ids.collect() });
+            let body = RequestBody::LeaseRenew(LeaseRenew {
+                ids: ids.collect(),
+                accepts_undecided: true,
+            });
             self.ask(now, leader, body, renew);
         }
     }
 
     fn ask(&mut self, now: Time, leader: u64, body: RequestBody, reads: Vec<Read<W>>) {
         let request = self.new_request();
-        self.reads.ask(request, leader, now, reads);
+        self.reads.ask(request, leader, now, body.clone(), reads);
         self.ask_peer(leader, request, body, Lane::Urgent);
+    }
+
+    /// Resends the read requests whose response is overdue.
+    pub(super) fn resend_reads(&mut self) {
+        for resend in self.reads.take_due_resends(self.now) {
+            self.status.reads_asked_again += resend.reads as u64;
+            if kv::mutants::is("late-responses-dropped") {
+                let reads = self.reads.answered(resend.request);
+                self.reads.put_back(reads);
+            } else {
+                self.ask_peer(resend.to, resend.request, resend.body, Lane::Urgent);
+            }
+        }
     }
 
     /// A quorum confirmed that this member led after the round began.
     pub(super) fn round_confirmed(&mut self, context: &[u8], index: u64) {
         let mut reads = self.reads.end_round(context);
         for read in reads.extract_if(.., |read| read.question == Question::Index && is_peer(read)) {
-            if let ReadOrigin::Peer { member, request } = read.origin {
+            if let ReadOrigin::Peer { member, request, .. } = read.origin {
                 self.reply_to(member, request, ReplyBody::ReadIndex(index), Lane::Urgent);
             }
         }
@@ -341,7 +361,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     /// The state has applied what the read was confirmed at.
     pub(super) fn answer_read(&mut self, read: Read<W>) {
-        match read.question.clone() {
+        match read.question {
             Question::Index => match read.origin {
                 ReadOrigin::Local(waiter) => self.answers.push((waiter, Answer::Read)),
                 ReadOrigin::Boot => self.status.serving = true,
@@ -355,40 +375,14 @@ impl<W, R: LogReader> Replica<W, R> {
                 let seconds = vec![self.lessor.remaining(id, self.now())];
                 self.answer_lease(read.origin, seconds);
             }
-            Question::Renew(ids) => self.renew(&ids, read),
+            Question::Renew(_) => self.renew(self.raw.raft.raft_log.applied, read),
         }
     }
 
-    fn renew(&mut self, ids: &[i64], read: Read<W>) {
-        let now = self.now();
-        let mut seconds = Vec::with_capacity(ids.len());
-        for id in ids {
-            match self.lessor.renew(*id, now) {
-                Renewal::Renewed(ttl) => seconds.push(ttl),
-                Renewal::Unknown => seconds.push(0),
-                Renewal::Expiring => {
-                    // Renewing the others again later does no harm.
-                    self.reads.expiring.push((*id, read));
-                    return;
-                }
-            }
-        }
-        self.answer_lease(read.origin, seconds);
-    }
-
-    /// Entries were applied: an expiry that a renewal waited for may be decided.
-    pub(super) fn renewals_decided(&mut self) {
-        if !self.reads.expiring.is_empty() {
-            for (_, read) in std::mem::take(&mut self.reads.expiring) {
-                self.answer_read(read);
-            }
-        }
-    }
-
-    fn answer_lease(&mut self, origin: ReadOrigin<W>, seconds: Vec<i64>) {
+    pub(super) fn answer_lease(&mut self, origin: ReadOrigin<W>, seconds: Vec<i64>) {
         match origin {
             ReadOrigin::Local(waiter) => self.answers.push((waiter, Answer::Leases(seconds))),
-            ReadOrigin::Peer { member, request } => {
+            ReadOrigin::Peer { member, request, .. } => {
                 let times = LeaseTimes {
                     seconds,
                     index: self.raw.raft.raft_log.applied,

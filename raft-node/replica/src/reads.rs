@@ -4,7 +4,7 @@
 //! ```text
 //!   waiting --- this member leads ---> a round of raft-rs's read_index ---+
 //!      ^   \--- another one leads ---> asked of it ----------------------+--> confirmed at index i
-//!      +------- leader gone, no word for a while (a new question each time)      --> applied i: answered
+//!      +------- the leader changed, or refused the request                        --> applied i: answered
 //! ```
 //!
 //! raft-rs 0.7 answers stale indexes when a context is used twice or a MsgReadIndex is duplicated. So
@@ -12,13 +12,17 @@
 //! counter): used once, ever. It also drops reads silently (no leader, nothing committed in this term yet):
 //! those stay waiting, and every turn looks at them again.
 //!
-//! Questions about leases are reads too: the leader answers them after its leadership was confirmed.
+//! A request to the leader is resent with backoff under the same id. Its reads all arrived before the first copy left,
+//! so a response to any copy is valid for them, however late it is.
+//!
+//! Lease requests are reads too: the leader responds after its leadership was confirmed. See also `renewals.rs`.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use proto::Error;
+use proto::{Error, node::peer_request::Body as RequestBody};
 
 use super::{Time, pending::extract};
+use crate::limits;
 
 /// What a read wants to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +49,8 @@ pub enum ReadOrigin<W> {
     Peer {
         member: u64,
         request: u64,
+        /// Whether the peer understands `LEASE_UNDECIDED`. Earlier releases do not.
+        accepts_undecided: bool,
     },
     /// The member itself, once after its start: from then on it serves.
     Boot,
@@ -59,10 +65,24 @@ pub struct Read<W> {
     pub deadline: Time,
 }
 
+/// A request to the leader that has no response yet.
 struct SentRead<W> {
     to: u64,
-    at: Time,
-    reads: Vec<Read<W>>,
+    body: RequestBody,
+    first_sent_at: Time,
+    resend_at: Time,
+    backoff: Time,
+    /// Each read with the position of its first lease in the request. The position stays valid when another read expires.
+    reads: Vec<(usize, Read<W>)>,
+}
+
+/// A request to send again.
+pub struct Resend {
+    pub to: u64,
+    pub request: u64,
+    pub body: RequestBody,
+    /// Number of reads that wait for it.
+    pub reads: usize,
 }
 
 /// All reads of a member that have no answer yet.
@@ -71,37 +91,53 @@ pub struct Reads<W> {
     rounds: VecDeque<(Vec<u8>, Vec<Read<W>>)>,
     asked: BTreeMap<u64, SentRead<W>>,
     confirmed: BTreeMap<u64, Vec<Read<W>>>,
-    /// Renewals that met a proposed expiry, by lease.
-    pub expiring: Vec<(i64, Read<W>)>,
-}
-
-impl<W> Default for Reads<W> {
-    fn default() -> Self {
-        Self {
-            waiting: VecDeque::new(),
-            rounds: VecDeque::new(),
-            asked: BTreeMap::new(),
-            confirmed: BTreeMap::new(),
-            expiring: Vec::new(),
-        }
-    }
+    /// Renewals with a lease that may be undecided, each with the index at which it was confirmed.
+    pub undecided: Vec<(u64, Read<W>)>,
 }
 
 impl<W> Reads<W> {
+    /// Returns the reads of a member that starts: only its own, after which it serves.
+    pub fn at_boot() -> Self {
+        let boot = Read {
+            question: Question::Index,
+            origin: ReadOrigin::Boot,
+            since: Time::ZERO,
+            deadline: Time::MAX,
+        };
+        Self {
+            waiting: VecDeque::from([boot]),
+            rounds: VecDeque::new(),
+            asked: BTreeMap::new(),
+            confirmed: BTreeMap::new(),
+            undecided: Vec::new(),
+        }
+    }
+
     pub fn open(&self) -> usize {
         self.waiting.len()
             + self.rounds.iter().map(|(_, reads)| reads.len()).sum::<usize>()
             + self.asked.values().map(|asked| asked.reads.len()).sum::<usize>()
             + self.confirmed.values().map(Vec::len).sum::<usize>()
-            + self.expiring.len()
+            + self.undecided.len()
     }
 
     pub fn rounds(&self) -> usize {
         self.rounds.len()
     }
 
-    pub fn asked(&self) -> usize {
-        self.asked.len()
+    /// Returns whether a new `question` must be refused.
+    pub fn is_full_for(&self, question: &Question) -> bool {
+        let reserved = match question {
+            Question::Renew(_) => 0,
+            Question::Index | Question::Remaining(_) => limits::READS_RESERVED_FOR_RENEWALS,
+        };
+        self.open() + reserved >= limits::READS_WAITING_MAX
+    }
+
+    /// Returns the number of requests to the leader whose response is not overdue yet.
+    pub fn recently_sent(&self, now: Time) -> usize {
+        let is_recent = |sent: &&SentRead<W>| now.saturating_sub(sent.first_sent_at) < limits::READ_RETRY;
+        self.asked.values().filter(is_recent).count()
     }
 
     /// A round of raft-rs began with everything that waited.
@@ -118,14 +154,43 @@ impl<W> Reads<W> {
         self.rounds.remove(at).map_or_else(Vec::new, |(_, reads)| reads)
     }
 
-    /// `reads` were asked of member `to`.
-    pub fn ask(&mut self, request: u64, to: u64, at: Time, reads: Vec<Read<W>>) {
-        self.asked.insert(request, SentRead { to, at, reads });
+    /// Records that `body` was sent to member `to` on behalf of `reads`.
+    pub fn ask(&mut self, request: u64, to: u64, now: Time, body: RequestBody, reads: Vec<Read<W>>) {
+        let mut leases = 0;
+        let with_offset = |read: Read<W>| {
+            let offset = leases;
+            leases += read.question.leases();
+            (offset, read)
+        };
+        let sent = SentRead {
+            to,
+            body,
+            first_sent_at: now,
+            resend_at: now + limits::READ_RETRY,
+            backoff: limits::READ_RETRY,
+            reads: reads.into_iter().map(with_offset).collect(),
+        };
+        self.asked.insert(request, sent);
     }
 
-    /// The answer to a request came.
+    /// Closes a request and returns its reads.
     pub fn answered(&mut self, request: u64) -> Vec<Read<W>> {
+        let reads = self.answered_with_offsets(request).into_iter();
+        reads.map(|(_, read)| read).collect()
+    }
+
+    /// Closes a request and returns its reads, each with the position of its first lease in the response.
+    pub fn answered_with_offsets(&mut self, request: u64) -> Vec<(usize, Read<W>)> {
         self.asked.remove(&request).map_or_else(Vec::new, |asked| asked.reads)
+    }
+
+    /// Moves the confirmed renewals that arrived up to `arrived_by` to `undecided`, where they do not wait for apply.
+    pub fn take_renewals_from_apply(&mut self, arrived_by: Time) {
+        let is_due = |read: &mut Read<W>| matches!(read.question, Question::Renew(_)) && read.since <= arrived_by;
+        for (index, reads) in &mut self.confirmed {
+            self.undecided
+                .extend(reads.extract_if(.., is_due).map(|read| (*index, read)));
+        }
     }
 
     /// These may be answered once `index` is applied.
@@ -154,25 +219,37 @@ impl<W> Reads<W> {
         again.extend(
             std::mem::take(&mut self.asked)
                 .into_values()
-                .flat_map(|asked| asked.reads),
+                .flat_map(|asked| asked.reads)
+                .map(|(_, read)| read),
         );
-        again.extend(std::mem::take(&mut self.expiring).into_iter().map(|(_, read)| read));
+        again.extend(std::mem::take(&mut self.undecided).into_iter().map(|(_, read)| read));
         for reads in self.confirmed.values_mut() {
             again.extend(reads.extract_if(.., |read| read.question != Question::Index));
         }
         self.put_back(again)
     }
 
-    /// Questions without a word since `before`, or to a member that is gone.
-    pub fn ask_again_if(&mut self, gone: impl Fn(u64) -> bool, before: Time) -> usize {
-        let late: Vec<u64> = self
-            .asked
-            .iter()
-            .filter(|(_, a)| gone(a.to) || a.at <= before)
-            .map(|(request, _)| *request)
-            .collect();
-        let again = late.iter().flat_map(|request| self.answered(*request)).collect();
-        self.put_back(again)
+    /// Returns the requests that are due to be resent, and doubles their backoff.
+    pub fn take_due_resends(&mut self, now: Time) -> Vec<Resend> {
+        let due = self.asked.iter_mut().filter(|(_, sent)| sent.resend_at <= now);
+        due.map(|(request, sent)| {
+            sent.backoff = (sent.backoff * 2).min(limits::READ_RETRY_MAX);
+            sent.resend_at = now + sent.backoff;
+            Resend {
+                to: sent.to,
+                request: *request,
+                body: sent.body.clone(),
+                reads: sent.reads.len(),
+            }
+        })
+        .collect()
+    }
+
+    /// Resends the requests to `member` on the next tick, and restarts their backoff: they may be lost.
+    pub fn connection_lost(&mut self, member: u64) {
+        for sent in self.asked.values_mut().filter(|sent| sent.to == member) {
+            (sent.resend_at, sent.backoff) = (Time::ZERO, limits::READ_RETRY / 2);
+        }
     }
 
     pub fn put_back(&mut self, reads: Vec<Read<W>>) -> usize {
@@ -188,8 +265,8 @@ impl<W> Reads<W> {
         extract(&mut self.waiting, |read| matches!(read.origin, ReadOrigin::Peer { .. }))
     }
 
-    /// There has been no leader for long: whoever asked here up to `before` should ask another member. A renewal may
-    /// have been granted before. Later reads are held as long: etcd's clients ask again at once after a refusal.
+    /// There has been no leader for long: whoever asked here up to `before` should ask another member. Later
+    /// reads are held as long: etcd's clients ask again at once after a refusal.
     pub fn abandon(&mut self, before: Time) -> Vec<(W, Error)> {
         let is_over = |read: &Read<W>| matches!(read.origin, ReadOrigin::Local(_)) && read.since <= before;
         let mut reads = extract(&mut self.waiting, is_over);
@@ -197,11 +274,7 @@ impl<W> Reads<W> {
             reads.extend(confirmed.extract_if(.., |read| is_over(read)));
         }
         self.confirmed.retain(|_, reads| !reads.is_empty());
-        let failed = reads.into_iter().map(|read| match read.question {
-            Question::Renew(_) => (read, Error::TimeoutDueToLeaderFail),
-            Question::Index | Question::Remaining(_) => (read, Error::NoLeader),
-        });
-        answers(failed)
+        answers(reads.into_iter().map(|read| (read, Error::NoLeader)))
     }
 
     /// Ends what is past its deadline.
@@ -219,9 +292,9 @@ impl<W> Reads<W> {
                     .map(|read| (read, Error::Timeout)),
             );
         }
-        // Positions matter in a question about several leases, so those wait for the word or the retry.
-        for asked in self.asked.values_mut().filter(|asked| asked.reads.iter().all(late)) {
-            failed.extend(asked.reads.drain(..).map(|read| (read, Error::Timeout)));
+        for asked in self.asked.values_mut() {
+            let expired = asked.reads.extract_if(.., |(_, read)| late(read));
+            failed.extend(expired.map(|(_, read)| (read, Error::Timeout)));
         }
         self.asked.retain(|_, asked| !asked.reads.is_empty());
         for reads in self.confirmed.values_mut() {
@@ -232,8 +305,8 @@ impl<W> Reads<W> {
             );
         }
         self.confirmed.retain(|_, reads| !reads.is_empty());
-        let expiring = self.expiring.extract_if(.., |(_, read)| late(read));
-        failed.extend(expiring.map(|(_, read)| (read, Error::Timeout)));
+        let undecided = self.undecided.extract_if(.., |(_, read)| late(read));
+        failed.extend(undecided.map(|(_, read)| (read, Error::Timeout)));
         answers(failed)
     }
 }

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use raft::{
     Ready,
     eraftpb::{Entry, HardState, Message, MessageType},
@@ -34,17 +35,31 @@ pub(super) struct OnDisk {
     pub(super) flushed: EntryId,
     /// The write whose sync hung when this member handed leadership over for it.
     pub(super) hung_write: Option<u64>,
+    /// The commit index in the last write to the log, and when that write was issued.
+    written_commit: u64,
+    written_at: Time,
+    /// The number of the last Ready.
+    last_ready: u64,
 }
 
 impl OnDisk {
     pub(super) fn new(hard_state: HardState) -> Self {
         Self {
             unpersisted: VecDeque::new(),
+            written_commit: hard_state.commit,
+            written_at: Time::ZERO,
+            last_ready: 0,
             hard_state,
             term_since: 0,
             flushed: EntryId::default(),
             hung_write: None,
         }
+    }
+
+    /// Returns the hard state for a write that is issued now.
+    fn hard_state_to_write(&mut self, now: Time) -> HardState {
+        (self.written_commit, self.written_at) = (self.hard_state.commit, now);
+        self.hard_state.clone()
     }
 }
 
@@ -52,8 +67,8 @@ impl OnDisk {
 pub(super) struct Unapplied {
     /// The last index that it was given.
     pub(super) handed_out: u64,
-    /// Index and bytes.
-    pub(super) entries: VecDeque<(u64, usize)>,
+    /// Index and payload. The apply thread's queue shares the bytes.
+    pub(super) entries: VecDeque<(u64, Bytes)>,
     pub(super) bytes: usize,
 }
 
@@ -70,6 +85,7 @@ impl Unapplied {
 impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn take_ready(&mut self, mut ready: Ready, output: &mut Output<W>) {
         let number = ready.number();
+        self.disk.last_ready = number;
         for state in ready.take_read_states() {
             self.round_confirmed(&state.request_ctx, state.index);
         }
@@ -99,8 +115,8 @@ impl<W, R: LogReader> Replica<W, R> {
         let must_sync = ready.must_sync() || commits_change;
         let is_forgotten = kv::mutants::is("vote-not-persisted") && group.entries.is_empty();
         if must_sync && !is_forgotten {
-            // A commit index alone is not worth a write: it rides with the next one.
-            group.hard_state = Some(self.disk.hard_state.clone());
+            // A commit index alone waits for the next write, or for `persist_commit_if_idle`.
+            group.hard_state = Some(self.disk.hard_state_to_write(self.now));
         }
         let installed = snapshot.map(|metadata| self.begin_install(number, &metadata));
         // Entries may follow the snapshot in the same Ready.
@@ -133,6 +149,25 @@ impl<W, R: LogReader> Replica<W, R> {
         } else {
             self.raw.on_persist_ready(number);
             self.send(messages);
+        }
+    }
+
+    /// Writes the commit index once the log is idle. A member that restarts without a quorum applies only what its own
+    /// disk says is committed, so a snapshot of it would otherwise lack the last acknowledged writes.
+    pub(super) fn persist_commit_if_idle(&mut self, output: &mut Output<W>) {
+        let disk = &mut self.disk;
+        if disk.hard_state.commit > disk.written_commit
+            && self.now.saturating_sub(disk.written_at) >= limits::COMMIT_PERSISTED_AFTER
+            && disk.unpersisted.is_empty()
+            && self.snapshots.installing.is_none()
+        {
+            let group = LogWrite {
+                entries: Vec::new(),
+                hard_state: Some(disk.hard_state_to_write(self.now)),
+            };
+            // No message waits for this write, so it needs no number of its own.
+            let number = disk.last_ready;
+            output.writes.push(Write { number, group });
         }
     }
 
@@ -171,12 +206,12 @@ impl<W, R: LogReader> Replica<W, R> {
                 "committed entries have a gap"
             );
             self.unapplied.handed_out = entry.index;
-            self.unapplied.bytes += entry.data.len();
-            self.unapplied.entries.push_back((entry.index, entry.data.len()));
             self.read_origins(&entry);
             self.pending.settle_before(entry.term);
             let waiters = self.pending.committed(entry.index, entry.term);
             let entry = to_apply(entry);
+            self.unapplied.bytes += entry.data.len();
+            self.unapplied.entries.push_back((entry.index, entry.data.clone()));
             output.committed.push(Committed { entry, waiters });
         }
     }
@@ -202,14 +237,14 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn applied(&mut self, index: u64) {
         self.raw.advance_apply_to(index);
         while self.unapplied.entries.front().is_some_and(|(own, _)| *own <= index) {
-            self.unapplied.bytes -= self.unapplied.entries.pop_front().map_or(0, |(_, bytes)| bytes);
+            self.unapplied.bytes -= self.unapplied.entries.pop_front().map_or(0, |(_, data)| data.len());
         }
         self.evict();
         let ready = self.reads.applied(index);
         for read in ready {
             self.answer_read(read);
         }
-        self.renewals_decided();
+        self.retry_undecided_renewals();
     }
 
     pub(super) fn evict(&mut self) {

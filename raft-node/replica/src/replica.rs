@@ -24,10 +24,12 @@ use super::{
     proposals::{FromPeer, Gathering},
     reads::{Question, Read, ReadOrigin, Reads},
     ready::{OnDisk, Unapplied},
+    renewals::UnappliedLeases,
     snapshot::Snapshots,
     storage::{LogView, start_of},
     succession::{Departure, Vacancy},
     ticks::Ticks,
+    timing::Timing,
 };
 use crate::{
     limits,
@@ -57,6 +59,9 @@ pub struct Replica<W, R: LogReader> {
     pub(super) pending: Pending<W>,
     pub(super) reads: Reads<W>,
     pub(super) lessor: Lessor,
+    pub(super) unapplied_leases: UnappliedLeases,
+    /// Remaining ticks in which no lease expires.
+    pub(super) expiry_pause_ticks: u32,
     pub(super) members: Members,
     pub(super) checks_members: bool,
     pub(super) snapshots: Snapshots,
@@ -73,6 +78,7 @@ pub struct Replica<W, R: LogReader> {
     next_request: u64,
     next_context: u64,
     pub(super) stagger: Stagger,
+    pub(super) timing: Timing,
     catch_up_entries: u64,
     is_short_of_space: bool,
     pub(super) wall_clock_ms: u64,
@@ -93,7 +99,8 @@ impl<W, R: LogReader> Replica<W, R> {
             seed: config.seed,
         };
         let applied = store.applied().index;
-        let members = Members::new(Arc::clone(store.membership()), applied);
+        let timing = Timing::from_ticks(config.heartbeat_ticks, config.election_ticks);
+        let members = Members::new(Arc::clone(store.membership()), applied, timing.peer_silence_max());
         let mut start = start_of(found, conf_state(&members.table.members));
         // The commit index is written lazily, the applied one is a proof of it.
         start.hard_state.commit = start.hard_state.commit.max(applied);
@@ -106,24 +113,20 @@ impl<W, R: LogReader> Replica<W, R> {
         let leases = store.view().lease_rows();
         let leases: Vec<(i64, i64)> = leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
         lessor.replace(&leases, Time::ZERO);
-        let mut reads = Reads::default();
-        reads.waiting.push_back(Read {
-            question: Question::Index,
-            origin: ReadOrigin::Boot,
-            since: Time::ZERO,
-            deadline: Time::MAX,
-        });
         let is_alone = conf_state(&members.table.members).voters == [config.id];
         let leaders = Leaders {
-            vacancy: is_alone.then(|| Vacancy::new(raw.raft.term, Time::ZERO, 0, 1)),
+            vacancy: is_alone.then(|| Vacancy::new(raw.raft.term, Time::ZERO, 0, 1, timing)),
+            last_elected: (0, raw.raft.term),
             ..Leaders::default()
         };
         Self {
             id: config.id,
             raw,
             pending: Pending::default(),
-            reads,
+            reads: Reads::at_boot(),
             lessor,
+            unapplied_leases: UnappliedLeases::default(),
+            expiry_pause_ticks: 0,
             members,
             checks_members: config.checks_members,
             snapshots: Snapshots::default(),
@@ -138,6 +141,7 @@ impl<W, R: LogReader> Replica<W, R> {
             next_request: config.seed,
             next_context: 0,
             stagger,
+            timing,
             catch_up_entries: config.catch_up_entries,
             is_short_of_space: false,
             wall_clock_ms: 0,
@@ -272,6 +276,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.take_ready(ready, &mut output);
         }
         self.announce_commit(&mut output);
+        self.persist_commit_if_idle(&mut output);
         self.notice_leader();
         output.truncate = self.truncate();
         output.send_snapshots = self.snapshots_to_send();
@@ -330,7 +335,9 @@ impl<W, R: LogReader> Replica<W, R> {
 
     /// Ticks without a leader after which this member stands for election.
     pub(super) fn election_timeout(&self) -> usize {
-        self.stagger.timeout(self.id, &self.voters(), self.raw.raft.term)
+        let led_term = self.leaders.last_elected.1;
+        self.stagger
+            .timeout(self.id, &self.voters(), self.raw.raft.term, led_term)
     }
 
     fn tick(&mut self) {
@@ -351,11 +358,14 @@ impl<W, R: LogReader> Replica<W, R> {
         self.watch_disk();
         self.expire(self.now);
         self.abandon_if_leaderless();
-        let before = self.now.saturating_sub(limits::READ_RETRY);
-        self.status.reads_asked_again += self.reads.ask_again_if(|_| false, before) as u64;
+        self.resend_reads();
+        self.renew_ahead_of_apply();
+        self.expiry_pause_ticks = self.expiry_pause_ticks.saturating_sub(1);
         // Clients that hear of a failure before they can hear of the next leader may go to the former one.
         if self.leader() != 0 {
-            let before = self.now.saturating_sub(limits::FORMER_LEADER_SILENCE);
+            let before = self
+                .now
+                .saturating_sub(self.timing.scaled(limits::FORMER_LEADER_SILENCE));
             let failed = self.pending.expire_doubted(before, self.raw.raft.term);
             self.fail(failed);
         }
@@ -399,7 +409,8 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     fn read(&mut self, question: Question, waiter: W, deadline: Time) {
-        if self.reads.open() >= limits::READS_WAITING_MAX {
+        self.extend_on_arrival(&question);
+        if self.reads.is_full_for(&question) {
             self.answers
                 .push((waiter, Answer::Failed(Error::RequestTooManyRequests)));
             return;
@@ -417,7 +428,7 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leaders.unheard = member;
         let failed = self.pending.lost(member, self.now);
         self.fail(failed);
-        self.status.reads_asked_again += self.reads.ask_again_if(|to| to == member, Time::ZERO) as u64;
+        self.reads.connection_lost(member);
     }
 
     pub(super) fn voters(&self) -> Vec<u64> {

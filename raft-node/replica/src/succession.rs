@@ -15,7 +15,7 @@
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
 use raft::{INVALID_ID, StateRole};
 
-use super::{Outgoing, Time, election::Stagger, replica::Replica};
+use super::{Outgoing, Time, election::Stagger, replica::Replica, timing::Timing};
 use crate::{limits, log::LogReader};
 
 /// Why a member leads no more.
@@ -56,11 +56,12 @@ pub(super) struct Vacancy {
 
 impl Vacancy {
     /// `turn` is this member's among the `voters`.
-    pub fn new(term: u64, now: Time, turn: u32, voters: usize) -> Self {
+    pub fn new(term: u64, now: Time, turn: u32, voters: usize, timing: Timing) -> Self {
+        let spacing = timing.campaign_spacing();
         Self {
             term,
-            stands_at: now + limits::STAND_EVERY * turn,
-            round: limits::STAND_EVERY * (voters as u32).max(2),
+            stands_at: now + spacing * turn,
+            round: spacing * (voters as u32).max(2),
             rounds_left: ROUNDS,
         }
     }
@@ -81,6 +82,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if from == self.leader() && term == self.raw.raft.term && !self.leads() {
             // It has answered what it had received by then, and will never receive the rest.
             let silence = limits::FORMER_LEADER_SILENCE.saturating_sub(limits::RESIGNED_ANSWERS_WITHIN);
+            let silence = self.timing.scaled(silence);
             self.leaders.heard_at = self.now.saturating_sub(silence);
             self.leader_is_lost();
         }
@@ -98,7 +100,7 @@ impl<W, R: LogReader> Replica<W, R> {
         {
             self.step_raft(self.now, asked);
         }
-        self.leaders.vacancy = Some(Vacancy::new(term, self.now, turn, left.len()));
+        self.leaders.vacancy = Some(Vacancy::new(term, self.now, turn, left.len(), self.timing));
         self.stand_in_turn();
     }
 
@@ -131,7 +133,7 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         let voters = self.voters();
-        let patience = limits::TICK * self.stagger.base as u32;
+        let patience = self.timing.election;
         let here = voters
             .iter()
             .filter(|voter| **voter == self.id || self.members.was_heard_within(**voter, self.now, patience));
@@ -170,7 +172,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// This member led, and does not any more.
     pub(super) fn note_departure(&mut self) {
         let leaving = self.leaders.leaving.take();
-        let said = leaving.filter(|(_, at)| self.now.saturating_sub(*at) <= limits::HAND_OVER_MAX);
+        let said = leaving.filter(|(_, at)| self.now.saturating_sub(*at) <= self.timing.scaled(limits::HAND_OVER_MAX));
         let why = match said {
             Some((why, _)) => why,
             None if self.raw.raft.term == self.leaders.last_elected.1 => Departure::NoMajority,
@@ -185,6 +187,10 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn stood_still(&mut self, late: Time) {
         if self.raw.raft.state != StateRole::Leader {
             self.raw.raft.election_elapsed = 0;
+        }
+        // A pause is never extended, so that leases still expire on a member that stalls all the time.
+        if self.expiry_pause_ticks == 0 {
+            self.expiry_pause_ticks = limits::EXPIRY_PAUSE_TICKS;
         }
         let now = self.now;
         let later = |at: &mut Time| *at = (*at + late).min(now);

@@ -3,6 +3,7 @@
 //! at random is the simulator's (`jepsen`).
 
 mod members;
+mod slow;
 mod succession;
 
 use std::collections::VecDeque;
@@ -68,17 +69,29 @@ struct Peer {
     /// Writes that are not synced, while the disk hangs.
     unsynced: VecDeque<Write>,
     hangs: bool,
+    /// Committed entries that are not applied, while apply stalls.
+    unapplied: VecDeque<Committed<u64>>,
+    apply_stalls: bool,
 }
 
 impl Peer {
-    fn new(id: u64, log: MemoryLog, mut store: Store<MemoryEngine>) -> Self {
+    fn new(id: u64, log: MemoryLog, store: Store<MemoryEngine>) -> Self {
+        Self::with_ticks(id, log, store, (3, 15))
+    }
+
+    fn with_ticks(
+        id: u64,
+        log: MemoryLog,
+        mut store: Store<MemoryEngine>,
+        (heartbeat_ticks, election_ticks): (usize, usize),
+    ) -> Self {
         if store.is_empty() {
             store.bootstrap(founders());
         }
         let config = ReplicaConfig {
             id,
-            election_ticks: 15,
-            heartbeat_ticks: 3,
+            election_ticks,
+            heartbeat_ticks,
             catch_up_entries: 1000,
             checks_members: true,
             seed: id,
@@ -91,6 +104,8 @@ impl Peer {
             store,
             unsynced: VecDeque::new(),
             hangs: false,
+            unapplied: VecDeque::new(),
+            apply_stalls: false,
         }
     }
 }
@@ -194,7 +209,10 @@ impl Trio {
                 is_done = false;
                 self.give(id, Input::Persisted { number: write.number });
             }
-            for committed in output.committed {
+            self.peer(id).unapplied.extend(output.committed);
+            while !self.peer(id).apply_stalls
+                && let Some(committed) = self.peer(id).unapplied.pop_front()
+            {
                 let changes_members = committed.entry.changes_members;
                 let outcome = self.peer(id).store.apply(&[committed.entry]).remove(0);
                 for (offset, waiter) in committed.waiters {
@@ -1119,7 +1137,7 @@ fn whoever_lost_the_leader_long_ago_tells_its_clients() {
     let unknown = Some(Answer::Failed(Error::TimeoutDueToLeaderFail));
     assert_eq!(trio.answer(72), unknown, "it is in the log, and may still be committed");
     assert_eq!(trio.answer(73), Some(Answer::Failed(Error::NoLeader)));
-    assert_eq!(trio.answer(74), unknown, "it may have been granted");
+    assert_eq!(trio.answer(74), Some(Answer::Failed(Error::NoLeader)));
     assert_eq!(
         trio.answer(75),
         None,

@@ -139,7 +139,7 @@ impl<R: LogReader> RaftLoop<R> {
         if let Some(members) = output.members {
             let others = members.members.iter();
             let others = others.map(|member| (member.id, member.peer_urls.clone())).collect();
-            self.peers.set_peers(others, members.removed.clone());
+            self.peers.set_peers(others, Arc::clone(&members));
             self.published.set_members(members);
         }
         for at in output.discard_snapshots {

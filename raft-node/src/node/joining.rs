@@ -157,7 +157,7 @@ pub async fn follow(node: Arc<Node>, places: Places) {
         if let Ok(Ok(cluster)) = answer
             && node.published.members.borrow().members.is_empty()
         {
-            node.peers.set_peers(cluster.others, Vec::new());
+            node.peers.set_peers(cluster.others, Arc::default());
         }
     }
 }

@@ -195,6 +195,11 @@ impl Member for Node {
         version::raise_without(self, gone).await
     }
 
+    async fn leave_cluster(&self, deadline: Instant) -> Result<(), Error> {
+        let left = tokio::time::timeout_at(deadline, self.leave_on_request()).await;
+        left.unwrap_or(Err(Error::Timeout))
+    }
+
     async fn look(&self) -> Arc<doctor::Cluster> {
         self.everyone().await
     }

@@ -8,13 +8,15 @@ use proto::{
     node::{Command, Member, Membership, Reconfigure, command::Op, reconfigure::Change},
 };
 use slog::{info, warn};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
 use crate::limits;
 
 /// Between two attempts of a dismissed member to remove itself.
 const LEAVE_EVERY: Duration = Duration::from_millis(200);
+/// Interval between checks whether the other clients have disconnected.
+const DRAIN_POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// Why a member's process ends by itself.
 #[derive(Debug)]
@@ -54,25 +56,53 @@ impl Node {
         }
     }
 
-    /// Proposes this member's own removal until it is removed: it votes until then.
+    /// Proposes this member's removal until it is committed. The member votes until a peer confirms that it may exit.
     pub async fn remove_itself(&self) {
-        let mut removed = self.published.removed.subscribe();
-        loop {
-            let change = Change::Remove(self.identity.member_id);
-            let command = Command::from(Op::Reconfigure(Reconfigure { change: Some(change) }));
-            let result = tokio::select! {
-                _ = removed.wait_for(Option::is_some) => return,
-                result = self.propose_own(command) => result,
-            };
-            match result {
-                Ok(_) | Err(Error::MemberNotFound) => {
-                    let told = removed.wait_for(Option::is_some);
-                    drop(tokio::time::timeout(limits::REMOVAL_TOLD_WITHIN, told).await);
-                    return info!(self.logger, "left the cluster");
-                }
-                Err(error) => warn!(self.logger, "cannot leave the cluster yet"; "error" => %error),
-            }
+        while let Err(error) = self.propose_own_removal().await {
+            warn!(self.logger, "cannot leave the cluster yet"; "error" => %error);
             sleep(LEAVE_EVERY).await;
+        }
+        let mut removed = self.published.removed.subscribe();
+        drop(timeout(limits::REMOVAL_TOLD_WITHIN, removed.wait_for(Option::is_some)).await);
+        info!(self.logger, "left the cluster");
+    }
+
+    /// Removes this draining member on behalf of a client that is connected to it.
+    ///
+    /// The server cannot finish draining while that request is open, so [`Self::remove_itself`] would run too late.
+    pub(super) async fn leave_on_request(&self) -> Result<(), Error> {
+        // Leadership has been handed over by the time the member is stopping.
+        drop(self.stopping.subscribe().wait_for(|stopping| *stopping).await);
+        // Requests of other clients would fail once the member is removed.
+        let has_other_clients = || {
+            self.traffic
+                .load()
+                .as_ref()
+                .is_some_and(|traffic| traffic.connections() > 1)
+        };
+        let drained_by = Instant::now() + limits::LEAVE_DRAIN_MAX;
+        while has_other_clients() && Instant::now() < drained_by {
+            sleep(DRAIN_POLL_EVERY).await;
+        }
+        self.propose_own_removal().await
+    }
+
+    /// Proposes this member's removal once. `Ok` means that it is committed.
+    async fn propose_own_removal(&self) -> Result<(), Error> {
+        let own = self.identity.member_id;
+        if self.latest().membership().removed.contains(&own) {
+            return Ok(());
+        }
+        let change = Some(Change::Remove(own));
+        let command = Command::from(Op::Reconfigure(Reconfigure { change }));
+        let mut removed = self.published.removed.subscribe();
+        tokio::select! {
+            // Peers stop replicating to a removed member, so it may never apply its own removal.
+            _ = removed.wait_for(Option::is_some) => Ok(()),
+            result = self.propose_own(command) => match result {
+                Ok(_) | Err(Error::MemberNotFound) => Ok(()),
+                Err(error) => Err(error),
+            },
         }
     }
 }

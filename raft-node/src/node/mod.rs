@@ -320,8 +320,9 @@ fn request_limits(config: &Config) -> Limits {
         keep_alive: config.grpc_keepalive,
         quota_bytes: config.quota_backend_bytes,
         progress_interval: config.watch_progress_notify_interval,
-        // etcd derives both from its slower defaults; clients rely on those, so they are floors here.
-        request_timeout: (Duration::from_secs(5) + 2 * election).max(Duration::from_secs(7)),
+        election_timeout: election,
+        request_timeout: replica::request_timeout(election),
+        // etcd's formula. Clients rely on the 3 s that etcd's default flags give, so that is the minimum.
         require_leader_after: (3 * election).max(Duration::from_secs(3)),
     }
 }

@@ -223,7 +223,7 @@ impl Core {
         let (format, state_root) = (data_dir.format.clone(), data_dir.kv.clone());
         let itself = Arc::new(Itself::new());
         let told = (Arc::clone(&published), Arc::clone(&itself));
-        let mut peer_config = peer_config(others, identity, data_dir, &state_directory, listeners, told);
+        let mut peer_config = peer_config(config, others, identity, data_dir, &state_directory, listeners, told);
         peer_config.tls.clone_from(&certificates.peers);
         let peers = PeerNet::start(peer_config, logger.clone(), sink).map_err(|why| unusable("peer streams", &why))?;
         let peers = Arc::new(peers);
@@ -353,6 +353,7 @@ impl Incarnations for Memory {
 }
 
 fn peer_config(
+    config: &Config,
     others: Vec<PeerUrls>,
     identity: Identity,
     data_dir: DataDir,
@@ -360,7 +361,7 @@ fn peer_config(
     listeners: Vec<Listener>,
     (published, itself): (Arc<Published>, Arc<Itself>),
 ) -> PeerConfig {
-    let removed = published.members.borrow().removed.clone();
+    let table = Arc::clone(&published.members.borrow());
     PeerConfig {
         cluster_id: identity.cluster_id,
         member_id: identity.member_id,
@@ -368,7 +369,8 @@ fn peer_config(
         listeners,
         tls: None,
         peers: others,
-        removed,
+        table,
+        election_timeout: config.election_timeout,
         known: Box::new(Memory(data_dir.peers)),
         // Not this member's max_request_bytes: another one may admit larger requests, and what is in the log must arrive.
         frame_bytes_max: limits::PEER_FRAME_BYTES_MAX + limits::REQUEST_BYTES_MAX as usize,

@@ -21,6 +21,7 @@ use proto::{
     stream::{Duplex, Stream},
 };
 use rustix::{fd::AsFd, net::sockopt};
+use slog::info;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 
 use super::{Local, frame, link::Link, snapshot::Cut};
@@ -75,12 +76,45 @@ pub(super) fn hex(incarnation: &[u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(*incarnation))
 }
 
-/// Dials a member at its URLs in turn and agrees with it on who both are.
-pub(super) async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Stream, DialError> {
+/// Whether a Hello carries the sender's member table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Greeting {
+    Plain,
+    /// For a peer that does not know the sender: see `provisional`.
+    WithTable,
+}
+
+/// Dials a member at each of its URLs until it responds there.
+pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greeting) -> Result<Stream, DialError> {
+    let (mut failures, mut are_closed, mut wrong_listener) = (Vec::new(), true, None);
+    for url in link.urls() {
+        match dial_url(local, link, &url, hello(local, link.id, lane, greeting)).await {
+            Err(DialError::Closed(why)) => failures.push(format!("{url}: {why}")),
+            Err(DialError::Unreachable(why)) => {
+                are_closed = false;
+                failures.push(format!("{url}: {why}"));
+            }
+            // Another process has that address now.
+            Err(
+                error @ (DialError::Stranger(_) | DialError::Refused(Refusal::OtherMember | Refusal::OtherCluster, _)),
+            ) => {
+                wrong_listener = Some(error);
+            }
+            reached => return reached,
+        }
+    }
+    Err(wrong_listener.unwrap_or_else(|| match failures.join("; ") {
+        none if none.is_empty() => DialError::Unreachable("no peer URL".into()),
+        all if are_closed => DialError::Closed(all),
+        all => DialError::Unreachable(all),
+    }))
+}
+
+async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result<Stream, DialError> {
     let peer = link.id;
-    let mut stream = connect(local, &link.urls()).await?;
-    prepare(&stream, lane).map_err(|error| DialError::Unreachable(error.to_string()))?;
-    let welcome = match timeout(host::limits::PEER_HANDSHAKE, greet(local, &mut stream, peer, lane)).await {
+    let mut stream = connect(local, url).await?;
+    prepare(&stream, local.timeouts.stall(hello.lane())).map_err(|error| DialError::Unreachable(error.to_string()))?;
+    let welcome = match timeout(local.timeouts.handshake(), greet(&mut stream, &hello)).await {
         Ok(Ok(welcome)) => welcome,
         Ok(Err(error)) => return Err(DialError::Unreachable(format!("no welcome: {error}"))),
         Err(_) => return Err(DialError::Unreachable("no welcome in time".into())),
@@ -105,21 +139,31 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Strea
     }
 }
 
-/// Says Hello and reads the Welcome.
-async fn greet(local: &Local, stream: &mut Stream, to: u64, lane: Lane) -> Result<Welcome, frame::FrameError> {
-    let mut hello = BytesMut::from(&MAGIC[..]);
-    frame::put(
-        &mut hello,
-        &Hello {
-            protocol_version: PROTOCOL_VERSION,
-            cluster_id: local.cluster_id,
-            from: local.member_id,
-            to,
-            incarnation: local.incarnation.to_vec().into(),
-            lane: lane.into(),
-        },
-    );
-    stream.write_all(&hello).await?;
+fn hello(local: &Local, to: u64, lane: Lane, greeting: Greeting) -> Hello {
+    let table = local.table.load();
+    let own_urls = table.member(local.member_id).into_iter().flat_map(|own| &own.peer_urls);
+    let mut bytes = 0;
+    let fits = |url: &&String| {
+        bytes += url.len();
+        bytes <= limits::PEER_ANNOUNCED_URL_BYTES_MAX
+    };
+    Hello {
+        protocol_version: PROTOCOL_VERSION,
+        cluster_id: local.cluster_id,
+        from: local.member_id,
+        to,
+        incarnation: local.incarnation.to_vec().into(),
+        lane: lane.into(),
+        peer_urls: own_urls.take_while(fits).cloned().collect(),
+        member_ids: (greeting == Greeting::WithTable).then(|| replica::member_ids(&table)),
+    }
+}
+
+/// Sends the Hello and reads the Welcome.
+async fn greet(stream: &mut Stream, hello: &Hello) -> Result<Welcome, frame::FrameError> {
+    let mut bytes = BytesMut::from(&MAGIC[..]);
+    frame::put(&mut bytes, hello);
+    stream.write_all(&bytes).await?;
     stream.flush().await?;
     frame::read_one(stream, limits::PEER_HANDSHAKE_BYTES_MAX).await
 }
@@ -144,17 +188,23 @@ pub(super) fn judge(local: &Local, hello: &Hello) -> Result<(Arc<Link>, Lane), (
         let reason = format!("this is member {:x}, not {:x}", local.member_id, hello.to);
         return Err((Refusal::OtherMember, reason));
     }
-    if local.removed.load().contains(&hello.from) {
+    let table = local.table.load();
+    if table.removed.contains(&hello.from) {
         let reason = format!("member {:x} has applied its removal", local.member_id);
         return Err((Refusal::Removed, reason));
     }
     let Some(link) = local.link(hello.from) else {
+        if local.provisional.admit(&table, hello) {
+            info!(local.logger, "connecting to a member that joined after the last membership change applied here";
+                "peer" => format!("{:x}", hello.from), "peer_urls" => hello.peer_urls.join(","));
+        }
         let reason = format!("member {:x} knows no other member {:x}", local.member_id, hello.from);
         return Err((Refusal::NotAMember, reason));
     };
     local
         .learn(hello.from, &hello.incarnation)
         .map_err(|reason| (Refusal::Amnesia, reason))?;
+    link.announce(&hello.peer_urls);
     Ok((link, lane))
 }
 
@@ -170,21 +220,11 @@ pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome 
     }
 }
 
-/// Sets what every stream needs: no delay for small frames, and an end to one whose bytes nobody confirms.
-pub(super) fn prepare(stream: &impl AsFd, lane: Lane) -> io::Result<()> {
+/// Disables Nagle's algorithm, and makes the kernel close the connection when bytes stay unacknowledged for `stall`.
+pub(super) fn prepare(stream: &impl AsFd, stall: Duration) -> io::Result<()> {
     sockopt::set_tcp_nodelay(stream, true)?;
-    let stall_ms = stall(lane).as_millis() as u32;
-    sockopt::set_tcp_user_timeout(stream, stall_ms)?;
+    sockopt::set_tcp_user_timeout(stream, stall.as_millis() as u32)?;
     Ok(())
-}
-
-/// How long a lane may go without one byte leaving.
-pub(super) fn stall(lane: Lane) -> Duration {
-    match lane {
-        Lane::Urgent => limits::PEER_STALL_URGENT,
-        Lane::Bulk => limits::PEER_STALL_BULK,
-        Lane::Snapshot => limits::PEER_STALL_SNAPSHOT,
-    }
 }
 
 /// A stream for a thread that reads and writes files: blocking, but not for ever. The cut ends it from elsewhere.
@@ -193,24 +233,6 @@ pub(super) fn into_blocking(stream: Stream) -> io::Result<(Box<dyn Duplex>, Cut)
     handle.set_read_timeout(Some(limits::PEER_STALL_SNAPSHOT))?;
     handle.set_write_timeout(Some(limits::PEER_STALL_SNAPSHOT))?;
     Ok((stream, Cut::new(handle)))
-}
-
-async fn connect(local: &Local, urls: &[String]) -> Result<Stream, DialError> {
-    let (mut failures, mut are_closed) = (Vec::new(), true);
-    for url in urls {
-        match connect_url(local, url).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => {
-                are_closed &= matches!(error, DialError::Closed(_));
-                failures.push(format!("{url}: {error}"));
-            }
-        }
-    }
-    Err(match failures.join("; ") {
-        none if none.is_empty() => DialError::Unreachable("no peer URL".into()),
-        all if are_closed => DialError::Closed(all),
-        all => DialError::Unreachable(all),
-    })
 }
 
 /// Where a peer's URL leads.
@@ -237,9 +259,9 @@ impl<'a> Place<'a> {
     }
 }
 
-async fn connect_url(local: &Local, url: &str) -> Result<Stream, DialError> {
+async fn connect(local: &Local, url: &str) -> Result<Stream, DialError> {
     let Place { authority, tls } = Place::of(url, local.tls.as_ref()).map_err(DialError::Unreachable)?;
-    let looked_up = timeout(host::limits::PEER_HANDSHAKE, tokio::net::lookup_host(authority));
+    let looked_up = timeout(limits::PEER_LOOKUP_MAX, tokio::net::lookup_host(authority));
     let addresses: Vec<SocketAddr> = match looked_up.await {
         Ok(Ok(addresses)) => addresses.collect(),
         Ok(Err(error)) => return Err(DialError::Unreachable(error.to_string())),
@@ -248,13 +270,13 @@ async fn connect_url(local: &Local, url: &str) -> Result<Stream, DialError> {
     let mut is_closed = !addresses.is_empty();
     let mut failure = String::from("its name has no address");
     for address in addresses {
-        match timeout(limits::PEER_DIAL, TcpStream::connect(address)).await {
+        match timeout(local.timeouts.connect(), TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
                 let Some((tls, host)) = tls else {
                     return Ok(stream.into());
                 };
                 is_closed = false;
-                match timeout(host::limits::PEER_HANDSHAKE, tls.connect(stream, host)).await {
+                match timeout(local.timeouts.handshake(), tls.connect(stream, host)).await {
                     Ok(Ok(stream)) => return Ok(stream),
                     Ok(Err(error)) => failure = error.to_string(),
                     Err(_) => failure = "no TLS handshake in time".into(),

@@ -31,7 +31,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::mpsc,
     task::{AbortHandle, JoinSet},
-    time::{Instant, sleep, timeout},
+    time::{Duration, Instant, sleep, timeout},
 };
 
 use super::{
@@ -156,7 +156,7 @@ async fn greet(local: Arc<Local>, stream: TcpStream, acceptor: Acceptor) -> Opti
         let stream = acceptor.admit_here(stream).await?;
         identify(&local, stream).await
     };
-    let why = match timeout(host::limits::PEER_HANDSHAKE, identified).await {
+    let why = match timeout(local.timeouts.handshake(), identified).await {
         Ok(Ok(greeted)) => return greeted,
         Ok(Err(error)) => error.to_string(),
         Err(_) => "nothing complete came in time".into(),
@@ -180,7 +180,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && first == [0; 4] => return Ok(None),
         Err(error) => return Err(error.into()),
     }
-    let hello: Hello = frame::read_one(&mut stream, limits::PEER_HANDSHAKE_BYTES_MAX).await?;
+    let hello: Hello = frame::read_one(&mut stream, limits::PEER_HELLO_BYTES_MAX).await?;
     let judged = handshake::judge(local, &hello);
     let (refusal, reason) = match &judged {
         Ok(_) => (Refusal::Accepted, ""),
@@ -192,7 +192,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
     stream.flush().await?;
     match judged {
         Ok((link, lane)) => {
-            handshake::prepare(&stream, lane)?;
+            handshake::prepare(&stream, local.timeouts.stall(lane))?;
             Ok(Some(Greeted { link, lane, stream }))
         }
         Err((refusal, reason)) => {
@@ -227,16 +227,17 @@ async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), Fra
     let mut buffer = BytesMut::new();
     // A timer for each frame would cost more than the frame.
     let mut heard = Instant::now();
-    let mut silence = pin!(sleep(limits::PEER_SILENCE));
+    let silence_max = local.timeouts.silence(Lane::Bulk);
+    let mut silence = pin!(sleep(silence_max));
     loop {
         let bytes = tokio::select! {
             biased;
             bytes = frame::fill(stream, &mut buffer) => bytes?,
             () = silence.as_mut() => {
-                if heard.elapsed() >= limits::PEER_SILENCE {
+                if heard.elapsed() >= silence_max {
                     return Err(silent());
                 }
-                silence.as_mut().reset(heard + limits::PEER_SILENCE);
+                silence.as_mut().reset(heard + silence_max);
                 continue;
             }
         };
@@ -247,7 +248,7 @@ async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), Fra
         }
         while let Some(PeerFrame { body }) = frame::take(&mut buffer, local.frame_bytes_max)? {
             match body {
-                Some(Body::Ping(micros)) => pong(stream, micros).await?,
+                Some(Body::Ping(micros)) => pong(stream, micros, local.timeouts.stall(Lane::Urgent)).await?,
                 // A body of a later version, or an answer to nothing.
                 None | Some(Body::Pong(_)) => {}
                 body => local.sink.frame(link.id, PeerFrame { body }),
@@ -256,7 +257,7 @@ async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), Fra
     }
 }
 
-async fn pong(stream: &mut Stream, micros: u64) -> Result<(), FrameError> {
+async fn pong(stream: &mut Stream, micros: u64, stall: Duration) -> Result<(), FrameError> {
     let mut answer = BytesMut::new();
     frame::put(
         &mut answer,
@@ -269,8 +270,6 @@ async fn pong(stream: &mut Stream, micros: u64) -> Result<(), FrameError> {
         stream.write_all(&answer).await?;
         stream.flush().await
     };
-    timeout(limits::PEER_STALL_URGENT, written)
-        .await
-        .map_err(|_| refused())??;
+    timeout(stall, written).await.map_err(|_| refused())??;
     Ok(())
 }

@@ -93,6 +93,8 @@ pub(super) struct Link {
     pub id: u64,
     /// Where it is dialled next.
     urls: ArcSwap<Vec<String>>,
+    /// The URLs in the peer's last Hello. They may have changed while this member was down.
+    announced_urls: ArcSwap<Vec<String>>,
     frame_bytes_max: usize,
     urgent: Queue,
     bulk: Queue,
@@ -119,6 +121,7 @@ impl Link {
         Link {
             id,
             urls: ArcSwap::from_pointee(urls),
+            announced_urls: ArcSwap::default(),
             frame_bytes_max,
             urgent: Queue::new(urgent_bytes_max),
             bulk: Queue::new(bulk_bytes_max),
@@ -135,15 +138,23 @@ impl Link {
         }
     }
 
-    /// Where it is.
-    pub fn urls(&self) -> Arc<Vec<String>> {
-        self.urls.load_full()
+    /// Returns the URLs to dial, in order: those of the member table, then those that the peer announced.
+    pub fn urls(&self) -> Vec<String> {
+        let (listed, announced) = (self.urls.load(), self.announced_urls.load());
+        let unlisted = announced.iter().filter(|url| !listed.contains(url));
+        listed.iter().chain(unlisted).cloned().collect()
+    }
+
+    /// Records the URLs from the peer's Hello.
+    pub fn announce(&self, urls: &[String]) {
+        self.announced_urls.store(Arc::new(urls.to_vec()));
     }
 
     /// The peer is reached elsewhere from now on. Streams that are open stay: what is on its way must not be lost for that.
     pub fn is_now_at(&self, urls: Vec<String>) {
         if **self.urls.load() != urls {
             self.urls.store(Arc::new(urls));
+            self.announce(&[]);
             // Whoever waits to dial again has a new place to try.
             self.urgent.heard.notify_one();
             self.bulk.heard.notify_one();

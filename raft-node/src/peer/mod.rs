@@ -25,7 +25,7 @@ use std::{
 
 use api::tls::{Acceptor, Listener, Tls};
 use arc_swap::ArcSwap;
-use proto::node::PeerFrame;
+use proto::node::{Membership, PeerFrame};
 use slog::Logger;
 use tokio::{
     sync::{mpsc, watch},
@@ -42,8 +42,10 @@ mod link;
 mod outbound;
 mod pages;
 mod progress;
+mod provisional;
 mod snapshot;
 mod snapshot_receiver;
+mod timeouts;
 
 pub use handshake::{Incarnations, OtherIncarnation, PROTOCOL_VERSION};
 pub use link::{PeerCounts, RTT_BUCKETS, RoundTrips, Sent};
@@ -52,7 +54,9 @@ pub use proto::node::Lane;
 pub use snapshot::{ReceivedSnapshot, SnapshotSource};
 
 use link::Link;
+use provisional::ProvisionalPeers;
 use snapshot_receiver::SnapshotReceiver;
+use timeouts::Timeouts;
 
 /// A member's id and its peer URLs (`http://host:port`).
 pub type PeerUrls = (u64, Vec<String>);
@@ -72,8 +76,10 @@ pub struct PeerConfig {
     pub tls: Option<Arc<Tls>>,
     /// The other members.
     pub peers: Vec<PeerUrls>,
-    /// Members that were removed.
-    pub removed: Vec<u64>,
+    /// The member table. It is empty until a joining member has its first snapshot.
+    pub table: Arc<Membership>,
+    /// The value of `--election-timeout`, with which the timeouts of connections grow.
+    pub election_timeout: Duration,
     pub known: Box<dyn Incarnations>,
     /// No longer frame is sent or read; at most one in flight exceeds a queue's bound.
     pub frame_bytes_max: usize,
@@ -132,7 +138,9 @@ struct Local {
     member_id: u64,
     incarnation: [u8; 16],
     known: Mutex<Box<dyn Incarnations>>,
-    removed: ArcSwap<Vec<u64>>,
+    table: ArcSwap<Membership>,
+    provisional: ProvisionalPeers,
+    timeouts: Timeouts,
     frame_bytes_max: usize,
     urgent_bytes_max: usize,
     bulk_bytes_max: usize,
@@ -183,7 +191,11 @@ impl PeerNet {
             member_id: config.member_id,
             incarnation: config.incarnation,
             known: Mutex::new(config.known),
-            removed: ArcSwap::from_pointee(config.removed),
+            table: ArcSwap::new(config.table),
+            provisional: ProvisionalPeers::new(config.member_id),
+            timeouts: Timeouts {
+                election: config.election_timeout,
+            },
             frame_bytes_max: config.frame_bytes_max,
             urgent_bytes_max: config.urgent_bytes_max,
             bulk_bytes_max: config.bulk_bytes_max,
@@ -230,8 +242,8 @@ impl PeerNet {
 
     /// Replaces the other members: streams of those that are gone end, those that are new are dialled, and those that were
     /// removed are told so.
-    pub fn set_peers(&self, peers: Vec<PeerUrls>, removed: Vec<u64>) {
-        self.local.removed.store(Arc::new(removed));
+    pub fn set_peers(&self, peers: Vec<PeerUrls>, table: Arc<Membership>) {
+        self.local.table.store(table);
         self.peers.send_replace(peers);
     }
 
@@ -303,6 +315,7 @@ async fn serve(
 ) {
     let mut listener = JoinSet::new();
     listener.spawn(inbound::serve(local.clone(), listeners));
+    let mut admitted = local.provisional.subscribe();
     let mut lanes = BTreeMap::new();
     let mut snapshots = BTreeMap::new();
     let wanted = peers.borrow_and_update().clone();
@@ -314,6 +327,10 @@ async fn serve(
                     break;
                 }
                 let wanted = peers.borrow_and_update().clone();
+                reconcile(&local, &mut lanes, &mut snapshots, wanted);
+            }
+            Ok(()) = admitted.changed() => {
+                let wanted = peers.borrow().clone();
                 reconcile(&local, &mut lanes, &mut snapshots, wanted);
             }
             Some((to, source)) = orders.recv() => match lanes.get(&to) {
@@ -342,16 +359,21 @@ impl Drop for Lanes {
     }
 }
 
-/// Makes `lanes` those of the `wanted` peers, and publishes their links.
+/// Makes `lanes` those of the `wanted` and the provisional peers, and publishes their links.
 fn reconcile(
     local: &Arc<Local>,
     lanes: &mut BTreeMap<u64, Lanes>,
     snapshots: &mut BTreeMap<u64, JoinSet<()>>,
     wanted: Vec<PeerUrls>,
 ) {
-    let wanted: BTreeMap<u64, Vec<String>> = wanted.into_iter().filter(|(id, _)| *id != local.member_id).collect();
+    let table = local.table.load();
+    let mut rejected = local.provisional.prune(&table);
+    let wanted = local.provisional.urls().into_iter().chain(wanted);
+    let wanted: BTreeMap<u64, Vec<String>> = wanted.filter(|(id, _)| *id != local.member_id).collect();
+    rejected.retain(|id| !wanted.contains_key(id));
     let mut known = local.known.lock().unwrap_or_else(PoisonError::into_inner);
-    known.forget(&local.removed.load());
+    known.forget(&table.removed);
+    known.forget(&rejected);
     drop(known);
     lanes.retain(|id, _| wanted.contains_key(id));
     snapshots.retain(|id, transfer| {

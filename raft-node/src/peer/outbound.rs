@@ -23,8 +23,9 @@ use tokio::{
 
 use super::{
     Local, PeerNet, Sent, frame,
-    handshake::{self, DialError},
+    handshake::{self, DialError, Greeting},
     link::{Link, Queue},
+    timeouts::Timeouts,
 };
 use crate::limits;
 
@@ -54,7 +55,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
     loop {
         let began = Instant::now();
         let mut was_open = false;
-        let dialled = handshake::dial(&local, &link, lane).await;
+        let dialled = dial(&local, &link, lane).await;
         link.found_closed(matches!(dialled, Err(DialError::Closed(_))));
         let failure = match dialled {
             Ok(stream) => {
@@ -64,7 +65,10 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                 carry(&local, &link, lane, stream).await
             }
             Err(error) => {
-                if let DialError::Refused(Refusal::Amnesia, reason) = &error {
+                // Only a member from the local table is trusted to stop this one.
+                if let DialError::Refused(Refusal::Amnesia, reason) = &error
+                    && !local.provisional.contains(link.id)
+                {
                     local.sink.amnesia(amnesia(&local, reason));
                 }
                 if let DialError::Refused(Refusal::Removed, reason) = &error {
@@ -100,6 +104,16 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
         }
         wait(queue, pause).await;
         pause = (pause * 2).min(limits::PEER_REDIAL_MAX);
+    }
+}
+
+/// Dials a peer, and presents the member table if the peer does not know this member.
+async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Stream, DialError> {
+    match handshake::dial(local, link, lane, Greeting::Plain).await {
+        Err(DialError::Refused(Refusal::NotAMember, _)) if local.table.load().member(local.member_id).is_some() => {
+            handshake::dial(local, link, lane, Greeting::WithTable).await
+        }
+        dialled => dialled,
     }
 }
 
@@ -189,21 +203,21 @@ async fn carry(local: &Local, link: &Link, lane: Lane, stream: Stream) -> String
     if link.opened() {
         local.sink.connected(link.id);
     }
-    let epoch = Instant::now();
+    let (epoch, timeouts) = (Instant::now(), local.timeouts);
     let why = tokio::select! {
-        result = write_frames(link, lane, queue, &mut writer, epoch) => match result {
+        result = write_frames(link, lane, queue, &mut writer, epoch, timeouts) => match result {
             Ok(()) => None,
             Err(error) => Some(error.to_string()),
         },
-        why = read_pongs(link, lane, &mut reader, epoch) => Some(why),
+        why = read_pongs(link, timeouts.silence(lane), &mut reader, epoch) => Some(why),
     };
     let why = if let Some(why) = why {
         why
     } else {
         // Closing with a pong unread would reset the connection, and throw away what the peer has not read yet.
         queue.hang_up();
-        writer.finish(handshake::stall(lane)).await;
-        read_pongs(link, lane, &mut reader, epoch).await
+        writer.finish(timeouts.stall(lane)).await;
+        read_pongs(link, timeouts.silence(lane), &mut reader, epoch).await
     };
     drop(open);
     link.count(|counts| counts.disconnects += 1);
@@ -223,7 +237,14 @@ impl Drop for Open<'_> {
 }
 
 /// Ends well only when the queue has to close and all of it is written.
-async fn write_frames(link: &Link, lane: Lane, queue: &Queue, stream: &mut Writer, epoch: Instant) -> io::Result<()> {
+async fn write_frames(
+    link: &Link,
+    lane: Lane,
+    queue: &Queue,
+    stream: &mut Writer,
+    epoch: Instant,
+    timeouts: Timeouts,
+) -> io::Result<()> {
     let ping_every = if lane == Lane::Urgent {
         limits::PEER_PING_URGENT
     } else {
@@ -255,7 +276,7 @@ async fn write_frames(link: &Link, lane: Lane, queue: &Queue, stream: &mut Write
                 );
             }
             link.count_sent(buffer.len());
-            stream.write_all(&mut buffer, handshake::stall(lane)).await?;
+            stream.write_all(&mut buffer, timeouts.stall(lane)).await?;
             queue.written(bytes);
             if batch.is_empty() {
                 break;
@@ -274,12 +295,7 @@ fn encode(batch: &mut VecDeque<PeerFrame>, buffer: &mut BytesMut) {
 }
 
 /// Reads the only thing that comes back, and notices that nothing does.
-async fn read_pongs(link: &Link, lane: Lane, stream: &mut Reader, epoch: Instant) -> String {
-    let silence = if lane == Lane::Urgent {
-        limits::PEER_SILENCE_URGENT
-    } else {
-        limits::PEER_SILENCE
-    };
+async fn read_pongs(link: &Link, silence: Duration, stream: &mut Reader, epoch: Instant) -> String {
     let mut buffer = BytesMut::new();
     loop {
         let read = frame::read::<PeerFrame>(stream, &mut buffer, limits::PEER_HANDSHAKE_BYTES_MAX);

@@ -121,3 +121,27 @@ fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut told: Vec<(In
     }
     checked
 }
+
+#[test]
+fn survivor_without_quorum_has_applied_every_write_from_before_an_idle_period() {
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    let put = Rpc::connect(cluster.client_url(0)).put(b"key", b"value").unwrap();
+    // No event shows that the commit index is on disk. This is ten times the delay of that write.
+    std::thread::sleep(Duration::from_secs(2));
+    for i in 0..3 {
+        cluster.kill(i);
+    }
+    for i in 0..3 {
+        cluster.restart(i);
+        let began = std::time::Instant::now();
+        let status = loop {
+            match Rpc::connect(cluster.client_url(i)).status() {
+                Ok(status) => break status,
+                Err(error) => assert!(began.elapsed() < Duration::from_mins(1), "{error}"),
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        };
+        assert_eq!(status.header.unwrap().revision, put.header.unwrap().revision);
+        cluster.kill(i);
+    }
+}

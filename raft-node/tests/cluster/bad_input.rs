@@ -566,6 +566,7 @@ fn garbage_and_strangers_on_the_peer_port_are_refused() {
         to: own,
         incarnation: incarnation.into(),
         lane: Lane::Bulk.into(),
+        ..Hello::default()
     };
 
     for seed in 0..20 {

@@ -30,6 +30,7 @@ mod neighbours;
 mod old_formats;
 mod refused_files;
 mod settle;
+mod slow;
 mod stop;
 mod streams;
 mod supervisor;

@@ -13,7 +13,8 @@ use crate::harness::{
 use proto::{
     cluster::{MemberReplaceRequest, cluster_client::ClusterClient},
     etcdserverpb::{
-        Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, RangeRequest,
+        Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
+        RangeRequest,
     },
 };
 use tonic::{Code, Status, transport::Endpoint};
@@ -315,4 +316,60 @@ fn a_survivor_goes_on_alone_and_the_lost_ones_are_told_when_they_come_back() {
         Rpc::connect(cluster.client_url(new)).get(b"alone").unwrap().kvs.len(),
         1
     );
+}
+
+/// Retries a membership change, which the leader refuses until its conditions hold.
+fn when_accepted<T>(change: impl Fn() -> Result<T, Status>) -> T {
+    let began = Instant::now();
+    loop {
+        match change() {
+            Ok(done) => return done,
+            Err(refusal) => assert!(began.elapsed() < CATCHES_UP_WITHIN, "{refusal}"),
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn returning_member_votes_for_and_follows_a_member_that_joined_meanwhile() {
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    cluster.stop(0, CATCHES_UP_WITHIN);
+    let old = Rpc::connect(cluster.client_url(2));
+    let new = cluster.lay_out_newcomer();
+    let id = when_accepted(|| add(&old, &cluster.member(new).peer_url, true)).id;
+    cluster.restart(new);
+    when_accepted(|| promote(&old, id));
+    let rpc = Rpc::connect(cluster.client_url(new));
+    let leader = cluster.await_leader(CATCHES_UP_WITHIN);
+    let mut at_leader = Rpc::connect(cluster.client_url(leader)).maintenance;
+    block_on(within(at_leader.move_leader(MoveLeaderRequest { target_id: id }))).unwrap();
+    let leaving = id_of(&cluster, 1);
+    when_accepted(|| remove(&rpc, leaving));
+    rpc.put(b"key", b"value").unwrap();
+
+    // The new member now has no quorum without the vote of one that has never heard of it.
+    cluster.kill(2);
+    cluster.kill(new);
+    cluster.restart(new);
+    cluster.restart_ready(0);
+    let returned = Rpc::connect(cluster.client_url(0));
+    assert_eq!(returned.get(b"key").unwrap().kvs.len(), 1);
+    returned.put(b"other", b"value").unwrap();
+    assert!(members(&returned).iter().any(|member| member.id == id));
+}
+
+#[test]
+fn self_removal_is_committed_when_it_succeeds() {
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    let leader = cluster.await_leader(CATCHES_UP_WITHIN);
+    let (follower, last) = ((leader + 1) % 3, (leader + 2) % 3);
+    let survivor = Rpc::connect(cluster.client_url(last));
+    for leaving in [follower, leader] {
+        let (id, rpc) = (id_of(&cluster, leaving), Rpc::connect(cluster.client_url(leaving)));
+        thread::sleep(SETTLED);
+        remove(&rpc, id).unwrap();
+        cluster.kill(leaving);
+        assert!(members(&survivor).iter().all(|member| member.id != id));
+        survivor.put(b"key", b"value").unwrap();
+    }
 }

@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use proto::node::{Hello, Lane, PeerFrame, Refusal, Welcome, peer_frame::Body};
+use proto::node::{Hello, Lane, Membership, PeerFrame, Refusal, Welcome, peer_frame::Body};
 use raft_node::peer::{
     Incarnations, OtherIncarnation, PROTOCOL_VERSION, PeerConfig, PeerNet, PeerSink, ReceivedSnapshot, Sent,
     SnapshotSource, frame,
@@ -110,6 +110,7 @@ struct Seat {
     memory: Memory,
     incarnation: [u8; 16],
     incoming: TempDir,
+    table: Arc<Membership>,
 }
 
 struct Member {
@@ -127,6 +128,7 @@ impl Seat {
             memory: Memory::default(),
             incarnation: [id as u8; 16],
             incoming: tempfile::tempdir().unwrap(),
+            table: Arc::default(),
         }
     }
 
@@ -147,7 +149,8 @@ impl Seat {
             listeners: vec![listener.into()],
             tls: None,
             peers: peers.to_vec(),
-            removed: Vec::new(),
+            table: Arc::clone(&self.table),
+            election_timeout: Duration::from_millis(500),
             known: Box::new(self.memory.clone()),
             frame_bytes_max: 4 << 20,
             urgent_bytes_max: 1 << 20,
@@ -225,6 +228,7 @@ fn hello() -> Hello {
         to: 1,
         incarnation: vec![2; 16].into(),
         lane: Lane::Urgent.into(),
+        ..Hello::default()
     }
 }
 
@@ -585,15 +589,74 @@ fn the_peer_port_serves_two_pages() {
     assert!(get("/raft").starts_with("HTTP/1.1 404 Not Found\r\n"));
 }
 
+fn table(members: &[(u64, Vec<String>)], removed: &[u64]) -> Arc<Membership> {
+    let member = |(id, urls): &(u64, Vec<String>)| proto::node::Member {
+        id: *id,
+        peer_urls: urls.clone(),
+        ..proto::node::Member::default()
+    };
+    Arc::new(Membership {
+        members: members.iter().map(member).collect(),
+        removed: removed.to_vec(),
+        ..Membership::default()
+    })
+}
+
+fn nowhere(id: u64) -> (u64, Vec<String>) {
+    (id, vec!["http://127.0.0.1:1".into()])
+}
+
+#[test]
+fn later_member_is_admitted_until_the_table_removes_it() {
+    let (mut returning, mut later) = (Seat::new(1), Seat::new(4));
+    let old = [(1, returning.url()), nowhere(2), nowhere(3)];
+    let new = [(1, returning.url()), nowhere(3), (4, later.url())];
+    // The table of 1,000 removals exceeds the 4 KiB that a plain Hello may have.
+    let removed: Vec<u64> = [2].into_iter().chain(100..1_100).collect();
+    (returning.table, later.table) = (table(&old, &[]), table(&new, &removed));
+    let (first, fourth) = (returning.start(&old), later.start(&new));
+    first.wait_connected(4);
+    fourth.wait_connected(1);
+    assert_eq!(send(&fourth.net, 1, Lane::Bulk, raft("append".into())), Sent::Queued);
+    first.wait(|heard| matches!(heard, Heard::Frame(4, _)).then_some(()));
+
+    first.net.set_peers(old.to_vec(), table(&old, &[4]));
+    fourth.wait(|heard| matches!(heard, Heard::Removed).then_some(()));
+    assert!(!first.net.stats().peers.contains_key(&4));
+}
+
+#[test]
+fn member_of_an_unrelated_table_is_refused() {
+    let (mut own, mut stranger) = (Seat::new(1), Seat::new(4));
+    let ours = [(1, own.url()), nowhere(2), nowhere(3)];
+    let theirs = [(1, own.url()), nowhere(2), (4, stranger.url())];
+    (own.table, stranger.table) = (table(&ours, &[]), table(&theirs, &[]));
+    let (first, _fourth) = (own.start(&ours), stranger.start(&theirs));
+    // Both connections are refused with and without the table, and then again.
+    first.wait_stats(|stats| stats.refused >= 8);
+    assert!(!first.net.stats().peers.contains_key(&4));
+}
+
+#[test]
+fn peer_that_moved_is_dialled_at_its_announced_url() {
+    let (mut returning, mut moved, mut other) = (Seat::new(1), Seat::new(2), Seat::new(3));
+    // Another member listens at the old address.
+    let old = [(1, returning.url()), (2, other.url())];
+    let new = [(1, returning.url()), (2, moved.url())];
+    (returning.table, moved.table) = (table(&old, &[]), table(&new, &[]));
+    let (first, _second, _third) = (returning.start(&old), moved.start(&new), other.start(&[]));
+    first.wait_connected(2);
+}
+
 #[test]
 fn a_peer_that_is_removed_is_heard_no_more_and_one_that_is_added_is() {
     let (a, b, first, second) = pair();
-    first.net.set_peers(vec![], vec![]);
+    first.net.set_peers(vec![], Arc::default());
     second.wait(|heard| matches!(heard, Heard::Unreachable(1)).then_some(()));
     second.wait_stats(|stats| stats.peers[&1].disconnects == 2);
     assert_eq!(send(&first.net, 2, Lane::Urgent, raft("no".into())), Sent::Dropped);
     assert_eq!(say(a.address, &hello()).1.refusal(), Refusal::NotAMember);
-    first.net.set_peers(vec![(2, b.url())], vec![]);
+    first.net.set_peers(vec![(2, b.url())], Arc::default());
     first.wait_connected(2);
     second.wait_connected(1);
 }

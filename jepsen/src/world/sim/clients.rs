@@ -6,6 +6,7 @@
 
 use super::{
     engine::SimEngine,
+    liveness::is_completed,
     member::Process,
     members::Place,
     mutant::Mutant,
@@ -16,7 +17,7 @@ use super::{
     world::{Event, Index, W, World, id_of, tell},
 };
 use crate::{
-    history::{self, NEVER, Operation, Outcome, Record, Reply, Request},
+    history::{NEVER, Operation, Outcome, Record, Reply, Request},
     rng::Rng,
     workload::{Client, Step},
     world::messages,
@@ -27,7 +28,7 @@ use proto::{
     etcdserverpb::{CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest},
     node::{Command, command::Op},
 };
-use replica::{Answer, Input, Time};
+use replica::{Answer, Input, LEASE_UNDECIDED, Time};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// What a member was asked for, while there is no answer.
@@ -70,7 +71,9 @@ struct Loop {
 pub struct Clients {
     loops: Vec<Loop>,
     pub open: BTreeMap<W, Open>,
-    next: W,
+    pub next: W,
+    /// The first operation of the liveness phase.
+    pub probes_from: Option<W>,
     /// Probes that did not end well.
     pub failed_probes: Vec<String>,
 }
@@ -80,7 +83,7 @@ const WATCHERS_MAX: usize = 6;
 /// What a client does nothing for, when it rests.
 const REST: Time = Time::from_millis(400);
 /// Probes are no client's.
-const PROBES: u32 = 1_000_000_000;
+pub const PROBES: u32 = 1_000_000_000;
 
 impl Clients {
     pub fn new(swarm: &Swarm, rng: &mut Rng) -> Self {
@@ -94,6 +97,7 @@ impl Clients {
             loops: loops.collect(),
             open: BTreeMap::new(),
             next: 0,
+            probes_from: None,
             failed_probes: Vec::new(),
         }
     }
@@ -155,7 +159,8 @@ impl World {
         let wait = if self.is_faulty && !self.swarm.is_patient && self.rng.permille(100) {
             self.rng.between(MS, 100 * MS)
         } else {
-            self.rng.between(S, 7 * S)
+            let wait = self.rng.between(S, 7 * S);
+            self.patience(wait)
         };
         let asked = self.asked(at, request);
         let open = |asked| Open {
@@ -181,6 +186,11 @@ impl World {
             }
         }
         op
+    }
+
+    /// Extends a timeout that suits a fast cluster by what the network and apply of this one may add.
+    pub fn patience(&self, timeout: Time) -> Time {
+        timeout + 8 * self.swarm.latency + 16 * self.swarm.healthy_apply
     }
 
     /// As inbox.rs does it: no turn for a write that could only wait.
@@ -362,6 +372,18 @@ impl World {
                 self.ask_for_the_rest(index, op, id);
                 return;
             }
+            (Asked::Renew(id, _), Answer::Leases(seconds)) if seconds[0] == LEASE_UNDECIDED => {
+                // As the keep-alive stream does.
+                let (ids, deadline) = (vec![*id], self.local(index) + self.patience(7 * S));
+                return self.push(
+                    index,
+                    Input::LeaseRenew {
+                        ids,
+                        waiter: op,
+                        deadline,
+                    },
+                );
+            }
             (Asked::Renew(id, revision), Answer::Leases(seconds)) => {
                 let (id, revision, seconds) = (*id, *revision, seconds[0]);
                 self.judge.renewed(id, invoked, seconds);
@@ -382,7 +404,7 @@ impl World {
 
     fn ask_for_the_rest(&mut self, index: Index, op: W, id: i64) {
         let view = self.process(index).store().view();
-        let deadline = self.local(index) + S;
+        let deadline = self.local(index) + self.patience(S);
         let open = self.clients.open.get_mut(&op).expect("it was just looked at");
         open.asked = Asked::Remaining(id, view);
         self.push(
@@ -430,8 +452,8 @@ impl World {
         );
         self.judge.ended(&open, &outcome);
         if open.client.is_none() {
-            let is_fine = matches!(outcome, Outcome::Ok(_)) || matches!(open.asked, Asked::Move | Asked::Change(_));
-            if !is_fine && !self.is_faulty {
+            let is_probe = self.clients.probes_from.is_some_and(|first| op >= first);
+            if is_probe && !is_completed(&open, &outcome) {
                 let (request, at) = (&open.request, open.at);
                 let text = format!("{request:?} at {at}, asked at {:?}: {outcome:?}", open.invoked);
                 self.clients.failed_probes.push(text);
@@ -457,22 +479,5 @@ impl World {
             self.client_rests(number, think * 2);
         }
         self.judge.history.push(Record::Operation(record));
-    }
-
-    /// Every member of the core serves every request.
-    pub fn probe(&mut self, index: Index) {
-        let op = self.clients.next as u32;
-        let put = history::Put {
-            key: "probe".to_owned(),
-            value: format!("{PROBES}.{op}"),
-            ..history::Put::default()
-        };
-        let invoked = self.now;
-        self.ask(index, None, PROBES + op, &Request::Put(put), invoked);
-        let get = history::Range {
-            key: "probe".to_owned(),
-            ..history::Range::default()
-        };
-        self.ask(index, None, PROBES + op + 1, &Request::Range(get), invoked);
     }
 }

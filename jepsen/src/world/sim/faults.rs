@@ -25,6 +25,14 @@ impl World {
         let index = led.filter(|_| self.rng.permille(400)).unwrap_or(index);
         let long = self.rng.between(50 * MS, 2 * S);
         let harm = self.swarm.harms[self.rng.below(self.swarm.harms.len() as u64) as usize];
+        // With a long election timeout, short faults alone would never cause an election.
+        let is_stretched = self.swarm.stretched(long) > long && self.rng.permille(150);
+        let long = match harm {
+            Harm::Sleep => long * 20,
+            Harm::SlowApply => long * 3,
+            _ if is_stretched => self.swarm.stretched(long),
+            _ => long,
+        };
         tell!(self, "{harm:?} at {index} for {long:?}");
         self.judge.faults += 1;
         self.judge.history.push(Record::Fault(Fault {
@@ -88,12 +96,25 @@ impl World {
             Harm::ClockJump => self.nodes[index].wall_jump += long * 60,
             Harm::MoveLeader => self.move_leader(index),
             Harm::ChangeMembers => self.change_members(),
+            Harm::Sleep => self.sleep(index, long),
+            Harm::SlowApply => self.nodes[index].apply_stalls_until = self.now + long,
         }
     }
 
     fn restart(&mut self, index: Index, how: Down, long: Time) {
         self.go_down(index, how);
         self.after(long, Event::Start(index));
+    }
+
+    /// Puts a member to sleep if a quorum of voters remains. While one sleeps, adds a voter or makes a newcomer lead.
+    fn sleep(&mut self, index: Index, long: Time) {
+        let voters = voters(self.judge.tables.last());
+        if self.nodes.iter().any(|node| node.asleep_until > self.now) {
+            self.change_members_during_sleep();
+        } else if voters.len() >= 3 && voters.contains(&id_of(index)) {
+            self.nodes[index].asleep_until = self.now + long;
+            self.restart(index, Down::Killed, long);
+        }
     }
 
     fn pause(&mut self, index: Index, long: Time) {
@@ -165,7 +186,7 @@ impl World {
         for index in 0..self.members() {
             let node = &mut self.nodes[index];
             (node.slow_until, node.full_until, node.sync_fails) = (self.now, self.now, false);
-            node.paused_until = self.now;
+            (node.paused_until, node.apply_stalls_until, node.asleep_until) = (self.now, self.now, self.now);
             self.resume(index);
             self.start(index);
             if self.nodes[index].is_told {

@@ -13,7 +13,7 @@
 //!   10 raft's voters are the member table          check_member_table
 //!   11 next > matched                              asserted in the replica itself
 //!   12 a read context is used once                 check_contexts
-//!   13 leases end by their term's leader, in time  first_applied
+//!   13 leases end by their term's leader, in time  first_applied, renewals.rs
 //!   14 every member has the same events            check_events
 //!   15 queues are bounded                          check_status
 //!   16 a healed quorum makes progress              liveness.rs
@@ -24,7 +24,7 @@ use super::{
     clients::Open,
     engine::SimEngine,
     members::Tables,
-    swarm::S,
+    renewals::{Arrivals, lifetime},
     world::{Index, World, id_of, tell},
 };
 use crate::{
@@ -68,6 +68,7 @@ pub struct Judge {
     in_log: BTreeMap<u64, u32>,
     /// Until when a lease has certainly to live.
     leases: BTreeMap<i64, Time>,
+    pub arrivals: Arrivals,
     /// When it was decided that a lease ends.
     ended: BTreeMap<i64, Time>,
     /// Writes that were said not to have happened.
@@ -106,6 +107,7 @@ impl Judge {
         };
         if let Response::LeaseGrant(grant) = response {
             self.leases.insert(grant.id, invoked + lifetime(grant.ttl));
+            self.arrivals.ttl_s.insert(grant.id, grant.ttl);
         }
         let revision = revision_of(response);
         if is_change {
@@ -177,8 +179,9 @@ impl Judge {
         }
     }
 
-    pub fn lease_never_ends(&self, id: i64, now: Time) -> bool {
-        self.leases.get(&id).is_some_and(|until| *until + 9 * S < now)
+    /// Returns until when an acknowledged grant or renewal keeps the lease alive.
+    pub fn promised_until(&self, id: i64) -> Option<Time> {
+        self.leases.get(&id).copied()
     }
 }
 
@@ -370,7 +373,8 @@ impl World {
                 );
                 for id in ended {
                     judge.expiries += 1;
-                    let until = judge.leases.get(id).copied().unwrap_or_default();
+                    let received = judge.arrivals.lives_until.get(&(*id, entry.term)).copied();
+                    let until = received.max(judge.promised_until(*id)).unwrap_or_default();
                     assert!(
                         until <= now,
                         "lease {id} ended at {now:?}, it was to live until {until:?}"
@@ -423,12 +427,6 @@ impl World {
             });
         }
     }
-}
-
-/// How long a lease lives by any clock of the swarm.
-fn lifetime(seconds: i64) -> Time {
-    let granted = S * seconds as u32;
-    granted - granted / 500
 }
 
 /// Values that are written once have a dot in them, and come first in what a write does.

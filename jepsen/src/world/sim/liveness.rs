@@ -1,34 +1,98 @@
 //! The second phase: nothing breaks any more, a quorum is there, and it must make progress within bounds; then
 //! everything that was promised is compared with everything that is there.
 
-use replica::RaftStatus;
+use proto::Error;
+use replica::{RaftStatus, Time};
 
 use super::{
+    clients::{Asked, Open, PROBES},
+    members::{add, reconfigure},
     swarm::{MS, S},
-    world::{Index, World},
+    world::{Index, World, id_of},
 };
 use crate::{
-    history::{Final, Outcome, Range, Record, Reply, Request},
+    history::{DeleteRange, Final, Outcome, Put, Range, Record, Reply, Request, Txn},
     world::messages,
 };
 use std::collections::BTreeSet;
 
+/// Lease ids of the probes start here, above those of the workloads.
+const PROBE_LEASES: i64 = 1 << 60;
+/// Longer than the liveness phase, so that only the probe's own revoke ends its lease.
+const PROBE_TTL_S: i64 = 600;
+
+/// Returns whether a request to a healed cluster ended as it must.
+pub fn is_completed(open: &Open, outcome: &Outcome) -> bool {
+    match (&open.asked, outcome) {
+        // The probe adds a member that exists. The leader must propose that, and apply must then refuse it.
+        (Asked::Change(_), _) => *outcome == Outcome::Failed(Error::MemberExist.text().to_owned()),
+        (_, Outcome::Ok(Reply::LeaseKeepAlive { ttl_s, .. } | Reply::LeaseTimeToLive { ttl_s, .. })) => *ttl_s > 0,
+        _ => matches!(outcome, Outcome::Ok(_)),
+    }
+}
+
 impl World {
-    /// A leader within two seconds, every request answered within ten more, all members equal.
+    /// Heals the cluster, and checks that it elects a leader, completes every kind of request on every member, and
+    /// converges. With the default flags and a fast network and apply, there must be a leader within 2 s.
     pub fn live(&mut self) {
         let healed = self.now;
         self.heal();
-        self.run_until(healed + 2 * S);
-        self.check_leader();
+        // Apply is fast until there is a leader, so that the bound does not depend on the backlog from the faults.
+        let healthy_apply = std::mem::replace(&mut self.swarm.healthy_apply, MS / 20);
+        let leader_within = self.swarm.stretched(2 * S) + 20 * self.swarm.latency;
+        self.run_until(healed + leader_within);
+        self.check_leader(leader_within);
+        let elected = self.now;
+        self.swarm.healthy_apply = healthy_apply;
+        self.clients.probes_from = Some(self.clients.next);
         for _ in 0..4 {
-            for index in self.sound() {
-                self.probe(index);
-            }
-            let end = self.now + 10 * MS;
-            self.run_until(end);
+            self.probe_all(|_, value| vec![put(value), get()]);
+            self.run_until(self.now + 10 * MS);
         }
-        self.run_until(healed + 12 * S);
+        self.await_responses();
+        self.probe_all(|id, value| {
+            let txn = Txn {
+                success: vec![put(value), get()],
+                ..Txn::default()
+            };
+            vec![Request::LeaseGrant { id, ttl_s: PROBE_TTL_S }, Request::Txn(txn)]
+        });
+        self.await_responses();
+        self.probe_all(|id, _| vec![Request::LeaseKeepAlive { id }, Request::LeaseTimeToLive { id }]);
+        self.await_responses();
+        self.probe_all(|id, _| vec![Request::LeaseRevoke { id }, delete()]);
+        self.await_responses();
+        // A membership change needs a quorum that has been reachable for 5 s. The workloads' leases expire meanwhile.
+        self.run_until(self.now.max(elected + 8 * S));
+        for index in self.sound() {
+            self.ask_to_change(index, reconfigure(add(id_of(index), true)));
+            self.await_responses();
+        }
+        self.run_until(self.now + self.patience(2 * S));
         self.check_end();
+    }
+
+    /// Sends requests to every member. `requests` gets a lease id that is the member's own, and a unique value.
+    fn probe_all(&mut self, requests: impl Fn(i64, String) -> Vec<Request>) {
+        for index in self.sound() {
+            let value = format!("{PROBES}.{}", self.clients.next);
+            for request in requests(PROBE_LEASES + index as i64, value) {
+                let process = PROBES + self.clients.next as u32;
+                self.ask(index, None, process, &request, self.now);
+            }
+        }
+    }
+
+    /// Runs until no request is open. Every request has a deadline, so one that outlasts it was lost.
+    fn await_responses(&mut self) {
+        let end = self.now + self.patience(8 * S);
+        while !self.clients.open.is_empty() && self.now < end {
+            self.run_until(self.now + 20 * MS);
+        }
+        let open: Vec<_> = self.clients.open.values().map(|open| &open.request).collect();
+        assert!(open.is_empty(), "unanswered: {open:?}");
+        let failed = &self.clients.failed_probes;
+        assert!(failed.is_empty(), "a healed cluster refused: {failed:?}");
     }
 
     fn statuses(&self) -> impl Iterator<Item = &RaftStatus> {
@@ -38,20 +102,16 @@ impl World {
         })
     }
 
-    fn check_leader(&self) {
+    fn check_leader(&self, within: Time) {
         let leaders: BTreeSet<u64> = self.statuses().map(|status| status.leader).collect();
         assert!(
             leaders.len() == 1 && !leaders.contains(&0),
-            "no leader 2 s after everything was healed: {leaders:x?}"
+            "no leader {within:?} after everything was healed: {leaders:x?}"
         );
         assert!(self.statuses().all(|status| status.serving), "a member does not serve");
     }
 
     fn check_end(&mut self) {
-        let open: Vec<_> = self.clients.open.values().map(|open| &open.request).collect();
-        assert!(open.is_empty(), "unanswered: {open:?}");
-        let failed = &self.clients.failed_probes;
-        assert!(failed.is_empty(), "a healed cluster refused: {failed:?}");
         self.judge.check_log();
         let finals: Vec<(u64, Final)> = self.sound().into_iter().map(|index| self.last_of(index)).collect();
         for pair in finals.windows(2) {
@@ -94,7 +154,6 @@ impl World {
 
     fn last_of(&mut self, index: Index) -> (u64, Final) {
         let decided = self.judge.canon.len() as u64;
-        let now = self.now;
         let store = self.process(index).store();
         assert_eq!(store.applied().index, decided, "member {index} lags behind for ever");
         let view = store.view();
@@ -105,8 +164,7 @@ impl World {
             "member {index}: the hash that apply keeps is not that of the rows"
         );
         let leases = view.leases();
-        let late = leases.iter().find(|id| self.judge.lease_never_ends(**id, now));
-        assert!(late.is_none(), "lease {late:?} never ends");
+        assert!(leases.is_empty(), "leases {leases:?} never end");
         let hash = walked.map_or(0, |walked| walked.hash);
         let last = Final {
             member: index as u32,
@@ -116,6 +174,28 @@ impl World {
         };
         (view.state_hash(), last)
     }
+}
+
+fn put(value: String) -> Request {
+    Request::Put(Put {
+        key: "probe".to_owned(),
+        value,
+        ..Put::default()
+    })
+}
+
+fn get() -> Request {
+    Request::Range(Range {
+        key: "probe".to_owned(),
+        ..Range::default()
+    })
+}
+
+fn delete() -> Request {
+    Request::DeleteRange(DeleteRange {
+        key: "probe".to_owned(),
+        ..DeleteRange::default()
+    })
 }
 
 /// The last element of a list of marks that was certainly written.

@@ -11,12 +11,17 @@ use super::{
 };
 use api::watchers::Watchers;
 use kv::{Flush, Store, StoreOptions};
+use proto::node::Membership;
 use replica::{
     Committed, Input, Install, Output, Replica, ReplicaConfig, SnapshotToSend, Time, Write, behind_installation,
+    limits::TICK,
     log::{EntryId, Log as _, memory::MemoryReader},
     recover,
 };
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 pub enum LogTask {
     Write(Write),
@@ -56,6 +61,8 @@ pub struct Process {
     pub contexts: BTreeSet<Vec<u8>>,
     /// When the raft thread heard last of a change of the members.
     pub members_known_at: Time,
+    /// The member table of its peer transport.
+    pub table: Arc<Membership>,
 }
 
 impl Process {
@@ -65,6 +72,7 @@ impl Process {
             flushed: store.flushed().index,
             flushing: None,
             watchers: Watchers::new(store.view().revision()),
+            table: Arc::clone(store.membership()),
             store: Some(store),
             born,
             inbox: Vec::new(),
@@ -103,6 +111,9 @@ impl Process {
 impl World {
     pub fn start(&mut self, index: Index) {
         let node = &self.nodes[index];
+        if node.asleep_until > self.now {
+            return;
+        }
         if node.process.is_some() || node.is_halted || node.place == Place::Spare || node.full_until > self.now {
             if node.full_until > self.now {
                 let wait = node.full_until - self.now;
@@ -132,8 +143,8 @@ impl World {
         }
         let config = ReplicaConfig {
             id: id_of(index),
-            election_ticks: 50,
-            heartbeat_ticks: 3,
+            election_ticks: self.swarm.election.div_duration_f32(TICK).round() as usize,
+            heartbeat_ticks: self.swarm.heartbeat.div_duration_f32(TICK).round() as usize,
             catch_up_entries: self.swarm.catch_up,
             checks_members: true,
             seed: self.rng.number(),
@@ -182,6 +193,7 @@ impl World {
     /// Sleeps on if nothing happened and it is too early.
     pub fn turn(&mut self, index: Index) {
         let local = self.local(index);
+        let renewals = self.renewals_in_inbox(index);
         let process = self.process(index);
         process.turn_is_due = false;
         let is_awake = !process.inbox.is_empty() || local >= process.replica.idle().until;
@@ -198,6 +210,7 @@ impl World {
         }
         if let Some(output) = output {
             self.check_status(index);
+            self.renewals_arrived(index, renewals);
             self.carry_out(index, output);
         }
     }
@@ -254,7 +267,7 @@ impl World {
         tell!(self, "{from} sends {to:x} a snapshot at {at:?}");
         let to = index_of(to);
         self.after(
-            delay,
+            delay + 3 * self.latency(from, to),
             Event::Snapshot {
                 from,
                 to,
@@ -278,7 +291,11 @@ impl World {
         let process = self.process(index);
         if !process.apply_is_due && !process.apply_queue.is_empty() {
             process.apply_is_due = true;
-            let most = if self.is_faulty { self.swarm.apply } else { US * 50 };
+            let most = if self.is_faulty {
+                self.swarm.apply
+            } else {
+                self.swarm.healthy_apply
+            };
             let delay = self.rng.between(US, most);
             self.for_node(index, delay, Event::Apply(index));
         }

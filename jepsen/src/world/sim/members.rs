@@ -15,7 +15,7 @@ use super::{
 use crate::history::Request;
 use kv::LogEntry;
 use proto::node::{AddMember, Command, Member, Membership, Reconfigure, command::Op, reconfigure::Change};
-use replica::{Input, Time, founding};
+use replica::{Input, Time, founding, joined_later, member_ids};
 use std::sync::Arc;
 
 /// A member that hears nothing of its removal lives on for so long at most.
@@ -86,6 +86,22 @@ pub fn voters(table: &Membership) -> Vec<u64> {
     voters.map(|member| member.id).collect()
 }
 
+pub fn add(id: u64, is_learner: bool) -> Change {
+    let member = Member {
+        id,
+        is_learner,
+        ..Member::default()
+    };
+    Change::Add(AddMember {
+        member: Some(member),
+        learners_max: 2,
+    })
+}
+
+pub fn reconfigure(change: Change) -> Command {
+    by_root(Op::Reconfigure(Reconfigure { change: Some(change) }))
+}
+
 impl World {
     /// Asks some member for some change; often two at once, of which the cluster must make one after the other.
     pub fn change_members(&mut self) {
@@ -93,9 +109,42 @@ impl World {
             let change = self.draw_change();
             let at = self.rng.below(self.members() as u64) as usize;
             tell!(self, "{at} is asked for {change:?}");
-            let command = by_root(Op::Reconfigure(Reconfigure { change: Some(change) }));
-            self.ask_to_change(at, command);
+            self.ask_to_change(at, reconfigure(change));
         }
+    }
+
+    /// Takes the next step towards a leader that a sleeping member does not know.
+    pub fn change_members_during_sleep(&mut self) {
+        let Some(leader) = (0..self.members()).find(|index| self.leads(*index)) else {
+            return;
+        };
+        let table = Arc::clone(self.judge.tables.last());
+        let newest = table
+            .members
+            .last()
+            .filter(|member| self.nodes[index_of(member.id)].place == Place::Newcomer);
+        let spare = self.nodes.iter().position(|node| node.place == Place::Spare);
+        let change = match (newest, spare) {
+            (Some(learner), _) if learner.is_learner => Change::Promote(learner.id),
+            (Some(voter), _) => return self.ask_to_move(leader, Some(voter.id)),
+            (None, Some(spare)) => add(id_of(spare), true),
+            (None, None) => return,
+        };
+        self.ask_to_change(leader, reconfigure(change));
+    }
+
+    /// Returns whether the peer transport of `to` accepts connections from `from`. Removed members get through, so that
+    /// the replica's own defence against them is tested.
+    pub fn is_admitted(&self, from: Index, to: Index) -> bool {
+        let (Some(sender), Some(receiver)) = (&self.nodes[from].process, &self.nodes[to].process) else {
+            return true;
+        };
+        let (own, peer) = (&receiver.table, id_of(from));
+        // A joining member asks its peers for the member list.
+        own.members.is_empty()
+            || own.member(peer).is_some()
+            || own.removed.contains(&peer)
+            || joined_later(id_of(to), own, peer, &member_ids(&sender.table))
     }
 
     fn draw_change(&mut self) -> Change {
@@ -104,17 +153,7 @@ impl World {
         let learner = table.members.iter().find(|member| member.is_learner);
         let dice = self.rng.below(3);
         match (dice, spare, learner) {
-            (0, Some(spare), _) if table.members.len() < MEMBERS_MAX - 2 => {
-                let member = Member {
-                    id: id_of(spare),
-                    is_learner: self.rng.permille(700),
-                    ..Member::default()
-                };
-                Change::Add(AddMember {
-                    member: Some(member),
-                    learners_max: 2,
-                })
-            }
+            (0, Some(spare), _) if table.members.len() < MEMBERS_MAX - 2 => add(id_of(spare), self.rng.permille(700)),
             (1, _, Some(learner)) => Change::Promote(learner.id),
             _ => Change::Remove(table.members[self.rng.below(table.members.len() as u64) as usize].id),
         }
@@ -132,7 +171,7 @@ impl World {
             ..self.operators(at)
         };
         let waiter = self.clients.put(open);
-        let deadline = self.local(at) + S;
+        let deadline = self.local(at) + self.patience(S);
         self.push(
             at,
             Input::Propose {
@@ -168,7 +207,8 @@ impl World {
 
     /// A member counts on a table from now on, and tells those who were removed. They are not needed any more. Who was removed
     /// itself votes on until it is told: the others may forget in a crash that they have heard of it.
-    pub fn members_adopted(&mut self, index: Index, table: &Membership) {
+    pub fn members_adopted(&mut self, index: Index, table: &Arc<Membership>) {
+        self.process(index).table = Arc::clone(table);
         if table.removed.contains(&id_of(index)) {
             return;
         }

@@ -12,6 +12,7 @@
 //!     faults      the nemesis
 //!     members     who comes, and who goes
 //!     judge       the sixteen invariants, after every event
+//!     renewals    a renewal that reaches the leader in time keeps its lease alive
 //!     liveness    a quorum is healed and must make progress; then everything is compared
 //! ```
 //! One seed is one run, always the same: `jepsen sim --seed 7` replays it and ends with a hash of all that
@@ -31,6 +32,7 @@ mod member;
 mod members;
 pub mod mutant;
 mod network;
+mod renewals;
 mod replies;
 mod sectors;
 pub mod swarm;
@@ -59,6 +61,7 @@ const SEARCHED_MAX: Duration = Duration::from_mins(1);
 /// Which seeds change the members. Not drawn like the rest: seeds that have shown something go on showing it.
 const MEMBERS: u64 = 0x6d65_6d62;
 const USERS: u64 = 0x7573_6572;
+const TIMING: u64 = 0x7469_6d65;
 
 /// One run to make.
 #[derive(Clone, Debug)]
@@ -140,8 +143,9 @@ pub fn run(plan: &Plan) -> Ran {
         swarm.change_members();
     }
     swarm.has_guest = mix(plan.seed ^ USERS).is_multiple_of(2);
-    if let Some(world) = plan.world {
-        world(&mut swarm);
+    match plan.world {
+        Some(world) => world(&mut swarm),
+        None => swarm.draw_timing(&mut Rng::new(plan.seed ^ TIMING)),
     }
     if let Mutant::Core(name) = plan.mutant {
         kv::mutants::choose(name);

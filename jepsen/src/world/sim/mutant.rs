@@ -199,6 +199,24 @@ pub const SEEDED: &[Seeded] = &[
         Mutant::Core("removed-are-heard"),
     ),
     seeded(
+        "m25",
+        "a lease expires while its renewal waits for apply",
+        "core: replica",
+        Mutant::Core("renewals-wait-for-apply"),
+    ),
+    seeded(
+        "m26",
+        "a returning member refuses a leader that joined later",
+        "core: replica",
+        Mutant::Core("unknown-members-refused"),
+    ),
+    seeded(
+        "m27",
+        "a late response to a read is dropped",
+        "core: replica",
+        Mutant::Core("late-responses-dropped"),
+    ),
+    seeded(
         "b1",
         "durable is said when written",
         "simulated log thread",

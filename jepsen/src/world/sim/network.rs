@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kv::engine::{Batch, Engine as _, Family, Rows as _};
 use prost::Message as _;
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
-use replica::{Input, Outgoing, log::EntryId};
+use replica::{Input, Outgoing, Time, log::EntryId};
 
 impl World {
     pub fn send(&mut self, from: Index, outgoing: Outgoing) {
@@ -26,7 +26,7 @@ impl World {
         } else {
             (0, 0)
         };
-        if self.cut[from][to] > 0 || self.rng.permille(loss) {
+        if self.cut[from][to] > 0 || !self.is_admitted(from, to) || self.rng.permille(loss) {
             self.lost(from, to, forward);
             return;
         }
@@ -61,7 +61,7 @@ impl World {
     pub fn peers_notice(&mut self, ended: Index) {
         for other in 0..self.members() {
             if other != ended && self.is_up(other) && self.cut[ended][other] == 0 && self.cut[other][ended] == 0 {
-                let delay = self.rng.between(50 * US, 5 * MS);
+                let delay = self.rng.between(50 * US, 5 * MS) + self.latency(ended, other);
                 let member = id_of(ended);
                 self.for_node(
                     other,
@@ -73,13 +73,21 @@ impl World {
         }
     }
 
+    /// Returns the one-way delay of a healthy link.
+    pub fn latency(&self, from: Index, to: Index) -> Time {
+        match self.swarm.far_member {
+            Some(far) if far != from && far != to => Time::ZERO,
+            _ => self.swarm.latency,
+        }
+    }
+
     fn deliver(&mut self, from: Index, to: Index, lane: Lane, frame: PeerFrame) {
         let most = if self.is_faulty { self.swarm.delay } else { MS };
         let mut delay = self.rng.between(30 * US, most.max(50 * US));
         if self.is_faulty && self.rng.permille(self.swarm.spike) {
             delay += self.rng.between(5 * MS, 800 * MS);
         }
-        let mut at = self.now + delay;
+        let mut at = self.now + delay + self.latency(from, to);
         if self.swarm.ordered || !self.is_faulty {
             // One connection for each lane.
             let last = &mut self.delivered[from][to][usize::from(lane == Lane::Bulk)];
@@ -109,6 +117,7 @@ impl World {
         let is_rotten = self.is_faulty && self.rng.permille(100);
         let arrives = self.is_up(to)
             && self.cut[from][to] == 0
+            && self.is_admitted(from, to)
             && !(self.is_faulty && self.rng.permille(200))
             && (!is_rotten || self.mutant == Mutant::SnapshotUnchecked);
         if arrives {

@@ -9,6 +9,23 @@ pub const US: Duration = Duration::from_micros(1);
 pub const MS: Duration = Duration::from_millis(1);
 pub const S: Duration = Duration::from_secs(1);
 
+/// The default of `--election-timeout`.
+const ELECTION_DEFAULT: Duration = Duration::from_millis(500);
+/// Heartbeat interval and election timeout in ms: Dipper's defaults, etcd's, Kubespray's, the smallest ratio that is
+/// allowed, and a raised election timeout with the default heartbeat.
+const TIMING_FLAGS: [(u32, u32); 10] = [
+    (30, 500),
+    (30, 500),
+    (30, 500),
+    (30, 500),
+    (30, 500),
+    (100, 1_000),
+    (250, 5_000),
+    (400, 2_000),
+    (30, 2_000),
+    (300, 3_000),
+];
+
 /// What the nemesis can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
@@ -35,6 +52,10 @@ pub enum Harm {
     MoveLeader,
     /// Members are added, promoted and removed.
     ChangeMembers,
+    /// A member stays down for long, while the membership changes and leadership moves to a newcomer.
+    Sleep,
+    /// One entry takes seconds to apply, as a large delete does.
+    SlowApply,
 }
 
 const HARMS: &[Harm] = &[
@@ -65,6 +86,15 @@ pub struct Swarm {
     pub members: usize,
     /// Machines that can be added to the cluster.
     pub newcomers: usize,
+    /// `--heartbeat-interval` and `--election-timeout`.
+    pub heartbeat: Duration,
+    pub election: Duration,
+    /// One-way delay of the network. Unlike `delay` it is no fault, and remains after healing.
+    pub latency: Duration,
+    /// The only member whose links have that latency. `None`: all links have it.
+    pub far_member: Option<usize>,
+    /// Maximum time to apply a slice of entries after healing.
+    pub healthy_apply: Duration,
     pub loss: u64,
     pub duplicates: u64,
     pub delay: Duration,
@@ -102,6 +132,11 @@ impl Swarm {
         Self {
             members,
             newcomers: 0,
+            heartbeat: 30 * MS,
+            election: ELECTION_DEFAULT,
+            latency: Duration::ZERO,
+            far_member: None,
+            healthy_apply: 50 * US,
             loss: rng.pick(&[0, 0, 5, 30, 150]),
             duplicates: rng.pick(&[0, 5, 30, 300]),
             delay: US * rng.pick(&[200, 1_000, 5_000, 20_000]),
@@ -137,5 +172,31 @@ impl Swarm {
         self.newcomers = 3;
         self.harms.retain(|harm| *harm != Harm::Rot);
         self.harms.extend([Harm::ChangeMembers; 3]);
+    }
+
+    /// Draws the timing flags, the network latency and the speed of apply, and adds the faults that go with them.
+    pub fn draw_timing(&mut self, rng: &mut Rng) {
+        let (heartbeat_ms, election_ms) = rng.pick(&TIMING_FLAGS);
+        (self.heartbeat, self.election) = (MS * heartbeat_ms, MS * election_ms);
+        // Raft needs a round trip well below the election timeout: a third here, where etcd advises a tenth.
+        let latency_max = (self.election / 6).min(300 * MS);
+        self.latency = if self.election == ELECTION_DEFAULT {
+            latency_max * rng.pick(&[0, 0, 0, 0, 1, 4]) / 4
+        } else {
+            latency_max * rng.pick(&[0, 1, 4, 4]) / 4
+        };
+        self.far_member = rng.permille(400).then(|| rng.below(self.members as u64) as usize);
+        self.healthy_apply = US * rng.pick(&[50, 50, 20_000, 300_000]);
+        if rng.permille(400) {
+            self.harms.push(Harm::SlowApply);
+        }
+        if self.newcomers > 0 && rng.permille(600) {
+            self.harms.push(Harm::Sleep);
+        }
+    }
+
+    /// Grows a duration that suits the default timing flags in proportion to the election timeout.
+    pub fn stretched(&self, time: Duration) -> Duration {
+        time * (self.election.as_millis() / ELECTION_DEFAULT.as_millis()) as u32
     }
 }

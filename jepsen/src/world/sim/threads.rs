@@ -148,6 +148,11 @@ impl World {
     }
 
     pub fn apply(&mut self, index: Index) {
+        let stall = self.nodes[index].apply_stalls_until.saturating_sub(self.now);
+        if !stall.is_zero() {
+            // In steps, because healing ends the stall early.
+            return self.for_node(index, stall.min(100 * MS), Event::Apply(index));
+        }
         let slice = 1 + self.rng.below(6) as usize;
         let process = self.process(index);
         process.apply_is_due = false;

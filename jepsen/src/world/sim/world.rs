@@ -48,6 +48,10 @@ pub struct Node {
     pub parked: Vec<Event>,
     pub slow_until: Time,
     pub full_until: Time,
+    /// Its apply thread is busy with one entry until then.
+    pub apply_stalls_until: Time,
+    /// It is not started before then.
+    pub asleep_until: Time,
     /// The next sync fails.
     pub sync_fails: bool,
     /// Something on its disk was damaged: it may refuse to start.
@@ -369,6 +373,8 @@ impl Node {
             parked: Vec::new(),
             slow_until: Time::ZERO,
             full_until: Time::ZERO,
+            apply_stalls_until: Time::ZERO,
+            asleep_until: Time::ZERO,
             sync_fails: false,
             is_damaged: false,
             is_halted: false,

@@ -228,7 +228,9 @@ pub fn may_be_old(refusal: &Error) -> bool {
 
 /// Waits briefly until this member has applied all acknowledged auth and membership changes. Returns whether it has.
 pub async fn catch_up<M: Member>(member: &M, caller: &Caller) -> bool {
-    let soon = caller.deadline.min(Instant::now() + RIGHTS_KNOWN_WITHIN);
+    let soon = caller
+        .deadline
+        .min(Instant::now() + member.limits().scaled(RIGHTS_KNOWN_WITHIN));
     member.read_index(soon).await.is_ok()
 }
 

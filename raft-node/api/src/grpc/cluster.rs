@@ -70,7 +70,7 @@ pub async fn member_remove<M: Member>(
 ) -> Result<MemberRemoveResponse, Error> {
     membership::remove(member, request.id, caller).await?;
     let (header, mut members) = listed(member);
-    // Asked for itself, a member answers before it goes.
+    // A member that removes itself may learn of the commit from a peer, before it has applied the entry.
     members.retain(|other| other.id != request.id);
     Ok(MemberRemoveResponse { header, members })
 }

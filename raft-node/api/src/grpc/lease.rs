@@ -15,7 +15,7 @@ use super::{
     response_body::ResponseBody,
     usage::count_parts,
 };
-use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX};
+use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX, LEASES_UNDECIDED_MAX};
 use crate::tracing::{self, Trace};
 use ::kv::{Principal, Response as Applied};
 use futures_util::FutureExt;
@@ -29,7 +29,8 @@ use proto::{
     node::command::Op,
     usage::Asked,
 };
-use std::collections::VecDeque;
+use replica::LEASE_UNDECIDED;
+use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
 use tonic::{Code, Status, Streaming};
 
@@ -48,6 +49,7 @@ pub(super) async fn answer_keep_alives<M: Member>(request: Request<M>) -> Result
         requests,
         ending,
         answers: VecDeque::new(),
+        undecided: BTreeMap::new(),
         end: None,
     }))
 }
@@ -152,8 +154,11 @@ pub async fn time_to_live<M: Member>(
     })
 }
 
-/// A keep-alive stream: one answer for each request, in their order. Requests that arrived during one round of renewals
-/// are renewed together in the next.
+/// A keep-alive stream, with one response for each request. Requests that arrive during one round of renewals are
+/// renewed together in the next.
+///
+/// Responses are in request order, with one exception: a lease whose grant, revocation or expiry is stuck behind a slow
+/// apply gets its response later, so that the other leases of the stream stay alive.
 pub struct KeepAlives<M: Member> {
     context: Context<M>,
     started: Started,
@@ -163,6 +168,8 @@ pub struct KeepAlives<M: Member> {
     ending: Ending,
     /// Of the last round, not sent yet.
     answers: VecDeque<LeaseKeepAliveResponse>,
+    /// Leases to request again in the next round, each with the number of responses that it is owed.
+    undecided: BTreeMap<i64, usize>,
     /// How the requests ended, behind the answers.
     end: Option<Result<(), Status>>,
 }
@@ -171,7 +178,7 @@ impl<M: Member> Source for KeepAlives<M> {
     type Item = LeaseKeepAliveResponse;
 
     async fn next(&mut self) -> Option<Result<LeaseKeepAliveResponse, Status>> {
-        if self.answers.is_empty() && self.end.is_none() {
+        while self.answers.is_empty() && self.has_more_rounds() {
             self.renew().await;
         }
         if let Some(answer) = self.answers.pop_front() {
@@ -188,16 +195,29 @@ impl<M: Member> Source for KeepAlives<M> {
 }
 
 impl<M: Member> KeepAlives<M> {
-    /// One round for every request that is there, once there is one.
+    fn has_more_rounds(&self) -> bool {
+        match self.end {
+            None => true,
+            Some(Ok(())) => !self.undecided.is_empty(),
+            Some(Err(_)) => false,
+        }
+    }
+
+    /// Runs one round for the undecided leases and all requests that have arrived. Waits while there are neither.
     async fn renew(&mut self) {
         let mut ids = Vec::new();
         tokio::select! {
             biased;
-            error = self.ending.ended() => self.end = Some(Err(self.context.status(&error))),
+            error = self.ending.ended() => {
+                self.end = Some(Err(self.context.status(&error)));
+                return;
+            }
+            () = async {}, if !self.undecided.is_empty() => {}
             request = self.requests.message() => self.take(request, &mut ids),
         }
         while self.end.is_none()
             && ids.len() < LEASES_PER_RENEWAL_MAX
+            && self.undecided.len() < LEASES_UNDECIDED_MAX
             && let Some(request) = self.requests.message().now_or_never()
         {
             self.take(request, &mut ids);
@@ -214,12 +234,25 @@ impl<M: Member> KeepAlives<M> {
             .iter()
             .map(|id| self.trace.step(|| tracing::of_renewal(*id)))
             .collect();
+        let earlier = std::mem::take(&mut self.undecided);
+        ids.splice(..0, earlier.keys().copied());
         if ids.is_empty() {
             return;
         }
         match renewed(&*self.context.member, ids, &self.principal).await {
-            Ok(answers) => self.answers = answers,
+            Ok(responses) => self.queue(responses, earlier.into_values()),
             Err(error) => self.end = Some(Err(self.context.status(&error))),
+        }
+    }
+
+    /// Queues the responses of a round. `owed` has the number of requests behind each of the first ones.
+    fn queue(&mut self, responses: Vec<LeaseKeepAliveResponse>, owed: impl Iterator<Item = usize>) {
+        for (response, count) in responses.into_iter().zip(owed.chain(std::iter::repeat(1))) {
+            if response.ttl == LEASE_UNDECIDED {
+                *self.undecided.entry(response.id).or_default() += count;
+            } else {
+                self.answers.extend(std::iter::repeat_n(response, count));
+            }
         }
     }
 
@@ -236,7 +269,7 @@ async fn renewed<M: Member>(
     member: &M,
     ids: Vec<i64>,
     principal: &Principal,
-) -> Result<VecDeque<LeaseKeepAliveResponse>, Error> {
+) -> Result<Vec<LeaseKeepAliveResponse>, Error> {
     let view = member.view();
     // Who keeps a lease alive keeps its keys.
     if let Some(writable) = view.auth().writable(principal)? {

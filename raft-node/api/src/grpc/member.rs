@@ -50,6 +50,15 @@ pub struct Limits {
     pub request_timeout: Duration,
     /// After how long without a leader a stream that requires one ends.
     pub require_leader_after: Duration,
+    /// The value of `--election-timeout`.
+    pub election_timeout: Duration,
+}
+
+impl Limits {
+    /// Grows a timeout that waits for the cluster in proportion to the election timeout.
+    pub fn scaled(&self, default: Duration) -> Duration {
+        replica::scale_timeout(default, self.election_timeout)
+    }
 }
 
 /// What a member knows of the cluster at a moment.
@@ -132,7 +141,8 @@ pub trait Member: Send + Sync + 'static {
     fn watchers(&self) -> &Watchers;
     /// A lease id that no other call and no other member returns, positive.
     fn next_lease_id(&self) -> i64;
-    /// Renews leases on the leader, in one round: the TTL that each was granted, 0 when there is no such lease.
+    /// Renews leases on the leader, in one round: the TTL that each was granted, 0 when there is no such lease,
+    /// and `LEASE_UNDECIDED` for one that must be requested again.
     fn lease_renew(&self, ids: Vec<i64>, deadline: Instant) -> impl Future<Output = Result<Vec<i64>, Error>> + Send;
     /// Seconds that a lease has left, by the leader's clock; -1 when there is no such lease.
     fn lease_remaining(&self, id: i64, deadline: Instant) -> impl Future<Output = Result<i64, Error>> + Send;
@@ -145,6 +155,8 @@ pub trait Member: Send + Sync + 'static {
     /// Raises the cluster's version to one in which members can change, if only `gone` keeps it from that: a member that
     /// cannot be reached, and is to be removed.
     fn raise_version_without(&self, gone: u64) -> impl Future<Output = Result<(), Error>> + Send;
+    /// Removes this member, which is already draining, from the cluster. Succeeds only once the removal is committed.
+    fn leave_cluster(&self, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
     /// How all members are, which each of them has told this one.
     fn look(&self) -> impl Future<Output = Arc<doctor::Cluster>> + Send;
     /// Who has asked the others for what since this member asked them last for the one that looks, the first by `order`.

@@ -65,7 +65,7 @@ pub async fn replace<M: Member>(
     add(member, new, caller).await
 }
 
-/// Removes a member; one that is here sends its clients away first.
+/// Removes a member, and returns once that is committed. A member that is reachable drains its clients first.
 pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(), Error> {
     let known = members(member);
     let leaving = known.member(id).ok_or(Error::MemberNotFound)?;
@@ -76,7 +76,7 @@ pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(
     if is_dismissed {
         change(member, Op::DismissMember(DismissMember { id }), caller).await?;
         if id == own {
-            return Ok(());
+            return member.leave_cluster(caller.deadline).await;
         }
         let until = caller.deadline.min(Instant::now() + DISMISSED_WITHIN);
         while Instant::now() < until {
@@ -106,7 +106,9 @@ pub async fn change<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<()
 /// Writes what is known since a version of the cluster. In a new cluster it waits for that one; where members run releases of
 /// different versions it does not come. The leader may hear later than this member that it has.
 pub async fn write_since<M: Member>(version: u32, member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
-    let until = caller.deadline.min(Instant::now() + VERSION_WITHIN);
+    let until = caller
+        .deadline
+        .min(Instant::now() + member.limits().scaled(VERSION_WITHIN));
     loop {
         let written = if members(member).version < version {
             Err(Error::NotCapable)

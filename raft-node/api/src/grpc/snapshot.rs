@@ -19,7 +19,6 @@ use super::{
     request::{Request, decoded},
     response_body::ResponseBody,
 };
-use crate::limits;
 
 pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
@@ -48,9 +47,12 @@ impl<M: Member> SnapshotStream<M> {
     async fn begin(&self) -> Result<Outgoing, Error> {
         let member = &self.context.member;
         // Without a leader there is no read index to wait for.
-        if member.cluster_status().leader != 0 {
-            let catch_up = Instant::now() + limits::BACKUP_CATCHES_UP_WITHIN;
-            drop(member.read_index(catch_up.min(self.deadline)).await);
+        if member.cluster_status().leader != 0
+            && let Err(error) = member.read_index(self.deadline).await
+            && member.cluster_status().leader != 0
+        {
+            // The snapshot would silently lack acknowledged writes, and another member can provide them.
+            return Err(error);
         }
         member.back_up(self.deadline).await
     }

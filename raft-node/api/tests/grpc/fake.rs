@@ -107,6 +107,7 @@ pub fn limits() -> Limits {
         progress_interval: Duration::from_mins(10),
         request_timeout: Duration::from_secs(7),
         require_leader_after: Duration::from_millis(100),
+        election_timeout: Duration::from_millis(500),
     }
 }
 
@@ -249,6 +250,12 @@ impl Member for Fake {
 
     async fn raise_version_without(&self, _: u64) -> Result<(), Error> {
         Ok(())
+    }
+
+    async fn leave_cluster(&self, deadline: Instant) -> Result<(), Error> {
+        let change = Some(proto::node::reconfigure::Change::Remove(self.identity().member_id));
+        let removal = proto::node::command::Op::Reconfigure(proto::node::Reconfigure { change });
+        self.propose(Command::from(removal), deadline).await.map(drop)
     }
 
     type Engine = MemoryEngine;

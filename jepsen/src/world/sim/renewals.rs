@@ -1,0 +1,82 @@
+//! Checks that a lease whose renewal reached the leader in time does not expire, whether or not the client gets a
+//! response.
+
+use std::collections::BTreeMap;
+
+use proto::node::{PeerRequest, peer_frame::Body, peer_request};
+use replica::{Input, Time};
+
+use super::{
+    swarm::S,
+    world::{Index, W, World},
+};
+
+/// The renewals that leaders have received.
+#[derive(Default)]
+pub struct Arrivals {
+    /// The TTL of each acknowledged grant.
+    pub ttl_s: BTreeMap<i64, i64>,
+    /// By lease and term: until when the leader of that term must not expire the lease.
+    pub lives_until: BTreeMap<(i64, u64), Time>,
+}
+
+/// The leases that a leader is about to be asked to renew, and its term.
+pub struct Arriving {
+    term: u64,
+    ids: Vec<i64>,
+}
+
+impl World {
+    /// Returns the renewals in a leader's inbox. Called before its step.
+    pub fn renewals_in_inbox(&self, index: Index) -> Option<Arriving> {
+        let process = self.nodes[index].process.as_ref().filter(|_| self.leads(index))?;
+        let is_heard =
+            |input: &&Input<W>| !matches!(input, Input::Frame { from, .. } if process.table.removed.contains(from));
+        let ids = process
+            .inbox
+            .iter()
+            .filter(is_heard)
+            .flat_map(renewed_by)
+            .copied()
+            .collect();
+        let term = process.replica.status().term;
+        Some(Arriving { term, ids })
+    }
+
+    /// Records the renewals if the member still leads after its step, and they came before their leases ran out.
+    pub fn renewals_arrived(&mut self, index: Index, arriving: Option<Arriving>) {
+        let Some(Arriving { term, ids }) = arriving else { return };
+        if !self.leads(index) || self.process(index).replica.status().term != term {
+            return;
+        }
+        for id in ids {
+            let arrivals = &self.judge.arrivals;
+            let received = arrivals.lives_until.get(&(id, term)).copied();
+            let is_in_time = received.max(self.judge.promised_until(id)) > Some(self.now);
+            if let Some(ttl_s) = arrivals.ttl_s.get(&id).filter(|_| is_in_time) {
+                let until = self.now + lifetime(*ttl_s);
+                self.judge.arrivals.lives_until.insert((id, term), until);
+            }
+        }
+    }
+}
+
+/// Returns how long a lease lives at least, by the fastest clock that a seed can draw.
+pub fn lifetime(seconds: i64) -> Time {
+    let granted = S * seconds as u32;
+    granted - granted / 500
+}
+
+fn renewed_by(input: &Input<W>) -> &[i64] {
+    match input {
+        Input::LeaseRenew { ids, .. } => ids,
+        Input::Frame { frame, .. } => match &frame.body {
+            Some(Body::Request(PeerRequest {
+                body: Some(peer_request::Body::LeaseRenew(renew)),
+                ..
+            })) => &renew.ids,
+            _ => &[],
+        },
+        _ => &[],
+    }
+}

@@ -1,0 +1,147 @@
+//! Lease renewals on the leader. A renewal that arrives in time keeps its lease alive, however far apply lags.
+//!
+//! ```text
+//!   arrives             its leases are extended immediately, which is always safe
+//!   confirmed at i      a quorum confirms the leadership, as for a read
+//!   i is applied        the response comes from the lessor: the usual case
+//!   or apply lags       the entries up to i are decoded. If none of them grants or ends a lease, the lessor already has
+//!                       that lease's state as of i, and the response need not wait
+//! ```
+//! A lease is *undecided* while an unapplied entry or a proposed expiry concerns it. Renewals are batched, so one such
+//! lease would hold up all others. After [`limits::RENEWAL_DECIDED_WITHIN`] the response therefore reports it as
+//! [`LEASE_UNDECIDED`], and the keep-alive stream requests it again.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use proto::node::{CommandBatch, command::Op};
+
+use super::{
+    Time,
+    lessor::Renewal,
+    reads::{Question, Read, ReadOrigin},
+    replica::Replica,
+};
+use crate::{limits, log::LogReader};
+
+/// Stands in a renewal's response for a lease whose fate is not known yet. The caller must request it again.
+pub const LEASE_UNDECIDED: i64 = -2;
+
+/// The leases that committed but unapplied entries grant or end. Entries are decoded only while renewals wait.
+#[derive(Default)]
+pub(super) struct UnappliedLeases {
+    /// The last entry that was decoded.
+    scanned: u64,
+    /// For each lease, the last entry that concerns it.
+    last_entry: BTreeMap<i64, u64>,
+    /// The last entry that may concern any lease.
+    last_entry_for_all: u64,
+}
+
+impl UnappliedLeases {
+    fn add(&mut self, index: u64, batch: &CommandBatch) {
+        for op in batch.commands.iter().filter_map(|command| command.op.as_ref()) {
+            match op {
+                Op::LeaseGrant(grant) => self.last_entry.extend([(grant.id, index)]),
+                Op::LeaseRevoke(revoke) => self.last_entry.extend([(revoke.id, index)]),
+                Op::LeaseExpire(expire) => self.last_entry.extend(expire.ids.iter().map(|id| (*id, index))),
+                Op::Follow(_) => self.last_entry_for_all = index,
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns whether applying the entries after `applied` up to `index` may grant or end the lease.
+    fn may_change(&self, id: i64, applied: u64, index: u64) -> bool {
+        let last = self.last_entry.get(&id).copied().unwrap_or(0);
+        applied < index && (self.scanned < index || applied < last.max(self.last_entry_for_all))
+    }
+}
+
+impl<W, R: LogReader> Replica<W, R> {
+    /// Extends the leases of a renewal that has just arrived, so that they cannot expire while it waits.
+    pub(super) fn extend_on_arrival(&mut self, question: &Question) {
+        if let Question::Renew(ids) = question
+            && self.leads()
+            && !kv::mutants::is("renewals-wait-for-apply")
+        {
+            for id in ids {
+                self.lessor.renew(*id, self.now);
+            }
+        }
+    }
+
+    /// Responds to a confirmed renewal, or queues it again while one of its leases is undecided.
+    pub(super) fn renew(&mut self, index: u64, read: Read<W>) {
+        let Question::Renew(ids) = &read.question else { return };
+        let applied = self.raw.raft.raft_log.applied;
+        let renew = |id: &i64| match self.lessor.renew(*id, self.now) {
+            _ if self.unapplied_leases.may_change(*id, applied, index) => LEASE_UNDECIDED,
+            Renewal::Renewed(ttl) => ttl,
+            Renewal::Unknown => 0,
+            Renewal::Expiring => LEASE_UNDECIDED,
+        };
+        let seconds: Vec<i64> = ids.iter().map(renew).collect();
+        if !seconds.contains(&LEASE_UNDECIDED) || is_overdue(&read, self.now) {
+            self.answer_lease(read.origin, seconds);
+        } else {
+            self.reads.undecided.push((index, read));
+        }
+    }
+
+    /// Tries again the renewals that had an undecided lease.
+    pub(super) fn retry_undecided_renewals(&mut self) {
+        if self.leads() {
+            for (index, read) in std::mem::take(&mut self.reads.undecided) {
+                self.renew(index, read);
+            }
+        }
+    }
+
+    /// Responds to the renewals that have waited for apply for too long. Called on every tick.
+    pub(super) fn renew_ahead_of_apply(&mut self) {
+        if !self.leads() || kv::mutants::is("renewals-wait-for-apply") {
+            return;
+        }
+        let arrived_by = self.now.saturating_sub(limits::RENEWAL_APPLY_WAIT_MAX);
+        self.reads.take_renewals_from_apply(arrived_by);
+        if self.reads.undecided.is_empty() {
+            if self.unapplied_leases.scanned <= self.raw.raft.raft_log.applied {
+                self.unapplied_leases.last_entry.clear();
+            }
+            return;
+        }
+        self.scan_unapplied();
+        self.retry_undecided_renewals();
+    }
+
+    fn scan_unapplied(&mut self) {
+        let (leases, applied) = (&mut self.unapplied_leases, self.raw.raft.raft_log.applied);
+        leases.last_entry.retain(|_, index| *index > applied);
+        leases.scanned = leases.scanned.max(applied);
+        let entries = &self.unapplied.entries;
+        let first = entries.partition_point(|(index, _)| *index <= leases.scanned);
+        let mut bytes = 0;
+        for (index, data) in entries.range(first..) {
+            // A gap is a snapshot that is being installed.
+            if *index != leases.scanned + 1 || bytes >= limits::RENEWAL_SCAN_BYTES_PER_TICK_MAX {
+                break;
+            }
+            match CommandBatch::decode(data.clone()) {
+                Ok(batch) => leases.add(*index, &batch),
+                Err(_) => leases.last_entry_for_all = *index,
+            }
+            leases.scanned = *index;
+            bytes += data.len();
+        }
+    }
+}
+
+/// Returns whether a renewal should get its response now, with the undecided leases marked as such.
+fn is_overdue<W>(read: &Read<W>, now: Time) -> bool {
+    let accepts_undecided = match read.origin {
+        ReadOrigin::Peer { accepts_undecided, .. } => accepts_undecided,
+        ReadOrigin::Local(_) | ReadOrigin::Boot => true,
+    };
+    accepts_undecided && now.saturating_sub(read.since) >= limits::RENEWAL_DECIDED_WITHIN
+}

@@ -1,0 +1,44 @@
+//! Timeouts of peer connections. A raised `--election-timeout` says that the network is slow, so they grow with it.
+
+use std::time::Duration;
+
+use proto::node::Lane;
+
+use crate::limits;
+
+/// The timeouts for one election timeout. The constants in `limits.rs` are their minimums.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timeouts {
+    pub election: Duration,
+}
+
+impl Timeouts {
+    /// Returns how long a TCP connect may take. It needs one round trip.
+    pub fn connect(self) -> Duration {
+        limits::PEER_DIAL.max(self.election)
+    }
+
+    /// Returns how long the TLS handshake and the Hello may take. They need up to three round trips.
+    pub fn handshake(self) -> Duration {
+        host::limits::PEER_HANDSHAKE.max(2 * self.election)
+    }
+
+    /// Returns how long a connection may have unacknowledged bytes without any progress.
+    pub fn stall(self, lane: Lane) -> Duration {
+        let minimum = match lane {
+            Lane::Urgent => limits::PEER_STALL_URGENT,
+            Lane::Bulk => limits::PEER_STALL_BULK,
+            Lane::Snapshot => limits::PEER_STALL_SNAPSHOT,
+        };
+        minimum.max(2 * self.election)
+    }
+
+    /// Returns how long a connection may go without a ping or a pong.
+    pub fn silence(self, lane: Lane) -> Duration {
+        let minimum = match lane {
+            Lane::Urgent => limits::PEER_SILENCE_URGENT,
+            Lane::Bulk | Lane::Snapshot => limits::PEER_SILENCE,
+        };
+        minimum.max(2 * self.election)
+    }
+}

@@ -1,0 +1,242 @@
+//! Slow links, slow DNS, slow timing flags and a stalled apply thread delay a cluster, but do not break it.
+
+use std::{
+    collections::BTreeMap,
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{
+        TcpListener, TcpStream,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
+    sync::mpsc,
+    task::JoinSet,
+};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::harness::{
+    Cluster, Kind, peers,
+    rpc::{Rpc, block_on, runtime, within},
+};
+
+const READY_WITHIN: Duration = Duration::from_mins(1);
+
+fn grant(rpc: &Rpc, id: i64, ttl: i64) {
+    block_on(within(rpc.lease.clone().lease_grant(LeaseGrantRequest { ttl, id }))).unwrap();
+}
+
+/// Replaces `old` by `new` in the peer URLs that the members advertise.
+fn advertise(cluster: &mut Cluster, old: &str, new: &str) {
+    for i in 0..cluster.len() {
+        let arguments = cluster.member_mut(i).arguments.iter_mut();
+        for argument in arguments.filter(|argument| argument.starts_with("--initial-")) {
+            *argument = argument.replace(old, new);
+        }
+    }
+}
+
+fn start_all(cluster: &mut Cluster) {
+    for i in 0..cluster.len() {
+        cluster.restart(i);
+    }
+    cluster.await_ready(READY_WITHIN).unwrap();
+}
+
+/// Forwards each connection to `target`, and delays the bytes of both directions by `delay`.
+async fn delaying_proxy(listener: TcpListener, target: String, delay: Duration) {
+    let mut pumps = JoinSet::new();
+    while let Ok((client, _)) = listener.accept().await {
+        if let Ok(server) = TcpStream::connect(&target).await {
+            let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
+            pumps.spawn(pump(from_client, to_server, delay));
+            pumps.spawn(pump(from_server, to_client, delay));
+        }
+    }
+}
+
+async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
+    let (queue, mut queued) = mpsc::channel(1024);
+    let read = async move {
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            let due = tokio::time::Instant::now() + delay;
+            if queue.send((due, buffer[..length].to_vec())).await.is_err() {
+                break;
+            }
+        }
+    };
+    let write = async move {
+        while let Some((due, bytes)) = queued.recv().await {
+            tokio::time::sleep_until(due).await;
+            if to.write_all(&bytes).await.is_err() {
+                break;
+            }
+        }
+    };
+    tokio::join!(read, write);
+}
+
+#[test]
+fn every_member_serves_over_links_with_300_ms_delay() {
+    let flags = ["--heartbeat-interval=300", "--election-timeout=3000"];
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
+    let mut proxies = JoinSet::new();
+    for i in 0..3 {
+        let listener = block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let url = cluster.member(i).peer_url.clone();
+        advertise(
+            &mut cluster,
+            &url,
+            &format!("http://{}", listener.local_addr().unwrap()),
+        );
+        let target = url.trim_start_matches("http://").to_owned();
+        let proxy = delaying_proxy(listener, target, Duration::from_millis(300));
+        proxies.spawn_on(proxy, runtime().handle());
+    }
+    start_all(&mut cluster);
+    grant(&Rpc::connect(cluster.client_url(0)), 1, 60);
+    for i in 0..3 {
+        let mut rpc = Rpc::connect(cluster.client_url(i));
+        rpc.put(b"key", &[i as u8]).unwrap();
+        assert_eq!(rpc.get(b"key").unwrap().kvs[0].value[..], [i as u8]);
+        let renewals = tokio_stream::once(LeaseKeepAliveRequest { id: 1 });
+        let mut responses = block_on(within(rpc.lease.lease_keep_alive(renewals))).unwrap();
+        assert_eq!(block_on(responses.message()).unwrap().unwrap().ttl, 60);
+    }
+}
+
+#[test]
+fn idle_cluster_with_slow_heartbeats_accepts_a_learner() {
+    let cluster = Cluster::start(
+        Kind::Dipper,
+        3,
+        &["--heartbeat-interval=300", "--election-timeout=1500"],
+    );
+    // A membership change needs a quorum that has been reachable for 5 s.
+    std::thread::sleep(Duration::from_secs(6));
+    let request = MemberAddRequest {
+        peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()],
+        is_learner: true,
+    };
+    block_on(within(Rpc::connect(cluster.client_url(0)).cluster.member_add(request))).unwrap();
+}
+
+const SLOW_RESOLVER: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <netdb.h>
+#include <unistd.h>
+int getaddrinfo(const char *name, const char *service, const struct addrinfo *hints, struct addrinfo **found) {
+    int (*real)(const char *, const char *, const struct addrinfo *, struct addrinfo **) = dlsym(RTLD_NEXT, "getaddrinfo");
+    sleep(3);
+    return real(name, service, hints, found);
+}
+"#;
+
+#[test]
+fn members_connect_when_dns_lookups_take_3_s() {
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    advertise(&mut cluster, "127.0.0.1", "localhost");
+    start_all(&mut cluster);
+    let (source, library) = (cluster.directory().join("slow.c"), cluster.directory().join("slow.so"));
+    std::fs::write(&source, SLOW_RESOLVER).unwrap();
+    let mut compiler = Command::new("cc");
+    compiler
+        .args(["-shared", "-fPIC", "-o"])
+        .args([&library, &source])
+        .arg("-ldl");
+    assert!(compiler.status().unwrap().success());
+    for i in 0..3 {
+        cluster.kill(i);
+        let preload = ("LD_PRELOAD".to_owned(), library.display().to_string());
+        cluster.member_mut(i).variables.push(preload);
+    }
+    start_all(&mut cluster);
+}
+
+/// Holds a member's apply thread in its next futex call, until it is dropped.
+struct StalledApply(Child);
+
+impl StalledApply {
+    fn of(pid: u32) -> Self {
+        let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+        let mut tasks = tasks.map(|task| task.path());
+        let is_apply = |task: &std::path::PathBuf| {
+            std::fs::read_to_string(task.join("comm")).is_ok_and(|name| name.trim() == "apply")
+        };
+        let task = tasks.find(is_apply).unwrap();
+        let strace = Command::new(peers::strace())
+            .args(["-e", "trace=futex", "-e", "inject=futex:delay_exit=100000000", "-p"])
+            .arg(task.file_name().unwrap())
+            .stderr(Stdio::null())
+            .spawn();
+        Self(strace.unwrap())
+    }
+}
+
+impl Drop for StalledApply {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
+#[test]
+fn renewed_lease_survives_a_stalled_apply() {
+    const KEPT: i64 = 1;
+    const REVOKED: i64 = 2;
+    const TTL_S: i64 = 3;
+    let cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=2000"]);
+    let leader = cluster.await_leader(READY_WITHIN);
+    let at_leader = Rpc::connect(cluster.client_url(leader));
+    let mut rpc = Rpc::connect(cluster.client_url((leader + 1) % 3));
+    grant(&at_leader, REVOKED, 600);
+    grant(&at_leader, KEPT, TTL_S);
+    let (requests, queued) = mpsc::channel(1024);
+    let mut responses = block_on(within(rpc.lease.lease_keep_alive(ReceiverStream::new(queued)))).unwrap();
+    let mut next_response = || {
+        let response = block_on(async { tokio::time::timeout(READY_WITHIN, responses.message()).await });
+        let response = response.unwrap().unwrap().unwrap();
+        (response.id, response.ttl)
+    };
+    let request = |id| requests.try_send(LeaseKeepAliveRequest { id }).unwrap();
+    let revision_at_leader = || at_leader.status().unwrap().header.unwrap().revision;
+
+    let stall = StalledApply::of(cluster.pid(leader));
+    let began = Instant::now();
+    loop {
+        let written = rpc.put(b"key", b"value").unwrap().header.unwrap().revision;
+        request(KEPT);
+        assert_eq!(next_response(), (KEPT, TTL_S));
+        if written > revision_at_leader() + 20 {
+            break;
+        }
+        assert!(began.elapsed() < READY_WITHIN, "strace does not stall the apply thread");
+    }
+    let stalled_at = revision_at_leader();
+    block_on(within(rpc.lease.lease_revoke(LeaseRevokeRequest { id: REVOKED }))).unwrap();
+    let (began, mut rounds) = (Instant::now(), 0);
+    while began.elapsed() < Duration::from_secs(2 * TTL_S as u64) {
+        request(REVOKED);
+        request(KEPT);
+        assert_eq!(next_response(), (KEPT, TTL_S));
+        rounds += 1;
+    }
+    assert_eq!(revision_at_leader(), stalled_at);
+    drop(stall);
+
+    let mut owed = BTreeMap::new();
+    for _ in 0..rounds {
+        *owed.entry(next_response()).or_insert(0) += 1;
+    }
+    assert_eq!(owed, BTreeMap::from([((REVOKED, 0), rounds)]));
+    let request = LeaseTimeToLiveRequest { id: KEPT, keys: false };
+    let found = block_on(within(rpc.lease.lease_time_to_live(request))).unwrap();
+    assert_eq!(found.granted_ttl, TTL_S);
+}
