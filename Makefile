@@ -59,7 +59,7 @@ test: ## what proves the product, within 75 minutes on two cores with nothing ca
 
 test-builds:
 	$(TEST) --no-run
-	.ci/etcd-3.5 && .ci/etcd-3.7 && .ci/release first && .ci/release last
+	.ci/etcd-3.5 && .ci/etcd-3.7 && .ci/release first && .ci/release second && .ci/release last
 	$(TEST) --test library package::
 
 test-simulated:

@@ -102,6 +102,8 @@ impl fmt::Display for Error {
             Self::Compacted { .. } => f.write_str(proto::Error::Compacted.text()),
             Self::Unavailable { cause } => write!(f, "no endpoint is available: {cause}"),
             Self::Timeout { cause } => write!(f, "context deadline exceeded: {cause}"),
+            // The write is known to have been applied. Only its response is missing.
+            Self::UnknownOutcome { cause } if cause.contains("dipper: the request was applied") => f.write_str(cause),
             Self::UnknownOutcome { cause } => write!(f, "the outcome of the write is unknown: {cause}"),
             Self::BadEndpoint { endpoint, cause } => write!(f, "bad endpoint {endpoint:?}: {cause}"),
         }

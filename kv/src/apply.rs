@@ -6,6 +6,7 @@
 
 use crate::{
     auth::{self, KeyRanges, Principal},
+    budget::Budget,
     check,
     engine::{Engine, Family, Rows},
     follow, history, integrity, layout, members, mutants,
@@ -28,6 +29,8 @@ use proto::{
 
 /// Keys of a lease that are looked at before they are deleted.
 const REVOKE_PAGE_KEYS: usize = 4096;
+/// Maximum bytes of those keys, give or take one key.
+const REVOKE_PAGE_BYTES: usize = 4 << 20;
 
 /// What a command answers. Headers have only the revision: the rest is the member's to fill in.
 #[derive(Clone, Debug, PartialEq)]
@@ -77,12 +80,13 @@ pub enum LeaseChange {
     },
 }
 
-/// Applies one command of an entry of the given term.
+/// Applies one command of an entry of the given term. The response has key-value pairs only as far as `budget` allows.
 pub(crate) fn command<E: Engine>(
     writer: &mut Writer<'_, E>,
     term: u64,
     command: &Command,
     changes: &mut Vec<LeaseChange>,
+    budget: &mut Budget,
 ) -> Result<Response, Error> {
     refuse_if_alarmed(writer, command)?;
     let op = command.op.as_ref().unwrap_or_else(|| {
@@ -98,13 +102,13 @@ pub(crate) fn command<E: Engine>(
         return Err(follow::READ_ONLY);
     }
     let response = match op {
-        Op::Put(request) => put(writer, request).map(Response::Put),
+        Op::Put(request) => put(writer, request, budget).map(Response::Put),
         Op::DeleteRange(request) => {
-            check::check_delete(request).map(|()| Response::DeleteRange(txn::run_delete(writer, request)))
+            check::check_delete(request).map(|()| Response::DeleteRange(txn::apply_delete(writer, request, budget)))
         }
         Op::Txn(request) => {
             check::check_txn(request, usize::MAX)?;
-            txn::apply(writer, request).map(Response::Txn)
+            txn::apply(writer, request, budget).map(Response::Txn)
         }
         Op::Compact(request) => compact(writer, request).map(Response::Compact),
         Op::LeaseGrant(request) => lease_grant(writer, request, changes).map(Response::LeaseGrant),
@@ -187,7 +191,7 @@ fn refuse_if_alarmed<E: Engine>(writer: &Writer<'_, E>, command: &Command) -> Re
     }
 }
 
-fn put<E: Engine>(writer: &mut Writer<'_, E>, request: &PutRequest) -> Result<PutResponse, Error> {
+fn put<E: Engine>(writer: &mut Writer<'_, E>, request: &PutRequest, budget: &mut Budget) -> Result<PutResponse, Error> {
     check::check_put(request)?;
     if request.lease != 0 && !writer.registry.leases.contains_key(&request.lease) {
         return Err(Error::LeaseNotFound);
@@ -195,7 +199,7 @@ fn put<E: Engine>(writer: &mut Writer<'_, E>, request: &PutRequest) -> Result<Pu
     if (request.ignore_value || request.ignore_lease) && history::latest(&*writer, &request.key).is_none() {
         return Err(Error::KeyNotFound);
     }
-    Ok(txn::run_put(writer, request))
+    Ok(txn::run_put(writer, request, budget))
 }
 
 /// From here on the history below the revision is forgotten. Its events go with their files when this is flushed; the
@@ -284,12 +288,17 @@ fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<L
 pub(crate) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
     let prefix = layout::lease_keys(id);
     let end = layout::prefix_end(&prefix);
-    loop {
-        // A deleted key loses its row, so that every page is the first.
-        let rows = writer.scan(Family::Meta, &prefix, Some(&end)).take(REVOKE_PAGE_KEYS);
-        let keys: Vec<_> = rows
-            .map(|(row, _)| row.slice(layout::LEASE_KEY_PREFIX_BYTES..))
-            .collect();
+    let mut from = Some(prefix);
+    while let Some(start) = from.take() {
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for (row, _) in writer.scan(Family::Meta, &start, Some(&end)) {
+            if keys.len() == REVOKE_PAGE_KEYS || bytes >= REVOKE_PAGE_BYTES {
+                from = Some(row);
+                break;
+            }
+            bytes += row.len();
+            keys.push(row.slice(layout::LEASE_KEY_PREFIX_BYTES..));
+        }
         let order = if mutants::is("unordered-apply") {
             mutants::draw() % keys.len().max(1)
         } else {
@@ -299,9 +308,6 @@ pub(crate) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
             let record = history::latest(&*writer, key)
                 .unwrap_or_else(|| panic!("the key {key:?} is attached to lease {id}, but does not exist"));
             writer.delete(key, &record);
-        }
-        if keys.len() < REVOKE_PAGE_KEYS {
-            break;
         }
     }
 }

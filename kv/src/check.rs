@@ -18,6 +18,10 @@ use std::collections::BTreeSet;
 /// What etcd adds to the size of a put for its own bookkeeping.
 const PUT_COST_BYTES: u64 = 256;
 const LEASE_COST_BYTES: u64 = 64;
+/// Maximum compares and operations over key ranges in a transaction, nested ones included, as a multiple of
+/// `max_txn_ops`. Each may scan the whole store on every member, and nesting would allow 100,000 of them. Without
+/// nesting, 3 is enough.
+const SCANS_PER_OP_MAX: usize = 8;
 
 /// Checks a range.
 pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
@@ -56,6 +60,10 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// Checks a transaction: its operations, their number, and that no key is written twice.
 pub fn check_txn(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> {
     check_ops(request, max_txn_ops)?;
+    // Apply passes `usize::MAX`, so this limit never changes the result of a committed entry.
+    if max_txn_ops < usize::MAX && scans(request) > max_txn_ops.saturating_mul(SCANS_PER_OP_MAX) {
+        return Err(Error::TooManyOps);
+    }
     let is_nested = |op: &RequestOp| matches!(op.request, Some(Request::RequestTxn(_)));
     for ops in [&request.success, &request.failure] {
         if ops.len() > 1 || ops.iter().any(is_nested) {
@@ -91,15 +99,29 @@ fn check_op(op: &RequestOp, left: usize) -> Result<(), Error> {
     }
 }
 
+/// Counts the compares and operations over key ranges, in both branches.
+fn scans(request: &TxnRequest) -> usize {
+    let of_op = |op: &RequestOp| match &op.request {
+        Some(Request::RequestRange(range)) => usize::from(!range.range_end.is_empty()),
+        Some(Request::RequestDeleteRange(delete)) => usize::from(!delete.range_end.is_empty()),
+        Some(Request::RequestTxn(txn)) => scans(txn),
+        Some(Request::RequestPut(_)) | None => 0,
+    };
+    let compares = request.compare.iter().filter(|compare| !compare.range_end.is_empty());
+    compares.count() + request.success.iter().chain(&request.failure).map(of_op).sum::<usize>()
+}
+
 #[derive(Default)]
 struct Written {
     puts: BTreeSet<Bytes>,
-    deletes: Vec<KeyRange>,
+    /// Separate from the ranges, so that checking many puts against many deletes is not quadratic.
+    deleted_keys: BTreeSet<Bytes>,
+    deleted_ranges: Vec<KeyRange>,
 }
 
 impl Written {
     fn deletes(&self, key: &[u8]) -> bool {
-        self.deletes.iter().any(|range| range.contains(key))
+        self.deleted_keys.contains(key) || self.deleted_ranges.iter().any(|range| range.contains(key))
     }
 }
 
@@ -111,9 +133,12 @@ fn written(ops: &[RequestOp]) -> Result<Written, Error> {
     let mut all = Written::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-            let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
-            if !matches!(range, KeyRange::From(_)) {
-                all.deletes.push(range);
+            match KeyRange::new(delete.key.clone(), delete.range_end.clone()) {
+                KeyRange::Key(key) => {
+                    all.deleted_keys.insert(key);
+                }
+                range @ KeyRange::Between(..) => all.deleted_ranges.push(range),
+                KeyRange::From(_) => {}
             }
         }
     }
@@ -141,7 +166,8 @@ fn add_nested(all: &mut Written, success: Written, failure: Written) -> Result<(
     }
     for branch in [success, failure] {
         all.puts.extend(branch.puts);
-        all.deletes.extend(branch.deletes);
+        all.deleted_keys.extend(branch.deleted_keys);
+        all.deleted_ranges.extend(branch.deleted_ranges);
     }
     Ok(())
 }

@@ -179,7 +179,11 @@ fn read_piece<E: Engine>(
             piece.next = Some(key);
             break;
         }
-        let kv = range::answer(&chunks.request, key, &record);
+        let mut kv = range::answer(&chunks.request, key, &record);
+        if chunks.request.keys_only {
+            // The key shares its buffer with the omitted value.
+            kv.key = Bytes::copy_from_slice(&kv.key);
+        }
         bytes += kv.key.len() + kv.value.len();
         piece.kvs.push(kv);
     }

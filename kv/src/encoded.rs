@@ -9,20 +9,20 @@
 //! A message begins with its length, so a long answer is walked twice: the first time what is beyond the pieces is only
 //! measured. It takes no more memory than a short one.
 //!
-//! An answer of the past has no tail: a compaction could drop its rows between the two walks. What is sorted goes the long way
-//! (`range`) and is encoded then; the answer is the same.
+//! An answer of the past has no tail: a compaction could drop its rows between the two walks. A sorted range is
+//! collected (`range`) and left in `rest` for the caller to encode.
 
 use crate::{
     engine::{Engine, Family, Rows},
     history::{self, Forgotten},
-    range::{self, ANSWER_ROW_BYTES, At, REPLY_BYTES_MAX},
+    range::{self, ANSWER_ROW_BYTES, At, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
+    range_size::{self, Cost},
     record::RecordRef,
     state::header,
     view::View,
     wire_row::WireRow,
 };
 use bytes::{Bytes, BytesMut};
-use prost::Message;
 use proto::{
     Error, KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
@@ -40,7 +40,7 @@ const TURN_BYTES_MIN: usize = 64 << 10;
 
 /// An answer to a range, in parts of one message.
 pub struct EncodedRange<E: Engine> {
-    /// Everything but rows.
+    /// All other fields, and the rows that are not encoded.
     pub rest: RangeResponse,
     /// Rows; none of the pieces is empty.
     pub pieces: Vec<Bytes>,
@@ -72,17 +72,11 @@ impl<E: Engine> View<E> {
         if is_many && range::is_in_order_of_keys(request) {
             return self.encode_in_order(request, &range, at);
         }
-        let mut rest = self.range_at(request, at)?;
-        let kvs = std::mem::take(&mut rest.kvs);
-        let rows = RangeResponse {
-            kvs,
-            ..RangeResponse::default()
-        };
-        let rows = Bytes::from(rows.encode_to_vec());
-        // A frame of nothing costs as much as any, and to HTTP/2 many of them are an attack.
-        let pieces = Some(rows).filter(|rows| !rows.is_empty()).into_iter().collect();
-        let tail = None;
-        Ok(EncodedRange { rest, pieces, tail })
+        Ok(EncodedRange {
+            rest: self.range_at(request, at)?,
+            pieces: Vec::new(),
+            tail: None,
+        })
     }
 
     fn encode_in_order(&self, request: &RangeRequest, range: &KeyRange, at: At) -> Result<EncodedRange<E>, Error> {
@@ -149,11 +143,21 @@ impl<E: Engine> View<E> {
         walk: &mut Walk<'_>,
         pieces: &mut Pieces,
     ) -> Result<(), Forgotten> {
-        let (rows, end) = (self.rows(), range.to());
+        let (rows, end, request) = (self.rows(), range.to(), walk.request);
+        let mut is_measured = false;
         for live in history::scan_at(&rows, range.from(), end.as_deref(), revision) {
             let (key, record) = live?;
             if walk.take(&key, record.borrowed(), |row| pieces.add(row)).is_break() {
                 break;
+            }
+            if !is_measured && pieces.bytes > UNMEASURED_BYTES_MAX {
+                is_measured = true;
+                let at = At::Revision(revision);
+                let bytes = range_size::measure(&rows, request, at, Cost::encoded(request), REPLY_BYTES_MAX)?;
+                if bytes > REPLY_BYTES_MAX {
+                    walk.bytes = bytes;
+                    break;
+                }
             }
         }
         Ok(())
@@ -191,7 +195,7 @@ impl<'a> Walk<'a> {
     fn new(request: &'a RangeRequest) -> Self {
         Self {
             request,
-            limit: usize::try_from(request.limit).ok().filter(|limit| *limit > 0),
+            limit: range::limit(request),
             walked: 0,
             rows: 0,
             bytes: 0,

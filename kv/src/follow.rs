@@ -22,6 +22,7 @@ use proto::{
 use crate::{
     apply::{LeaseChange, Response, delete_attached, remove_hashed, set_hashed},
     auth,
+    budget::Budget,
     engine::{Engine, Family, Rows},
     layout, members,
     record::Revision,
@@ -126,7 +127,11 @@ pub(crate) fn redo<E: Engine>(
 /// Does what an entry did to users and roles.
 pub(crate) fn redo_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), DoesNotFit> {
     let mut changes = entry.journal.iter().flat_map(|journal| &journal.users);
-    changes.try_for_each(|change| auth::change(writer, change).map(drop).map_err(|_| DoesNotFit))
+    changes.try_for_each(|change| {
+        // The client supplies these changes, so one of an unknown kind is bad input and must not stop the member.
+        change.change.as_ref().ok_or(DoesNotFit)?;
+        auth::change(writer, change).map(drop).map_err(|_| DoesNotFit)
+    })
 }
 
 /// All of a revision, or nothing.
@@ -145,13 +150,14 @@ fn redo_revision<E: Engine>(
             delete_attached(writer, event.lease);
         } else {
             let (key, range_end) = (event.key.clone(), event.range_end.clone());
-            txn::run_delete(
+            txn::apply_delete(
                 writer,
                 &DeleteRangeRequest {
                     key,
                     range_end,
                     prev_kv: false,
                 },
+                &mut Budget::none(),
             );
         }
     }

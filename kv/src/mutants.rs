@@ -33,6 +33,7 @@
 //! | renewals-wait-for-apply | a lease can expire while its renewal waits for apply |
 //! | unknown-members-refused | a returning member refuses the members that joined while it was down |
 //! | late-responses-dropped | a follower resends a read under a new id, and drops the late response |
+//! | every-member-builds-responses | followers and replay read the ranges and previous values of every write |
 
 #![allow(
     clippy::disallowed_types,

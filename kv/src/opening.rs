@@ -19,6 +19,8 @@ use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
 /// Events that are undone with one write.
 const UNDO_EVENTS: usize = 1024;
+/// Maximum bytes of those events, give or take one.
+const UNDO_BYTES: usize = 16 << 20;
 
 /// The state row.
 pub(crate) fn state<R: Rows>(rows: &R) -> State {
@@ -34,7 +36,7 @@ pub(crate) fn undo_unpublished<E: Engine>(engine: &E) {
     let from = layout::revision_key(published + 1);
     let events = snapshot.keys(Family::Ev, &from, None);
     let events: Vec<Revision> = events.map(|key| layout::revision_of(&key)).collect();
-    let (mut batch, mut undone) = (Batch::default(), 0);
+    let (mut batch, mut undone, mut bytes) = (Batch::default(), 0, 0);
     for at in events.into_iter().rev() {
         let key = layout::event_key(at);
         let row = snapshot
@@ -44,9 +46,10 @@ pub(crate) fn undo_unpublished<E: Engine>(engine: &E) {
         let event = event.unwrap_or_else(|_| panic!("what the unpublished event at {at:?} replaced is missing"));
         undo(&event, &mut batch);
         batch.delete(Family::Ev, key);
-        undone += 1;
-        if undone % UNDO_EVENTS == 0 {
+        (undone, bytes) = (undone + 1, bytes + event.bytes());
+        if undone == UNDO_EVENTS || bytes >= UNDO_BYTES {
             engine.write(&std::mem::take(&mut batch));
+            (undone, bytes) = (0, 0);
         }
     }
     if !batch.is_empty() {

@@ -5,16 +5,19 @@
 //! | count | all keys in the range, whatever limit and filters say |
 //! | order NONE, target not KEY | the first limit + 1 *keys* are fetched, and only those are sorted |
 //! | filters | work on what was fetched: before sorting and cutting; `more` speaks of the filtered list |
-//! | keys_only | the lease is 0, unless the order is by VALUE |
+//! | keys_only | only the value is omitted; the lease stays, as in etcd 3.4 to 3.6 |
 //! | revision <= 0 | the latest (inside a transaction the check comes first, see `txn`) |
 //!
-//! It never holds more than it answers: what a limit will cut anyway is dropped while walking, and an answer
-//! beyond [`REPLY_BYTES_MAX`] is refused. Not here: where the count comes from when not every key was walked.
+//! Pairs that a limit will cut are dropped during the scan, and the scan fails when it holds more than its caller
+//! allows. `range_size` computes that size in advance. The caller supplies the count when the scan does not see every
+//! key.
 
 use crate::{
+    arena::Arena,
     engine::{Family, Rows},
     history::{self, Forgotten, Live},
     mutants,
+    range_size::Cost,
     record::Record,
     state::header,
 };
@@ -29,13 +32,18 @@ use proto::{
 };
 use std::cmp::Ordering;
 
-/// The largest answer to one request. The same on all members, because ranges are also part of replicated
-/// transactions; below gRPC's own limit of 2 GiB a message, and what a small machine can hold once.
+/// Maximum size of the response to one request: below gRPC's limit of 2 GiB per message, and small enough for a small
+/// machine to hold once. Apply rejects a transaction with a single range above it, so changing it takes a new cluster
+/// version.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
-/// What a key in an answer costs besides its key and value.
+/// Maximum bytes of a range that are collected before its full size is checked. Smaller ranges are scanned only once.
+pub const UNMEASURED_BYTES_MAX: usize = 64 << 20;
+/// Overhead of a pair in an encoded response.
 pub const ANSWER_ROW_BYTES: usize = 64;
 /// Rows beyond twice the limit that are sorted before the cut is made.
 const SORT_SLACK_ROWS: usize = 1024;
+/// The same in bytes, beyond twice the size after the last cut.
+const SORT_SLACK_BYTES: usize = 4 << 20;
 
 /// Which state of the rows is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,16 +99,10 @@ pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result
 /// Why a range has no answer.
 #[derive(Debug)]
 pub enum Failure {
-    /// The client's to know.
-    Error(Error),
+    /// It needs more memory than the caller allows.
+    TooLarge,
     /// The history is not there any more.
     Forgotten,
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        Self::Error(error)
-    }
 }
 
 impl From<Forgotten> for Failure {
@@ -127,7 +129,11 @@ pub fn range<R: Rows>(
         return Ok(reply);
     }
     if let KeyRange::Key(key) = &range {
-        let record = get(rows, key, at)?;
+        let mut record = get(rows, key, at)?;
+        if let (Some(record), At::Revision(_)) = (&mut record, at) {
+            // A historical value shares its buffer with the other value of the same event.
+            record.value = Bytes::copy_from_slice(&record.value);
+        }
         fill_single(&mut reply, request, record);
         return Ok(reply);
     }
@@ -135,7 +141,7 @@ pub fn range<R: Rows>(
         reply.count = count(&range)?;
         return Ok(reply);
     }
-    let mut gathered = Gathered::new(request, bytes_max);
+    let mut gathered = Gathered::new(request, at, bytes_max);
     let end = range.to();
     for live in scan(rows, range.from(), end.as_deref(), at) {
         let (key, record) = live?;
@@ -168,9 +174,6 @@ pub fn answer(request: &RangeRequest, key: Bytes, record: &Record) -> KeyValue {
     let mut kv = record.to_proto(key);
     if request.keys_only {
         kv.value = Bytes::new();
-        if request.sort_target != SortTarget::Value as i32 {
-            kv.lease = 0;
-        }
     }
     kv
 }
@@ -199,7 +202,12 @@ pub fn is_in_order_of_keys(request: &RangeRequest) -> bool {
     order(request) == Order::Keys
 }
 
-/// An answer that nobody should have to hold.
+/// Returns the request's limit, if it has one.
+pub fn limit(request: &RangeRequest) -> Option<usize> {
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
+}
+
+/// Returns the error for a request that was rejected for the size of its response.
 pub fn too_large(bytes_max: usize) -> Error {
     let text = format!("etcdserver: the answer is larger than {bytes_max} bytes: use a limit or RangeStream");
     Error::ResourceExhausted(text)
@@ -213,7 +221,7 @@ enum Walk {
 
 /// How the answer is ordered, and therefore what has to be walked for it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Order {
+pub enum Order {
     /// As the keys come; the walk ends behind the limit.
     Keys,
     /// As the keys come for the fetch, then by the target.
@@ -222,13 +230,37 @@ enum Order {
     By(SortTarget, SortOrder),
 }
 
-fn order(request: &RangeRequest) -> Order {
+pub fn order(request: &RangeRequest) -> Order {
     let (order, target) = (request.sort_order(), request.sort_target());
     match (order, target) {
         (SortOrder::None | SortOrder::Ascend, SortTarget::Key) => Order::Keys,
         (SortOrder::None, target) if has_filter(request) => Order::By(target, SortOrder::Ascend),
         (SortOrder::None, target) => Order::KeysThen(target),
         (order, target) => Order::By(target, order),
+    }
+}
+
+/// Where kept pairs are stored. The pairs of a scan share buffers, so keeping one pair would keep its skipped
+/// neighbours and its omitted value in memory too, without counting them.
+enum Storage {
+    /// In the scan's buffers, because nothing in them is skipped.
+    Shared,
+    /// Copied next to each other.
+    Packed(Arena),
+    /// Copied one by one, because a later cut may drop any of them.
+    Separate,
+}
+
+impl Storage {
+    fn store(&mut self, bytes: Bytes) -> Bytes {
+        match self {
+            Self::Shared => bytes,
+            Self::Packed(arena) => {
+                arena.room(bytes.len()).extend_from_slice(&bytes);
+                arena.take()
+            }
+            Self::Separate => Bytes::copy_from_slice(&bytes),
+        }
     }
 }
 
@@ -239,37 +271,53 @@ struct Gathered<'a> {
     /// One more than the limit, to know whether there is more.
     keep: Option<usize>,
     kept: Vec<Live>,
+    storage: Storage,
+    cost: Cost,
     bytes: usize,
+    /// The size after the last cut.
+    cut_bytes: usize,
     bytes_max: usize,
     walked: i64,
     stopped: bool,
 }
 
 impl<'a> Gathered<'a> {
-    fn new(request: &'a RangeRequest, bytes_max: usize) -> Self {
-        let keep = usize::try_from(request.limit)
-            .ok()
-            .filter(|limit| *limit > 0)
-            .map(|limit| limit.saturating_add(1));
+    fn new(request: &'a RangeRequest, at: At, bytes_max: usize) -> Self {
+        let (order, keep) = (order(request), limit(request).map(|limit| limit.saturating_add(1)));
+        let storage = if matches!(order, Order::By(..)) && keep.is_some() {
+            Storage::Separate
+        } else if request.keys_only || has_filter(request) || at != At::Latest {
+            Storage::Packed(Arena::default())
+        } else {
+            Storage::Shared
+        };
         Self {
             request,
-            order: order(request),
+            order,
             keep,
             kept: Vec::new(),
+            storage,
+            cost: Cost::in_memory(request),
             bytes: 0,
+            cut_bytes: 0,
             bytes_max,
             walked: 0,
             stopped: false,
         }
     }
 
-    fn add(&mut self, key: Bytes, record: Record) -> Result<Walk, Error> {
+    fn add(&mut self, key: Bytes, mut record: Record) -> Result<Walk, Failure> {
         self.walked += 1;
         if !passes(self.request, record.create_revision, record.modified.main) {
             return Ok(Walk::GoOn);
         }
-        self.bytes += self.size(&key, &record);
-        self.kept.push((key, record));
+        self.bytes += self.cost.of(&key, &record.value);
+        record.value = if self.cost.counts_value {
+            self.storage.store(record.value)
+        } else {
+            Bytes::new()
+        };
+        self.kept.push((self.storage.store(key), record));
         let Some(keep) = self.keep else {
             return self.check_size();
         };
@@ -278,23 +326,26 @@ impl<'a> Gathered<'a> {
                 self.stopped = true;
                 return Ok(Walk::Stop);
             }
-            Order::By(..) if self.kept.len() >= keep.saturating_mul(2).saturating_add(SORT_SLACK_ROWS) => {
-                self.cut(keep);
-            }
+            Order::By(..) if self.is_cut_due(keep) => self.cut(keep),
             _ => {}
         }
         self.check_size()
     }
 
+    fn is_cut_due(&self, keep: usize) -> bool {
+        let has_many = self.kept.len() >= keep.saturating_mul(2).saturating_add(SORT_SLACK_ROWS);
+        has_many || self.kept.len() > keep && self.bytes >= 2 * self.cut_bytes + SORT_SLACK_BYTES
+    }
+
     /// Only what may still be answered counts: what a cut will remove is no reason to refuse.
-    fn check_size(&mut self) -> Result<Walk, Error> {
+    fn check_size(&mut self) -> Result<Walk, Failure> {
         if self.bytes > self.bytes_max
             && let (Some(keep), Order::By(..)) = (self.keep, self.order)
         {
             self.cut(keep);
         }
         if self.bytes > self.bytes_max {
-            return Err(too_large(self.bytes_max));
+            return Err(Failure::TooLarge);
         }
         Ok(Walk::GoOn)
     }
@@ -302,12 +353,9 @@ impl<'a> Gathered<'a> {
     fn cut(&mut self, keep: usize) {
         self.sort();
         self.kept.truncate(keep);
-        self.bytes = self.kept.iter().map(|(key, record)| self.size(key, record)).sum();
-    }
-
-    fn size(&self, key: &[u8], record: &Record) -> usize {
-        let value = if self.request.keys_only { 0 } else { record.value.len() };
-        key.len() + value + ANSWER_ROW_BYTES
+        let sizes = self.kept.iter().map(|(key, record)| self.cost.of(key, &record.value));
+        self.bytes = sizes.sum();
+        self.cut_bytes = self.bytes;
     }
 
     /// Stable, so that keys in order decide among equals (etcd leaves that open).
@@ -343,12 +391,18 @@ impl<'a> Gathered<'a> {
         let limit = self.keep.map_or(usize::MAX, |keep| keep - 1);
         let more = self.kept.len() > limit;
         self.kept.truncate(limit);
+        self.kept.shrink_to_fit();
         let request = self.request;
-        let kvs = self
-            .kept
-            .into_iter()
-            .map(|(key, record)| answer(request, key, &record))
-            .collect();
+        let to_pair = |(key, record): Live| {
+            // With `keys_only`, a key that was sorted by value may share its buffer with that value.
+            let is_shared = request.keys_only && self.cost.counts_value;
+            answer(
+                request,
+                if is_shared { Storage::Separate.store(key) } else { key },
+                &record,
+            )
+        };
+        let kvs = self.kept.into_iter().map(to_pair).collect();
         (kvs, more)
     }
 }

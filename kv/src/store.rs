@@ -7,6 +7,7 @@
 //! Nothing here is durable before [`Store::flush`]: after a crash the engine reopens at its last flush and the
 //! entries since are applied again, with the same results. No clock, no randomness, no thread.
 
+mod entry;
 mod options;
 mod sweep;
 
@@ -18,7 +19,6 @@ use crate::{
     engine::{Batch, Engine, Family, Rows, Void},
     hash,
     integrity::{Agreed, Hashes},
-    journal,
     large::LARGE_FROM,
     layout, members, mutants, opening,
     reach::{FAR_FROM, Far, Names, Reach},
@@ -34,10 +34,13 @@ use crate::{
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    COMMAND_VERSION, Error,
+    Error,
     node::{CommandBatch, Membership},
 };
 use std::sync::Arc;
+
+/// Maximum bytes of entries that are decoded at once, give or take one entry. Decoding can multiply the size by 40.
+const DECODED_BYTES_MAX: usize = 2 << 20;
 
 /// An entry of the log, as the state machine needs it.
 #[derive(Clone, Debug, Default)]
@@ -59,8 +62,11 @@ pub struct EntryOutcome {
     pub index: u64,
     /// Its term.
     pub term: u64,
-    /// One per command, in order.
+    /// One per command, in order. The result of a command that no client awaits on this member has no key-value pairs,
+    /// and for a transaction no responses to its operations.
     pub results: Vec<Result<Response, Error>>,
+    /// Memory for the key-value pairs that were collected for the results.
+    pub response_bytes: usize,
     /// Leases that came and went, in order.
     pub lease_changes: Vec<LeaseChange>,
     /// The same in numbers.
@@ -261,18 +267,43 @@ impl<E: Engine> Store<E> {
         floor.into_iter().chain(far).fold(compacted, i64::min)
     }
 
-    /// Applies entries, which follow on the last one applied, and publishes the View that shows them.
+    /// Applies entries, which follow on the last one applied, and publishes the View that shows them. Builds no
+    /// responses, see [`EntryOutcome::results`].
     ///
     /// What a new version of the cluster allows begins with the next call: a member says first in its data directory that an
     /// earlier release cannot read it. So a change of members, which needs one, has a call of its own.
     pub fn apply(&mut self, entries: &[LogEntry]) -> Vec<EntryOutcome> {
+        self.apply_and_respond(entries, |_| None)
+    }
+
+    /// Applies entries like [`Store::apply`], and builds the responses that clients await on this member. `awaited`
+    /// maps the position of an entry in `entries` to the positions of those commands in the entry. It has no effect on
+    /// the state.
+    pub fn apply_and_respond<I: IntoIterator<Item = usize>>(
+        &mut self,
+        entries: &[LogEntry],
+        awaited: impl Fn(usize) -> I,
+    ) -> Vec<EntryOutcome> {
         let version = self.membership().version;
         assert!(
             entries.len() <= 1 || entries.iter().all(|entry| !entry.changes_members),
             "a change of members is applied by itself"
         );
         self.begin_version(version);
-        self.apply_batch(entries)
+        let mut outcomes = Vec::with_capacity(entries.len());
+        loop {
+            let (first, mut bytes) = (outcomes.len(), 0);
+            let fits = |entry: &&LogEntry| {
+                let fits = bytes < DECODED_BYTES_MAX;
+                bytes += entry.data.len();
+                fits
+            };
+            let end = first + entries[first..].iter().take_while(fits).count();
+            self.apply_batch(&entries[first..end], &awaited, &mut outcomes);
+            if end == entries.len() {
+                return outcomes;
+            }
+        }
     }
 
     /// What the cluster's version allows begins.
@@ -303,24 +334,34 @@ impl<E: Engine> Store<E> {
         &self.engine
     }
 
-    fn apply_batch(&mut self, entries: &[LogEntry]) -> Vec<EntryOutcome> {
-        let batches: Vec<CommandBatch> = entries.iter().map(decode).collect();
+    /// Applies entries in one write. `outcomes` holds those of the earlier entries of the same call.
+    fn apply_batch<I: IntoIterator<Item = usize>>(
+        &mut self,
+        entries: &[LogEntry],
+        awaited: &impl Fn(usize) -> I,
+        outcomes: &mut Vec<EntryOutcome>,
+    ) {
+        let batches: Vec<CommandBatch> = entries.iter().map(entry::decode).collect();
         self.write(|writer| {
             let mut keys = Vec::new();
             for command in batches.iter().flat_map(|batch| &batch.commands) {
                 apply::wanted(command, &mut keys);
             }
             writer.prefetch(keys);
-            let mut outcomes = Vec::with_capacity(entries.len());
-            let mut hashes = Vec::new();
+            let (mut hashes, mut is_awaited) = (Vec::new(), Vec::new());
             for (entry, batch) in entries.iter().zip(&batches) {
-                outcomes.push(apply_entry(writer, entry, batch));
+                is_awaited.clear();
+                is_awaited.resize(batch.commands.len(), false);
+                for position in awaited(outcomes.len()).into_iter().take(batch.commands.len()) {
+                    is_awaited[position] = true;
+                }
+                outcomes.push(entry::apply(writer, entry, batch, &is_awaited));
                 if Hashes::is_due(entry.index) {
                     hashes.push((entry.index, hash::of_state(&writer.state, &writer.registry.membership)));
                 }
             }
-            (outcomes, hashes)
-        })
+            ((), hashes)
+        });
     }
 
     /// Changes the state, and publishes the View that shows it.
@@ -399,64 +440,10 @@ impl<E: Engine> Store<E> {
     }
 }
 
-fn decode(entry: &LogEntry) -> CommandBatch {
-    let batch = CommandBatch::decode(entry.data.clone())
-        .unwrap_or_else(|error| panic!("corrupt entry {} of term {}: {error}", entry.index, entry.term));
-    assert!(
-        batch.version <= COMMAND_VERSION,
-        "entry {} was written by a newer dipper: its commands are of version {}, this build knows up to {COMMAND_VERSION}",
-        entry.index,
-        batch.version
-    );
-    assert!(
-        batch.commands.iter().all(|command| command.op.is_some()),
-        "entry {} was written by a newer dipper: it holds a command of a kind that this build does not know",
-        entry.index
-    );
-    batch
-}
-
-fn apply_entry<E: Engine>(writer: &mut Writer<'_, E>, entry: &LogEntry, batch: &CommandBatch) -> EntryOutcome {
-    let after = writer.state.applied.index;
-    assert!(
-        entry.index == after + 1,
-        "entry {} is to be applied after entry {after}",
-        entry.index
-    );
-    let mut lease_changes = Vec::new();
-    let (mut tally, mut traces) = (Tally::default(), Vec::new());
-    let mut journal = journal::Entry::new(batch, writer.state.revision);
-    let mut results = Vec::with_capacity(batch.commands.len());
-    for (position, command) in batch.commands.iter().enumerate() {
-        let result = apply::command(writer, entry.term, command, &mut lease_changes);
-        tally.add(command, &result);
-        journal.note(command, &result, writer.state.revision);
-        results.push(result);
-        if !command.trace.is_empty() {
-            traces.push((position, command.trace.clone()));
-        }
-    }
-    if let Some((key, row)) = journal.end(entry.index, &lease_changes) {
-        writer.set_rest(key, Some(row));
-    }
-    writer.state.applied = Applied {
-        index: entry.index,
-        term: entry.term,
-    };
-    EntryOutcome {
-        index: entry.index,
-        term: entry.term,
-        results,
-        lease_changes,
-        tally,
-        traces,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proto::{
-        KeyRange,
+        COMMAND_VERSION, KeyRange,
         etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
         node::{Command, command::Op},
     };

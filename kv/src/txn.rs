@@ -8,18 +8,24 @@
 //!
 //! Step 1 is etcd's: a nested compare does not see what the outer transaction puts. Step 2 finds everything
 //! that can fail, so that step 3 cannot, and a transaction that fails has changed nothing.
+//!
+//! Step 3 reads ranges and returns previous values only within a [`Budget`]. A member that does not respond has none
+//! and reads no range. A transaction that exceeds its budget still applies in full.
 
 use crate::{
+    budget::Budget,
     engine::{Engine, Rows},
     history::{self, Forgotten, Live},
     mutants,
     range::{self, At, Failure, REPLY_BYTES_MAX},
+    range_size::{self, Cost},
     recent_keys::Summary,
     record::Record,
-    state::header,
+    state::{State, header},
     view::{self, View},
     writer::Writer,
 };
+use bytes::Bytes;
 use proto::{
     Error, KeyRange,
     etcdserverpb::{
@@ -30,24 +36,33 @@ use proto::{
         response_op::Response,
     },
 };
-use std::cmp::Ordering;
+use std::{cmp::Ordering, slice};
 
 /// Keys that a delete looks at before it deletes them, and the bytes of their values: what it holds at once.
 const DELETE_PAGE_KEYS: usize = 4096;
 const DELETE_PAGE_BYTES: usize = 4 << 20;
+/// Assumed size of a single pair when deciding whether to measure a response: the default request limit, rounded up.
+const PAIR_BYTES_ASSUMED: usize = 2 << 20;
 
 /// The branches taken, parents before children, children in order.
 type Path = Vec<bool>;
 
 /// Applies a transaction whose form was checked.
-pub(crate) fn apply<E: Engine>(writer: &mut Writer<'_, E>, request: &TxnRequest) -> Result<TxnResponse, Error> {
+pub(crate) fn apply<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &TxnRequest,
+    budget: &mut Budget,
+) -> Result<TxnResponse, Error> {
     let mut path = Path::new();
     choose_now(writer, request, &mut path);
     let has_lease = |id| writer.registry.leases.contains_key(&id);
     let state = (writer.state.revision, writer.state.compact_revision);
     check(&*writer, state, &has_lease, request, &path)?;
-    measure(writer, request, &path)?;
-    let mut reply = run(writer, request, &mut path.into_iter())?;
+    check_range_sizes(writer, request, &path)?;
+    if budget.left().is_some() && is_response_too_large(&*writer, &writer.state, request, &path) {
+        budget.exceed();
+    }
+    let mut reply = run(writer, request, &mut path.into_iter(), budget)?;
     reply.header = header(writer.revision());
     Ok(reply)
 }
@@ -64,6 +79,11 @@ pub(crate) fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Resu
         request,
         &path,
     )?;
+    let too_large = || range::too_large(REPLY_BYTES_MAX);
+    if is_response_too_large(&view.rows(), &view.state, request, &path) {
+        return Err(too_large());
+    }
+    let mut budget = Budget::full();
     let mut reply = TxnResponse {
         header: header(view.revision()),
         succeeded: path[0],
@@ -76,9 +96,10 @@ pub(crate) fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Resu
             ));
         };
         let at = range::at(range.revision, view.revision(), view.compact_revision())?;
-        let response = Response::ResponseRange(view.range_at(range, at)?);
+        let found = view.range_within(range, at, budget.left().unwrap_or(0))?;
+        let found = found.filter(|found| budget.spend(&found.kvs)).ok_or_else(too_large)?;
         reply.responses.push(ResponseOp {
-            response: Some(response),
+            response: Some(Response::ResponseRange(found)),
         });
     }
     Ok(reply)
@@ -204,7 +225,7 @@ fn check<R: Rows>(
 /// Visits the operations of the branches taken, nested ones in their place.
 fn walk_path(
     request: &TxnRequest,
-    path: &mut std::slice::Iter<'_, bool>,
+    path: &mut slice::Iter<'_, bool>,
     visit: &mut dyn FnMut(&Request) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let succeeded = *path.next().expect("the path has a step for every transaction on it");
@@ -228,14 +249,64 @@ fn check_put<R: Rows>(rows: &R, has_lease: &dyn Fn(i64) -> bool, put: &PutReques
     Ok(())
 }
 
-/// Refuses a transaction whose ranges would answer too much, while nothing is written yet.
-fn measure<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &[bool]) -> Result<(), Error> {
+/// Rejects a transaction if one of its ranges alone is too large. This decides whether the transaction applies, so
+/// every member runs it, and it must give the same result as in earlier releases.
+fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &[bool]) -> Result<(), Error> {
     walk_path(request, &mut path.iter(), &mut |op| match op {
         Request::RequestRange(range) if !range.range_end.is_empty() && !range.count_only => {
-            read(writer, range, REPLY_BYTES_MAX).map(drop)
+            let at = range::at(range.revision, writer.revision(), writer.state.compact_revision)?;
+            if range_size::upper_bound(&writer.state, at) <= REPLY_BYTES_MAX {
+                return Ok(());
+            }
+            match range_size::exceeds(writer, range, at, Cost::encoded(range), REPLY_BYTES_MAX) {
+                Ok(false) => Ok(()),
+                Ok(true) => Err(range::too_large(REPLY_BYTES_MAX)),
+                Err(Forgotten) => missing_event(at),
+            }
         }
         _ => Ok(()),
     })
+}
+
+/// Returns whether the operations together return too much from the state before the transaction. This avoids building
+/// a response that cannot be sent. The budget still enforces the limit, because the transaction's own puts can add to
+/// it.
+fn is_response_too_large<R: Rows>(rows: &R, state: &State, request: &TxnRequest, path: &[bool]) -> bool {
+    let sum_exceeds = |size: &dyn Fn(&RangeRequest, At, usize) -> usize| {
+        let mut left = REPLY_BYTES_MAX;
+        let mut add = |range: &RangeRequest| {
+            let at = range::at(range.revision, state.revision, state.compact_revision).unwrap_or(At::Latest);
+            left = left.checked_sub(size(range, at, left)).ok_or(Error::RequestTooLarge)?;
+            Ok(())
+        };
+        let walked = walk_path(request, &mut path.iter(), &mut |op| match op {
+            Request::RequestRange(range) if !range.count_only => add(range),
+            Request::RequestPut(put) if put.prev_kv => add(&range_of(&put.key, &Bytes::new())),
+            Request::RequestDeleteRange(delete) if delete.prev_kv => add(&range_of(&delete.key, &delete.range_end)),
+            _ => Ok(()),
+        });
+        walked.is_err()
+    };
+    let assumed = |range: &RangeRequest, at: At, _: usize| {
+        if range.range_end.is_empty() {
+            PAIR_BYTES_ASSUMED
+        } else {
+            range_size::upper_bound(state, at)
+        }
+    };
+    // Reading the range reports a concurrent compaction.
+    let measured = |range: &RangeRequest, at: At, left: usize| {
+        range_size::measure(rows, range, at, Cost::in_memory(range), left).unwrap_or(0)
+    };
+    sum_exceeds(&assumed) && sum_exceeds(&measured)
+}
+
+fn range_of(key: &Bytes, range_end: &Bytes) -> RangeRequest {
+    RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        ..RangeRequest::default()
+    }
 }
 
 /// Runs a transaction's branch. Everything that can fail was looked at before.
@@ -243,6 +314,7 @@ fn run<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &TxnRequest,
     path: &mut std::vec::IntoIter<bool>,
+    budget: &mut Budget,
 ) -> Result<TxnResponse, Error> {
     let succeeded = path.next().expect("the path has a step for every transaction on it");
     // Of nested transactions etcd leaves the header empty.
@@ -254,15 +326,17 @@ fn run<E: Engine>(
     };
     for op in branch(request, succeeded) {
         let response = match &op.request {
-            Some(Request::RequestRange(range)) => Response::ResponseRange(read(writer, range, usize::MAX)?),
-            Some(Request::RequestPut(put)) => Response::ResponsePut(run_put(writer, put)),
-            Some(Request::RequestDeleteRange(delete)) => Response::ResponseDeleteRange(run_delete(writer, delete)),
+            Some(Request::RequestRange(range)) => Response::ResponseRange(read(writer, range, budget)?),
+            Some(Request::RequestPut(put)) => Response::ResponsePut(run_put(writer, put, budget)),
+            Some(Request::RequestDeleteRange(delete)) => {
+                Response::ResponseDeleteRange(run_delete(writer, delete, budget))
+            }
             Some(Request::RequestTxn(txn)) if mutants::is("compare-after-write") => {
                 let mut path = Path::new();
                 choose_now(writer, txn, &mut path);
-                Response::ResponseTxn(run(writer, txn, &mut path.into_iter())?)
+                Response::ResponseTxn(run(writer, txn, &mut path.into_iter(), budget)?)
             }
-            Some(Request::RequestTxn(txn)) => Response::ResponseTxn(run(writer, txn, path)?),
+            Some(Request::RequestTxn(txn)) => Response::ResponseTxn(run(writer, txn, path, budget)?),
             None => return Err(Error::KeyNotFound),
         };
         reply.responses.push(ResponseOp {
@@ -279,7 +353,7 @@ pub(crate) fn reads_value(put: &PutRequest) -> bool {
 
 /// Sets a key. With `ignore_value` or `ignore_lease` on a key that this same transaction deleted (which etcd
 /// lets through and dies of) nothing is left to keep.
-pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest) -> PutResponse {
+pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest, budget: &mut Budget) -> PutResponse {
     let (mut value, mut lease) = (put.value.clone(), put.lease);
     let prev = reads_value(put).then(|| history::latest(&*writer, &put.key)).flatten();
     if put.ignore_value {
@@ -295,17 +369,39 @@ pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest) -
     let prev_kv = prev.filter(|_| put.prev_kv).map(|prev| prev.to_proto(put.key.clone()));
     PutResponse {
         header: header(writer.revision()),
-        prev_kv,
+        prev_kv: prev_kv.filter(|kv| budget.spend(slice::from_ref(kv))),
     }
 }
 
+/// Applies a delete that is not part of a transaction.
+pub(crate) fn apply_delete<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    delete: &DeleteRangeRequest,
+    budget: &mut Budget,
+) -> DeleteRangeResponse {
+    let may_be_large = delete.prev_kv
+        && !delete.range_end.is_empty()
+        && range_size::upper_bound(&writer.state, At::Latest) > REPLY_BYTES_MAX;
+    if may_be_large && let Some(left) = budget.left() {
+        let range = range_of(&delete.key, &delete.range_end);
+        if range_size::exceeds(&*writer, &range, At::Latest, Cost::PAIR, left) == Ok(true) {
+            budget.exceed();
+        }
+    }
+    run_delete(writer, delete, budget)
+}
+
 /// Deletes the keys of a range: one, or a page at a time.
-pub(crate) fn run_delete<E: Engine>(writer: &mut Writer<'_, E>, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
+fn run_delete<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    delete: &DeleteRangeRequest,
+    budget: &mut Budget,
+) -> DeleteRangeResponse {
     let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
     let mut reply = DeleteRangeResponse::default();
     let mut from = if let KeyRange::Key(key) = &range {
         let live = history::latest(&*writer, key).map(|record| (key.clone(), record));
-        delete_all(writer, delete, live, &mut reply);
+        delete_all(writer, delete, live, &mut reply, budget);
         None
     } else {
         (!range.is_empty()).then(|| range.from().clone())
@@ -324,7 +420,7 @@ pub(crate) fn run_delete<E: Engine>(writer: &mut Writer<'_, E>, delete: &DeleteR
             bytes += key.len() + record.value.len();
             page.push((key, record));
         }
-        delete_all(writer, delete, page, &mut reply);
+        delete_all(writer, delete, page, &mut reply, budget);
     }
     if mutants::is("noop-delete-bumps") && reply.deleted == 0 {
         writer.next_change();
@@ -338,20 +434,32 @@ fn delete_all<E: Engine>(
     delete: &DeleteRangeRequest,
     keys: impl IntoIterator<Item = Live>,
     reply: &mut DeleteRangeResponse,
+    budget: &mut Budget,
 ) {
     for (key, record) in keys {
         reply.deleted += 1;
-        writer.delete(&key, &record);
+        // The writer keeps the key, which would keep the value in memory: a scan puts both into one buffer.
+        writer.delete(&Bytes::copy_from_slice(&key), &record);
         if delete.prev_kv {
-            reply.prev_kvs.push(record.to_proto(key));
+            let prev = record.to_proto(key);
+            if budget.spend(slice::from_ref(&prev)) {
+                reply.prev_kvs.push(prev);
+            }
         }
     }
 }
 
-/// Reads a range; how large the answer may be was measured before anything was written.
-fn read<E: Engine>(writer: &Writer<'_, E>, request: &RangeRequest, bytes_max: usize) -> Result<RangeResponse, Error> {
+/// Reads a range. Returns an empty response if there is no budget for it.
+fn read<E: Engine>(
+    writer: &Writer<'_, E>,
+    request: &RangeRequest,
+    budget: &mut Budget,
+) -> Result<RangeResponse, Error> {
     let current = writer.revision();
     let at = range::at(request.revision, current, writer.state.compact_revision)?;
+    let Some(bytes_max) = budget.left() else {
+        return Ok(RangeResponse::default());
+    };
     let count = |range: &KeyRange| {
         if at == At::Latest {
             Ok(count(writer, range))
@@ -359,10 +467,18 @@ fn read<E: Engine>(writer: &Writer<'_, E>, request: &RangeRequest, bytes_max: us
             walk(writer, range, at)
         }
     };
-    range::range(writer, request, at, (current, bytes_max), count).map_err(|failure| match failure {
-        Failure::Error(error) => error,
-        Failure::Forgotten => panic!("an event is missing that a transaction's read at {at:?} needs"),
-    })
+    match range::range(writer, request, at, (current, bytes_max), count) {
+        Ok(reply) if budget.spend(&reply.kvs) => Ok(reply),
+        Ok(_) | Err(Failure::TooLarge) => {
+            budget.exceed();
+            Ok(RangeResponse::default())
+        }
+        Err(Failure::Forgotten) => missing_event(at),
+    }
+}
+
+fn missing_event(at: At) -> ! {
+    panic!("an event is missing that a transaction's read at {at:?} needs")
 }
 
 fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i64, Forgotten> {

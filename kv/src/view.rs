@@ -15,7 +15,8 @@ use crate::{
     history::Forgotten,
     layout,
     notes::{Noted, Rest},
-    range::{self, At, Failure, REPLY_BYTES_MAX},
+    range::{self, At, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
+    range_size::{self, Cost},
     record::{EventRef, Record},
     shared::Shared,
     state::{Applied, State, header},
@@ -224,18 +225,38 @@ impl<E: Engine> View<E> {
         range::at(request.revision, self.revision(), self.compact_revision())
     }
 
-    /// Answers a checked range.
+    /// Responds to a checked range. A large one is measured before it is collected.
     pub(crate) fn range_at(&self, request: &RangeRequest, at: At) -> Result<RangeResponse, Error> {
+        let too_large = || range::too_large(REPLY_BYTES_MAX);
+        if range_size::upper_bound(&self.state, at) > REPLY_BYTES_MAX {
+            if let Some(reply) = self.range_within(request, at, UNMEASURED_BYTES_MAX)? {
+                return Ok(reply);
+            }
+            let exceeds = range_size::exceeds(&self.rows(), request, at, Cost::in_memory(request), REPLY_BYTES_MAX);
+            if self.unless_forgotten(at, exceeds)? {
+                return Err(too_large());
+            }
+        }
+        self.range_within(request, at, REPLY_BYTES_MAX)?.ok_or_else(too_large)
+    }
+
+    /// Responds to a checked range, or returns `None` once it has collected more than `bytes_max`.
+    pub(crate) fn range_within(
+        &self,
+        request: &RangeRequest,
+        at: At,
+        bytes_max: usize,
+    ) -> Result<Option<RangeResponse>, Error> {
         let count = |range: &KeyRange| self.count(range, at);
-        match range::range(&self.rows(), request, at, (self.revision(), REPLY_BYTES_MAX), count) {
+        match range::range(&self.rows(), request, at, (self.revision(), bytes_max), count) {
             Ok(reply) => {
                 if let Some(last) = reply.kvs.last().filter(|_| reply.more) {
                     let next = [&last.key[..], &[0]].concat();
                     self.keep_rest(request, at, next.into(), reply.count - reply.kvs.len() as i64);
                 }
-                Ok(reply)
+                Ok(Some(reply))
             }
-            Err(Failure::Error(error)) => Err(error),
+            Err(Failure::TooLarge) => Ok(None),
             Err(Failure::Forgotten) => self.unless_forgotten(at, Err(Forgotten)),
         }
     }

@@ -32,7 +32,7 @@ impl<'a> WireRow<'a> {
             return None;
         }
         if request.keys_only {
-            (record.value, record.lease) = (&[], 0);
+            record.value = &[];
         }
         Some(Self::new(key, &record))
     }

@@ -15,11 +15,13 @@
 //!
 //! Readers see nothing of it before the store publishes a View. Not here: what commands mean (`apply`, `txn`).
 
+mod rows;
+
 use crate::{
     appended::Appended,
     arena::Arena,
     count::{self, Fences},
-    engine::{Batch, Engine, Family, Row, Rows},
+    engine::{Batch, Engine, Family, Rows},
     hash, large, layout, mutants,
     reach::{Far, HELD_BYTES_MAX, Names},
     recent_keys::{Latest, RecentKeys, Summary},
@@ -32,10 +34,14 @@ use crate::{
 };
 use bytes::Bytes;
 use proto::etcdserverpb::AlarmType;
-use std::{cmp::Ordering, collections::BTreeMap, iter::Peekable};
+use std::collections::BTreeMap;
 
 /// Rows that are written at once: what a member needs in memory for the largest write set.
 pub const PIECE_BYTES_MAX: usize = 64 << 20;
+/// Maximum bytes that a batch prefetches, give or take one lookup. Commands read the remaining rows one at a time.
+const PREFETCH_BYTES_MAX: usize = 16 << 20;
+/// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
+const PREFETCH_KEYS: usize = 32;
 /// What a row costs in memory besides its key and value.
 const ROW_BYTES: usize = 96;
 
@@ -184,13 +190,16 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     fn read(&mut self, family: Family, keys: Vec<Bytes>, missing: &mut Vec<Bytes>) {
-        let keys = touched::sorted(keys);
-        let rows = self.engine.multi_get(family, &keys);
-        for (key, row) in keys.into_iter().zip(rows) {
-            if row.is_none() {
-                missing.push(key.clone());
+        let (mut keys, mut bytes) = (touched::sorted(keys).into_iter(), 0);
+        while keys.len() > 0 && bytes < PREFETCH_BYTES_MAX {
+            let next = &keys.as_slice()[..keys.len().min(PREFETCH_KEYS)];
+            for (row, key) in self.engine.multi_get(family, next).into_iter().zip(&mut keys) {
+                match &row {
+                    Some(row) => bytes += row.len(),
+                    None => missing.push(key.clone()),
+                }
+                self.touched[family as usize].know(key, row);
             }
-            self.touched[family as usize].know(key, row);
         }
     }
 
@@ -447,49 +456,4 @@ fn rotten(row: &Bytes) -> Bytes {
         *last ^= 1;
     }
     row.into()
-}
-
-impl<E: Engine> Rows for Writer<'_, E> {
-    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        let touched = match family {
-            Family::Ev => self.events.get(key),
-            family => self.touched[family as usize].get(key),
-        };
-        touched.map_or_else(|| self.base.get(family, key), Clone::clone)
-    }
-
-    fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
-        // Of one of the two there are none.
-        let events = (family == Family::Ev).then(|| self.events.in_range(from, to));
-        let touched = (family != Family::Ev).then(|| self.touched[family as usize].changes_in(from, to));
-        let mut over = events
-            .into_iter()
-            .flatten()
-            .chain(touched.into_iter().flatten())
-            .peekable();
-        let mut under = self.base.scan(family, from, to).peekable();
-        std::iter::from_fn(move || next_row(&mut under, &mut over))
-    }
-}
-
-/// The next row of two sources, of which `over` decides where both have a key.
-fn next_row<'a>(
-    under: &mut Peekable<impl Iterator<Item = Row>>,
-    over: &mut Peekable<impl Iterator<Item = (&'a Bytes, &'a Held)>>,
-) -> Option<Row> {
-    loop {
-        let Some((key, row)) = over.peek() else {
-            return under.next();
-        };
-        match under.peek().map_or(Ordering::Greater, |(under, _)| under.cmp(key)) {
-            Ordering::Less => return under.next(),
-            Ordering::Equal => drop(under.next()),
-            Ordering::Greater => {}
-        }
-        let row = row.as_ref().map(|row| ((*key).clone(), row.clone()));
-        over.next();
-        if row.is_some() {
-            return row;
-        }
-    }
 }

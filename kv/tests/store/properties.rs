@@ -467,13 +467,18 @@ proptest! {
         let mut store = start(engine.clone(), options(ring, reach, piece, large));
         let mut outcomes = vec![];
         for chunk in entries.chunks(per_apply) {
-            outcomes.extend(store.apply(chunk));
+            outcomes.extend(store.apply_and_respond(chunk, |_| 0..));
             prop_assert_eq!(store.view().hash_kv(0).unwrap(), store.view().hash_kv_kept());
         }
         for ((outcome, entry), wanted) in outcomes.iter().zip(&entries).zip(answers) {
             prop_assert_eq!(outcome.index, entry.index);
             prop_assert_eq!(&outcome.results, &wanted);
         }
+        let mut follower = start(MemoryEngine::new(), options(ring, reach, piece, large));
+        for (silent, outcome) in follower.apply(&entries).iter().zip(&outcomes) {
+            prop_assert_eq!((silent.response_bytes, silent.tally), (0, outcome.tally));
+        }
+        prop_assert_eq!(follower.state_hash(), store.state_hash());
         assert_reads(&store, &model, &ranges);
         store.flush();
         prop_assert_eq!(store.flushed(), store.applied());
@@ -559,7 +564,7 @@ proptest! {
         for (index, step) in later.iter().enumerate() {
             let batch = CommandBatch { version: COMMAND_VERSION, commands: vec![command(step, &model)], ..CommandBatch::default() };
             let entry = LogEntry { index: index as u64 + 1, term: 7, data: batch.encode_to_vec().into(), changes_members: false };
-            let outcome = restored.apply(&[entry]).remove(0);
+            let outcome = restored.apply_and_respond(&[entry], |_| [0]).remove(0);
             prop_assert_eq!(outcome.results, vec![expected(step, &mut model)]);
         }
         assert_reads(&restored, &model, &ranges);
@@ -695,7 +700,7 @@ proptest! {
         let mut store = start(open().unwrap(), options(0, reach, piece, large));
         let mut outcomes = vec![];
         for chunk in entries.chunks(3) {
-            outcomes.extend(store.apply(chunk));
+            outcomes.extend(store.apply_and_respond(chunk, |_| 0..));
             if chunk[0].index % 4 == 0 {
                 store.flush();
             }
@@ -969,7 +974,10 @@ fn a_long_answer_is_encoded_in_pieces() {
 
 /// As a client reads it.
 fn decoded<E: Engine>(encoded: kv::EncodedRange<E>) -> proto::etcdserverpb::RangeResponse {
-    assert!(encoded.rest.kvs.is_empty(), "rows are in the pieces");
+    assert!(
+        encoded.rest.kvs.is_empty() || encoded.pieces.is_empty(),
+        "rows are either all encoded or all collected"
+    );
     assert!(
         encoded.pieces.iter().all(|piece| !piece.is_empty()),
         "a frame of nothing"

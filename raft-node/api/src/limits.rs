@@ -58,6 +58,8 @@ pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 pub const RIGHTS_KNOWN_WITHIN: Duration = Duration::from_secs(1);
 /// A longer text of the JSON gateway is translated aside: this much takes a fraction of a millisecond.
 pub const GATEWAY_INLINE_BYTES: usize = 64 << 10;
+/// Maximum protobuf size of a unary response through the JSON gateway, which holds both the message and its JSON text.
+pub const GATEWAY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// For reading from a WebSocket, each of which has it while it is open.
 pub const WEBSOCKET_BUFFER_BYTES: usize = 4 << 10;
 /// Answers that are made whole at a time, each on a thread; see `grpc/held`.

@@ -243,7 +243,8 @@ impl ApplyThread {
     ) {
         allocator::keep_for_writes();
         let began = Instant::now();
-        let applied = self.store.apply(entries);
+        let awaited = |entry: usize| waiters[entry].iter().map(|(position, _)| *position);
+        let applied = self.store.apply_and_respond(entries, awaited);
         self.format.keep_up_with(self.store.membership().version);
         let view = self.store.view();
         self.published.view.store(Arc::clone(&view));

@@ -23,7 +23,7 @@ fn members(url: &str) -> Vec<(String, Value)> {
 
 #[test]
 fn a_member_tells_of_all_others_but_those_of_earlier_releases() {
-    let binary = peers::last_release();
+    let binary = peers::second_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
     let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     for member in [0, 1] {

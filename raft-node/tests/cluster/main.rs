@@ -24,6 +24,7 @@ mod lagging;
 mod leases;
 mod locks;
 mod members;
+mod memory;
 mod metrics;
 mod minority;
 mod neighbours;

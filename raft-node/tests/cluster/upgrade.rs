@@ -42,7 +42,7 @@ fn await_format(cluster: &Cluster, format: u64) {
     }
 }
 
-/// The last release cannot read such a change.
+/// The first release cannot read such a change.
 fn add_member(url: &str) -> Result<(), String> {
     let mut client = Rpc::connect(url).cluster;
     let request = MemberAddRequest {
@@ -56,6 +56,11 @@ fn add_member(url: &str) -> Result<(), String> {
 #[test]
 fn members_go_from_the_first_release_to_this_one_and_back() {
     upgrade_from(&peers::first_release(), 2);
+}
+
+#[test]
+fn members_go_from_the_second_release_to_this_one_and_back() {
+    upgrade_from(&peers::second_release(), FORMAT);
 }
 
 #[test]

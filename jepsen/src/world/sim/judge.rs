@@ -467,14 +467,16 @@ pub fn revision_of(response: &Response) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// What an entry did, in one number.
+/// Hashes what an entry did. Key-value pairs are left out, because only the responding member collects them.
 pub fn outcome_hash(outcome: &EntryOutcome) -> u64 {
-    let mut sum = outcome.index;
+    let mut sum = outcome.index ^ hash(format!("{:?}", outcome.tally).as_bytes());
     for result in &outcome.results {
         let bytes = match result {
-            Ok(Response::Put(reply)) => reply.encode_to_vec(),
-            Ok(Response::DeleteRange(reply)) => reply.encode_to_vec(),
-            Ok(Response::Txn(reply)) => reply.encode_to_vec(),
+            Ok(put @ Response::Put(_)) => revision_of(put).to_be_bytes().to_vec(),
+            Ok(del @ Response::DeleteRange(reply)) => [revision_of(del), reply.deleted].map(i64::to_be_bytes).concat(),
+            Ok(txn @ Response::Txn(reply)) => [revision_of(txn), reply.succeeded.into()]
+                .map(i64::to_be_bytes)
+                .concat(),
             Ok(other) => format!("{other:?}").into_bytes(),
             Err(error) => error.text().as_bytes().to_vec(),
         };

@@ -152,7 +152,7 @@ impl World {
         };
         let reader = self.nodes[index].disk.log.reader();
         let replica = recover(&config, &recovered, reader, &mut store, |store, entries| {
-            self.judged_apply(index, store, entries);
+            self.judged_apply(index, store, entries, &[]);
         });
         let replica = replica.unwrap_or_else(|why| panic!("member {index}: {why}"));
         self.check_member_table(index, &store);

@@ -217,6 +217,12 @@ pub const SEEDED: &[Seeded] = &[
         Mutant::Core("late-responses-dropped"),
     ),
     seeded(
+        "m28",
+        "every member builds the responses to writes",
+        "core: kv",
+        Mutant::Core("every-member-builds-responses"),
+    ),
+    seeded(
         "b1",
         "durable is said when written",
         "simulated log thread",

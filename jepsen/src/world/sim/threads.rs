@@ -209,7 +209,7 @@ impl World {
     fn apply_entries(&mut self, index: Index, committed: Vec<Committed<u64>>) {
         let entries: Vec<LogEntry> = committed.iter().map(|committed| committed.entry.clone()).collect();
         let mut store = self.process(index).store.take().expect("one apply at a time");
-        let outcomes = self.judged_apply(index, &mut store, &entries);
+        let outcomes = self.judged_apply(index, &mut store, &entries, &committed);
         let process = self.process(index);
         process.store = Some(store);
         process.publish();
@@ -270,9 +270,12 @@ impl World {
         index: Index,
         store: &mut Store<SimEngine>,
         entries: &[LogEntry],
+        committed: &[Committed<u64>],
     ) -> Vec<kv::EntryOutcome> {
         let mut outcomes = Vec::with_capacity(entries.len());
-        for entry in entries {
+        for (position, entry) in entries.iter().enumerate() {
+            // A replay has no waiters.
+            let waiters = committed.get(position).map_or(&[][..], |committed| &committed.waiters);
             let mut entry = entry.clone();
             if self.mutant == Mutant::EntryIsSkipped && index == 1 && self.rng.permille(5) {
                 entry.data = bytes::Bytes::new();
@@ -280,10 +283,15 @@ impl World {
             self.check_entry(index, &entry);
             let revision = store.view().revision();
             let outcome = store
-                .apply(std::slice::from_ref(&entry))
+                .apply_and_respond(std::slice::from_ref(&entry), |_| waiters.iter().map(|(at, _)| *at))
                 .pop()
                 .expect("one outcome for one entry");
             assert_eq!(outcome.index, entry.index);
+            assert!(
+                outcome.response_bytes == 0 || !waiters.is_empty(),
+                "member {index} built responses for entry {}, which no client awaits there",
+                entry.index
+            );
             if self.is_first(entry.index) {
                 if entry.changes_members {
                     self.members_changed(entry.index, store.membership());

@@ -367,7 +367,6 @@ fn range(keys: &Keys, request: &RangeRequest, revision: i64) -> RangeResponse {
     }
     for kv in kvs.iter_mut().filter(|_| request.keys_only) {
         kv.value = Bytes::new();
-        kv.lease = if request.sort_target == 4 { kv.lease } else { 0 };
     }
     reply.kvs = kvs;
     reply

@@ -4,6 +4,8 @@
 //!
 //! Not here: other lists, which are encoded while they are sent.
 
+pub(super) mod encoding;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -15,7 +17,10 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep, timeout_at},
 };
+use tonic::Status;
 
+use self::encoding::{Large, PIECE_BYTES};
+use super::response_body::Pieces;
 use crate::limits::{ROOM_ASK_EVERY, WHOLE_ANSWERS_BYTES_MAX, WHOLE_ANSWERS_MADE_MAX, WHOLE_FROM_ROWS};
 
 /// Of pieces that wait to be sent.
@@ -43,11 +48,42 @@ pub(super) fn held(piece: Bytes) -> Bytes {
     Bytes::from_owner(Held(piece))
 }
 
+/// Bytes of a response that are not encoded yet. They count as unsent until this is dropped.
+struct Unencoded(usize);
+
+impl Unencoded {
+    fn new(bytes: usize) -> Self {
+        BYTES.fetch_add(bytes, Ordering::Relaxed);
+        Self(bytes)
+    }
+}
+
+impl Drop for Unencoded {
+    fn drop(&mut self) {
+        BYTES.fetch_sub(self.0, Ordering::Relaxed);
+    }
+}
+
+/// Returns the body for a response that was built in memory. A large one is encoded while it is sent, and counts as
+/// unsent until then.
+pub(super) fn body(response: impl Large) -> Result<Pieces, Status> {
+    let bytes = response.encoded_len();
+    if bytes <= PIECE_BYTES {
+        return Pieces::new(&response);
+    }
+    let unencoded = Unencoded::new(bytes);
+    let pieces = response.into_pieces().map(move |piece| {
+        let _counted = &unencoded;
+        Ok(vec![piece])
+    });
+    Pieces::with_others(&(), Vec::new(), bytes, Some(Box::pin(tokio_stream::iter(pieces))))
+}
+
 /// To be held until the answer is there.
-type Place = SemaphorePermit<'static>;
+pub(super) type Place = SemaphorePermit<'static>;
 
 /// Whether the answer may be long. Pages are not.
-fn is_long(request: &RangeRequest) -> bool {
+pub(super) fn is_long(request: &RangeRequest) -> bool {
     let is_page = (1..=WHOLE_FROM_ROWS).contains(&request.limit);
     !request.range_end.is_empty() && !request.count_only && !request.keys_only && !is_page
 }
@@ -60,10 +96,13 @@ pub(super) async fn place(request: &RangeRequest, deadline: Instant) -> Result<O
 
 /// The same for all that a transaction reads.
 pub(super) async fn place_of_txn(request: &TxnRequest, deadline: Instant) -> Result<Option<Place>, Error> {
+    place_if(has_long(request), deadline).await
+}
+
+/// Returns whether a read-only transaction has a range that may be long.
+pub(super) fn has_long(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
-    let has_long =
-        operations.any(|operation| matches!(&operation.request, Some(Op::RequestRange(range)) if is_long(range)));
-    place_if(has_long, deadline).await
+    operations.any(|operation| matches!(&operation.request, Some(Op::RequestRange(range)) if is_long(range)))
 }
 
 async fn place_if(is_needed: bool, deadline: Instant) -> Result<Option<Place>, Error> {

@@ -25,6 +25,10 @@ use proto::{
     node::{Command, command::Op},
 };
 use std::{pin::Pin, sync::Arc};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout_at,
+};
 use tonic::{Code, Status};
 
 /// A Range: its rows go out as they were read, and those of a long answer while they are read.
@@ -48,7 +52,10 @@ pub(super) async fn answer_range<M: Member>(request: Request<M>) -> Result<Respo
         }
         Err(error) => Err(error),
     };
-    let range = call.end(result)?;
+    let (range, _place) = call.end(result)?;
+    if range.pieces.is_empty() && range.tail.is_none() {
+        return held::body(range.rest).map(ResponseBody::Pieces);
+    }
     let tail_bytes = range.tail.as_ref().map_or(0, RangeTail::bytes);
     let tail = range.tail.map(|rows| Pulled::new(Tail::new(head.context.member, rows)));
     let tail = tail.map(|tail| Box::pin(tail) as _);
@@ -96,12 +103,21 @@ pub(super) async fn answer_txn<M: Member>(request: Request<M>) -> Result<Respons
         }
         Err(error) => Err(error),
     };
-    let pieces = Pieces::new(&call.end(result)?)?;
+    let pieces = held::body(call.end(result)?)?;
     Ok(ResponseBody::Pieces(if place.is_some() {
         pieces.held()
     } else {
         pieces
     }))
+}
+
+/// A DeleteRange, whose previous values are encoded while they are sent.
+pub(super) async fn answer_delete_range<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+    let (head, message) = request.message().await?;
+    let request = decoded(message)?;
+    let call = head.begin().await?;
+    let result = delete_range(&*head.context.member, request, &call.caller).await;
+    held::body(call.end(result)?).map(ResponseBody::Pieces)
 }
 
 pub async fn put<M: Member>(member: &M, request: PutRequest, caller: &Caller) -> Result<PutResponse, Error> {
@@ -120,7 +136,6 @@ pub async fn delete_range<M: Member>(
     caller: &Caller,
 ) -> Result<DeleteRangeResponse, Error> {
     match write(member, Op::DeleteRange(request), caller).await? {
-        // What was done is told, however long it is: a refusal would say that it was not done.
         Applied::DeleteRange(reply) => Ok(DeleteRangeResponse {
             header: Some(filled(member, reply.header)),
             ..reply
@@ -143,6 +158,16 @@ pub async fn compact<M: Member>(
 }
 
 pub async fn txn<M: Member>(member: &M, request: TxnRequest, caller: &Caller) -> Result<TxnResponse, Error> {
+    txn_with(member, request, caller, None).await
+}
+
+/// Runs a transaction. If it is read-only and may be long, it holds one of `permits` while it reads.
+pub(super) async fn txn_with<M: Member>(
+    member: &M,
+    request: TxnRequest,
+    caller: &Caller,
+    permits: Option<&Semaphore>,
+) -> Result<TxnResponse, Error> {
     let read = check::txn_read(&request);
     if read == TxnRead::No {
         let request = ReplicatedTxn::new(request)?;
@@ -161,6 +186,7 @@ pub async fn txn<M: Member>(member: &M, request: TxnRequest, caller: &Caller) ->
         member.settled_view(caller.deadline).await?
     };
     view.auth().may_txn(&caller.principal, &request)?;
+    let _permit = permit(permits.filter(|_| held::has_long(&request)), caller).await?;
     let reply = member.blocking(move || view.txn_read_only(&request)).await??;
     Ok(TxnResponse {
         header: Some(filled(member, reply.header)),
@@ -206,7 +232,18 @@ pub fn admitted<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<Comman
 }
 
 pub async fn range<M: Member>(member: &M, request: RangeRequest, caller: &Caller) -> Result<RangeResponse, Error> {
+    range_with(member, request, caller, None).await
+}
+
+/// Reads a range. If it may be long, it holds one of `permits` while it reads.
+pub(super) async fn range_with<M: Member>(
+    member: &M,
+    request: RangeRequest,
+    caller: &Caller,
+    permits: Option<&Semaphore>,
+) -> Result<RangeResponse, Error> {
     let view = checked_view(member, &request, caller).await?;
+    let _permit = permit(permits.filter(|_| held::is_long(&request)), caller).await?;
     let result = match view.range_cached(&request) {
         Some(result) => result,
         None if is_lookup(&request) => member.look_up(move || view.range(&request)).await?,
@@ -219,19 +256,25 @@ pub async fn range<M: Member>(member: &M, request: RangeRequest, caller: &Caller
     })
 }
 
+async fn permit<'a>(permits: Option<&'a Semaphore>, caller: &Caller) -> Result<Option<SemaphorePermit<'a>>, Error> {
+    let Some(permits) = permits else { return Ok(None) };
+    let permit = timeout_at(caller.deadline, permits.acquire()).await;
+    permit.map(Result::ok).map_err(|_| Error::RequestTooManyRequests)
+}
+
 /// A range that waits for its turn if it has to be made whole, and is counted until it is sent.
 async fn range_in_turn<M: Member>(
     member: &M,
     view: Arc<View<M::Engine>>,
     request: RangeRequest,
     caller: &Caller,
-) -> Result<EncodedRange<M::Engine>, Error> {
+) -> Result<(EncodedRange<M::Engine>, Option<held::Place>), Error> {
     let place = held::place(&request, caller.deadline).await?;
     let mut range = range_encoded(member, view, request).await?;
     if place.is_some() {
         range.pieces = range.pieces.into_iter().map(held::held).collect();
     }
-    Ok(range)
+    Ok((range, place))
 }
 
 /// A range with its rows encoded as they were read.

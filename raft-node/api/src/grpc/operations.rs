@@ -17,11 +17,12 @@ use super::{
     ending::Ending,
     exact::exact_status,
     header::filled,
+    held::encoding::{Large, PIECE_BYTES, Parts},
     kv,
     member::Member,
-    pulled::Source,
+    pulled::{Pulled, Source},
     request::Request,
-    response_body::ResponseBody,
+    response_body::{ResponseBody, prefixed, trailers},
     usage,
 };
 use crate::{
@@ -29,7 +30,9 @@ use crate::{
     mailbox::{Mailbox, Written},
 };
 use ::kv::Response as Applied;
+use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use http_body::{Body, Frame};
 use prost::Message;
 use proto::{
     Error, ReplicatedTxn,
@@ -42,10 +45,12 @@ use proto::{
 };
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
+    pin::Pin,
     sync::Arc,
+    task::{self, Poll, ready},
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Code, Status, Streaming};
 
 /// A client's stream.
@@ -54,7 +59,7 @@ pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBod
     let call = head.begin().await?;
     let caller = call.caller.clone();
     let started = call.into_stream();
-    Ok(ResponseBody::stream(Session {
+    let session = Session {
         started,
         ending: Some(Ending::new(&*head.context.member, false)),
         context: head.context,
@@ -65,8 +70,62 @@ pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBod
         mailbox: Arc::default(),
         written: VecDeque::new(),
         reads: FuturesUnordered::new(),
+        long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
         done: Vec::new(),
-    }))
+    };
+    Ok(ResponseBody::Other(tonic::body::Body::new(Frames {
+        responses: Pulled::new(session),
+        large: None,
+        has_ended: false,
+    })))
+}
+
+/// Maximum reads of one stream that build a long response concurrently. One request can start thousands of reads.
+const LONG_READS_MAX: usize = 2;
+
+/// The encoded responses of a stream, then its status. A large response is encoded while it is sent.
+struct Frames<M: Member> {
+    responses: Pulled<Session<M>>,
+    large: Option<Parts>,
+    has_ended: bool,
+}
+
+impl<M: Member> Frames<M> {
+    fn first_piece(&mut self, response: OperationsResponse) -> Result<Bytes, Status> {
+        let bytes = response.encoded_len();
+        if bytes <= PIECE_BYTES {
+            return prefixed(&response, 0);
+        }
+        self.large = Some(response.into_pieces());
+        prefixed(&(), bytes)
+    }
+}
+
+impl<M: Member> Body for Frames<M> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        if let Some(piece) = self.large.as_mut().and_then(Iterator::next) {
+            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        }
+        self.large = None;
+        let response = ready!(self.responses.poll_next_unpin(cx));
+        let status = match response.map(|response| self.first_piece(response?)) {
+            Some(Ok(piece)) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        self.has_ended = true;
+        Poll::Ready(Some(trailers(&status)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.has_ended
+    }
 }
 
 const UNREADABLE: Error = Error::InvalidArgument("the transaction is not an etcdserverpb.TxnRequest");
@@ -89,6 +148,7 @@ pub struct Session<M: Member> {
     /// What came out of the mailbox.
     written: VecDeque<Written>,
     reads: FuturesUnordered<Read>,
+    long_reads: Arc<Semaphore>,
     /// Operations that ended without any wait.
     done: Vec<Outcome>,
 }
@@ -244,13 +304,21 @@ impl<M: Member> Session<M> {
             Some(operation::Op::Txn(request)) => {
                 let request = proto::decode_txn(request).map_err(|_| UNREADABLE)??;
                 if check::txn_read(&request) != TxnRead::No {
-                    let read = async move { (id, kv::txn(&*member, request, &caller).await.map(Outcomes::Txn)) };
+                    let permits = Arc::clone(&self.long_reads);
+                    let read = async move {
+                        let reply = kv::txn_with(&*member, request, &caller, Some(&permits)).await;
+                        (id, reply.map(Outcomes::Txn))
+                    };
                     return Ok(Step::Read(Box::pin(read)));
                 }
                 Op::Txn(ReplicatedTxn::new(request)?)
             }
             Some(operation::Op::Range(request)) => {
-                let read = async move { (id, kv::range(&*member, request, &caller).await.map(Outcomes::Range)) };
+                let permits = Arc::clone(&self.long_reads);
+                let read = async move {
+                    let reply = kv::range_with(&*member, request, &caller, Some(&permits)).await;
+                    (id, reply.map(Outcomes::Range))
+                };
                 return Ok(Step::Read(Box::pin(read)));
             }
             // A newer client's.

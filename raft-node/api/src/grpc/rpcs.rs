@@ -161,7 +161,7 @@ rpcs! {
         Range unary user (own kv::answer_range) "kv/range" learner;
         RangeStream server_stream user (own kv::answer_range_stream);
         Put unary user (async kv::put) "kv/put";
-        DeleteRange unary user (async kv::delete_range) "kv/deleterange";
+        DeleteRange unary user (own kv::answer_delete_range) "kv/deleterange";
         Txn unary user (own kv::answer_txn) "kv/txn";
         Compact unary root (async kv::compact) "kv/compaction";
     }

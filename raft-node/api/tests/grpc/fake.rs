@@ -189,7 +189,7 @@ impl Fake {
             data: batch.encode_to_vec().into(),
             changes_members,
         };
-        let mut outcomes = state.store.apply(&[entry]);
+        let mut outcomes = state.store.apply_and_respond(&[entry], |_| [0]);
         for change in &outcomes[0].lease_changes {
             match *change {
                 kv::LeaseChange::Granted { id, ttl } => state.leases.insert(id, ttl),

@@ -16,6 +16,10 @@ use super::request::{Answer, Request};
 /// The clocks of the two systems, and the moments at which they granted, may differ by this.
 const TTL_TOLERANCE_S: i64 = 5;
 
+/// etcd 3.7 omits the lease from `keys_only` responses, unless they are sorted by value. Dipper keeps it, as earlier
+/// versions do, so only the comparisons with those check it.
+const KEYS_ONLY_OMITS_LEASE_SINCE: (u32, u32) = (3, 7);
+
 /// A difference between versions of etcd: what an older one answered, rewritten to what `since` answers.
 pub struct Allowed {
     pub name: &'static str,
@@ -27,12 +31,6 @@ pub struct Allowed {
 
 /// Every difference that is accepted, with the version that made it.
 pub const ALLOWED: &[Allowed] = &[
-    Allowed {
-        name: "keys_only answers without the lease",
-        since: (3, 7),
-        changed: "etcd 3.7.0 answers keys_only from the index in memory, unless sorted by value: lease = 0",
-        rewrite: keys_only_lease,
-    },
     Allowed {
         name: "hash_revision",
         since: (3, 6),
@@ -74,7 +72,10 @@ pub fn canonical(
     subject: Answer,
     version: (u32, u32),
 ) -> (Answer, Answer) {
-    let mut oracle = oracle;
+    let (mut oracle, mut subject) = (oracle, subject);
+    if oracle_version >= KEYS_ONLY_OMITS_LEASE_SINCE {
+        drop_keys_only_leases(request, &mut subject);
+    }
     for allowed in ALLOWED
         .iter()
         .filter(|allowed| oracle_version < allowed.since && allowed.since <= version)
@@ -185,7 +186,7 @@ fn ties_as_sets(range: &RangeRequest, found: &mut RangeResponse) {
     }
 }
 
-fn keys_only_lease(request: &Request, answer: &mut Answer, _: &Answer) {
+fn drop_keys_only_leases(request: &Request, answer: &mut Answer) {
     let mut drop_leases = |range: &RangeRequest, found: &mut RangeResponse| {
         if range.keys_only && range.sort_target != 4 {
             found.kvs.iter_mut().for_each(|kv| kv.lease = 0);

@@ -35,6 +35,11 @@ pub fn first_release() -> PathBuf {
     made_by("release", &["first"])
 }
 
+/// `dipper` of the second release.
+pub fn second_release() -> PathBuf {
+    made_by("release", &["second"])
+}
+
 /// `dipper` of the last release.
 pub fn last_release() -> PathBuf {
     made_by("release", &["last"])

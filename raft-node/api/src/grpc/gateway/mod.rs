@@ -24,7 +24,10 @@ use super::{
     rpcs::Rpc,
     usage::counted,
 };
-use crate::grpc::pulled::{Pulled, Source};
+use crate::{
+    grpc::pulled::{Pulled, Source},
+    limits::GATEWAY_RESPONSE_BYTES_MAX,
+};
 use bytes::Bytes;
 use hyper::body::Incoming;
 use json::Descriptors;
@@ -143,6 +146,9 @@ async fn to_json_response<M: Member>(
     if let Some(status) = Status::from_header_map(&parts.headers).filter(|status| status.code() != Code::Ok) {
         return Err(status);
     }
+    if body.bytes() > GATEWAY_RESPONSE_BYTES_MAX as u64 {
+        return Err(too_large(rpc));
+    }
     let mut messages = Streaming::new_response(Raw, body, StatusCode::OK, None, Some(usize::MAX));
     // As in etcd, a stream that fails before its first message gets an HTTP error status.
     let first = messages.message().await?;
@@ -163,6 +169,17 @@ async fn to_json_response<M: Member>(
     Ok(json_reply(
         StatusCode::OK,
         Body::new(axum::body::Body::from_stream(Pulled::new(lines))),
+    ))
+}
+
+/// Returns the status for a response that is too large to translate. The RPC has already succeeded.
+fn too_large(rpc: Rpc) -> Status {
+    if matches!(rpc, Rpc::Put | Rpc::DeleteRange | Rpc::Txn) {
+        return Status::resource_exhausted(kv::applied_without_response("", GATEWAY_RESPONSE_BYTES_MAX).text());
+    }
+    Status::resource_exhausted(format!(
+        "dipper: the response is larger than the JSON gateway's limit of {GATEWAY_RESPONSE_BYTES_MAX} bytes. \
+         Use a limit or gRPC"
     ))
 }
 

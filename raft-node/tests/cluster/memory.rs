@@ -1,0 +1,260 @@
+//! A small request cannot make a member allocate a multiple of its data.
+//!
+//! These tests compare the peak resident memory of real processes. Each request would take at least twice the allowed
+//! growth if it were handled without a bound, so noise from the allocator does not decide the result.
+
+use std::time::Duration;
+
+use dipper_client::{Client, ConnectOptions, Writes};
+use proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    compare::CompareTarget,
+    range_request::{SortOrder, SortTarget},
+    request_op::Request,
+    response_op::Response,
+};
+use serde_json::Value;
+
+use crate::harness::{
+    Cluster, Kind,
+    files::resident_bytes_peak,
+    http::ask,
+    load::assert_hashes_equal,
+    rpc::{Rpc, block_on, runtime},
+};
+
+const MIB: u64 = 1 << 20;
+const VALUE_BYTES: usize = 1 << 20;
+/// Allowed growth of a member that builds no large response.
+const GROWTH_MAX: u64 = 100 * MIB;
+/// Members of a loaded machine take long for hundreds of megabytes.
+const PATIENCE: Duration = Duration::from_mins(2);
+
+#[test]
+fn followers_and_replay_build_no_response() {
+    let growths = growth_of_others(Kind::Dipper);
+    assert!(growths.iter().all(|growth| *growth < GROWTH_MAX), "{growths:?}");
+}
+
+#[test]
+fn members_that_build_every_response_are_noticed() {
+    let growths = growth_of_others(Kind::Mutant("every-member-builds-responses"));
+    assert!(growths.iter().all(|growth| *growth > GROWTH_MAX), "{growths:?}");
+}
+
+/// Sends a write with a 256 MiB response to one member. Returns the growth of another member when it applies the write,
+/// and when it replays it after a crash.
+fn growth_of_others(kind: Kind) -> [u64; 2] {
+    // Less data than makes an idle member flush its state, so that a restart replays the write.
+    let mut cluster = loaded(kind, 3, 2);
+    let before = [0, 1].map(|member| resident_bytes_peak(cluster.pid(member)));
+    let request = txn([vec![Request::RequestRange(all()); 127], vec![put("x")]].concat());
+    let response = block_on(client(&cluster, false).txn_with(request)).unwrap();
+    for op in &response.responses[..127] {
+        assert!(matches!(&op.response, Some(Response::ResponseRange(range)) if range.kvs.len() == 2));
+    }
+    let responder = resident_bytes_peak(cluster.pid(0)) - before[0];
+    assert!(responder < 400 * MIB, "the response was in memory twice: {responder}");
+    let growth = |cluster: &Cluster| {
+        assert_eq!(Rpc::connect(cluster.client_url(1)).get(b"x").unwrap().count, 1);
+        resident_bytes_peak(cluster.pid(1)).saturating_sub(before[1])
+    };
+    let applied = growth(&cluster);
+    cluster.kill(1);
+    cluster.restart_ready(1);
+    [applied, growth(&cluster)]
+}
+
+#[test]
+fn an_oversized_transaction_applies_once_and_says_so() {
+    let cluster = loaded(Kind::Dipper, 3, 5);
+    let before = [0, 1, 2].map(|member| resident_bytes_peak(cluster.pid(member)));
+    let ranges = |count| vec![Request::RequestRange(all()); count];
+    let flat = txn([ranges(127), vec![put("x")]].concat());
+    let nested = txn([vec![Request::RequestTxn(txn(ranges(11))); 11], vec![put("x")]].concat());
+    let mut writes = 0;
+    for streams in [false, true] {
+        let client = client(&cluster, streams);
+        for request in [&flat, &nested] {
+            let error = block_on(client.txn_with(request.clone())).map(drop).unwrap_err();
+            writes += 1;
+            let applied = format!("the request was applied (revision={}, succeeded=true)", 6 + writes);
+            assert!(error.to_string().contains(&applied), "{error}");
+            assert_eq!(block_on(client.get("x").send()).unwrap().kvs[0].version, writes);
+        }
+        let error = block_on(client.txn_with(txn(ranges(127)))).map(drop).unwrap_err();
+        assert!(error.to_string().contains("the answer is larger than"), "{error}");
+    }
+    let urls = [0, 1, 2].map(|member| cluster.client_url(member).to_owned());
+    for (member, url) in urls.iter().enumerate() {
+        assert_eq!(Rpc::connect(url).get(b"x").unwrap().kvs[0].version, writes);
+        let growth = resident_bytes_peak(cluster.pid(member)) - before[member];
+        assert!(growth < GROWTH_MAX, "member {member} grew by {growth}");
+    }
+    assert_hashes_equal(&urls, 6 + writes);
+}
+
+#[test]
+fn large_responses_arrive_whole() {
+    for streams in [false, true] {
+        let cluster = loaded(Kind::Dipper, 1, 5);
+        let client = client(&cluster, streams);
+        let listed = block_on(client.get("k/").prefix().send()).unwrap().kvs;
+        assert_eq!(listed.len(), 5);
+        let sorted = client.get("k/").prefix().sort(SortTarget::Mod, SortOrder::Descend);
+        assert!(block_on(sorted.send()).unwrap().kvs.iter().eq(listed.iter().rev()));
+        let deleted = block_on(client.delete("k/").prefix().prev_kv().send()).unwrap();
+        assert!(deleted.deleted == 5 && deleted.prev_kvs == listed);
+    }
+}
+
+#[test]
+fn the_gateway_translates_large_responses_up_to_its_limit() {
+    let cluster = loaded(Kind::Dipper, 1, 2);
+    let post = |ranges: usize| {
+        let ranges = r#"{"request_range":{"key":"ay8=","range_end":"azA="}},"#.repeat(ranges);
+        let body = format!(r#"{{"success":[{ranges}{{"request_put":{{"key":"eA=="}}}}]}}"#);
+        let response = ask(cluster.client_url(0), "POST", "/v3/kv/txn", "", &body, 1);
+        serde_json::from_str::<Value>(&response.lines[0]).unwrap()
+    };
+    let response = post(2);
+    assert_eq!(response["header"]["revision"], "4");
+    assert_eq!(response["succeeded"], true);
+    assert_eq!(response["responses"][2]["response_put"]["header"]["revision"], "4");
+    let range = &response["responses"][1]["response_range"];
+    assert_eq!(range["count"], "2");
+    assert_eq!(range["kvs"][1]["mod_revision"], "3");
+    let value = range["kvs"][1]["value"].as_str().unwrap();
+    assert_eq!(value.len(), VALUE_BYTES.div_ceil(3) * 4);
+
+    let message = post(65)["message"].as_str().unwrap_or_default().to_owned();
+    assert!(message.contains("the request was applied"), "{message}");
+    assert_eq!(Rpc::connect(cluster.client_url(0)).get(b"x").unwrap().kvs[0].version, 2);
+}
+
+#[test]
+fn requests_over_much_data_hold_little_of_it() {
+    const KEYS: usize = 600;
+    let mut cluster = loaded(Kind::Dipper, 1, KEYS);
+    let sorted = RangeRequest {
+        sort_order: SortOrder::Descend as i32,
+        ..all()
+    };
+    let best_key = RangeRequest {
+        sort_target: SortTarget::Value as i32,
+        limit: 1,
+        ..sorted.clone()
+    };
+    let keys = RangeRequest {
+        keys_only: true,
+        ..sorted.clone()
+    };
+    let historical = RangeRequest {
+        revision: KEYS as i64,
+        ..all()
+    };
+    let compare = |number| Compare {
+        key: key(number).into(),
+        target: CompareTarget::Value as i32,
+        ..Compare::default()
+    };
+    let many_compares = TxnRequest {
+        compare: (0..KEYS).map(compare).collect(),
+        ..txn(vec![put("x")])
+    };
+    let delete = DeleteRangeRequest {
+        key: all().key,
+        range_end: all().range_end,
+        prev_kv: true,
+    };
+    let with_put = txn(vec![Request::RequestRange(all()), put("x")]);
+    // Each request meets a new process, because the peak never falls.
+    let mut failures = Vec::new();
+    let mut check = |name: &str, expected: &str, send: &dyn Fn(Rpc) -> Result<(), tonic::Status>| {
+        assert!(cluster.stop(0, PATIENCE).success());
+        cluster.restart_ready(0);
+        // Fills the block cache, whose size depends on the machine.
+        let rpc = Rpc::connect(cluster.client_url(0));
+        for number in 0..KEYS {
+            rpc.get(key(number).as_bytes()).unwrap();
+        }
+        let before = resident_bytes_peak(cluster.pid(0));
+        let result = send(rpc);
+        let result = result.map_or_else(|status| status.message().to_owned(), |()| "ok".to_owned());
+        let growth = (resident_bytes_peak(cluster.pid(0)) - before) / MIB;
+        println!("{name}: {growth} MiB, {result}");
+        // Up to 64 MiB of a range are collected before it is measured.
+        if growth > 250 || !result.contains(expected) {
+            failures.push(format!("{name}: {growth} MiB, {result}"));
+        }
+    };
+    let range = |request: RangeRequest| move |mut rpc: Rpc| block_on(rpc.kv.range(request.clone())).map(drop);
+    let write = |request: TxnRequest| move |mut rpc: Rpc| block_on(rpc.kv.txn(request.clone())).map(drop);
+    check("sorted", "the answer is larger", &range(sorted));
+    check("sorted with a limit", "ok", &range(best_key));
+    check("sorted keys", "ok", &range(keys));
+    check("historical", "the answer is larger", &range(historical));
+    check(
+        "one oversized range and a put",
+        "the answer is larger",
+        &write(with_put),
+    );
+    check("compares", "ok", &write(many_compares));
+    check("delete", "deleted=600", &|mut rpc| {
+        block_on(rpc.kv.delete_range(delete.clone())).map(drop)
+    });
+    assert!(failures.is_empty(), "{failures:#?}");
+    assert_eq!(Rpc::connect(cluster.client_url(0)).get(b"x").unwrap().count, 0);
+}
+
+/// Starts a cluster and writes `keys` values of 1 MiB, one per revision.
+fn loaded(kind: Kind, members: usize, keys: usize) -> Cluster {
+    let flags: &[&str] = if keys > 128 { &["--max-txn-ops=1000"] } else { &[] };
+    let cluster = Cluster::start(kind, members, flags);
+    let rpc = Rpc::connect(cluster.client_url(0));
+    for number in 0..keys {
+        rpc.put(key(number).as_bytes(), &vec![number as u8; VALUE_BYTES])
+            .unwrap();
+    }
+    cluster
+}
+
+/// Returns a client of the first member.
+fn client(cluster: &Cluster, streams: bool) -> Client {
+    let _inside = runtime().enter();
+    let options = ConnectOptions {
+        call_deadline: PATIENCE,
+        keepalive_timeout: PATIENCE,
+        writes: Writes::ToEndpoints,
+        streams,
+        ..ConnectOptions::default()
+    };
+    Client::lazy([cluster.client_url(0)], options).unwrap()
+}
+
+fn key(number: usize) -> String {
+    format!("k/{number:04}")
+}
+
+fn all() -> RangeRequest {
+    RangeRequest {
+        key: "k/".into(),
+        range_end: "k0".into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn put(key: &'static str) -> Request {
+    Request::RequestPut(PutRequest {
+        key: key.into(),
+        ..PutRequest::default()
+    })
+}
+
+fn txn(requests: Vec<Request>) -> TxnRequest {
+    let ops = requests.into_iter().map(|request| RequestOp { request: Some(request) });
+    TxnRequest {
+        success: ops.collect(),
+        ..TxnRequest::default()
+    }
+}
