@@ -1,20 +1,20 @@
 //! The process of one member: reads flags and `ETCD_*` variables, starts, and stops on a signal.
 
 mod end;
+mod signals;
 mod supervisor;
 
 use std::{process::ExitCode, time::Duration};
 
 use host::{
-    StartError,
-    data_dir::{holds_member, oddities},
+    Cause, StartError,
+    data_dir::{UnusedDir, holds_member, oddities},
     dns::NameServers,
     open_files::{check_open_files, raise_open_files},
 };
 use slog::{Logger, error, info, warn};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::{end::end_process, supervisor::Supervisor};
+use self::{end::end_process, signals::StopSignals, supervisor::Supervisor};
 use crate::{
     allocator,
     config::{Config, LogFormat, LogNote, Parsed, look_up},
@@ -24,6 +24,7 @@ use crate::{
 
 /// All that `dipper` does; to be called before there are threads.
 pub fn main() -> ExitCode {
+    signals::exit_on_signal();
     allocator::keep_freed_memory();
     // A thread that broke an invariant must not leave the others answering. Not in the profile: see Cargo.toml.
     let print = std::panic::take_hook();
@@ -40,6 +41,7 @@ pub fn main() -> ExitCode {
         }
         Ok(Parsed::Check { config, notes }) => check(&config, &notes),
         Ok(Parsed::Run { config, notes }) => {
+            signals::treat_signal_as_clean_stop();
             let (logger, lines) = match start_log(&config.log) {
                 Ok(started) => started,
                 Err(refusal) => return refuse(&refusal),
@@ -115,7 +117,8 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         .enable_all()
         .build()
         .map_err(|error| StartError::unusable("main".as_ref(), "starting its runtime", &error))?;
-    let prepared = supervisor.attend(|| node::prepare(&config, logger))?;
+    let mut prepared = supervisor.attend(|| node::prepare(&mut config, logger))?;
+    let unused = prepared.unused.take();
     // Until here a signal ends the process at once. From here on the member may lead, and hands over first.
     let stops = {
         let _entered = runtime.enter();
@@ -123,7 +126,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
     };
     let running = prepared.start(&config, logger)?;
     let code = runtime.block_on(serve_until_stopped(
-        running,
+        (running, unused),
         &config,
         (supervisor, stops),
         logger.clone(),
@@ -134,7 +137,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
 }
 
 async fn serve_until_stopped(
-    running: node::Running,
+    (running, unused): (node::Running, Option<UnusedDir>),
     config: &Config,
     (mut supervisor, mut stops): (Supervisor, StopSignals),
     logger: Logger,
@@ -148,7 +151,7 @@ async fn serve_until_stopped(
         Some(Ending::Dismissed | Ending::Removed(_)) => supervisor.leaving(),
         _ => supervisor.stopping(),
     }
-    let (code, reason) = match ending {
+    let (code, reason, is_rejected) = match ending {
         None => return stop(running, stops, logger).await,
         Some(Ending::Dismissed) => return leave(running, supervisor, stops, logger).await,
         Some(Ending::GivenUp(reason)) => {
@@ -160,17 +163,31 @@ async fn serve_until_stopped(
         Some(Ending::Removed(says)) => {
             let removed = StartError::removed(running.member(), &says);
             info!(&logger, "this member ends"; "reason" => %removed);
-            (ExitCode::SUCCESS, removed.to_string())
+            (ExitCode::SUCCESS, removed.to_string(), true)
         }
         Some(Ending::Broken(reason)) => {
             error!(&logger, "this member cannot go on"; "error" => &reason);
-            (ExitCode::FAILURE, reason)
+            let is_rejected = reason.contains(Cause::Amnesia.phrase());
+            (ExitCode::FAILURE, reason, is_rejected)
         }
     };
     eprintln!("dipper: {reason}");
-    // It has a runtime of its own, which must not be dropped on this one: the end of the process ends it.
-    std::mem::forget(running);
+    // After any other failure the directory keeps its incarnation, because peers may have accepted it.
+    match unused.filter(|_| is_rejected) {
+        Some(unused) => undo_first_start(running, unused, stops, logger).await,
+        // It has a runtime of its own, which must not be dropped on this one: the end of the process ends it.
+        None => std::mem::forget(running),
+    }
     code
+}
+
+/// Cleans up after a rejected first start. Interrupting this is as safe as a crash.
+async fn undo_first_start(running: node::Running, unused: UnusedDir, mut stops: StopSignals, logger: Logger) {
+    let undone = tokio::task::spawn_blocking(move || running.undo_first_start(unused, &logger));
+    tokio::select! {
+        _ = tokio::time::timeout(crate::limits::STOP_MAX, undone) => {}
+        () = stops.next() => {}
+    }
 }
 
 /// A member that is to leave goes when the others let it, or when it is told to stop.
@@ -205,30 +222,6 @@ async fn stop(running: node::Running, mut stops: StopSignals, logger: Logger) ->
         () = stops.next() => {
             info!(logger, "told to stop a second time: stopping at once");
             ExitCode::FAILURE
-        }
-    }
-}
-
-/// SIGTERM and SIGINT, each of which ends the process by itself until this listens.
-struct StopSignals(Option<(Signal, Signal)>);
-
-impl StopSignals {
-    /// Needs a runtime around it.
-    fn listen() -> Self {
-        let (terminate, interrupt) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
-        Self(terminate.ok().zip(interrupt.ok()))
-    }
-
-    /// The next of either.
-    async fn next(&mut self) {
-        match &mut self.0 {
-            Some((terminate, interrupt)) => {
-                tokio::select! {
-                    _ = terminate.recv() => {}
-                    _ = interrupt.recv() => {}
-                }
-            }
-            None => std::future::pending().await,
         }
     }
 }

@@ -1,10 +1,11 @@
 //! What etcdutl does with files, and dipperctl does not do elsewhere: the hash of a snapshot's history. `defrag --data-dir` and
-//! `migrate` have nothing to do.
+//! `migrate` have nothing to do. `snapshot save --data-dir` is here too.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use host::backup::{HistoryHash, SnapshotFile};
+use host::backup::{HistoryHash, OfflineSnapshot, OfflineStep, SnapshotFile, save_offline};
+use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
     API_VERSION,
@@ -53,6 +54,71 @@ impl HashKv {
         let row = vec![hash.to_string(), revision.to_string(), compact_revision.to_string()];
         output.rows(&["hash", "hash revision", "compact revision"], &[row], &json)
     }
+}
+
+/// Saves a snapshot from the data directory of a stopped member and prints what it contains.
+pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Result<(), Failure> {
+    refuse_others(data_dir, "etcdutl snapshot restore --skip-hash-check member/snap/db")?;
+    let (mut current, mut shown) = (None, ProgressBar::hidden());
+    let saved = save_offline(data_dir, wal_dir, path, &mut |step, done, total| {
+        if current.replace(step) != Some(step) {
+            shown.finish_and_clear();
+            shown = step_bar(step, total);
+        }
+        shown.set_position(done);
+    });
+    shown.finish_and_clear();
+    let OfflineSnapshot {
+        member,
+        members,
+        keys,
+        revision,
+        last_index,
+        last_term,
+        replayed,
+        beyond_commit,
+        is_corrupt,
+    } = saved?;
+    print_line(&format!(
+        "Member {member}: {keys} keys at revision {revision}, log term {last_term}, log index {last_index}\n\
+         Log entries replayed: {replayed}, of which beyond the persisted commit index: {beyond_commit}"
+    ))?;
+    if beyond_commit > 0 {
+        print_line(
+            "Entries beyond the commit index are included because they may have been acknowledged. They may also hold \
+             writes whose clients saw an error or a timeout.",
+        )?;
+    }
+    if members > 1 {
+        print_line(
+            "Writes that never reached this member are missing. If other members survive, save a snapshot from each \
+             and restore the one with the highest log term, then the highest log index.",
+        )?;
+    }
+    if is_corrupt {
+        eprintln!("Warning: member {member} has the CORRUPT alarm, so its data may be wrong. Prefer another member.");
+    }
+    print_line(&format!("Snapshot saved at {}", path.display()))
+}
+
+/// Returns the progress bar of a step. Without a terminal, prints the step's name instead.
+fn step_bar(step: OfflineStep, total: u64) -> ProgressBar {
+    let (name, template) = match step {
+        OfflineStep::CopyLog => ("copying the log", None),
+        OfflineStep::CopyState => ("copying the state", None),
+        OfflineStep::Replay => ("replaying the log", Some("{msg}: {pos} of {len} entries, {eta} left")),
+        OfflineStep::Scan => ("scanning keys", Some("{msg}: {bytes}")),
+        OfflineStep::Write => ("writing the snapshot", None),
+        OfflineStep::Verify => ("verifying the snapshot", None),
+    };
+    let bar = bar(total, name);
+    if let Some(template) = template {
+        bar.set_style(ProgressStyle::with_template(template).expect("the template is valid"));
+    }
+    if bar.is_hidden() {
+        eprintln!("{name}");
+    }
+    bar
 }
 
 /// What an etcd of another version would need.

@@ -3,12 +3,15 @@
 use std::{
     io::{self, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use ::archive::Until;
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use dipper_client::Client;
+use futures_util::future::select_ok;
 use host::{
     InitialMember, NewMember, StartError, Url,
     backup::{FileError, Import, Imported, NewFile, SnapshotFile, Status},
@@ -21,11 +24,15 @@ use tokio::time::timeout;
 
 use crate::{
     archive::{self, Reader},
+    everyone::cause,
     failure::{Exit, Failure},
     global::Global,
-    json, moment,
+    json, moment, offline,
     output::{Format, print_line},
 };
+
+/// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub enum Snapshot {
@@ -50,6 +57,12 @@ pub struct List {
 pub struct Save {
     /// Where to
     args: Vec<PathBuf>,
+    /// Read the data directory of a stopped member instead of contacting the cluster
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// With --data-dir: the member's --wal-dir, if it has one
+    #[arg(long, requires = "data_dir")]
+    wal_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -111,7 +124,7 @@ pub struct Restore {
 
 impl Snapshot {
     pub fn needs_cluster(&self) -> bool {
-        matches!(self, Self::Save(_))
+        matches!(self, Self::Save(Save { data_dir: None, .. }))
     }
 
     /// What needs a cluster.
@@ -128,7 +141,11 @@ impl Snapshot {
             Self::Status(status) => status.run(global),
             Self::Restore(restore) => restore.run(),
             Self::List(list) => archive::list(&list.from, global),
-            Self::Save(_) => unreachable!("it needs a cluster"),
+            Self::Save(save) => {
+                let data_dir = save.data_dir.expect("without --data-dir it needs a cluster");
+                let wal_dir = save.wal_dir.filter(|path| !path.as_os_str().is_empty());
+                offline::save_snapshot(&data_dir, wal_dir.as_deref(), &one(&save.args, "snapshot save")?)
+            }
         }
     }
 }
@@ -170,8 +187,8 @@ impl Save {
 async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
     let interrupted = |error: dipper_client::Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
-    let client = global.client()?;
     let mut file = NewFile::create(path).map_err(failed)?;
+    let (client, no_quorum) = choose_member(global).await?;
     let mut snapshot = client.snapshot().await.map_err(interrupted)?;
     let bar = bar(0, "saving");
     let (mut sum, mut last) = (Context::new(&SHA256), Bytes::new());
@@ -189,7 +206,38 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
         return Err(Failure::new(Exit::Interrupted, text));
     }
     file.keep().map_err(failed)?;
+    if let Some(why) = no_quorum {
+        eprintln!(
+            "Warning: no endpoint could confirm a quorum ({why}), so this snapshot may lack acknowledged writes.\n\
+             If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each surviving\n\
+             member, run `dipperctl snapshot save --data-dir DIR FILE` on its host, which includes its whole Raft\n\
+             log, and restore the snapshot with the highest log term and index."
+        );
+    }
     Ok(snapshot.version().to_owned())
+}
+
+/// Returns a client of the first endpoint that completes a linearizable read, which proves that it has applied every
+/// acknowledged write. If none does, returns a client of all endpoints and the reason.
+async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Failure> {
+    let any = global.client()?;
+    // Half of --command-timeout is left for the snapshot itself.
+    let limit = global
+        .command_timeout
+        .map_or(QUORUM_CHECK_TIMEOUT, |limit| QUORUM_CHECK_TIMEOUT.min(limit / 2));
+    let mut reads = Vec::new();
+    for endpoint in &global.endpoints {
+        let client = global.client_of(&[endpoint])?;
+        reads.push(Box::pin(async move {
+            let read = client.with_deadline(limit).get("health").count_only().send().await;
+            read.map(|_| client)
+                .map_err(|error| format!("{endpoint}: {}", cause(error)))
+        }));
+    }
+    Ok(match select_ok(reads).await {
+        Ok((client, _)) => (client, None),
+        Err(why) => (any, Some(why)),
+    })
 }
 
 pub fn unreadable(error: &FileError) -> Failure {

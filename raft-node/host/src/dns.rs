@@ -1,11 +1,13 @@
 //! Two questions that the system's resolver has no door for: the SRV records of a name, and all names of an address.
 //!
-//! They are put to the name servers of `/etc/resolv.conf`, one after the other, over UDP, and over TCP where the answer is
-//! cut short. The former is asked at a first start with `--discovery-srv` only, the latter when a member connects whose
-//! certificate has a name, so nothing is remembered. Not here: addresses of hosts, which the system resolves, and what the
-//! answers are for (`config::discovery`, `tls::address`).
+//! Queries go to the name servers of `/etc/resolv.conf` in order, over UDP, and over TCP if the response is truncated.
+//! A query stays pending while later ones are sent, so a slow response still counts. SRV records are looked up only at
+//! a first start with `--discovery-srv`, and names only when a member connects with a certificate that has a host name,
+//! so nothing is cached. Not here: addresses of hosts, which the system resolves, and what the answers are for
+//! (`config::discovery`, `tls::address`).
 
 use std::{
+    collections::VecDeque,
     fs,
     io::{self, Read as _, Write as _},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
@@ -14,13 +16,16 @@ use std::{
 
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, rdata::RData};
 
-/// For each server, each time.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// A datagram may be lost.
-const ATTEMPTS: usize = 2;
-/// The same for names of an address. The member that connects waits for `limits::PEER_HANDSHAKE` and then comes again, which
-/// is the next attempt; until then each server has to have had its turn.
-const NAMES_WITHIN: Duration = Duration::from_millis(500);
+/// Timeout of a whole lookup, and again of its TCP fallback. glibc's resolver waits as long for one server (2 x 5 s).
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Queries per server, since a datagram may be lost.
+const ATTEMPTS: u32 = 2;
+/// Delay before a server is queried again.
+const RESEND_AFTER: Duration = Duration::from_secs(2);
+/// Delay before the next server is queried too. All servers are queried within [`RESEND_AFTER`].
+const NEXT_SERVER_AFTER: Duration = Duration::from_millis(500);
+/// Time spent waiting on one pending query before the next one is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// As many as other resolvers read.
 const SERVERS_MAX: usize = 3;
 const PORT: u16 = 53;
@@ -61,7 +66,7 @@ impl NameServers {
         Self(servers)
     }
 
-    /// The SRV records of a name; none is an answer too. Blocks for [`ANSWER_WITHIN`] a few times at the most.
+    /// The SRV records of a name; none is an answer too. Blocks for up to [`LOOKUP_TIMEOUT`].
     pub fn srv(&self, name: &str) -> io::Result<Vec<Srv>> {
         let read = |record: &RData<'_>| match record {
             RData::SRV(srv) => Some(Srv {
@@ -70,34 +75,64 @@ impl NameServers {
             }),
             _ => None,
         };
-        self.ask(name, TYPE::SRV, ATTEMPTS, ANSWER_WITHIN, read)
+        self.ask(name, TYPE::SRV, read)
     }
 
-    /// The names that an address has in DNS; none is an answer too. Blocks for [`NAMES_WITHIN`] for each server at the most.
+    /// The names that an address has in DNS; none is an answer too. Blocks for up to [`LOOKUP_TIMEOUT`].
     pub fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
         let read = |record: &RData<'_>| match record {
             RData::PTR(name) => Some(without_dot(&name.0)),
             _ => None,
         };
-        self.ask(&reversed(address), TYPE::PTR, 1, NAMES_WITHIN, read)
+        self.ask(&reversed(address), TYPE::PTR, read)
     }
 
-    fn ask<T>(
-        &self,
-        name: &str,
-        kind: TYPE,
-        attempts: usize,
-        within: Duration,
-        read: impl Fn(&RData<'_>) -> Option<T>,
-    ) -> io::Result<Vec<T>> {
-        let mut failure = io::Error::other("there is no name server");
-        for server in self.0.iter().cycle().take(self.0.len() * attempts) {
-            match ask(*server, name, kind, within, &read) {
-                Ok(records) => return Ok(records),
-                Err(error) => failure = io::Error::new(error.kind(), format!("name server {server}: {error}")),
+    fn ask<T>(&self, name: &str, kind: TYPE, read: impl Fn(&RData<'_>) -> Option<T>) -> io::Result<Vec<T>> {
+        let began = Instant::now();
+        let mut unsent = self.schedule();
+        let mut pending: VecDeque<(usize, Query)> = VecDeque::new();
+        let mut outcome = Err(io::Error::other("there is no name server"));
+        let failure = |server: usize, error: io::Error| {
+            io::Error::new(error.kind(), format!("name server {}: {error}", self.0[server]))
+        };
+        while began.elapsed() < LOOKUP_TIMEOUT {
+            if let Some(&(due, server)) = unsent.front()
+                && (pending.is_empty() || began.elapsed() >= due)
+            {
+                unsent.pop_front();
+                match Query::send(self.0[server], name, kind) {
+                    Ok(query) => pending.push_back((server, query)),
+                    Err(error) => outcome = outcome.or(Err(failure(server, error))),
+                }
+                continue;
+            }
+            let Some((server, query)) = pending.pop_front() else {
+                return outcome;
+            };
+            match query.poll(&read) {
+                Ok(None) => pending.push_back((server, query)),
+                Ok(Some(records)) if !records.is_empty() => return Ok(records),
+                // A fallback server may not know a private zone, so "no records" must not overtake an earlier server.
+                Ok(Some(none)) => {
+                    outcome = Ok(none);
+                    pending.retain(|(other, _)| *other < server);
+                    unsent.retain(|(_, other)| *other < server);
+                }
+                Err(error) => outcome = outcome.or(Err(failure(server, error))),
             }
         }
-        Err(failure)
+        match pending.iter().map(|(server, _)| *server).min() {
+            Some(server) => outcome.or(Err(failure(server, io::ErrorKind::TimedOut.into()))),
+            None => outcome,
+        }
+    }
+
+    /// Returns when each query is due, and the index of its server.
+    fn schedule(&self) -> VecDeque<(Duration, usize)> {
+        let round = |attempt: u32| {
+            (0..self.0.len()).map(move |server| (RESEND_AFTER * attempt + NEXT_SERVER_AFTER * server as u32, server))
+        };
+        (0..ATTEMPTS).flat_map(round).collect()
     }
 }
 
@@ -139,35 +174,58 @@ fn reversed(address: IpAddr) -> String {
     }
 }
 
-fn ask<T>(
+/// A query that was sent over UDP.
+struct Query {
     server: SocketAddr,
-    name: &str,
-    kind: TYPE,
-    within: Duration,
-    wanted: &impl Fn(&RData<'_>) -> Option<T>,
-) -> io::Result<Vec<T>> {
-    let mut id = [0; 2];
-    getrandom::fill(&mut id).expect("the system has a source of randomness once it runs programs");
-    let id = u16::from_ne_bytes(id);
-    let question = question(id, name, kind).map_err(io::Error::other)?;
-    let any: IpAddr = if server.is_ipv4() {
-        [0; 4].into()
-    } else {
-        [0; 16].into()
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    // From here on datagrams of others are not heard.
-    socket.connect(server)?;
-    socket.set_read_timeout(Some(within))?;
-    socket.send(&question)?;
-    let mut answer = [0; 4096];
-    let length = socket.recv(&mut answer)?;
-    match read(&answer[..length], id, wanted)? {
-        Answer::Whole(records) => Ok(records),
-        Answer::Cut => match read(&ask_at_length(server, &question, within)?, id, wanted)? {
-            Answer::Whole(records) => Ok(records),
+    socket: UdpSocket,
+    id: u16,
+    question: Vec<u8>,
+}
+
+impl Query {
+    fn send(server: SocketAddr, name: &str, kind: TYPE) -> io::Result<Self> {
+        let mut id = [0; 2];
+        getrandom::fill(&mut id).expect("the system has a source of randomness once it runs programs");
+        let id = u16::from_ne_bytes(id);
+        let question = question(id, name, kind).map_err(io::Error::other)?;
+        let any: IpAddr = if server.is_ipv4() {
+            [0; 4].into()
+        } else {
+            [0; 16].into()
+        };
+        let socket = UdpSocket::bind((any, 0))?;
+        // A connected socket ignores datagrams from other addresses.
+        socket.connect(server)?;
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
+        socket.send(&question)?;
+        Ok(Self {
+            server,
+            socket,
+            id,
+            question,
+        })
+    }
+
+    /// Returns the records, or `None` if no response arrives within [`POLL_INTERVAL`].
+    fn poll<T>(&self, wanted: &impl Fn(&RData<'_>) -> Option<T>) -> io::Result<Option<Vec<T>>> {
+        let mut answer = [0; 4096];
+        let length = match self.socket.recv(&mut answer) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+                return Ok(None);
+            }
+            received => received?,
+        };
+        if let Answer::Whole(records) = read(&answer[..length], self.id, wanted)? {
+            return Ok(Some(records));
+        }
+        match read(
+            &ask_at_length(self.server, &self.question, LOOKUP_TIMEOUT)?,
+            self.id,
+            wanted,
+        )? {
+            Answer::Whole(records) => Ok(Some(records)),
             Answer::Cut => Err(io::Error::other("its answer is cut short over TCP too")),
-        },
+        }
     }
 }
 

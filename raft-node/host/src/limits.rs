@@ -24,6 +24,9 @@ pub const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;
 pub const KNOWN_PEERS_MAX: usize = 512;
 /// How long a new connection may take to say who it is: an idle stranger must not hold a file descriptor.
 pub const PEER_HANDSHAKE: Duration = Duration::from_secs(2);
+/// Timeout for connecting to a peer during startup, and for each read of its response. It covers slow networks, lost
+/// SYNs and the peer's DNS check of our certificate. Peers are queried concurrently, so a dead one delays no other.
+pub const STARTUP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client connections at a time, where the limit of open files allows as many (`open_files`); more are accepted and closed
 /// at once.
 pub const CONNECTIONS_MAX: usize = 16_384;

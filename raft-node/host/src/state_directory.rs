@@ -28,7 +28,7 @@ use replica::log::EntryId;
 use crate::{MemberId, disks, limits, memory, open_files::Shares};
 
 const ACTIVE: &str = "ACTIVE";
-const FIRST: &str = "state-0";
+pub(crate) const FIRST: &str = "state-0";
 const INCOMING: &str = "incoming";
 const OUTGOING: &str = "outgoing-";
 const VOID: &str = "void-";
@@ -70,16 +70,16 @@ impl StateDirectory {
             options,
         };
         let prepared = directory.prepare(arriving);
-        prepared.map_err(|error| directory.error("preparing it", &error))?;
+        prepared.map_err(|error| Self::error(root, "preparing it", &error))?;
         Ok(directory)
     }
 
     /// What is said of damage found by this file is not the operating system's.
-    fn error(&self, doing: &str, error: &io::Error) -> FileError {
+    fn error(root: &Path, doing: &str, error: &io::Error) -> FileError {
         if error.raw_os_error().is_none() {
-            FileError::Damaged(format!("{}: {error}", self.root.display()))
+            FileError::Damaged(format!("{}: {error}", root.display()))
         } else {
-            FileError::refused(&self.root, doing, error)
+            FileError::refused(root, doing, error)
         }
     }
 
@@ -92,10 +92,15 @@ impl StateDirectory {
         fs::create_dir_all(self.incoming())
     }
 
+    /// Returns the directory of the active state below `root`, without changing anything.
+    pub(crate) fn active_path(root: &Path) -> Result<PathBuf, FileError> {
+        let active = Self::active(root).map_err(|error| Self::error(root, "looking which state counts", &error))?;
+        Ok(root.join(active))
+    }
+
     /// Opens the state that counts.
     pub fn open_store(&self) -> Result<Store<RocksEngine>, FileError> {
-        let active = Self::active(&self.root).map_err(|error| self.error("looking which state counts", &error))?;
-        let engine = RocksEngine::open(&self.root.join(active), &self.options)?;
+        let engine = RocksEngine::open(&Self::active_path(&self.root)?, &self.options)?;
         let default = StoreOptions::default();
         let options = StoreOptions {
             // Compacted events stay while later ones may name them; a small disk has less room for them.

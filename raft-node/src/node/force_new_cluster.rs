@@ -13,7 +13,8 @@ use proto::node::Membership;
 use replica::log::Recovered;
 use slog::{Logger, warn};
 
-use crate::{config::Config, peer::ask};
+use super::joining::request_members;
+use crate::config::Config;
 
 /// Whether the flag counts in this start: not where it was carried out before and still stands there, which would throw away
 /// members that came since. Refused while the majority lives; nothing was changed by then.
@@ -68,10 +69,14 @@ pub fn go_on(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger
 }
 
 fn check_majority_is_gone(known: &Membership, own: MemberId, tls: Option<&Arc<Tls>>) -> Result<(), StartError> {
-    let others = known.voters().filter(|voter| voter.id != own.0);
-    let answers = |url: &&String| ask(url, "/members", tls).is_ok_and(|page| page.cluster_id == known.cluster_id);
-    let answering: Vec<String> = others
-        .filter_map(|voter| voter.peer_urls.iter().find(answers).cloned())
+    let others = || known.voters().filter(|voter| voter.id != own.0);
+    let urls: Vec<String> = others().flat_map(|voter| voter.peer_urls.clone()).collect();
+    let live: Vec<String> = request_members(&urls, tls)
+        .filter(|(_, page)| page.as_ref().is_ok_and(|page| page.cluster_id == known.cluster_id))
+        .map(|(url, _)| url)
+        .collect();
+    let answering: Vec<String> = others()
+        .filter_map(|voter| voter.peer_urls.iter().find(|url| live.contains(url)).cloned())
         .collect();
     if !answering.is_empty() && answering.len() + 1 > known.voters().count() / 2 {
         return Err(StartError::majority_lives(&answering));

@@ -3,10 +3,20 @@
 //!
 //! Not here: adding it (`member add`, `member replace`).
 
-use std::{io, net::IpAddr, sync::Arc, thread, time::Instant};
+use std::{
+    io,
+    net::IpAddr,
+    sync::{Arc, mpsc},
+    thread,
+    time::Instant,
+};
 
 use api::tls::Tls;
-use host::{Cause, ClusterId, MemberId, StartError, Url};
+use host::{
+    Cause, ClusterId, MemberId, StartError, Url,
+    data_dir::{DataDir, Newcomer},
+    limits::STARTUP_REQUEST_TIMEOUT,
+};
 use serde_json::Value;
 use slog::{Logger, info, warn};
 
@@ -14,7 +24,7 @@ use super::Node;
 use crate::{
     config::{Config, are_same_places, resolve},
     limits,
-    peer::{Page, PeerUrls, ask},
+    peer::{Page, PeerUrls, ask_within},
 };
 
 /// What the others say.
@@ -23,13 +33,39 @@ pub struct Cluster {
     pub id: ClusterId,
     /// The member that has this one's peer URLs.
     pub own: MemberId,
+    /// Whether that member has published client URLs, which it does the first time it serves.
+    pub is_started: bool,
     pub others: Vec<PeerUrls>,
+}
+
+impl Cluster {
+    pub(super) fn newcomer(&self) -> Newcomer {
+        Newcomer {
+            cluster: self.id,
+            member: self.own,
+        }
+    }
+
+    /// Returns whether an unused directory should give up its identity for this one. A lagging peer may still list the
+    /// member that this one replaces, so another member of the same cluster counts only if it has never started.
+    pub(super) fn supersedes(&self, unused: &DataDir) -> bool {
+        self.id != unused.cluster || (self.own != unused.member && !self.is_started)
+    }
+}
+
+/// The reason why no peer told this member its identity.
+#[derive(Debug)]
+pub struct NotFound {
+    why: String,
+    /// Whether a peer responded, with a member list that lacks this member.
+    is_unlisted: bool,
 }
 
 struct Listed {
     id: u64,
     peer_urls: Vec<String>,
     is_started: bool,
+    is_learner: bool,
 }
 
 /// The members that `--initial-cluster` names, by their URLs, and this one's.
@@ -52,17 +88,78 @@ impl Places {
         }
     }
 
-    /// Asks one after the other; what each said if none knows this member.
-    pub fn ask(&self) -> Result<Cluster, String> {
-        let mut failures = Vec::new();
-        for url in &self.others {
-            match ask(url, "/members", self.tls.as_ref()).and_then(|page| read(&page, &self.own, resolve)) {
+    /// Queries all peers concurrently and returns the first response that lists this member.
+    pub fn ask(&self) -> Result<Cluster, NotFound> {
+        let (mut failures, mut is_unlisted) = (Vec::new(), false);
+        for (url, page) in request_members(&self.others, self.tls.as_ref()) {
+            is_unlisted |= page.is_ok();
+            match page.and_then(|page| read(&page, &self.own, resolve)) {
                 Ok(cluster) => return Ok(cluster),
                 Err(why) => failures.push(format!("{url}: {why}")),
             }
         }
-        Err(failures.join("; "))
+        failures.sort();
+        let why = failures.join("; ");
+        Err(NotFound { why, is_unlisted })
     }
+
+    /// Repeats [`Self::ask`] for [`limits::JOIN_ASK_MAX`]. A request in flight is never cut short.
+    fn ask_with_retries(&self, logger: &Logger) -> Result<Cluster, NotFound> {
+        let began = Instant::now();
+        loop {
+            match self.ask() {
+                Ok(cluster) => {
+                    info!(logger, "joining a cluster"; "cluster" => %cluster.id, "member" => %cluster.own);
+                    return Ok(cluster);
+                }
+                Err(failure) if began.elapsed() + limits::JOIN_ASK_EVERY >= limits::JOIN_ASK_MAX => {
+                    return Err(failure);
+                }
+                Err(failure) => warn!(logger, "cannot join the cluster yet"; "error" => failure.why),
+            }
+            thread::sleep(limits::JOIN_ASK_EVERY);
+        }
+    }
+}
+
+impl NotFound {
+    fn into_refusal(self) -> StartError {
+        let why = self.why;
+        let text = format!(
+            "cannot join the cluster: {why}. Add this member first (dipperctl member add, or member replace), with the \
+             URLs of --initial-advertise-peer-urls"
+        );
+        StartError::new(Cause::Joining, text)
+    }
+}
+
+/// Requests the member list from all `urls` concurrently and yields the results as they arrive. Requests that the
+/// caller does not wait for run until their timeout.
+pub(super) fn request_members(
+    urls: &[String],
+    tls: Option<&Arc<Tls>>,
+) -> mpsc::IntoIter<(String, Result<Page, String>)> {
+    // One slot per request, so no send blocks.
+    let (results, received) = mpsc::sync_channel(urls.len());
+    for url in urls {
+        let request = {
+            let (url, tls, results) = (url.clone(), tls.cloned(), results.clone());
+            move || {
+                let timeouts = (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT);
+                let page = ask_within(&url, "/members", tls.as_ref(), timeouts);
+                drop(results.send((url, page)));
+            }
+        };
+        // Without a thread the request runs here: skipping it would report a live peer as unreachable.
+        if thread::Builder::new()
+            .name("ask".to_owned())
+            .spawn(request.clone())
+            .is_err()
+        {
+            request();
+        }
+    }
+    received.into_iter()
 }
 
 /// Asks the others who this member is. They may be out of reach for a moment, as this machine may be.
@@ -73,31 +170,33 @@ pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<
                     'dipperctl member add' and 'member replace' print them";
         return Err(StartError::new(Cause::Joining, text));
     }
-    let began = Instant::now();
-    loop {
-        let why = match places.ask() {
-            Ok(cluster) => {
-                info!(logger, "joining a cluster"; "cluster" => %cluster.id, "member" => %cluster.own);
-                return Ok(cluster);
-            }
-            Err(why) => why,
-        };
-        if began.elapsed() + limits::JOIN_ASK_EVERY >= limits::JOIN_ASK_MAX {
-            let text = format!(
-                "cannot join the cluster: {why}. Add this member first (dipperctl member add, or member replace), with the \
-                 URLs of --initial-advertise-peer-urls"
-            );
-            return Err(StartError::new(Cause::Joining, text));
-        }
-        warn!(logger, "cannot join the cluster yet"; "error" => why);
-        thread::sleep(limits::JOIN_ASK_EVERY);
+    places.ask_with_retries(logger).map_err(NotFound::into_refusal)
+}
+
+/// Like [`find`], but returns `None` if no peer responds.
+pub(super) fn find_if_reachable(
+    config: &Config,
+    tls: Option<&Arc<Tls>>,
+    logger: &Logger,
+) -> Result<Option<Cluster>, StartError> {
+    let places = Places::of(config, tls);
+    if places.others.is_empty() {
+        return Ok(None);
+    }
+    match places.ask_with_retries(logger) {
+        Ok(cluster) => Ok(Some(cluster)),
+        Err(failure) if failure.is_unlisted => Err(failure.into_refusal()),
+        Err(_) => Ok(None),
     }
 }
 
 fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<Cluster, String> {
-    let members = listed(&page.body).ok_or("its list of members cannot be read")?;
+    let mut members = listed(&page.body).ok_or("its list of members cannot be read")?;
+    // A replacement, which is a learner that has not started, may have the URLs of the member that it replaces. Trying
+    // it first also avoids resolving the other members' host names.
+    members.sort_by_key(|member| (member.is_started, !member.is_learner));
     let mut unknown = String::new();
-    let mut is_own = |member: &&Listed| {
+    let is_own = |member: &&Listed| {
         let urls = member
             .peer_urls
             .iter()
@@ -111,11 +210,7 @@ fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAdd
             false
         })
     };
-    // A member may have the address of the one that it replaces.
-    let found = members
-        .iter()
-        .filter(&mut is_own)
-        .min_by_key(|member| member.is_started);
+    let found = members.iter().find(is_own);
     let found = found.ok_or_else(|| {
         let own: Vec<&str> = own.iter().map(Url::as_str).collect();
         format!("no member is known at {}{unknown}", own.join(","))
@@ -123,6 +218,7 @@ fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAdd
     Ok(Cluster {
         id: ClusterId(page.cluster_id),
         own: MemberId(found.id),
+        is_started: found.is_started,
         others: members
             .iter()
             .filter(|member| member.id != found.id)
@@ -142,6 +238,7 @@ fn listed(body: &str) -> Option<Vec<Listed>> {
             id: member["id"].as_u64()?,
             peer_urls: strings(&member["peerURLs"])?,
             is_started: member["clientURLs"].as_array().is_some_and(|urls| !urls.is_empty()),
+            is_learner: member["isLearner"].as_bool().unwrap_or(false),
         })
     };
     members.as_array()?.iter().map(read).collect()
@@ -175,6 +272,19 @@ mod tests {
             "b" => Ok(vec!["10.0.0.2".parse().unwrap()]),
             _ => Err(io::Error::other("no such host")),
         }
+    }
+
+    #[test]
+    fn a_replacement_is_preferred_without_dns_lookups() {
+        let body = r#"[{"id":1,"peerURLs":["http://a:1"],"clientURLs":["http://a:2"]},
+            {"id":2,"peerURLs":["http://b:1"],"clientURLs":[]},
+            {"id":3,"peerURLs":["http://b:1"],"clientURLs":[],"isLearner":true}]"#;
+        let page = Page {
+            cluster_id: 7,
+            body: body.to_owned(),
+        };
+        let found = read(&page, &urls(&["http://b:1"]), |host| panic!("resolved {host}")).unwrap();
+        assert_eq!(found.own, MemberId(3));
     }
 
     #[test]

@@ -9,8 +9,9 @@ use std::{
 use api::tls::Tls;
 use host::{
     Cause, InitialMember, MemberId, StartError,
-    data_dir::DataDir,
+    data_dir::{DataDir, UnusedDir},
     disks::{Disks, Shares},
+    dns::NameServers,
     state_directory::{self, StateDirectory},
 };
 use kv::{RocksEngine, Store, engine::FileError};
@@ -23,7 +24,11 @@ use replica::{
 use slog::{Logger, info, warn};
 
 use super::{force_new_cluster, joining, tasks::integrity};
-use crate::{config::Config, driver::Waiter, peer::PeerUrls};
+use crate::{
+    config::{ClusterState, Config, look_up},
+    driver::Waiter,
+    peer::PeerUrls,
+};
 
 /// What the disk gave back.
 pub(super) struct Opened {
@@ -39,22 +44,83 @@ pub(super) struct Opened {
     pub(super) has_founded: bool,
 }
 
+/// A data directory with its log and state opened, before replay.
+pub(super) struct Storage {
+    pub(super) data_dir: DataDir,
+    log: RocksLog,
+    store: Store<RocksEngine>,
+    state_directory: StateDirectory,
+    disks: Disks,
+}
+
+impl Storage {
+    pub(super) fn open(config: &Config, data_dir: DataDir, logger: &Logger) -> Result<Self, StartError> {
+        let disks = make_room(&data_dir)?;
+        let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
+        let store = state_directory.open_store().map_err(StartError::of_state)?;
+        Ok(Self {
+            data_dir,
+            log,
+            store,
+            state_directory,
+            disks,
+        })
+    }
+
+    pub(super) fn if_unused(&self) -> Option<UnusedDir> {
+        self.data_dir.if_unused(self.log.recovered(), &self.store)
+    }
+
+    /// Looks this member up in the cluster again if an earlier start ended before it took part. The member may have
+    /// been removed and added again since, in which case an unused directory takes the new identity.
+    pub(super) fn rejoin(
+        self,
+        config: &mut Config,
+        tls: Option<&Arc<Tls>>,
+        logger: &Logger,
+    ) -> Result<(Self, Option<joining::Cluster>), StartError> {
+        let unused = self.if_unused();
+        let is_joining = config.initial_cluster_state == ClusterState::Existing && !config.force_new_cluster;
+        if !(self.store.is_empty() || (is_joining && unused.is_some())) {
+            return Ok((self, None));
+        }
+        config.discover(|name| NameServers::of_system().srv(name), |host| look_up(host, logger))?;
+        let cluster = if self.store.is_empty() {
+            Some(joining::find(config, tls, logger)?)
+        } else {
+            // The initial members may all be here, before their first election. One of them has to start.
+            joining::find_if_reachable(config, tls, logger)?
+        };
+        match (unused, cluster) {
+            (Some(unused), Some(cluster)) if cluster.supersedes(&self.data_dir) => {
+                warn!(logger, "replacing the identity of an unused data directory";
+                    "old_member" => %self.data_dir.member, "member" => %cluster.own);
+                drop(self);
+                let data_dir = unused.reassign(cluster.newcomer())?;
+                Ok((Self::open(config, data_dir, logger)?, Some(cluster)))
+            }
+            (_, cluster) => Ok((self, cluster)),
+        }
+    }
+}
+
 pub(super) fn open(
     config: &Config,
-    mut data_dir: DataDir,
-    mut joined: Option<joining::Cluster>,
+    storage: Storage,
+    joined: Option<joining::Cluster>,
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<Opened, StartError> {
-    let disks = make_room(&data_dir)?;
-    let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
-    let mut store = state_directory.open_store().map_err(StartError::of_state)?;
+    let Storage {
+        mut data_dir,
+        log,
+        mut store,
+        state_directory,
+        disks,
+    } = storage;
     let has_founded = store.is_empty() && joined.is_none() && data_dir.is_new;
     if has_founded {
         store.bootstrap(membership(config));
-    } else if store.is_empty() && joined.is_none() {
-        // It ended before its first snapshot had come.
-        joined = Some(joining::find(config, tls, logger)?);
     }
     let cut = log.recovered().torn_tail_cut;
     if cut > 0 {

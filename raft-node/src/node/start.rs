@@ -22,12 +22,12 @@ use arc_swap::ArcSwapOption;
 use host::{
     Cause, MemberId, StartError,
     backup::Backups,
-    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, Newcomer},
+    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, Newcomer, UnusedDir},
     disks::Disks,
     state_directory::StateDirectory,
 };
 use replica::log::Log;
-use slog::{Logger, info};
+use slog::{Logger, info, warn};
 use tokio::{
     runtime::Runtime,
     sync::{Semaphore, SetOnce, watch},
@@ -38,7 +38,7 @@ use super::{
     listen::{bind, sockets},
     looks::Looks,
     lookups::Lookups,
-    opening::{Opened, open},
+    opening::{Opened, Storage, open},
     request_limits, tasks,
     usage::Lookers,
 };
@@ -66,10 +66,12 @@ pub struct Prepared {
     certificates: Certificates,
     opened: Opened,
     lock: DataDirLock,
+    /// Set if the member has never taken part in a cluster. Needed for [`Running::undo_first_start`].
+    pub unused: Option<UnusedDir>,
 }
 
 /// Prepares the member that `config` describes. It may take long, and may be ended at any moment.
-pub fn prepare(config: &Config, logger: &Logger) -> Result<Prepared, StartError> {
+pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartError> {
     let certificates = Certificates::read(config, logger)?;
     let (clients, peers) = (certificates.clients.as_ref(), certificates.peers.as_ref());
     let bind = |flag, urls, tls| bind(flag, urls, tls, config.ports);
@@ -86,15 +88,14 @@ pub fn prepare(config: &Config, logger: &Logger) -> Result<Prepared, StartError>
             cluster: config.cluster_id(),
             member: config.member_id(),
         }),
-        ClusterState::Existing => {
-            let cluster = joined.insert(joining::find(config, peers, logger)?);
-            Ok(Newcomer {
-                cluster: cluster.id,
-                member: cluster.own,
-            })
-        }
+        ClusterState::Existing => Ok(joined.insert(joining::find(config, peers, logger)?).newcomer()),
     };
     let (data_dir, lock) = DataDir::open(&config.data_dir, config.wal_dir.as_deref(), newcomer)?;
+    let mut storage = Storage::open(config, data_dir, logger)?;
+    if !storage.data_dir.is_new {
+        (storage, joined) = storage.rejoin(config, peers, logger)?;
+    }
+    let (data_dir, unused) = (&storage.data_dir, storage.if_unused());
     let identity = Identity {
         cluster_id: data_dir.cluster.0,
         member_id: data_dir.member.0,
@@ -105,13 +106,14 @@ pub fn prepare(config: &Config, logger: &Logger) -> Result<Prepared, StartError>
         "starting again: flags about the initial cluster are ignored"
     };
     info!(logger, "{}", said; "member" => %data_dir.member, "cluster" => %data_dir.cluster);
-    let opened = open(config, data_dir, joined, peers, logger)?;
+    let opened = open(config, storage, joined, peers, logger)?;
     Ok(Prepared {
         identity,
         listeners,
         certificates,
         opened,
         lock,
+        unused,
     })
 }
 
@@ -124,6 +126,7 @@ impl Prepared {
             certificates,
             opened,
             lock,
+            unused: _,
         } = self;
         let (log, has_founded) = (opened.log.reader(), opened.has_founded);
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
@@ -164,6 +167,42 @@ impl Prepared {
             background,
             _lock: lock,
         })
+    }
+}
+
+impl Running {
+    /// Stops a member that the cluster has rejected and removes its files if they are still unused. Blocks.
+    pub fn undo_first_start(self, unused: UnusedDir, logger: &Logger) {
+        let Self {
+            node,
+            server,
+            driver,
+            peers,
+            background,
+            _lock: lock,
+        } = self;
+        // Raft stops first and without draining requests: a rejected member must not vote any longer.
+        driver.stop();
+        node.stopping.send_replace(true);
+        server.stop(Instant::now());
+        background.shutdown_timeout(limits::STOP_DRAIN);
+        drop(node);
+        // If the peer thread cannot be stopped, it may still write. The next start recognizes the unused directory.
+        let Ok(peers) = Arc::try_unwrap(peers) else {
+            return warn!(
+                logger,
+                "keeping the files of this rejected start: they are still in use"
+            );
+        };
+        peers.stop();
+        match unused.remove_if_still_unused(lock) {
+            Ok(true) => info!(
+                logger,
+                "removed the files of this rejected start: they held no data and no vote"
+            ),
+            Ok(false) => {}
+            Err(error) => warn!(logger, "cannot remove the files of this rejected start"; "error" => %error),
+        }
     }
 }
 

@@ -49,7 +49,7 @@ mod timeouts;
 
 pub use handshake::{Incarnations, OtherIncarnation, PROTOCOL_VERSION};
 pub use link::{PeerCounts, RTT_BUCKETS, RoundTrips, Sent};
-pub use pages::{Page, ask};
+pub use pages::{Page, ask, ask_within};
 pub use proto::node::Lane;
 pub use snapshot::{ReceivedSnapshot, SnapshotSource};
 

@@ -7,6 +7,7 @@ use std::{
     io::{self, Read as _, Write as _},
     net::{TcpStream as StdTcpStream, ToSocketAddrs as _},
     sync::Arc,
+    time::Duration,
 };
 
 use api::tls::Tls;
@@ -35,13 +36,23 @@ pub struct Page {
 
 /// Asks the member at a peer URL for a page. Blocks, but not for long.
 pub fn ask(url: &str, path: &str, tls: Option<&Arc<Tls>>) -> Result<Page, String> {
+    ask_within(url, path, tls, (limits::PEER_DIAL, host::limits::PEER_HANDSHAKE))
+}
+
+/// Like [`ask`], with the given timeouts for connecting and for each read or write.
+pub fn ask_within(
+    url: &str,
+    path: &str,
+    tls: Option<&Arc<Tls>>,
+    (connect_timeout, io_timeout): (Duration, Duration),
+) -> Result<Page, String> {
     let Place { authority, tls } = Place::of(url, tls)?;
     let mut addresses = authority.to_socket_addrs().map_err(|error| error.to_string())?;
     let address = addresses.next().ok_or("its name has no address")?;
     let mut answer = String::new();
-    let asked = StdTcpStream::connect_timeout(&address, limits::PEER_DIAL).and_then(|stream| {
-        stream.set_read_timeout(Some(host::limits::PEER_HANDSHAKE))?;
-        stream.set_write_timeout(Some(host::limits::PEER_HANDSHAKE))?;
+    let asked = StdTcpStream::connect_timeout(&address, connect_timeout).and_then(|stream| {
+        stream.set_read_timeout(Some(io_timeout))?;
+        stream.set_write_timeout(Some(io_timeout))?;
         let mut stream: Box<dyn Duplex> = match tls {
             Some((tls, host)) => tls.connect_blocking(stream, host)?,
             None => Box::new(stream),

@@ -37,7 +37,7 @@ fn a_member_whose_directory_was_deleted_is_refused_and_the_others_go_on() {
     let kept = cluster.directory().join("kept");
     fs::rename(&directory, &kept).expect("moving the directory away");
 
-    // The second time it finds what the first attempt made, and that must not be taken for a member.
+    // A refused attempt must not make the next one succeed.
     for attempt in 1..=2 {
         let said = refusal(&mut cluster, lost);
         assert!(

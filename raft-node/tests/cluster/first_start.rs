@@ -3,6 +3,8 @@
 
 use std::{
     collections::BTreeSet,
+    io::{BufRead as _, BufReader, Write as _},
+    net::{TcpListener, TcpStream},
     path::PathBuf,
     thread,
     time::{Duration, Instant},
@@ -12,7 +14,7 @@ use proto::etcdserverpb::{AuthUserAddRequest, auth_client::AuthClient};
 use tonic::transport::Endpoint;
 
 use crate::harness::{
-    Cluster, Kind, peers,
+    Cluster, Kind, files, peers,
     rpc::{block_on, runtime},
 };
 
@@ -93,4 +95,55 @@ fn a_founder_that_is_lost_at_once_keeps_no_cluster_from_users() {
             thread::sleep(Duration::from_millis(50));
         }
     }
+}
+
+/// Acts as a distant peer at `url` for one `GET /members`: connecting takes over 1 s and the response 2.5 s more.
+fn serve_members_slowly(url: &str, cluster_id: &str, members: &str) -> thread::JoinHandle<()> {
+    let listener = TcpListener::bind(url.trim_start_matches("http://")).unwrap();
+    // While the accept queue is full, the kernel drops SYNs, and the client retransmits them after 1 s.
+    rustix::net::listen(&listener, 0).unwrap();
+    let filler = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let response = format!("HTTP/1.1 200 OK\r\nX-Etcd-Cluster-Id: {cluster_id}\r\n\r\n{members}");
+    thread::spawn(move || {
+        thread::sleep(Duration::from_millis(1500));
+        drop((listener.accept().unwrap(), filler));
+        let (mut stream, _) = listener.accept().unwrap();
+        let head = BufReader::new(&stream).lines().map_while(Result::ok);
+        head.take_while(|line| !line.is_empty()).for_each(drop);
+        thread::sleep(Duration::from_millis(2500));
+        stream.write_all(response.as_bytes()).unwrap();
+    })
+}
+
+#[test]
+fn a_member_joins_through_a_slow_peer() {
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &[]);
+    let members = format!(r#"[{{"id":171,"peerURLs":["{}"]}}]"#, cluster.member(0).peer_url);
+    let peer = serve_members_slowly(&cluster.member(1).peer_url, "c1", &members);
+    let member = cluster.member_mut(0);
+    member.arguments.push("--initial-cluster-state=existing".to_owned());
+    member.spawn();
+    while !member.log_text().contains("joining a cluster") {
+        // It gives up after 30 s.
+        assert!(member.exited().is_none(), "{}", member.log_tail());
+        thread::sleep(Duration::from_millis(20));
+    }
+    peer.join().unwrap();
+}
+
+#[test]
+fn force_new_cluster_does_not_mistake_a_slow_peer_for_a_lost_one() {
+    let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
+    (0..2).for_each(|i| cluster.kill(i));
+    let format = std::fs::read_to_string(cluster.member(0).data_dir.join("FORMAT")).unwrap();
+    let cluster_id = format.lines().find_map(|line| line.strip_prefix("cluster: ")).unwrap();
+    let peer = serve_members_slowly(&cluster.member(1).peer_url, cluster_id, "[]");
+    cluster.member_mut(0).arguments.push("--force-new-cluster".to_owned());
+    let started = files::start(cluster.member_mut(0));
+    let phrase = host::Cause::MajorityLives.phrase();
+    assert!(
+        matches!(&started, files::Started::Refused(said) if said.contains(phrase)),
+        "{started:?}"
+    );
+    peer.join().unwrap();
 }

@@ -4,6 +4,7 @@
 // A test that meets what it does not expect ends right there.
 #![allow(clippy::unwrap_used)]
 
+mod added_again;
 mod all_killed;
 mod amnesia;
 mod backup;
@@ -28,6 +29,7 @@ mod memory;
 mod metrics;
 mod minority;
 mod neighbours;
+mod offline_snapshot;
 mod old_formats;
 mod refused_files;
 mod settle;

@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     error::Error as _,
+    fs,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -21,7 +22,10 @@ use proto::{
     Error,
     etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
 };
-use rustix::process::Signal;
+use rustix::{
+    fs::{CWD, Mode, OFlags, mkfifoat},
+    process::{Pid, Signal, getuid, kill_process},
+};
 use tonic::{Request, Status, Streaming};
 
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
@@ -406,5 +410,67 @@ fn a_member_that_leads_since_a_moment_ago_ends_with_a_clean_stop() {
             "round {round}, {exit}: {}",
             cluster.member(0).log_tail()
         );
+    }
+}
+
+/// Starts member 0 as PID 1 of a PID namespace, sends it `signal` once `is_waiting` holds, and returns its exit code.
+fn signal_as_pid_1(mut cluster: Cluster, signal: Signal, mut is_waiting: impl FnMut(&str) -> bool) -> Option<i32> {
+    let member = cluster.member_mut(0);
+    let binary = std::mem::replace(&mut member.binary, "unshare".into());
+    let namespaces = if getuid().is_root() { "-p" } else { "-rp" };
+    let wrapper = [namespaces, "--kill-child", binary.to_str().unwrap()];
+    member.arguments.splice(0..0, wrapper.map(str::to_owned));
+    member.spawn();
+    let began = Instant::now();
+    while !is_waiting(&member.log_text()) {
+        assert!(began.elapsed() < LEADER_WITHIN, "{}", member.log_tail());
+        thread::sleep(Duration::from_millis(10));
+    }
+    let parent = format!("\nPPid:\t{}\n", member.pid());
+    let child = fs::read_dir("/proc").unwrap().find_map(|entry| {
+        let entry = entry.ok()?;
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let status = fs::read_to_string(entry.path().join("status")).ok()?;
+        status.contains(&parent).then_some(pid)
+    });
+    kill_process(child.expect("unshare has a child"), signal).unwrap();
+    // Shorter than the 30 s after which a joining member gives up.
+    member.await_exit(LEADER_WITHIN).code()
+}
+
+#[test]
+fn pid_1_exits_on_a_signal_while_it_waits_to_join() {
+    for signal in [Signal::TERM, Signal::INT] {
+        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &[]);
+        let arguments = &mut cluster.member_mut(0).arguments;
+        arguments.push("--initial-cluster-state=existing".to_owned());
+        let code = signal_as_pid_1(cluster, signal, |log| log.contains("cannot join the cluster yet"));
+        assert_eq!(code, Some(0), "{signal:?}");
+    }
+}
+
+/// A FIFO stands for any system call that blocks, such as a DNS lookup or a read from a slow disk.
+#[test]
+fn pid_1_exits_on_a_signal_while_a_read_blocks() {
+    for (file, expected) in [("config.yaml", 128 + Signal::TERM.as_raw()), ("m0/FORMAT", 0)] {
+        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+        fs::create_dir(&cluster.member(0).data_dir).unwrap();
+        let fifo = cluster.directory().join(file);
+        mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR).unwrap();
+        if file == "config.yaml" {
+            cluster.member_mut(0).arguments = vec![format!("--config-file={}", fifo.display())];
+        }
+        // Opening succeeds once the member has the FIFO open. Its read blocks for as long as the writer stays open.
+        let mut writer = None;
+        let code = signal_as_pid_1(cluster, Signal::TERM, |_| {
+            writer = rustix::fs::open(
+                &fifo,
+                OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+                Mode::empty(),
+            )
+            .ok();
+            writer.is_some()
+        });
+        assert_eq!(code, Some(expected), "{file}");
     }
 }

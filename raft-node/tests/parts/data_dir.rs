@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use host::{
-    Cause, ClusterId, MemberId,
-    data_dir::{Amnesia, DataDir, DataDirLock, Incarnation, Newcomer, oddities},
+    Cause, ClusterId, MemberId, StartError,
+    data_dir::{Amnesia, DataDir, DataDirLock, Incarnation, Newcomer, holds_member, oddities},
     open_files::{check_open_files, raise_open_files},
 };
 
@@ -124,6 +124,27 @@ fn a_first_start_cut_off_anywhere_starts_over() {
             );
             again.begin().unwrap();
         }
+    }
+}
+
+/// Otherwise the next start would skip `--discovery-srv` and form a cluster of one.
+#[test]
+fn an_incomplete_first_start_is_not_a_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut made, _lock) = open(dir.path(), None);
+    assert!(!holds_member(dir.path()));
+    made.begin().unwrap();
+    assert!(holds_member(dir.path()));
+}
+
+#[test]
+fn a_failed_join_leaves_the_directories_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, wal) = (dir.path().join("d"), dir.path().join("w"));
+    let refused = || Err(StartError::new(Cause::Joining, "cannot join the cluster"));
+    DataDir::open(&data, Some(&wal), refused).unwrap_err();
+    for directory in [data, wal] {
+        assert_eq!(fs::read_dir(directory).unwrap().count(), 0);
     }
 }
 

@@ -4,7 +4,7 @@ use std::{
     io::{Read, Write},
     net::{IpAddr, SocketAddr, TcpListener, UdpSocket},
     thread::{self, JoinHandle},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use host::{
@@ -32,6 +32,8 @@ enum Answers {
     Cut,
     /// As a server that is not asked by everybody.
     Refused,
+    /// As a server that does not know the zone.
+    Unknown,
 }
 
 fn answer(question: &[u8], answers: Answers) -> Vec<u8> {
@@ -39,6 +41,7 @@ fn answer(question: &[u8], answers: Answers) -> Vec<u8> {
     let name = packet.questions[0].qname.to_string();
     match answers {
         Answers::Cut => packet.set_flags(PacketFlag::TRUNCATION),
+        Answers::Unknown => *packet.rcode_mut() = RCODE::NameError,
         Answers::Refused => *packet.rcode_mut() = RCODE::Refused,
         Answers::Whole if name.trim_end_matches('.') == REVERSED => {
             let names = NAMES.iter().map(|name| RData::PTR(PTR(Name::new(name).unwrap())));
@@ -136,13 +139,68 @@ fn an_address_has_all_its_names() {
     }
 }
 
+/// Responds to the first query after `delay` and ignores retransmissions.
+fn serve_slowly(delay: Duration) -> (SocketAddr, JoinHandle<()>) {
+    let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = udp.local_addr().unwrap();
+    let serving = thread::spawn(move || {
+        let mut question = [0; 512];
+        let (length, client) = udp.recv_from(&mut question).unwrap();
+        thread::sleep(delay);
+        udp.send_to(&answer(&question[..length], Answers::Whole), client)
+            .unwrap();
+    });
+    (address, serving)
+}
+
+#[test]
+fn a_slow_response_counts() {
+    thread::scope(|scope| {
+        for delay in [600, 2500, 5000].map(Duration::from_millis) {
+            scope.spawn(move || {
+                let (server, serving) = serve_slowly(delay);
+                assert_eq!(NameServers(vec![server]).srv(NAME).unwrap().len(), RECORDS.len());
+                serving.join().unwrap();
+            });
+            scope.spawn(move || {
+                let (server, serving) = serve_slowly(delay);
+                assert_eq!(NameServers(vec![server]).names([192, 0, 2, 1].into()).unwrap(), NAMES);
+                serving.join().unwrap();
+            });
+        }
+    });
+}
+
+#[test]
+fn a_fallback_server_without_records_does_not_overtake_a_slow_one() {
+    let (slow, answered) = serve_slowly(Duration::from_millis(2500));
+    let (fallback, denied) = serve(1, Answers::Unknown);
+    assert_eq!(
+        NameServers(vec![slow, fallback]).srv(NAME).unwrap().len(),
+        RECORDS.len()
+    );
+    answered.join().unwrap();
+    denied.join().unwrap();
+}
+
 #[test]
 fn silent_servers_are_left_before_a_member_gives_up() {
-    let silent: Vec<UdpSocket> = (0..3).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
-    let servers = NameServers(silent.iter().map(|server| server.local_addr().unwrap()).collect());
+    let silent: Vec<UdpSocket> = (0..2).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
+    let mut servers: Vec<SocketAddr> = silent.iter().map(|server| server.local_addr().unwrap()).collect();
+    let (answering, answered) = serve(1, Answers::Whole);
+    servers.push(answering);
     let began = Instant::now();
-    servers.names([192, 0, 2, 1].into()).unwrap_err();
+    assert_eq!(NameServers(servers).names([192, 0, 2, 1].into()).unwrap(), NAMES);
     assert!(began.elapsed() < PEER_HANDSHAKE, "{:?}", began.elapsed());
+    answered.join().unwrap();
+}
+
+#[test]
+fn a_lookup_times_out_if_all_servers_are_silent() {
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let servers = NameServers(vec![silent.local_addr().unwrap()]);
+    let failure = servers.names([192, 0, 2, 1].into()).unwrap_err();
+    assert_eq!(failure.kind(), std::io::ErrorKind::TimedOut);
 }
 
 #[test]

@@ -161,6 +161,11 @@ fn every_command_of_the_page_about_backups_works() {
         "\ndipperctl put a after\n",
         &restore,
         "holds a before\n",
+        "rm -r m?/dipper-old backup.db\ndipperctl put a offline\nHOST=1\n(ENDPOINTS=10.0.0.1:2379; holds a offline)\n",
+        &commands("Without a quorum").join("\n"),
+        "\nsystemctl start\nserves\n",
+        &restore,
+        "holds a offline\n",
         // From here on the old directories are in the way.
         "rm -r m?/dipper-old\n",
         &format!("HOST=1\ncat >>m1.env <<END\n{by_itself}\nEND\nsystemctl stop\nsystemctl start\nserves\n"),

@@ -1,12 +1,21 @@
 //! What dipperctl finds in files, beside etcd's own tool.
 
 use std::{
+    collections::BTreeMap,
     fs,
-    path::Path,
-    process::{Command, Output},
+    net::TcpListener,
+    path::{Path, PathBuf},
+    process::{Child, Command, Output, Stdio},
+    time::Duration,
 };
 
-use super::{cluster::Cluster, peers};
+use dipper_client::Client;
+
+use super::{
+    cluster::Cluster,
+    members::{Members, dipper, dipperctl, refusal},
+    peers,
+};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
@@ -82,4 +91,149 @@ fn a_directory_has_nothing_to_defragment() {
     fs::write(directory.path().join("FORMAT"), "").unwrap();
     assert_eq!(defragment(), Some(0));
     assert_eq!((migrate("3.7"), migrate("3.6")), (Some(0), Some(1)));
+}
+
+/// A member that is killed on drop.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+/// Starts a single member with `flags` and returns a client that waits for it.
+fn start_member(flags: &[&str]) -> (Process, Client) {
+    let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [client, peer] = ports.map(|port| format!("http://{}", port.local_addr().unwrap()));
+    let child = Command::new(dipper())
+        .args(flags)
+        .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
+        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+        .stderr(Stdio::null())
+        .spawn();
+    let client = Client::builder().endpoints([client]).lazy().unwrap();
+    (Process(child.unwrap()), client.with_deadline(Duration::from_mins(1)))
+}
+
+/// Returns the content of every file below `directory`.
+fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(contents(&path));
+        } else {
+            files.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    files
+}
+
+#[tokio::test]
+async fn an_offline_snapshot_has_every_acknowledged_write() {
+    let (source, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let paths = [
+        source.path().join("data"),
+        source.path().join("wal"),
+        target.path().join("saved.db"),
+    ];
+    let [data_dir, wal_dir, file] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let directories = ["--data-dir", data_dir, "--wal-dir", wal_dir];
+    let (member, client) = start_member(&directories);
+    client.get("k").send().await.unwrap();
+    let lease = client.lease_grant(3600).await.unwrap().id;
+    for key in 0..50 {
+        client
+            .put(format!("k{key}"), vec![key; 400 * usize::from(key)])
+            .send()
+            .await
+            .unwrap();
+    }
+    client.compact(30).await.unwrap();
+    client.delete("k1").prefix().send().await.unwrap();
+    client.put("k-last", "leased").lease(lease).send().await.unwrap();
+    let expected = client.get("k").prefix().send().await.unwrap().kvs;
+
+    let save = [&["snapshot", "save", file][..], &directories].concat();
+    assert!(refusal(&save).contains("is in use by another process"));
+    drop(member);
+    assert!(refusal(&save[..5]).contains("it was made with --wal-dir"));
+    assert!(contents(target.path()).is_empty());
+
+    let before = contents(source.path());
+    let said = dipperctl(&save);
+    for words in ["40 keys at revision 53", "replaying the log", "Snapshot saved at"] {
+        assert!(said.contains(words), "{said}");
+    }
+    assert!(contents(source.path()) == before, "the source has changed");
+    assert_eq!(
+        fs::read_dir(target.path()).unwrap().count(),
+        1,
+        "temporary files are left"
+    );
+
+    let (etcd, etcdutl) = (peers::etcd_37(), peers::etcd_37().with_file_name("etcdutl"));
+    for (server, tool) in [(dipper(), DIPPERCTL), (etcd, etcdutl.to_str().unwrap())] {
+        let restored = Members::of(&server, &[tool, "snapshot", "restore", file]);
+        let found = restored.client().get("k").prefix().send().await.unwrap().kvs;
+        assert!(found == expected, "{tool} restored other keys");
+    }
+}
+
+#[tokio::test]
+async fn an_offline_snapshot_reads_every_released_format() {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/tests/fixtures");
+    for version in 1..=host::data_dir::FORMAT_VERSION {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = ["source", "saved.db", "restored"].map(|name| directory.path().join(name));
+        let [source, file, restored] = paths.each_ref().map(|path| path.to_str().unwrap());
+        let fixture = fixtures.join(format!("data-v{version}"));
+        assert!(
+            run(Path::new("cp"), &["-r", fixture.to_str().unwrap(), source])
+                .status
+                .success()
+        );
+        dipperctl(&["snapshot", "save", "--data-dir", source, file]);
+        assert!(contents(Path::new(source)).values().eq(contents(&fixture).values()));
+
+        dipperctl(&["snapshot", "restore", file, "--data-dir", restored]);
+        let (_member, client) = start_member(&["--data-dir", restored]);
+        let found = client.get("a").from_key().send().await.unwrap().kvs;
+        let found = found.iter().map(|kv| {
+            let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
+            let (create, modified, version, lease) = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
+            format!("  {key}={value} create {create} mod {modified} version {version} lease {lease}")
+        });
+        // The answers begin with the keys at the latest revision.
+        let answers = fs::read_to_string(fixture.with_extension("answers")).unwrap();
+        let expected = answers.lines().skip(1).take_while(|line| line.starts_with(' '));
+        assert_eq!(
+            found.collect::<Vec<_>>(),
+            expected.collect::<Vec<_>>(),
+            "format {version}"
+        );
+    }
+}
+
+#[test]
+fn saving_without_a_quorum_warns() {
+    let mut members = Members::start();
+    let directory = tempfile::tempdir().unwrap();
+    let (file, endpoints) = (directory.path().join("saved.db"), members.endpoints());
+    let save = || {
+        let arguments = ["--endpoints", &endpoints, "snapshot", "save", file.to_str().unwrap()];
+        let saved = run(Path::new(DIPPERCTL), &arguments);
+        assert!(saved.status.success(), "{saved:?}");
+        assert!(saved.stdout.starts_with(b"Snapshot saved at"), "{saved:?}");
+        String::from_utf8(saved.stderr).unwrap()
+    };
+    assert_eq!(save(), "");
+    members.kill(0);
+    members.kill(1);
+    let warning = save();
+    for words in ["may lack acknowledged writes", "snapshot save --data-dir"] {
+        assert!(warning.contains(words), "{warning}");
+    }
 }

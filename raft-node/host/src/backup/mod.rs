@@ -5,6 +5,7 @@
 
 mod file;
 mod new_file;
+mod offline;
 mod pieces;
 mod summed;
 
@@ -32,6 +33,7 @@ use tokio::{
     time::Instant,
 };
 
+pub use self::offline::{OfflineSnapshot, OfflineStep, save_offline};
 pub use self::{file::SnapshotFile, new_file::NewFile, summed::CHECKSUM_BYTES};
 use self::{pieces::Pieces, summed::Summed};
 use crate::{limits, priority};

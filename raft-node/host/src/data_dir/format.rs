@@ -187,6 +187,11 @@ impl FormatFile {
         self.change(|format| format.begun = true)
     }
 
+    /// Marks the first start as incomplete again, so that the next start discards the log and the state.
+    pub(super) fn undo_begin(&self) -> Result<(), StartError> {
+        self.change(|format| format.begun = false)
+    }
+
     fn change(&self, change: impl FnOnce(&mut Format)) -> Result<(), StartError> {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = *written;

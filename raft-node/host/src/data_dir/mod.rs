@@ -21,18 +21,21 @@
 //! 6 FORMAT, begun: yes (`begin`)      a member                     from here raft/ must be there
 //! ```
 //!
-//! Nothing may leave the member before `begin` has returned. Not here: what is in `raft/` and `kv/`.
+//! Nothing may leave the member before `begin` has returned. `unused` undoes a first start that the cluster rejects.
+//! Not here: what is in `raft/` and `kv/`.
 
 mod check;
 mod format;
 mod peers;
 mod restoring;
 mod small_file;
+mod stopped;
 mod surroundings;
+mod unused;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -42,8 +45,10 @@ use self::format::{FIRST_FORMAT, Format, LogPlace};
 pub use self::format::{FORMAT_VERSION, FormatFile, Incarnation};
 pub use self::peers::{Amnesia, KnownPeers};
 pub use self::restoring::Restoring;
+pub use self::stopped::StoppedDir;
 pub use self::surroundings::oddities;
 use self::surroundings::{check_free, is_empty, make_directory, sync_way_to};
+pub use self::unused::UnusedDir;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 const FORCED: &str = "FORCED";
@@ -60,6 +65,7 @@ pub struct Newcomer {
 pub struct DataDir {
     /// The data directory itself.
     pub root: PathBuf,
+    wal_dir: Option<PathBuf>,
     /// The log's directory.
     pub raft: PathBuf,
     /// The state's directory.
@@ -80,7 +86,16 @@ pub struct DataDir {
 /// Keeps other processes out until dropped.
 #[derive(Debug)]
 pub struct DataDirLock {
-    _files: Vec<File>,
+    files: Vec<(PathBuf, File)>,
+}
+
+impl DataDirLock {
+    /// Removes the LOCK files and then releases them. A LOCK file that cannot be removed does no harm.
+    fn remove_files(self) {
+        for (path, _file) in self.files {
+            drop(fs::remove_file(path));
+        }
+    }
 }
 
 /// Where a member's files are.
@@ -96,7 +111,9 @@ pub struct Places<'a> {
 
 /// Whether a member was made here before; what it is, and whether it is whole, is for [`DataDir::open`] to say.
 pub fn holds_member(data_dir: &Path) -> bool {
-    data_dir.join("FORMAT").exists()
+    let path = data_dir.join("FORMAT");
+    // An incomplete first start starts over, so it needs discovery and the initial cluster flags again.
+    path.exists() && !matches!(Format::read(&path), Ok(Some(Format { begun: false, .. })))
 }
 
 impl DataDir {
@@ -113,11 +130,24 @@ impl DataDir {
             files.push(lock_directory(wal_dir)?);
         }
         let places = Places::of(data_dir, wal_dir);
+        let lock = DataDirLock { files };
         let opened = match Format::read(&data_dir.join("FORMAT"))? {
             Some(found) if found.begun => places.reopen(found)?,
-            found => places.make(found, newcomer)?,
+            found => {
+                if found.is_none() {
+                    check_free(data_dir)?;
+                }
+                places.check_wal_dir_is_free(found.as_ref())?;
+                match newcomer() {
+                    Ok(newcomer) => places.make(newcomer)?,
+                    Err(refusal) => {
+                        lock.remove_files();
+                        return Err(refusal);
+                    }
+                }
+            }
         };
-        Ok((opened, DataDirLock { _files: files }))
+        Ok((opened, lock))
     }
 
     /// Whether [`Self::note_forced`] was called since the last start without the flag.
@@ -189,16 +219,7 @@ impl<'a> Places<'a> {
         Ok(())
     }
 
-    fn make(
-        self,
-        found: Option<Format>,
-        newcomer: impl FnOnce() -> Result<Newcomer, StartError>,
-    ) -> Result<DataDir, StartError> {
-        if found.is_none() {
-            check_free(self.data_dir)?;
-        }
-        self.check_wal_dir_is_free(found.as_ref())?;
-        let Newcomer { cluster, member } = newcomer()?;
+    fn make(self, Newcomer { cluster, member }: Newcomer) -> Result<DataDir, StartError> {
         sync_way_to(self.data_dir)?;
         self.wal_dir.map_or(Ok(()), sync_way_to)?;
         let format = Format {
@@ -222,6 +243,7 @@ impl<'a> Places<'a> {
     fn into_data_dir(self, format: Format, peers: KnownPeers) -> DataDir {
         DataDir {
             root: self.data_dir.to_owned(),
+            wal_dir: self.wal_dir.map(Path::to_owned),
             raft: self.raft,
             kv: self.kv,
             cluster: format.cluster,
@@ -318,7 +340,7 @@ fn check_apart(data_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     }
 }
 
-fn lock_directory(dir: &Path) -> Result<File, StartError> {
+fn lock_directory(dir: &Path) -> Result<(PathBuf, File), StartError> {
     make_directory(dir)?;
     let path = dir.join("LOCK");
     let file = OpenOptions::new()
@@ -329,10 +351,17 @@ fn lock_directory(dir: &Path) -> Result<File, StartError> {
         .open(&path)
         .map_err(|error| StartError::unusable(&path, "opening it", &error))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
+        Ok(()) if is_same_file(&path, &file) => Ok((path, file)),
+        // The previous holder removed the file after it was opened here, so this lock excludes no other process.
+        Ok(()) => Err(in_use(dir)),
         Err(error) if error == rustix::io::Errno::WOULDBLOCK => Err(in_use(dir)),
         Err(error) => Err(StartError::unusable(&path, "locking it", &error.into())),
     }
+}
+
+fn is_same_file(path: &Path, file: &File) -> bool {
+    let inode = |metadata: io::Result<fs::Metadata>| metadata.ok().map(|metadata| metadata.ino());
+    inode(fs::metadata(path)) == inode(file.metadata())
 }
 
 fn in_use(dir: &Path) -> StartError {

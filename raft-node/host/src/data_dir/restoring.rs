@@ -40,7 +40,7 @@ impl<'a> Restoring<'a> {
         remake(&places.kv)?;
         Ok(Self {
             places,
-            _lock: DataDirLock { _files: files },
+            _lock: DataDirLock { files },
         })
     }
 

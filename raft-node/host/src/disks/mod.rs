@@ -19,7 +19,7 @@ use self::shares::Holds;
 pub use self::shares::{Shares, owed_bytes};
 
 /// Its name, beside the files of the state or the log.
-const RESERVE: &str = "RESERVE";
+pub(crate) const RESERVE: &str = "RESERVE";
 
 /// The disks that a member writes to.
 pub struct Disks {

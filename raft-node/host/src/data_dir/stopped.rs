@@ -1,0 +1,66 @@
+//! Read-only access to the data directory of a stopped member, for offline tools.
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{FlockOperation, flock},
+    io::Errno,
+};
+
+use super::{Format, Places, in_use};
+use crate::{Cause, MemberId, StartError};
+
+/// The data directory of a stopped member. The member cannot start while this value exists.
+#[derive(Debug)]
+pub struct StoppedDir {
+    pub member: MemberId,
+    /// Directory of the Raft log.
+    pub raft: PathBuf,
+    /// Directory of the state.
+    pub kv: PathBuf,
+    _locks: Vec<File>,
+}
+
+impl StoppedDir {
+    /// Locks and validates the directories without creating or changing a file.
+    pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, StartError> {
+        let mut locks = Vec::new();
+        for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
+            locks.extend(lock_shared(directory)?);
+        }
+        let Some(format) = Format::read(&data_dir.join("FORMAT"))?.filter(|format| format.begun) else {
+            let text = format!(
+                "{} is not a data directory of dipper, or no member has started in it. Check --data-dir",
+                data_dir.display()
+            );
+            return Err(StartError::new(Cause::Foreign, text));
+        };
+        let places = Places::of(data_dir, wal_dir);
+        places.check_whole(&format)?;
+        Ok(Self {
+            member: format.member,
+            raft: places.raft,
+            kv: places.kv,
+            _locks: locks,
+        })
+    }
+}
+
+/// Returns `None` if there is no LOCK file, as in some copies of a directory. A running member always has one.
+fn lock_shared(directory: &Path) -> Result<Option<File>, StartError> {
+    let path = directory.join("LOCK");
+    let file = match File::open(&path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(StartError::unusable(&path, "opening it", &error)),
+    };
+    match flock(&file, FlockOperation::NonBlockingLockShared) {
+        Ok(()) => Ok(Some(file)),
+        Err(Errno::WOULDBLOCK) => Err(in_use(directory)),
+        Err(error) => Err(StartError::unusable(&path, "locking it", &error.into())),
+    }
+}

@@ -1,0 +1,91 @@
+//! Undoes a first start that never took part in a cluster.
+//!
+//! A first start writes its identity before it contacts a peer, because peers remember the incarnation. If the cluster
+//! then rejects that identity, the directory must not keep it, or the member could not be added again. This is safe
+//! while the directory is *unused*: it holds no Raft term, vote, entry or data.
+//!
+//! Both operations first write `begun: no` to FORMAT. After a crash at any later step, the next start finds an
+//! incomplete first start and starts over.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use kv::{RocksEngine, Store};
+use replica::log::{
+    Recovered,
+    mark::{Mark, MarkFile},
+};
+
+use super::{DataDir, DataDirLock, FormatFile, Newcomer, Places, small_file};
+use crate::{ClusterId, MemberId, StartError};
+
+/// A data directory that was unused when it was opened.
+#[derive(Debug)]
+pub struct UnusedDir {
+    root: PathBuf,
+    wal_dir: Option<PathBuf>,
+    format: FormatFile,
+}
+
+impl DataDir {
+    /// Returns a handle for undoing the first start, unless the log or the state holds anything that must be kept.
+    pub fn if_unused(&self, log: &Recovered, store: &Store<RocksEngine>) -> Option<UnusedDir> {
+        // Pre-vote keeps the term at 0 until a peer has accepted this member, or until it leads alone.
+        let is_log_unused = log.hard_state.term == 0 && log.last.index == 0 && log.install_intent.is_none();
+        (is_log_unused && (store.is_empty() || has_only_initial_members(store))).then(|| UnusedDir {
+            root: self.root.clone(),
+            wal_dir: self.wal_dir.clone(),
+            format: self.format.clone(),
+        })
+    }
+}
+
+/// A restored directory has an empty log too, but its cluster ID and version differ from those of a new cluster.
+fn has_only_initial_members(store: &Store<RocksEngine>) -> bool {
+    let membership = store.membership();
+    let ids: Vec<MemberId> = membership.members.iter().map(|member| MemberId(member.id)).collect();
+    store.applied().index == 0
+        && store.view().revision() <= 1
+        && membership.version == 0
+        && membership.cluster_id == ClusterId::of_initial(&ids).0
+}
+
+impl UnusedDir {
+    /// Recreates the directory for another member. The log and the state must be closed and the lock held.
+    pub fn reassign(self, newcomer: Newcomer) -> Result<DataDir, StartError> {
+        self.format.undo_begin()?;
+        Places::of(&self.root, self.wal_dir.as_deref()).make(newcomer)
+    }
+
+    /// Removes the member's files, unless it has persisted a term since the directory was opened. Returns whether they
+    /// were removed. The member must be stopped.
+    pub fn remove_if_still_unused(self, lock: DataDirLock) -> Result<bool, StartError> {
+        let places = Places::of(&self.root, self.wal_dir.as_deref());
+        // MARK records each new term before the member sends a vote or an acknowledgement in that term.
+        let mark = MarkFile::open(&places.raft).map_err(StartError::of_log)?;
+        if mark.is_none_or(|mark| mark.written() != Mark::default()) {
+            return Ok(false);
+        }
+        self.format.undo_begin()?;
+        // FORMAT goes last: without it, a start refuses leftovers in raft/ and kv/ as foreign data.
+        let mut paths = vec![places.raft, places.kv, self.root.join("PEERS")];
+        paths.extend(self.wal_dir.iter().map(|wal_dir| wal_dir.join("FORMAT")));
+        paths.push(self.root.join("FORMAT"));
+        for path in paths {
+            remove_durably(&path).map_err(|error| StartError::unusable(&path, "removing it", &error))?;
+        }
+        lock.remove_files();
+        Ok(true)
+    }
+}
+
+fn remove_durably(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        fs::remove_dir_all(path)?;
+    } else {
+        fs::remove_file(path)?;
+    }
+    small_file::sync_dir(path.parent().expect("the path was joined from a directory and a name"))
+}

@@ -1,0 +1,68 @@
+//! SIGTERM and SIGINT, from the first line of `main` on.
+//!
+//! The kernel discards a signal that PID 1 does not handle, so the default action is not enough in a container. Until
+//! the member takes part in the cluster, a handler exits the process immediately, whatever it is waiting for. That is
+//! as safe as a crash. Afterwards the signals request a graceful stop.
+
+#![allow(unsafe_code, reason = "a signal handler must be installed before there is a runtime")]
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Set when the command line turns out to start a member, for which a stop on request is a success.
+static IS_MEMBER: AtomicBool = AtomicBool::new(false);
+/// Set once [`StopSignals`] receives the signals. tokio's handler keeps calling the one that it replaced.
+static IS_GRACEFUL: AtomicBool = AtomicBool::new(false);
+
+/// Makes both signals exit the process immediately, with code 128 plus the signal's number.
+pub fn exit_on_signal() {
+    for number in [libc::SIGTERM, libc::SIGINT] {
+        // SAFETY: the handler only reads atomics and calls `_exit`, which is async-signal-safe.
+        unsafe { libc::signal(number, on_signal as extern "C" fn(libc::c_int) as libc::sighandler_t) };
+    }
+}
+
+/// Makes that exit code 0, as after a graceful stop.
+pub fn treat_signal_as_clean_stop() {
+    IS_MEMBER.store(true, Ordering::SeqCst);
+}
+
+extern "C" fn on_signal(number: libc::c_int) {
+    if IS_GRACEFUL.load(Ordering::SeqCst) {
+        return;
+    }
+    let code = if IS_MEMBER.load(Ordering::SeqCst) {
+        0
+    } else {
+        128 + number
+    };
+    // SAFETY: `_exit` is async-signal-safe and does not return.
+    unsafe { libc::_exit(code) }
+}
+
+/// Requests for a graceful stop.
+pub struct StopSignals(Option<(Signal, Signal)>);
+
+impl StopSignals {
+    /// Takes over both signals. If that fails, they keep exiting the process. Must be called within a runtime.
+    pub fn listen() -> Self {
+        let (terminate, interrupt) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
+        let signals = terminate.ok().zip(interrupt.ok());
+        IS_GRACEFUL.store(signals.is_some(), Ordering::SeqCst);
+        Self(signals)
+    }
+
+    /// Waits for the next signal of either kind.
+    pub async fn next(&mut self) {
+        match &mut self.0 {
+            Some((terminate, interrupt)) => {
+                tokio::select! {
+                    _ = terminate.recv() => {}
+                    _ = interrupt.recv() => {}
+                }
+            }
+            None => std::future::pending().await,
+        }
+    }
+}

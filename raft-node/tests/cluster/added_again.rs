@@ -1,0 +1,226 @@
+//! A volume on which a start was refused or killed can be used to add the member again. A directory that has taken part
+//! in a cluster is never discarded.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use host::Cause;
+use kv::backup::Import;
+use proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+
+use crate::harness::{
+    Cluster, Kind, files,
+    rpc::{Rpc, block_on, within},
+};
+
+const DEADLINE: Duration = Duration::from_mins(1);
+/// Index of the member that loses its volume.
+const LOST: usize = 2;
+
+fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !is_done() {
+        assert!(began.elapsed() < DEADLINE, "timed out waiting until {what}");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn set_flag(cluster: &mut Cluster, name: &str, value: &str) {
+    let (arguments, prefix) = (&mut cluster.member_mut(LOST).arguments, format!("--{name}="));
+    arguments.retain(|argument| !argument.starts_with(&prefix));
+    arguments.push(prefix + value);
+}
+
+/// Kills the member and gives it empty volumes. Returns their paths.
+fn lose_volumes(cluster: &mut Cluster, has_wal_dir: bool) -> Vec<PathBuf> {
+    // Once a member's client URLs are published, the other members have met it.
+    wait_until("all members have started", || {
+        let mut client = Rpc::connect(cluster.client_url(0)).cluster;
+        let list = block_on(within(client.member_list(MemberListRequest { linearizable: true })));
+        list.is_ok_and(|list| list.members.iter().all(|member| !member.client_ur_ls.is_empty()))
+    });
+    cluster.kill(LOST);
+    let mut volumes = vec![cluster.member(LOST).data_dir.clone()];
+    if has_wal_dir {
+        volumes.push(cluster.directory().join("wal"));
+        set_flag(cluster, "wal-dir", volumes[1].to_str().unwrap());
+    }
+    for volume in &volumes {
+        if volume.exists() {
+            fs::remove_dir_all(volume).unwrap();
+        }
+        fs::create_dir(volume).unwrap();
+    }
+    volumes
+}
+
+/// Removes the member and adds a new one at its URL. The cluster refuses changes until its members have been connected
+/// for 5 s.
+fn remove_and_add(cluster: &mut Cluster) {
+    let url = cluster.member(LOST).peer_url.clone();
+    let mut client = Rpc::connect(cluster.client_url(0)).cluster;
+    let mut old = None;
+    wait_until("the member is replaced", || {
+        let Ok(list) = block_on(within(client.member_list(MemberListRequest { linearizable: true }))) else {
+            return false;
+        };
+        match list.members.iter().find(|member| member.peer_ur_ls == [url.clone()]) {
+            Some(member) if *old.get_or_insert(member.id) != member.id => return true,
+            Some(member) => drop(block_on(within(
+                client.member_remove(MemberRemoveRequest { id: member.id }),
+            ))),
+            None => drop(block_on(within(client.member_add(MemberAddRequest {
+                peer_ur_ls: vec![url.clone()],
+                is_learner: false,
+            })))),
+        }
+        false
+    });
+    // The joining member may ask either peer.
+    wait_until("both peers know it", || Rpc::connect(cluster.client_url(1)).serves());
+    set_flag(cluster, "initial-cluster-state", "existing");
+}
+
+fn assert_joins(cluster: &mut Cluster) {
+    cluster.restart_ready(LOST);
+    assert_eq!(Rpc::connect(cluster.client_url(LOST)).get(b"k").unwrap().count, 1);
+}
+
+fn assert_refused(cluster: &mut Cluster, cause: Cause) {
+    let member = cluster.member_mut(LOST);
+    let from = member.log_text().len();
+    member.spawn();
+    let exit = member.await_exit(DEADLINE);
+    let said = files::log_from(member, from);
+    assert!(said.contains(cause.phrase()), "{said}");
+    assert_eq!(exit.code(), Some(i32::from(cause != Cause::Removed)), "{said}");
+}
+
+fn cluster_with_key() -> Cluster {
+    let cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    Rpc::connect(cluster.client_url(0)).put(b"k", b"v").unwrap();
+    cluster
+}
+
+fn incarnation(data_dir: &Path) -> String {
+    let format = fs::read_to_string(data_dir.join("FORMAT")).unwrap();
+    format
+        .lines()
+        .find(|line| line.starts_with("incarnation"))
+        .unwrap()
+        .to_owned()
+}
+
+/// Starts the member and kills it once it has written its identity.
+fn start_and_kill(cluster: &mut Cluster) {
+    cluster.restart(LOST);
+    let format = cluster.member(LOST).data_dir.join("FORMAT");
+    wait_until("the first start is complete", || {
+        fs::read_to_string(&format).is_ok_and(|text| text.contains("begun: yes"))
+    });
+    cluster.kill(LOST);
+}
+
+#[test]
+fn a_refused_start_leaves_the_volumes_empty() {
+    let mut cluster = cluster_with_key();
+    // In the last round, the ID that the flags yield has been removed.
+    for (state, has_wal_dir, cause) in [
+        ("new", false, Cause::Amnesia),
+        ("existing", true, Cause::Amnesia),
+        ("new", true, Cause::Removed),
+    ] {
+        let volumes = lose_volumes(&mut cluster, has_wal_dir);
+        set_flag(&mut cluster, "initial-cluster-state", state);
+        assert_refused(&mut cluster, cause);
+        for volume in volumes {
+            let left: Vec<_> = fs::read_dir(volume)
+                .unwrap()
+                .map(|entry| entry.unwrap().path())
+                .collect();
+            assert!(
+                left.is_empty(),
+                "{state}: {left:?}\n{}",
+                cluster.member(LOST).log_tail()
+            );
+        }
+        remove_and_add(&mut cluster);
+        assert_joins(&mut cluster);
+    }
+}
+
+/// Earlier releases leave the same files after a refused start.
+#[test]
+fn a_start_killed_before_any_peer_responded_can_be_added_again() {
+    let mut cluster = cluster_with_key();
+    lose_volumes(&mut cluster, true);
+    (0..LOST).for_each(|i| cluster.kill(i));
+    start_and_kill(&mut cluster);
+    (0..LOST).for_each(|i| cluster.restart(i));
+    remove_and_add(&mut cluster);
+    assert_joins(&mut cluster);
+}
+
+#[test]
+fn a_start_with_the_wrong_cluster_token_can_be_added_again() {
+    let mut cluster = cluster_with_key();
+    lose_volumes(&mut cluster, false);
+    set_flag(&mut cluster, "initial-cluster-token", "another");
+    start_and_kill(&mut cluster);
+    remove_and_add(&mut cluster);
+    assert_joins(&mut cluster);
+}
+
+#[test]
+fn an_unused_directory_of_a_current_member_keeps_its_incarnation() {
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    start_and_kill(&mut cluster);
+    let before = incarnation(&cluster.member(LOST).data_dir);
+    (0..LOST).for_each(|i| cluster.restart(i));
+    cluster.await_ready(DEADLINE).unwrap();
+    set_flag(&mut cluster, "initial-cluster-state", "existing");
+    cluster.restart_ready(LOST);
+    assert_eq!(incarnation(&cluster.member(LOST).data_dir), before);
+}
+
+#[test]
+fn a_directory_with_data_is_never_discarded() {
+    let mut cluster = cluster_with_key();
+    let data_dir = cluster.member(LOST).data_dir.clone();
+    let snapshot = cluster.directory().join("saved.db");
+    let save = || host::backup::save_offline(&data_dir, None, &snapshot, &mut |_, _, _| {}).unwrap();
+    assert_eq!(Rpc::connect(cluster.client_url(LOST)).get(b"k").unwrap().count, 1);
+    cluster.stop(LOST, DEADLINE);
+    let before = incarnation(&data_dir);
+    remove_and_add(&mut cluster);
+    assert_refused(&mut cluster, Cause::Removed);
+    assert_eq!((incarnation(&data_dir), save().keys), (before, 1));
+
+    // A restored directory has data although its log is empty.
+    fs::remove_dir_all(&data_dir).unwrap();
+    let flags = cluster.member(LOST).arguments.iter().map(Into::into);
+    let Ok(raft_node::config::Parsed::Run { config, .. }) = raft_node::config::Config::parse(flags, std::iter::empty())
+    else {
+        panic!("the flags do not start a member")
+    };
+    let member = host::NewMember {
+        data_dir: &data_dir,
+        wal_dir: None,
+        name: &config.name,
+        members: &config.initial_cluster,
+        follows: false,
+    };
+    let file = host::backup::SnapshotFile::find(&snapshot).unwrap();
+    host::restore(&member, &file, (Import::default(), None), |_| {}).unwrap();
+    let (before, from) = (incarnation(&data_dir), cluster.member(LOST).log_text().len());
+    cluster.restart(LOST);
+    wait_until("the log is replayed", || {
+        files::log_from(cluster.member(LOST), from).contains("replayed the log")
+    });
+    cluster.kill(LOST);
+    assert_eq!((incarnation(&data_dir), save().keys), (before, 1));
+}
