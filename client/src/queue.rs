@@ -1,7 +1,10 @@
-//! Locks and elections: keys below a name, each on a lease of its own, and whoever made their first has it.
+//! Locks and elections: a queue of keys under `name/`, in which the oldest key holds the lock.
 //!
-//! The keys are those of etcd's clients and of the servers' own lock and election services: all exclude each other. As
-//! a place is a key, it outlives the member that was asked for it.
+//! etcd's client libraries and the servers' Lock and Election services use the same keys, so all of them exclude each
+//! other. A position in the queue is a key, so it survives the failure of the member that created it.
+//!
+//! Every [`Place`] has its own lease and therefore its own key, which is deleted only when that lease ends. A delayed
+//! request from one `Place` cannot affect another.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -20,7 +23,9 @@ use tokio::time::Instant;
 
 use crate::{Client, Compare, Error, Get, KeepAlive, KeepAliveState, ServerError, Watcher, lease::gone};
 
-/// A place in the queue of a name. Dropped, it ends with its lease; [`Place::leave`] ends it at once.
+/// A position in the queue of a lock or election.
+///
+/// [`Place::leave`] releases it immediately. If it is dropped instead, it is released when its lease expires.
 #[derive(Debug)]
 pub struct Place {
     client: Client,
@@ -34,14 +39,14 @@ pub struct Place {
 }
 
 impl Client {
-    /// Queues for the lock, or the leadership, that has this name. `value` is what others see; the place lasts for
-    /// `ttl_seconds` after this program has died.
+    /// Joins the queue of the lock or election `name`. Observers see `value`. If this program dies, its position is
+    /// released after `ttl_seconds`.
     ///
     /// ```no_run
     /// # async fn nightly(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
     /// let mut place = client.queue("nightly-job", "host 7", 10).await?;
     /// place.wait().await?;
-    /// // It is ours until `place.lost()` returns.
+    /// // The lock is held until `place.lost()` returns.
     /// place.leave().await
     /// # }
     /// ```
@@ -60,7 +65,7 @@ impl Client {
             let make = self.txn().when(Compare::create_revision(key.clone()).equal(0));
             let make = make.then(Op::RequestPut(put.clone())).or_else_get(key.clone());
             match make.await {
-                // Nobody else makes this key: what may have been done can be asked for again.
+                // No other client creates this key, so the transaction is safe to retry.
                 Err(Error::UnknownOutcome { .. }) => {}
                 reply => break reply?,
             }
@@ -82,7 +87,7 @@ impl Client {
         })
     }
 
-    /// Who leads the election that has this name, now and from now on.
+    /// Observes the current and future leaders of the election `name`.
     pub fn leaders(&self, name: impl Into<Bytes>) -> Leaders {
         Leaders {
             client: self.clone(),
@@ -92,7 +97,7 @@ impl Client {
         }
     }
 
-    /// The key below a name that was made first.
+    /// Returns a request for the oldest key of a queue.
     fn first_of(&self, name: &Bytes) -> Get<'_> {
         let below = [&name[..], b"/"].concat();
         self.get(below)
@@ -103,7 +108,7 @@ impl Client {
 }
 
 impl Place {
-    /// Waits until everybody who came before has gone. Errors: the lease has ended.
+    /// Waits until this position is first in the queue. Fails if the lease ends or the key is deleted.
     pub async fn wait(&mut self) -> Result<(), Error> {
         let first = async {
             while let Some(before) = self.before().await? {
@@ -113,13 +118,13 @@ impl Place {
                     .watch(key)
                     .start_revision(read_at + 1)
                     .filter(FilterType::Noput);
-                // Whatever comes, who is there now is asked for again.
+                // After a deletion or a compaction, read the queue again.
                 match gone.await?.next().await {
                     Some(Err(Error::Compacted { .. }) | Ok(_)) | None => {}
                     Some(Err(error)) => return Err(error),
                 }
             }
-            // It may have taken long.
+            // The lease may have expired during the wait.
             let own = self.client.get(self.key.clone()).await?;
             let is_there = own.kvs.iter().any(|own| own.create_revision == self.made_at);
             if is_there {
@@ -136,7 +141,7 @@ impl Place {
         Ok(())
     }
 
-    /// The last one who came before, and when that was so.
+    /// Returns the predecessor's key and the revision at which it was read.
     async fn before(&self) -> Result<Option<(Bytes, i64)>, Error> {
         let before = self.client.first_of(&self.name).create_revisions(0, self.made_at - 1);
         let before = before.sort(SortTarget::Create, SortOrder::Descend).await?;
@@ -144,12 +149,12 @@ impl Place {
         Ok(before.kvs.into_iter().next().map(|before| (before.key, read_at)))
     }
 
-    /// Waits until the lease has ended, or may have: somebody else may have the name now.
+    /// Waits until the lease has ended or may have ended. From then on another client may hold the lock.
     pub async fn lost(&mut self) -> Error {
         lost(&mut self.alive.subscribe()).await
     }
 
-    /// Changes what others see. Errors: the place is gone.
+    /// Changes the value that observers see. Fails if the key was deleted.
     pub async fn proclaim(&mut self, value: impl Into<Bytes>) -> Result<(), Error> {
         let put = self
             .client
@@ -161,7 +166,7 @@ impl Place {
         if reply.succeeded { Ok(()) } else { Err(gone()) }
     }
 
-    /// Gives the place up, to the next one if there is one.
+    /// Releases the position by revoking its lease. The next waiter, if any, takes over.
     pub async fn leave(self) -> Result<(), Error> {
         let ended = Instant::now() + self.ttl;
         self.alive.close().await;
@@ -174,13 +179,13 @@ impl Place {
         }
     }
 
-    /// The key that is the place.
+    /// Returns this position's key.
     pub fn key(&self) -> &Bytes {
         &self.key
     }
 
-    /// It rises from holder to holder: whoever is shown a smaller one than before is asked by one who has lost it.
-    /// It counts from the end of [`Place::wait`].
+    /// Returns a fencing token, valid once [`Place::wait`] has returned. It increases from holder to holder, so a
+    /// resource should reject a token that is smaller than one it has already seen.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -191,13 +196,13 @@ impl Place {
 pub struct Leaders {
     client: Client,
     name: Bytes,
-    /// Of the present one's key.
+    /// A watch on the current leader's key.
     leader: Option<Watcher>,
     news: VecDeque<RangeResponse>,
 }
 
 impl Leaders {
-    /// The present leader's key at first; then whatever they proclaim, and their successors.
+    /// Returns the current leader's key on the first call, then each proclaimed value and each new leader.
     pub async fn next(&mut self) -> Result<RangeResponse, Error> {
         loop {
             if let Some(news) = self.news.pop_front() {
@@ -220,7 +225,7 @@ impl Leaders {
                             });
                         }
                     }
-                    // What was forgotten cannot be told; who leads now can.
+                    // The events were compacted: start again from the current leader.
                     Some(Err(Error::Compacted { .. })) | None => self.leader = None,
                     Some(Err(error)) => return Err(error),
                 },

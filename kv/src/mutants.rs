@@ -29,6 +29,7 @@
 //! | removed-are-heard | a removed member is listened to, and stands without asking first |
 //! | nested-unchecked | a user may do anything in a transaction within a transaction |
 //! | rotten-row | a bit of every hundredth row is not as it was written |
+//! | lock-cleanup-unguarded | an abandoned Lock or Campaign call deletes its key although another call uses it |
 //! | unordered-apply | the keys of an ended lease are deleted in any order |
 //! | renewals-wait-for-apply | a lease can expire while its renewal waits for apply |
 //! | unknown-members-refused | a returning member refuses the members that joined while it was down |

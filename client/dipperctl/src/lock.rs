@@ -1,4 +1,4 @@
-//! lock and elect: a place in the queue of a name, held until the user interrupts or a command has ended.
+//! `lock` and `elect`: acquire a lock or leadership, and hold it until interrupted or until a command exits.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -17,7 +17,7 @@ use crate::{
     output::Output,
 };
 
-/// The seconds that the place of one who died stands in the way, if `--ttl` does not say it.
+/// Default lease TTL in seconds: how long the key of a dead process blocks the queue.
 const LOCK_TTL: i64 = 10;
 const ELECT_TTL: i64 = 60;
 
@@ -32,7 +32,7 @@ pub struct Lock {
 
 #[derive(Debug, Args)]
 pub struct Elect {
-    /// Election name and, to stand in it, a proposal
+    /// Election name and, to campaign, a proposal
     args: Vec<OsString>,
     /// Observation mode
     #[arg(short, long)]
@@ -87,7 +87,7 @@ impl Elect {
     }
 }
 
-/// Until the place is the first. Whoever is interrupted does not leave it to time to take it away.
+/// Waits until `place` is first. On an interrupt, leaves the queue instead of letting the lease expire.
 async fn wait(mut place: Place, interrupts: &mut Interrupts) -> Result<Place, Failure> {
     let waited = tokio::select! {
         waited = place.wait() => Some(waited),
@@ -103,7 +103,7 @@ async fn wait(mut place: Place, interrupts: &mut Interrupts) -> Result<Place, Fa
     }
 }
 
-/// Shows the key until the user interrupts.
+/// Prints the key and holds it until the user interrupts.
 async fn hold(
     client: &Client,
     mut place: Place,
@@ -122,7 +122,8 @@ async fn hold(
     }
 }
 
-/// Ends as the command does. An interrupt is the command's to heed: the lock is held for as long as it runs.
+/// Runs a command under the lock and exits with its status. Interrupts are left to the command, so the lock is held
+/// for as long as it runs.
 async fn run_with(mut place: Place, program: &OsStr, args: impl Iterator<Item = OsString>) -> Result<(), Failure> {
     let mut command = Command::new(program);
     command.args(args).env("ETCD_LOCK_REV", place.revision().to_string());
@@ -160,7 +161,7 @@ async fn run_with(mut place: Place, program: &OsStr, args: impl Iterator<Item = 
     }
 }
 
-/// As etcdctl tells it.
+/// Formats an exit status like etcdctl.
 fn told(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit status {code}"),

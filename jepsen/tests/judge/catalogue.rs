@@ -1,7 +1,10 @@
 //! CATALOGUE.md names scenarios, seeded bugs and files: they exist.
 
-use jepsen::{scenarios::ALL, world::sim::mutant::SEEDED};
-use std::path::Path;
+use jepsen::{
+    scenarios::ALL,
+    world::{process::sets::Set, sim::mutant::SEEDED},
+};
+use std::{collections::BTreeSet, path::Path};
 
 const CATALOGUE: &str = include_str!("../../CATALOGUE.md");
 
@@ -31,6 +34,16 @@ fn every_scenario_is_named_and_every_name_is_one() {
     for scenario in ALL.iter().filter(|scenario| scenario.name != "calm") {
         assert!(named.contains(&scenario.name), "{} is in no row", scenario.name);
     }
+}
+
+#[test]
+fn the_named_runs_are_those_of_the_feature_set() {
+    let named: BTreeSet<&str> = words()
+        .zip(words().skip(1))
+        .filter(|(before, name)| *before == "run" && name.contains('-') && !name.starts_with('-'))
+        .map(|(_, name)| name)
+        .collect();
+    assert_eq!(named, Set::Features.scenarios().map(|scenario| scenario.name).collect());
 }
 
 #[test]

@@ -1,12 +1,17 @@
-//! Eight scenarios with real processes, as anybody would run them.
+//! Scenarios with real processes, run through the `jepsen` command line.
 //!
-//! Not here: the forty (`jepsen process run --set full`) and how long failovers take (`jepsen process failover`).
+//! The full set (`jepsen process run --set full`) and failover times (`jepsen process failover`) are not run here.
 
-use std::process::Command;
+use std::{
+    path::Path,
+    process::{Command, Stdio},
+};
+
+const JEPSEN: &str = env!("CARGO_BIN_EXE_jepsen");
 
 #[test]
 fn the_short_set_finds_nothing() {
-    let status = Command::new(env!("CARGO_BIN_EXE_jepsen"))
+    let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "short"])
         .status()
         .unwrap();
@@ -14,8 +19,50 @@ fn the_short_set_finds_nothing() {
 }
 
 #[test]
+fn locks_auth_and_mixed_versions_hold_under_faults() {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci/release");
+    let previous = Command::new(script)
+        .arg("last")
+        .stderr(Stdio::inherit())
+        .output()
+        .unwrap();
+    assert!(
+        previous.status.success(),
+        "cannot build the previous release: see above"
+    );
+    let status = Command::new(JEPSEN)
+        .args(["process", "run", "--set", "features", "--previous"])
+        .arg(String::from_utf8(previous.stdout).unwrap().trim_end())
+        .status()
+        .unwrap();
+    assert!(status.success(), "see above");
+}
+
+#[test]
+fn an_unguarded_lock_cleanup_is_found() {
+    let ran = Command::new(JEPSEN)
+        .args([
+            "process",
+            "run",
+            "--set",
+            "features",
+            "--only",
+            "locks-pause-any",
+            "--binary",
+        ])
+        .arg(Path::new(JEPSEN).with_file_name("dipper-mutant"))
+        .env("DIPPER_MUTANT", "lock-cleanup-unguarded")
+        .stderr(Stdio::inherit())
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&ran.stdout);
+    println!("{report}");
+    assert!(!ran.status.success() && report.contains("two lock holders"));
+}
+
+#[test]
 fn a_run_without_its_member_fails() {
-    let ran = Command::new(env!("CARGO_BIN_EXE_jepsen"))
+    let ran = Command::new(JEPSEN)
         .args(["process", "--binary", "no-such-dipper", "run", "--set", "short"])
         .output()
         .unwrap();

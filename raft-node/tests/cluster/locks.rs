@@ -1,11 +1,12 @@
 //! The Lock and Election services on three members, beside the client library's own queue, which uses the same keys. etcd 3.7
 //! goes through the same steps.
 
-use std::{future::Future, time::Duration};
+use std::{fs, future::Future, time::Duration};
 
 use crate::harness::{Cluster, Kind, peers, rpc::block_on};
-use dipper_client::Client;
+use dipper_client::{Client, ConnectOptions, Writes};
 use proto::{
+    etcdserverpb::{RangeRequest, kv_client::KvClient},
     v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient},
 };
@@ -240,4 +241,221 @@ async fn elect(urls: Vec<String>) {
     let nobody = refusal(one.resign(ResignRequest { leader: None }).await);
     assert_eq!(nobody, (Code::Unknown, "\"leader\" field must be provided".to_owned()));
     assert_eq!(three.leader(who()).await.unwrap().into_inner().kv.unwrap().value, "b");
+}
+
+/// The two services that share the queue.
+#[derive(Clone, Copy, Debug)]
+enum Service {
+    Lock,
+    Election,
+}
+
+/// One queue on a three-member cluster, with the members ordered leader first.
+struct Queue<'a> {
+    cluster: &'a Cluster,
+    service: Service,
+    members: [usize; 3],
+    channels: Vec<Channel>,
+    /// Connected to the member that no test pauses.
+    client: Client,
+}
+
+const LEADER: usize = 0;
+const FOLLOWER: usize = 1;
+const HEALTHY: usize = 2;
+
+/// Runs `steps` for Lock and then for Campaign, each on a queue of its own.
+fn with_each_service(steps: &impl AsyncFn(&Queue<'_>)) {
+    let cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    for service in [Service::Lock, Service::Election] {
+        println!("{service:?}");
+        let leader = cluster.await_leader(WITHIN);
+        let members = [leader, (leader + 1) % 3, (leader + 2) % 3];
+        block_on(async {
+            let mut channels = Vec::new();
+            for member in members {
+                channels.push(channel(cluster.client_url(member)).await);
+            }
+            let healthy = [cluster.client_url(members[HEALTHY])];
+            let options = ConnectOptions {
+                writes: Writes::ToEndpoints,
+                call_deadline: WITHIN,
+                ..ConnectOptions::default()
+            };
+            let client = Client::builder().endpoints(healthy).options(options);
+            let queue = Queue {
+                cluster: &cluster,
+                service,
+                members,
+                channels,
+                client: client.connect().await.unwrap(),
+            };
+            steps(&queue).await;
+        });
+    }
+}
+
+impl Queue<'_> {
+    /// Starts a Lock or Campaign call on a member.
+    fn acquire(&self, member: usize, lease: i64, deadline: Option<Duration>) -> JoinHandle<Result<(), Status>> {
+        fn request<T>(message: T, deadline: Option<Duration>) -> Request<T> {
+            let mut request = Request::new(message);
+            if let Some(deadline) = deadline {
+                request.set_timeout(deadline);
+            }
+            request
+        }
+        let (service, channel) = (self.service, self.channels[member].clone());
+        let name = format!("{service:?}").into();
+        tokio::spawn(async move {
+            match service {
+                Service::Lock => {
+                    let request = request(LockRequest { name, lease }, deadline);
+                    LockClient::new(channel).lock(request).await.map(drop)
+                }
+                Service::Election => {
+                    let value = "v".into();
+                    let request = request(CampaignRequest { name, lease, value }, deadline);
+                    ElectionClient::new(channel).campaign(request).await.map(drop)
+                }
+            }
+        })
+    }
+
+    fn key(&self, lease: i64) -> String {
+        format!("{:?}/{lease:x}", self.service)
+    }
+
+    /// Acquires the lock with a new lease, and returns that lease.
+    async fn hold(&self) -> i64 {
+        let lease = lease(&self.client).await;
+        soon(self.acquire(HEALTHY, lease, None)).await.unwrap().unwrap();
+        lease
+    }
+
+    /// Starts a call behind the holder, and waits until `member` has applied the claim that gives the key `version`.
+    async fn enqueue(&self, member: usize, lease: i64, version: i64) -> JoinHandle<Result<(), Status>> {
+        let call = self.acquire(member, lease, None);
+        let request = RangeRequest {
+            key: self.key(lease).into(),
+            ..RangeRequest::default()
+        };
+        let mut kv = KvClient::new(self.channels[member].clone());
+        soon(async {
+            loop {
+                let found = kv.range(request.clone()).await.unwrap().into_inner().kvs;
+                if found.iter().any(|kv| kv.version == version) {
+                    break;
+                }
+                sleep(Duration::from_millis(10)).await;
+            }
+        })
+        .await;
+        call
+    }
+
+    /// Pauses a member, and waits until all its threads have stopped.
+    async fn pause(&self, member: usize) {
+        self.cluster.pause(self.members[member]);
+        let threads = format!("/proc/{}/task", self.cluster.pid(self.members[member]));
+        let is_running = |thread: fs::DirEntry| {
+            fs::read_to_string(thread.path().join("status")).is_ok_and(|status| !status.contains("State:\tT"))
+        };
+        soon(async {
+            while fs::read_dir(&threads).unwrap().flatten().any(is_running) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        })
+        .await;
+    }
+
+    /// Resumes the paused follower, and waits until the cleanup of the call that was cancelled there is in the log.
+    async fn run_delayed_cleanup(&self) {
+        let index = async || self.client.status().await.unwrap().raft_applied_index;
+        let before = index().await;
+        self.cluster.resume(self.members[FOLLOWER]);
+        soon(async {
+            while index().await == before {
+                sleep(Duration::from_millis(10)).await;
+            }
+        })
+        .await;
+    }
+
+    /// Asserts that a rival does not get the lock, and that the key of `holder` still exists.
+    async fn assert_held_by(&self, holder: i64) {
+        let rival = lease(&self.client).await;
+        let rivals_call = self.acquire(HEALTHY, rival, Some(Duration::from_millis(500)));
+        assert!(soon(rivals_call).await.unwrap().is_err(), "two clients hold the lock");
+        let found = self.client.get(self.key(holder)).await.unwrap();
+        assert_eq!(found.kvs.len(), 1, "the holder's key was deleted");
+        self.client.lease_revoke(rival).await.unwrap();
+    }
+}
+
+/// Cancels a call and waits until its stream is dropped.
+async fn cancel<T>(call: JoinHandle<T>) {
+    call.abort();
+    assert!(call.await.is_err(), "the call had already returned");
+}
+
+#[test]
+fn retry_after_a_timeout_keeps_the_lock() {
+    with_each_service(&async |queue| {
+        let lease = lease(&queue.client).await;
+        queue.pause(LEADER).await;
+        let first = queue.acquire(HEALTHY, lease, Some(Duration::from_millis(100)));
+        assert!(soon(first).await.unwrap().is_err());
+        let retry = queue.acquire(HEALTHY, lease, None);
+        // Lets the retry reach the member while the first call's write is still pending.
+        sleep(Duration::from_millis(50)).await;
+        queue.cluster.resume(queue.members[LEADER]);
+        soon(retry).await.unwrap().unwrap();
+        queue.assert_held_by(lease).await;
+    });
+}
+
+#[test]
+fn delayed_cleanup_spares_a_retry_on_another_member() {
+    with_each_service(&async |queue| {
+        let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
+        let first = queue.enqueue(FOLLOWER, lease, 1).await;
+        queue.pause(FOLLOWER).await;
+        cancel(first).await;
+        queue.client.lease_revoke(holder).await.unwrap();
+        soon(queue.acquire(HEALTHY, lease, None)).await.unwrap().unwrap();
+        queue.run_delayed_cleanup().await;
+        queue.assert_held_by(lease).await;
+    });
+}
+
+#[test]
+fn delayed_cleanup_spares_an_earlier_call_that_got_the_lock() {
+    with_each_service(&async |queue| {
+        let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
+        let first = queue.enqueue(HEALTHY, lease, 1).await;
+        let second = queue.enqueue(FOLLOWER, lease, 2).await;
+        queue.pause(FOLLOWER).await;
+        cancel(second).await;
+        queue.client.lease_revoke(holder).await.unwrap();
+        soon(first).await.unwrap().unwrap();
+        queue.run_delayed_cleanup().await;
+        queue.assert_held_by(lease).await;
+    });
+}
+
+#[test]
+fn waiting_retry_keeps_its_key_until_it_is_cancelled_too() {
+    with_each_service(&async |queue| {
+        let (_, lease) = (queue.hold().await, lease(&queue.client).await);
+        let first = queue.enqueue(FOLLOWER, lease, 1).await;
+        queue.pause(FOLLOWER).await;
+        cancel(first).await;
+        let retry = queue.enqueue(HEALTHY, lease, 2).await;
+        queue.run_delayed_cleanup().await;
+        let found = queue.client.get(queue.key(lease)).await.unwrap();
+        assert_eq!(found.kvs.len(), 1, "the retry lost its position");
+        cancel(retry).await;
+        until(&queue.client, &queue.key(lease), false).await;
+    });
 }

@@ -1,4 +1,4 @@
-//! `dipperctl lock` and `elect` beside etcdctl's: they queue for the same name, and each waits for the other.
+//! `dipperctl lock` and `elect` together with etcdctl: both use the same queue and exclude each other.
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 
-/// A program that runs until it is told to end.
+/// A child process that runs until it is interrupted.
 struct Running {
     child: Child,
     stdout: BufReader<ChildStdout>,
@@ -37,7 +37,7 @@ impl Running {
         line.trim_end().to_owned()
     }
 
-    /// Ends it as Ctrl-C does: its code, and what it says.
+    /// Sends SIGINT, and returns the exit code and standard error.
     fn interrupt(mut self) -> (Option<i32>, String) {
         kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
         self.end()
@@ -52,13 +52,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It has ended, unless the test has failed.
+        // The process has already exited unless the test failed.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-/// Waits until so many stand in the queue of a name.
+/// Waits until the queue `name` has `length` keys.
 fn await_queue(endpoint: &str, name: &str, length: usize) {
     for _ in 0..1000 {
         let found = run(

@@ -5,6 +5,7 @@
 
 mod bank;
 mod lock;
+pub mod mutex;
 mod payments;
 mod set;
 

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use dipper_client::{Client, ConnectOptions, Delete, Error, Get, ServerError, Writes, etcdserverpb as pb};
+use tonic::transport::Endpoint;
 
 use super::{
     command::{Error as WorldError, Result},
@@ -17,9 +18,24 @@ use crate::{
     world::messages::{self, revision, text},
 };
 
+/// How clients talk to a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    pub is_etcd: bool,
+    /// Sent with every request if authentication is enabled.
+    pub token: Option<String>,
+}
+
+/// Returns a member's client address, for calls that bypass the client library.
+pub fn endpoint(member: usize) -> Endpoint {
+    let address = format!("http://{}:{CLIENT_PORT}", client_address(member));
+    let endpoint = Endpoint::from_shared(address).expect("the address is well formed");
+    endpoint.tcp_nodelay(true)
+}
+
 /// A client of one member; must be made inside a runtime.
-pub fn pinned(member: usize, is_etcd: bool, call_deadline: Duration) -> Result<Client> {
-    connect(&[member], Writes::ToEndpoints, Way::Calls, is_etcd, call_deadline)
+pub fn pinned(member: usize, access: &Access, call_deadline: Duration) -> Result<Client> {
+    connect(&[member], Writes::ToEndpoints, Way::Calls, access, call_deadline)
 }
 
 /// How a client's operations travel.
@@ -31,20 +47,30 @@ pub enum Way {
 }
 
 /// A client that may ask any of `members`, as applications do.
-pub fn connect(members: &[usize], writes: Writes, way: Way, is_etcd: bool, call_deadline: Duration) -> Result<Client> {
+pub fn connect(
+    members: &[usize],
+    writes: Writes,
+    way: Way,
+    access: &Access,
+    call_deadline: Duration,
+) -> Result<Client> {
     let mut options = ConnectOptions {
         call_deadline,
         writes,
         streams: way == Way::Streams,
         ..ConnectOptions::default()
     };
-    if !is_etcd {
+    if !access.is_etcd {
         options = options.for_dipper_only();
     }
     let endpoints = members
         .iter()
         .map(|member| format!("{}:{CLIENT_PORT}", client_address(*member)));
-    Client::lazy(endpoints, options).map_err(|error| WorldError::Failed(error.to_string()))
+    let mut builder = Client::builder().endpoints(endpoints).options(options);
+    if let Some(token) = &access.token {
+        builder = builder.token(token);
+    }
+    builder.lazy().map_err(|error| WorldError::Failed(error.to_string()))
 }
 
 /// Asks, and waits for whatever comes back. `ids` are the members' ids, by their place.

@@ -12,7 +12,7 @@ use std::{
 use tokio::runtime::Runtime;
 
 use super::{
-    client::pinned,
+    client::{Access, pinned},
     clock::Clock,
     command::{Error, Result, failed},
     faultfs::FaultFs,
@@ -39,6 +39,7 @@ pub struct Cluster {
     pub network: Network,
     pub members: Vec<Member>,
     pub system: System,
+    pub access: Access,
     pub clock: Clock,
     pub faults: Vec<Fault>,
     /// Fault file systems, by member; empty unless a fault needs them.
@@ -59,6 +60,10 @@ impl Cluster {
         Ok(Self {
             network,
             members,
+            access: Access {
+                is_etcd: system.is_etcd,
+                token: None,
+            },
             system,
             clock: Clock::start(),
             faults: Vec::new(),
@@ -85,6 +90,15 @@ impl Cluster {
         self.members[member].start(&self.system, &all, &self.footprint)
     }
 
+    /// Runs client code on the calling thread.
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        let output = self.runtime.block_on(future);
+        // Lets the connections of dropped clients close. A member that is stopped later would wait for them.
+        self.runtime
+            .block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
+        output
+    }
+
     pub fn size(&self) -> usize {
         self.members.len()
     }
@@ -96,7 +110,7 @@ impl Cluster {
 
     pub fn status(&self, member: usize) -> Option<Status> {
         let answer = self.runtime.block_on(async {
-            let client = pinned(member, self.system.is_etcd, STATUS_TIME_MAX).ok()?;
+            let client = pinned(member, &self.access, STATUS_TIME_MAX).ok()?;
             client.status().await.ok()
         })?;
         let header = answer.header?;
@@ -155,7 +169,7 @@ impl Cluster {
     fn await_linearizable(&self, within: Duration) -> Result<()> {
         for member in self.running() {
             let asked = self.runtime.block_on(async {
-                let client = pinned(member, self.system.is_etcd, within.max(Duration::from_secs(1)))?;
+                let client = pinned(member, &self.access, within.max(Duration::from_secs(1)))?;
                 client
                     .get("ready")
                     .send()
@@ -254,7 +268,7 @@ impl Cluster {
         }
         Ok(Plan {
             clock: self.clock,
-            is_etcd: self.system.is_etcd,
+            access: self.access.clone(),
             members: self.size(),
             starts: self.members.iter().map(Member::starts).collect(),
             ids,

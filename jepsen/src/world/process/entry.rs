@@ -38,6 +38,9 @@ pub struct Process {
     /// Its binary [default: dipper beside this program; /usr/bin/etcd]
     #[arg(long, global = true)]
     binary: Option<PathBuf>,
+    /// The binary of the previous release, for scenarios with mixed versions
+    #[arg(long, global = true)]
+    previous: Option<PathBuf>,
     /// Keep histories and measurements in this directory
     #[arg(long, global = true)]
     keep: Option<PathBuf>,
@@ -47,7 +50,7 @@ pub struct Process {
 enum What {
     /// Load under faults, and verdicts on what clients saw
     Run {
-        /// The short set is part of `make test`, the full one of `jepsen full`
+        /// `make test` runs the sets short and features, `jepsen full` the full one
         #[arg(long, value_enum, default_value = "full")]
         set: Set,
         /// Only scenarios whose name contains this
@@ -196,7 +199,10 @@ fn system(asked: &Process) -> Result<System> {
     if !binary.exists() {
         return Err(Error::Skipped(format!("there is no {}", binary.display())));
     }
-    Ok(make(binary))
+    Ok(System {
+        previous: asked.previous.clone(),
+        ..make(binary)
+    })
 }
 
 fn play(scenario: &Scenario, system: &System, asked: &Process, seed: u64) -> Result<String> {
@@ -221,8 +227,12 @@ fn play(scenario: &Scenario, system: &System, asked: &Process, seed: u64) -> Res
 
 fn summary(run: &Run) -> String {
     let counts = run.counts;
+    let feature = run
+        .feature
+        .as_ref()
+        .map_or_else(String::new, |summary| format!(", {summary}"));
     format!(
-        "{} acknowledged, {} refused, {} not served, {} faults",
+        "{} acknowledged, {} refused, {} not served, {} faults{feature}",
         counts.acknowledged, counts.refused, counts.down, run.faults
     )
 }

@@ -48,7 +48,7 @@ impl Finale<'_> {
         let mut newest = 0;
         for member in members {
             let asker = Asker {
-                client: pinned(*member, self.plan.is_etcd, TIME_MAX)?,
+                client: pinned(*member, &self.plan.access, TIME_MAX)?,
                 member: *member,
                 process: self.next_process.replace(self.next_process.get() + 1),
                 next_process: Rc::clone(self.next_process),
@@ -104,7 +104,7 @@ impl Finale<'_> {
 
     async fn hashes(&self, members: &[usize], revision: i64) -> Result<()> {
         for member in members {
-            let client = pinned(*member, self.plan.is_etcd, TIME_MAX)?;
+            let client = pinned(*member, &self.plan.access, TIME_MAX)?;
             match hash_of(&client, *member, revision).await {
                 Ok(last) => self.records.borrow_mut().push(Record::Final(last)),
                 Err(error) => return failed(format!("HashKV of member {member}: {error}")),
@@ -152,7 +152,7 @@ fn everything() -> Request {
 mod tests {
     use super::*;
     use crate::history::{Watch, WatchRequest};
-    use crate::world::process::clock::Clock;
+    use crate::world::process::{client::Access, clock::Clock};
     use std::cell::RefCell;
 
     #[test]
@@ -188,7 +188,7 @@ mod tests {
             history.push(of(0, &WatchStep::Progress { revision: 5 }));
             let plan = Plan {
                 clock: Clock::start(),
-                is_etcd: false,
+                access: Access::default(),
                 members: 2,
                 starts: Vec::new(),
                 ids: Vec::new(),

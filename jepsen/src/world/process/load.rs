@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use super::{
-    client::{Service, Way, connect, perform},
+    client::{Access, Service, Way, connect, perform},
     clock::Clock,
     command::{Result, failed},
     finale::Finale,
@@ -53,7 +53,7 @@ pub type Records = Rc<RefCell<Vec<Record>>>;
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub clock: Clock,
-    pub is_etcd: bool,
+    pub access: Access,
     pub members: usize,
     pub starts: Vec<Arc<AtomicU32>>,
     pub ids: Vec<u64>,
@@ -165,7 +165,7 @@ async fn run(
             Way::Streams
         };
         let asker = Asker {
-            client: connect(&[member], Writes::ToEndpoints, way, plan.is_etcd, plan.call_deadline)?,
+            client: connect(&[member], Writes::ToEndpoints, way, &plan.access, plan.call_deadline)?,
             member,
             process: number as u32,
             next_process: Rc::clone(&next_process),
@@ -235,6 +235,7 @@ fn start_watchers(plan: &Rc<Plan>, records: &Records) -> (Vec<JoinHandle<()>>, V
                 fragment: member % 2 == 0,
                 ..WatchRequest::default()
             },
+            token: plan.access.token.clone(),
             clock: plan.clock,
             records: Rc::clone(records),
             seen: Rc::clone(&seen),
@@ -322,6 +323,7 @@ impl Opened {
             member: asker.member,
             starts: Arc::clone(&asker.plan.starts[asker.member]),
             request,
+            token: asker.plan.access.token.clone(),
             clock: asker.plan.clock,
             records: Rc::clone(&asker.records),
             seen: Rc::default(),
@@ -347,7 +349,7 @@ mod tests {
     fn plan(members: usize, clients: usize) -> Plan {
         Plan {
             clock: Clock::start(),
-            is_etcd: false,
+            access: Access::default(),
             members,
             starts: Vec::new(),
             ids: Vec::new(),
@@ -373,7 +375,10 @@ mod tests {
 
     #[test]
     fn every_workload_of_every_scenario_is_asked_of_two_members() {
-        for scenario in Set::Full.scenarios().chain(Set::Unguarded.scenarios()) {
+        for scenario in [Set::Full, Set::Features, Set::Unguarded]
+            .into_iter()
+            .flat_map(Set::scenarios)
+        {
             let plan = plan(scenario.members, scenario.clients());
             let mut asked: BTreeMap<Kind, BTreeSet<usize>> = BTreeMap::new();
             for client in 0..plan.clients {

@@ -31,6 +31,8 @@ use super::{
 #[derive(Clone, Debug)]
 pub struct System {
     pub binary: PathBuf,
+    /// The binary of the previous release, for scenarios with mixed versions.
+    pub previous: Option<PathBuf>,
     pub is_etcd: bool,
     /// Beside those that every member needs; later ones win.
     pub flags: Vec<String>,
@@ -46,6 +48,7 @@ impl System {
         ];
         Self {
             binary,
+            previous: None,
             is_etcd: false,
             flags: flags.map(str::to_owned).to_vec(),
         }
@@ -56,6 +59,7 @@ impl System {
         let flags = ["--snapshot-count=500", "--logger=zap", "--log-outputs=stderr"];
         Self {
             binary,
+            previous: None,
             is_etcd: true,
             flags: flags.map(str::to_owned).to_vec(),
         }
@@ -84,6 +88,8 @@ pub struct Member {
     pub cgroup: Option<PathBuf>,
     /// It joins a cluster that is there.
     pub joins: bool,
+    /// Replaces the system's binary for this member.
+    pub binary: Option<PathBuf>,
     log: PathBuf,
     child: Option<Child>,
     starts: Arc<AtomicU32>,
@@ -100,6 +106,7 @@ impl Member {
             environment: Vec::new(),
             cgroup: None,
             joins: false,
+            binary: None,
             log: directory.join(format!("m{index}.log")),
             child: None,
             starts: Arc::default(),
@@ -139,7 +146,7 @@ impl Member {
             .arg(join)
             .args(["ip", "netns", "exec", &self.namespace, "env"])
             .args(&self.environment)
-            .arg(&system.binary)
+            .arg(self.binary.as_ref().unwrap_or(&system.binary))
             .args([
                 format!("--name=m{}", self.index),
                 format!("--initial-cluster={}", cluster.join(",")),

@@ -7,6 +7,7 @@
 //!   member     one process                                 network    namespaces, cuts, loss
 //!   footprint  all that must be gone afterwards            faultfs/   a disk that breaks
 //!   finale     the end, and what everybody holds then
+//!   feature    locks, auth or mixed versions, in addition to the load
 //! ```
 //! Needs root and Linux; where something is missing, a scenario says `skipped: why` and the run fails. Not here: right and
 //! wrong (`checkers`), and what is asked (`workload`).
@@ -15,18 +16,21 @@ pub mod client;
 pub mod clock;
 pub mod cluster;
 pub mod command;
+pub mod contenders;
 pub mod delay;
 pub mod entry;
 pub mod evidence;
 pub mod failover;
 pub mod fault;
 pub mod faultfs;
+pub mod feature;
 pub mod finale;
 pub mod footprint;
 pub mod load;
 pub mod member;
 pub mod memory;
 pub mod network;
+pub mod permissions;
 pub mod replacement;
 pub mod rot;
 pub mod scenario;

@@ -16,6 +16,7 @@ use super::{
     command::{Result, failed},
     fault::Fault,
     faultfs::FaultFs,
+    feature::{Exercise, Feature},
     footprint::Footprint,
     load::{Counts, Load},
     member::System,
@@ -40,12 +41,15 @@ const FAULT_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from
 const FAULT_TIME_ETCD: (Duration, Duration) = (Duration::from_millis(2500), Duration::from_millis(4500));
 const CALM_TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1500));
 const SERVING_WITHIN: Duration = Duration::from_secs(20);
+/// Maximum number of faults for a run that is extended because its feature was not exercised enough.
+const EXTENDED_FAULTS_MAX: usize = 10;
 
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub name: &'static str,
     pub workloads: &'static [Kind],
     pub fault: Fault,
+    pub feature: Feature,
     pub members: usize,
     pub seconds: u64,
     /// A workload that is broken by design: it is the checkers who are on trial.
@@ -58,6 +62,8 @@ pub struct Run {
     pub anomalies: Vec<Anomaly>,
     pub counts: Counts,
     pub faults: usize,
+    /// A summary of what the scenario's feature did, if it has one.
+    pub feature: Option<String>,
 }
 
 impl Scenario {
@@ -81,19 +87,20 @@ impl Scenario {
     fn play(&self, mut cluster: Cluster, seed: u64) -> Result<Run> {
         let mut rng = Rng::new(seed);
         self.fault.arrange(&mut cluster)?;
-        cluster.start()?;
+        let plan = |cluster: &Cluster| cluster.plan(self.clients(), Duration::from_millis(2), CALL_DEADLINE);
+        let mut exercise = self.feature.start(&mut cluster, plan, &mut rng)?;
         if cluster.system.is_etcd {
             // It never syncs the name of its directory `member`, nor that of `db` within `snap`. By the letter of POSIX
             // the first power loss takes everything, and no run would show anything else: see the catalogue.
             cluster.disks.iter().try_for_each(FaultFs::sync_names)?;
         }
-        let plan = cluster.plan(self.clients(), Duration::from_millis(2), CALL_DEADLINE)?;
-        let load = Load::start(plan, self.workloads.to_vec(), rng.fork());
-        let outcome = self.disturb(&mut cluster, &mut rng, &load);
+        let load = Load::start(plan(&cluster)?, self.workloads.to_vec(), rng.fork());
+        let outcome = self.disturb(&mut cluster, &mut rng, &load, &mut exercise);
         load.drain();
         outcome?;
         cluster.start()?;
         cluster.await_ready(SERVING_WITHIN)?;
+        let (mut anomalies, feature) = exercise.finish(&cluster)?;
         let counts = load.tally.counts();
         let mut history = load.finish(cluster.running())?;
         if counts.acknowledged < OPERATIONS_PER_SECOND_MIN * self.seconds {
@@ -105,13 +112,14 @@ impl Scenario {
         let faults = cluster.faults.len();
         history.extend(cluster.faults.drain(..).map(Record::Fault));
         let expectations = self.expectations();
-        let anomalies = check_all(&history, &expectations);
+        anomalies.extend(check_all(&history, &expectations));
         history.insert(0, Record::Expectations(expectations));
         Ok(Run {
             history,
             anomalies,
             counts,
             faults,
+            feature,
         })
     }
 
@@ -119,24 +127,32 @@ impl Scenario {
         Expectations {
             members: self.members as u32,
             drained: true,
-            closed: true,
+            closed: self.feature.records_all_writes(),
             promises: self.workloads.iter().copied().flat_map(promises_of).collect(),
             ..Expectations::default()
         }
     }
 
-    fn disturb(&self, cluster: &mut Cluster, rng: &mut Rng, load: &Load) -> Result<()> {
+    fn disturb(&self, cluster: &mut Cluster, rng: &mut Rng, load: &Load, exercise: &mut Exercise) -> Result<()> {
         let ends = Instant::now() + Duration::from_secs(self.seconds);
         thread::sleep(Duration::from_secs(2));
         if load.tally.counts().acknowledged == 0 {
             return failed("nothing was acknowledged before the first fault");
         }
-        while Instant::now() < ends {
+        while Instant::now() < ends || !exercise.is_conclusive(cluster) {
+            if cluster.faults.len() >= EXTENDED_FAULTS_MAX && !exercise.is_conclusive(cluster) {
+                let feature = self.feature;
+                return failed(format!(
+                    "{EXTENDED_FAULTS_MAX} faults did not exercise {feature:?} enough"
+                ));
+            }
             if self.fault.is_once() && !cluster.faults.is_empty() {
                 thread::sleep(Duration::from_millis(100));
                 continue;
             }
+            exercise.before_fault(cluster)?;
             let begun = self.fault.begin(cluster, rng)?;
+            exercise.during_fault(cluster)?;
             let (least, most) = if cluster.system.is_etcd {
                 FAULT_TIME_ETCD
             } else {
@@ -147,6 +163,7 @@ impl Scenario {
             begun.heal(cluster, rng)?;
             proof?;
             Self::recover(cluster, load)?;
+            exercise.after_recovery(cluster)?;
             thread::sleep(rng.between(CALM_TIME.0, CALM_TIME.1));
         }
         Ok(())

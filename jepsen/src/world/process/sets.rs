@@ -6,6 +6,7 @@
 use super::{
     fault::{Fault, Whom},
     faultfs::journal::Loss,
+    feature::Feature,
     scenario::Scenario,
 };
 use crate::workload::Kind;
@@ -16,11 +17,14 @@ pub enum Set {
     Short,
     /// Forty
     Full,
+    /// The lock service, authentication and mixed versions; also for every test run
+    Features,
     /// A lock whose lease is not checked by what it guards: it must be seen to fail
     Unguarded,
 }
 
 const SHORT_SECONDS: u64 = 15;
+const FEATURE_SECONDS: u64 = 8;
 const FULL_SECONDS: u64 = 25;
 
 const REGISTERS: &[Kind] = &[Kind::Register, Kind::Set];
@@ -109,21 +113,45 @@ const ROWS: [Row; 40] = [
 /// A lease is no mutex, whoever serves it: if nothing is found here, the checkers are blind.
 const UNGUARDED: [Row; 1] = [("unguarded-lock", &[Kind::UnguardedLock], Fault::None, 3)];
 
+const FEATURES: [(Row, Feature); 5] = [
+    (
+        ("locks-pause-any", REGISTERS, Fault::Pause(Whom::Any), 3),
+        Feature::Locks,
+    ),
+    (
+        ("locks-kill-leader", REGISTERS, Fault::Kill(Whom::Leader), 3),
+        Feature::Locks,
+    ),
+    (
+        ("locks-split-leader", REGISTERS, Fault::Split(Whom::Leader), 3),
+        Feature::Locks,
+    ),
+    (("auth-kill-any", STORE, Fault::Kill(Whom::Any), 3), Feature::Auth),
+    (
+        ("mixed-kill-leader", ALL, Fault::Kill(Whom::Leader), 3),
+        Feature::MixedVersions,
+    ),
+];
+
 impl Set {
     pub fn scenarios(self) -> impl Iterator<Item = Scenario> {
-        let (rows, seconds) = match self {
-            Self::Short => (&ROWS[..8], SHORT_SECONDS),
-            Self::Full => (&ROWS[..], FULL_SECONDS),
-            Self::Unguarded => (&UNGUARDED[..], FULL_SECONDS),
+        let plain = |rows: &[Row]| rows.iter().map(|row| (*row, Feature::None)).collect();
+        let (rows, seconds): (Vec<(Row, Feature)>, u64) = match self {
+            Self::Short => (plain(&ROWS[..8]), SHORT_SECONDS),
+            Self::Full => (plain(&ROWS), FULL_SECONDS),
+            Self::Features => (FEATURES.to_vec(), FEATURE_SECONDS),
+            Self::Unguarded => (plain(&UNGUARDED), FULL_SECONDS),
         };
-        rows.iter().map(move |(name, workloads, fault, members)| Scenario {
-            name,
-            workloads,
-            fault: *fault,
-            members: *members,
-            seconds,
-            must_fail: self == Self::Unguarded,
-        })
+        rows.into_iter()
+            .map(move |((name, workloads, fault, members), feature)| Scenario {
+                name,
+                workloads,
+                fault,
+                feature,
+                members,
+                seconds,
+                must_fail: self == Self::Unguarded,
+            })
     }
 }
 

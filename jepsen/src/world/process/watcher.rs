@@ -22,13 +22,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Streaming, transport::Endpoint};
+use tonic::{Request, Streaming};
 
-use super::{
-    clock::Clock,
-    load::Records,
-    network::{CLIENT_PORT, client_address},
-};
+use super::{client::endpoint, clock::Clock, load::Records};
 use crate::{
     history::{Record, Watch, WatchRequest, WatchStep},
     world::messages,
@@ -45,6 +41,8 @@ pub struct Watcher {
     pub member: usize,
     pub starts: Arc<AtomicU32>,
     pub request: WatchRequest,
+    /// Set if authentication is enabled.
+    pub token: Option<String>,
     pub clock: Clock,
     pub records: Records,
     /// Everything up to here was seen; others wait for it.
@@ -99,9 +97,7 @@ impl Watcher {
     }
 
     async fn stream(&mut self) -> Ending {
-        let address = format!("http://{}:{CLIENT_PORT}", client_address(self.member));
-        let endpoint = Endpoint::from_shared(address).expect("an address of our own network");
-        let endpoint = endpoint.tcp_nodelay(true);
+        let endpoint = endpoint(self.member);
         let Ok(Ok(channel)) = timeout(CONNECT_TIME_MAX, endpoint.connect()).await else {
             return Ending::NeverAsked;
         };
@@ -111,7 +107,12 @@ impl Watcher {
         let create = RequestUnion::CreateRequest(messages::watch(&self.request));
         requests.try_send(message(create)).expect("a new channel has room");
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let opening = client.watch(ReceiverStream::new(receiver));
+        let mut request = Request::new(ReceiverStream::new(receiver));
+        if let Some(token) = &self.token {
+            let token = token.parse().expect("a token is ASCII");
+            request.metadata_mut().insert("token", token);
+        }
+        let opening = client.watch(request);
         match timeout(SILENCE_MAX, opening).await {
             Ok(Ok(responses)) => self.read(responses.into_inner(), &requests).await,
             _ => Ending::Lost,

@@ -18,7 +18,7 @@ use dipper_client::{Client, Writes};
 use tokio::task::LocalSet;
 
 use super::{
-    client::{Way, connect},
+    client::{Access, Way, connect},
     clock::Clock,
     command::{Error, Result, failed},
 };
@@ -86,7 +86,8 @@ async fn write_all(
             Writes::ToEndpoints
         };
         let way = if client % 4 < 2 { Way::Calls } else { Way::Streams };
-        let connection = connect(&order, writes, way, is_etcd, Duration::from_secs(5))?;
+        let access = Access { is_etcd, token: None };
+        let connection = connect(&order, writes, way, &access, Duration::from_secs(5))?;
         tasks.push(tokio::task::spawn_local(write(
             client,
             connection,

@@ -1,4 +1,4 @@
-//! The Election service: whoever has stood longest leads, with the value that they proclaim (`queue`).
+//! The Election service: the oldest candidate is the leader, and its key holds the proclaimed value. See `lock_queue`.
 
 use super::{
     call::Context,
@@ -26,7 +26,7 @@ use std::{collections::VecDeque, sync::Arc};
 use tonic::{Code, Status};
 
 const NOT_LEADER: Error = Error::Unknown("election: not leader");
-/// The lease has ended while its client waited.
+/// The candidate's key was deleted, usually because its lease ended.
 const EXPIRED: Error = Error::Unknown("election: session expired");
 const NO_LEADER: Error = Error::Unknown("election: no leader");
 const NO_KEY: Error = Error::Unknown("\"leader\" field must be provided");
@@ -35,13 +35,9 @@ pub(super) async fn campaign<M: Member>(
     mut queue: LockQueue<M>,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Error> {
-    let entry = queue.enter(&request.name, request.value.clone(), request.lease).await?;
-    let leaving = queue.leaving(&entry);
-    if entry.held.as_ref().is_some_and(|held| *held != request.value) {
-        set(&queue, &entry.key, entry.made_at, request.value, entry.lease).await?;
-    }
-    let header = queue.wait_for_turn(&request.name, &entry, EXPIRED).await?;
-    leaving.keep();
+    let (entry, cleanup) = queue.enter(&request.name, Some(request.value), request.lease).await?;
+    let header = queue.wait_for_turn(&entry, EXPIRED).await?;
+    cleanup.disarm();
     Ok(CampaignResponse {
         header,
         leader: Some(LeaderKey {
@@ -53,36 +49,23 @@ pub(super) async fn campaign<M: Member>(
     })
 }
 
-async fn set<M: Member>(
-    queue: &LockQueue<M>,
-    key: &Bytes,
-    made_at: i64,
-    value: Bytes,
-    lease: i64,
-) -> Result<Option<ResponseHeader>, Error> {
-    let put = PutRequest {
-        key: key.clone(),
-        value,
-        lease,
-        ..PutRequest::default()
-    };
-    let reply = queue
-        .if_made_at(key, made_at, request_op::Request::RequestPut(put), None)
-        .await?;
-    if reply.succeeded {
-        Ok(reply.header)
-    } else {
-        Err(NOT_LEADER)
-    }
-}
-
 pub(super) async fn proclaim<M: Member>(
     queue: LockQueue<M>,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Error> {
     let leader = request.leader.ok_or(NO_KEY)?;
-    let header = set(&queue, &leader.key, leader.rev, request.value, leader.lease).await?;
-    Ok(ProclaimResponse { header })
+    let put = request_op::Request::RequestPut(PutRequest {
+        key: leader.key.clone(),
+        value: request.value,
+        lease: leader.lease,
+        ..PutRequest::default()
+    });
+    let reply = queue.if_made_at(&leader.key, leader.rev, put).await?;
+    if reply.succeeded {
+        Ok(ProclaimResponse { header: reply.header })
+    } else {
+        Err(NOT_LEADER)
+    }
 }
 
 pub(super) async fn leader<M: Member>(queue: LockQueue<M>, request: LeaderRequest) -> Result<LeaderResponse, Error> {
@@ -93,14 +76,14 @@ pub(super) async fn leader<M: Member>(queue: LockQueue<M>, request: LeaderReques
     })
 }
 
-/// One who leads no more has nothing to give up.
+/// Deletes the leader's key. Succeeds without effect if that key is already gone.
 pub(super) async fn resign<M: Member>(queue: LockQueue<M>, request: ResignRequest) -> Result<ResignResponse, Error> {
     let leader = request.leader.ok_or(NO_KEY)?;
     let reply = queue.leave(&leader.key, leader.rev).await?;
     Ok(ResignResponse { header: reply.header })
 }
 
-/// Every leader, and everything that each proclaims, from the present one on.
+/// Streams the current leader, then every proclaimed value and every later leader.
 pub(super) async fn answer_observe<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request: LeaderRequest = decoded(message)?;
@@ -123,7 +106,7 @@ struct Observer<M: Member> {
     started: Started,
     queue: LockQueue<M>,
     name: Bytes,
-    /// Their key, and the first revision that was not looked at.
+    /// The leader's key and the next revision to read.
     leader: Option<(Bytes, i64)>,
     news: VecDeque<LeaderResponse>,
 }
@@ -142,7 +125,7 @@ impl<M: Member> Observer<M> {
         }
     }
 
-    /// Looks what the leader has proclaimed since, and whether they still are.
+    /// Queues the values proclaimed from revision `next` on. Leaves `self.leader` unset if the leader's key is deleted.
     async fn follow(&mut self, key: Bytes, mut next: i64) -> Result<(), Error> {
         let range = KeyRange::Key(key.clone());
         let watched = Watched::new(&self.queue.member, range.clone())?;
@@ -151,7 +134,7 @@ impl<M: Member> Observer<M> {
             view.auth().may_read(&self.queue.now().principal, &range)?;
             let (pulled, from) = (Arc::clone(&view), range.clone());
             let read = move || pulled.events(&from, next, RANGE_CHUNK_BYTES, PrevKv::Without);
-            // What was compacted cannot be told any more: the present leader can.
+            // The events were compacted: start again from the current leader.
             let Ok(page) = self.queue.member.blocking(read).await? else {
                 return Ok(());
             };
@@ -168,7 +151,7 @@ impl<M: Member> Observer<M> {
                 self.leader = Some((key, next));
                 return Ok(());
             }
-            // A page ends when it has looked at much: what woke this observer may lie behind it.
+            // A page scans a bounded number of events, so the one that woke this observer may be on a later page.
             if next > view.revision() {
                 self.queue.wait(&watched).await?;
             }

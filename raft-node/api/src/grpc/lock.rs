@@ -1,21 +1,19 @@
-//! The Lock service: a key of the client's lease in a queue (`queue`), until it is the first.
+//! The Lock service: queues a key on the client's lease and responds once that key is first. See `lock_queue`.
 
 use super::{caller::Caller, kv, lock_queue::LockQueue, member::Member};
-use bytes::Bytes;
 use proto::{
     Error,
     etcdserverpb::DeleteRangeRequest,
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
 
-/// The lease has ended while its client waited.
+/// The waiter's key was deleted, usually because its lease ended.
 const EXPIRED: Error = Error::Unknown("mutex: session is expired");
 
 pub(super) async fn lock<M: Member>(mut queue: LockQueue<M>, request: LockRequest) -> Result<LockResponse, Error> {
-    let entry = queue.enter(&request.name, Bytes::new(), request.lease).await?;
-    let leaving = queue.leaving(&entry);
-    let header = queue.wait_for_turn(&request.name, &entry, EXPIRED).await?;
-    leaving.keep();
+    let (entry, cleanup) = queue.enter(&request.name, None, request.lease).await?;
+    let header = queue.wait_for_turn(&entry, EXPIRED).await?;
+    cleanup.disarm();
     Ok(LockResponse { header, key: entry.key })
 }
 

@@ -1,12 +1,25 @@
-//! Those who wait for a lock or stand in an election: keys below a name, and whoever made their first has it.
+//! The queue behind locks and elections: one key per lease under `name/`. The oldest key holds the lock.
 //!
 //! ```text
-//!   name/694d...   lease A   created at 5     has it
-//!   name/694d...   lease B   created at 7     waits until the first is gone
-//!   name/694d...   lease C   created at 9     waits until the second is gone
+//!   name/694d...   lease A   created at 5     holds the lock
+//!   name/694d...   lease B   created at 7     waits until the first key is deleted
+//!   name/694d...   lease C   created at 9     waits until the second key is deleted
 //! ```
-//! Each waits for the one before them only, so a key that goes wakes one. The revision at which a key was made fences: it rises from
-//! holder to holder. Clients of etcd do the same by themselves, and both go together.
+//! Each waiter watches only its predecessor, so a deletion wakes one waiter. A key's create revision is a fencing
+//! token: it increases from holder to holder. etcd's client libraries use the same keys, so the two interoperate.
+//!
+//! # Cleanup
+//!
+//! A call that is cancelled or fails deletes its key, so that it does not block the queue. But all calls with the same
+//! lease share that key, they may run on different members, and a cleanup may be delayed indefinitely. It must never
+//! delete a key that any call has reported as held. Two rules, both checked in the deleting transaction, ensure that:
+//!
+//! 1. Every call *claims* the key by writing it, even if it exists, and deletes it only if it has not been written
+//!    since. This protects later calls.
+//! 2. A call that found the key already there deletes it only while an older key exists. Such a key has never been
+//!    first in the queue. This protects earlier calls.
+//!
+//! Otherwise the key stays until it is unlocked or its lease ends.
 
 use super::{call::Call, caller::Caller, kv, lease::grant, member::Member, request::Head};
 use crate::watchers::{Registration, Stream};
@@ -16,7 +29,7 @@ use proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
         ResponseHeader, TxnRequest, TxnResponse,
-        compare::{CompareTarget, TargetUnion},
+        compare::{CompareResult, CompareTarget, TargetUnion},
         range_request::{SortOrder, SortTarget},
         request_op::Request,
         response_op::Response,
@@ -26,30 +39,38 @@ use proto::{
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
-/// The lease of a client who brings none, in seconds, as with etcd. It is kept alive while they wait.
+/// TTL in seconds of the lease granted to a call that names none, as in etcd. It is renewed while the call waits.
 const LEASE_TTL: i64 = 60;
 const RENEW_EVERY: Duration = Duration::from_secs(LEASE_TTL as u64 / 3);
 
-/// One client's call, which may take as long as it takes.
+/// The state of one Lock or Election call, which may wait indefinitely.
 pub(super) struct LockQueue<M: Member> {
     pub member: Arc<M>,
     caller: Caller,
-    /// Without a deadline of the client's it has none.
+    /// The client's deadline, if it set one.
     until: Option<Instant>,
-    /// Of a client who has brought none.
+    /// The lease granted for this call, or 0 if the client named its own.
     own_lease: i64,
     renew_at: Instant,
 }
 
-/// A key in the queue.
+/// A key in the queue, as claimed by one call.
+#[derive(Clone)]
 pub(super) struct Entry {
+    name: Bytes,
     pub key: Bytes,
-    /// The revision at which it was made.
+    /// The key's create revision.
     pub made_at: i64,
+    /// The revision of this call's write. It equals `made_at` if this call created the key.
+    claimed_at: i64,
     pub lease: i64,
-    /// What it held before, if it was there.
-    pub held: Option<Bytes>,
-    pub header: Option<ResponseHeader>,
+}
+
+/// The result of one attempt to claim a key.
+enum Claim<M: Member> {
+    Made(Entry, Cleanup<M>),
+    /// The key was not in the expected state. Holds its current state, or `None` if it does not exist.
+    Conflict(Option<KeyValue>),
 }
 
 impl<M: Member> LockQueue<M> {
@@ -66,7 +87,7 @@ impl<M: Member> LockQueue<M> {
         }
     }
 
-    /// The terms of one request on the way.
+    /// Returns the caller and deadline for one of the KV requests that this call makes.
     pub fn now(&self) -> Caller {
         let soon = Instant::now() + self.member.limits().request_timeout;
         Caller {
@@ -75,8 +96,13 @@ impl<M: Member> LockQueue<M> {
         }
     }
 
-    /// Makes a key for a lease, or finds the one that it has.
-    pub async fn enter(&mut self, name: &Bytes, value: Bytes, lease: i64) -> Result<Entry, Error> {
+    /// Creates or claims the key of `lease` in the queue `name`. With `value` unset, an existing key keeps its value.
+    pub async fn enter(
+        &mut self,
+        name: &Bytes,
+        value: Option<Bytes>,
+        lease: i64,
+    ) -> Result<(Entry, Cleanup<M>), Error> {
         let lease = match lease {
             0 => {
                 let request = LeaseGrantRequest { ttl: LEASE_TTL, id: 0 };
@@ -85,30 +111,36 @@ impl<M: Member> LockQueue<M> {
             }
             lease => lease,
         };
-        // It is made to the end: whoever has gone by then, or whose deadline has passed, would leave it to all behind them.
-        let queue = self.of_its_own();
-        let key = Bytes::from([&below(name)[..], hex(lease).as_bytes()].concat());
-        let made = tokio::spawn(async move {
-            let entry = queue.make(key, value, lease).await?;
-            let unheard = entry.held.is_none().then(|| queue.leaving(&entry));
-            Ok((entry, unheard))
-        });
-        let (entry, unheard) = tokio::select! {
-            made = made => made.map_err(|_| Error::Stopped)??,
-            () = sleep_until(self.until.unwrap_or(self.renew_at)), if self.until.is_some() => {
-                return Err(Error::DeadlineExceeded);
+        let mut expected = None;
+        loop {
+            // An attempt runs in its own task, so that its key is cleaned up even if the call ends first. The loop ends
+            // with the call, so the delayed attempt of an abandoned call cannot take the claim from its retry.
+            let claim = self.detached().claim(name.clone(), value.clone(), lease, expected);
+            let claim = tokio::select! {
+                claim = tokio::spawn(claim) => claim.map_err(|_| Error::Stopped)??,
+                () = sleep_until(self.until.unwrap_or(self.renew_at)), if self.until.is_some() => {
+                    return Err(Error::DeadlineExceeded);
+                }
+            };
+            match claim {
+                Claim::Made(entry, cleanup) => return Ok((entry, cleanup)),
+                Claim::Conflict(current) => expected = current,
             }
-        };
-        if let Some(unheard) = unheard {
-            unheard.keep();
         }
-        Ok(entry)
     }
 
-    async fn make(&self, key: Bytes, value: Bytes, lease: i64) -> Result<Entry, Error> {
+    /// Writes the key of `lease` if it is still in the state `expected`, where `None` means that it does not exist.
+    async fn claim(
+        self,
+        name: Bytes,
+        value: Option<Bytes>,
+        lease: i64,
+        expected: Option<KeyValue>,
+    ) -> Result<Claim<M>, Error> {
+        let key = Bytes::from([&below(&name)[..], hex(lease).as_bytes()].concat());
         let put = PutRequest {
             key: key.clone(),
-            value,
+            value: value.unwrap_or_else(|| expected.as_ref().map(|kv| kv.value.clone()).unwrap_or_default()),
             lease,
             ..PutRequest::default()
         };
@@ -116,80 +148,58 @@ impl<M: Member> LockQueue<M> {
             key: key.clone(),
             ..RangeRequest::default()
         };
-        let reply = self
-            .if_made_at(&key, 0, Request::RequestPut(put), Some(Request::RequestRange(get)))
-            .await?;
-        let found = reply
-            .responses
-            .into_iter()
-            .next()
-            .and_then(|response| response.response);
-        let held = match found {
-            Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-            _ => None,
-        };
-        let revision = reply.header.map_or(0, |header| header.revision);
-        Ok(Entry {
-            key,
-            made_at: held.as_ref().map_or(revision, |held| held.create_revision),
-            lease,
-            held: held.map(|held| held.value),
-            header: reply.header,
-        })
-    }
-
-    /// Does something if a key was made at a revision, and is there.
-    pub async fn if_made_at(
-        &self,
-        key: &Bytes,
-        revision: i64,
-        then: Request,
-        otherwise: Option<Request>,
-    ) -> Result<TxnResponse, Error> {
-        let op = |request| RequestOp { request: Some(request) };
         let txn = TxnRequest {
-            compare: vec![Compare {
-                target: CompareTarget::Create as i32,
-                key: key.clone(),
-                target_union: Some(TargetUnion::CreateRevision(revision)),
-                ..Compare::default()
-            }],
-            success: vec![op(then)],
-            failure: otherwise.map(op).into_iter().collect(),
+            compare: vec![modified_at(&key, expected.as_ref().map_or(0, |kv| kv.mod_revision))],
+            success: only(Request::RequestPut(put)),
+            failure: only(Request::RequestRange(get)),
         };
-        kv::txn(&*self.member, txn, &self.now()).await
+        let mut reply = kv::txn(&*self.member, txn, &self.now()).await?;
+        if !reply.succeeded {
+            return Ok(Claim::Conflict(
+                match reply.responses.pop().and_then(|op| op.response) {
+                    Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
+                    _ => None,
+                },
+            ));
+        }
+        let claimed_at = reply.header.map_or(0, |header| header.revision);
+        let entry = Entry {
+            name,
+            key,
+            made_at: expected.map_or(claimed_at, |kv| kv.create_revision),
+            claimed_at,
+            lease,
+        };
+        Ok(Claim::Made(entry.clone(), Cleanup(Some(Box::new((self, entry))))))
     }
 
-    /// Waits until all keys below a name that were made before an entry are gone. It returns the header of the answer
-    /// that says so, or `expired` if the entry has gone meanwhile.
-    pub async fn wait_for_turn(
-        &mut self,
-        name: &Bytes,
-        entry: &Entry,
-        expired: Error,
-    ) -> Result<Option<ResponseHeader>, Error> {
-        let mut waited = false;
+    /// Executes `then` if `key` has the given create revision.
+    pub async fn if_made_at(&self, key: &Bytes, revision: i64, then: Request) -> Result<TxnResponse, Error> {
+        kv::txn(&*self.member, when(created_at(key, revision), then), &self.now()).await
+    }
+
+    /// Waits until all keys older than `entry` are deleted, and returns the header of a read at which `entry` was first.
+    /// Fails with `expired` if the entry's own key was deleted meanwhile.
+    pub async fn wait_for_turn(&mut self, entry: &Entry, expired: Error) -> Result<Option<ResponseHeader>, Error> {
         loop {
             let before = RangeRequest {
                 max_create_revision: entry.made_at - 1,
                 sort_order: SortOrder::Descend as i32,
-                ..by_creation(name)
+                ..by_creation(&entry.name)
             };
             let before = kv::range(&*self.member, before, &self.now()).await?;
             let Some(before) = before.kvs.into_iter().next() else {
                 break;
             };
-            waited = true;
             let watched = Watched::new(&self.member, KeyRange::Key(before.key.clone()))?;
-            // This member's own state will do: nothing is decided by it.
-            while is_there(&self.get(&before.key, true).await?, before.create_revision) {
+            // A serializable read is enough: it only decides when to check the queue again.
+            while is_there(&self.get_local(&before.key).await?, before.create_revision) {
                 self.wait(&watched).await?;
             }
         }
-        if !waited {
-            return Ok(entry.header);
-        }
-        let own = self.get(&entry.key, false).await?;
+        // Even without a wait, the key may have been deleted since it was claimed. The local state is at least as new
+        // as the linearizable read above.
+        let own = self.get_local(&entry.key).await?;
         if is_there(&own, entry.made_at) {
             Ok(own.header)
         } else {
@@ -197,22 +207,22 @@ impl<M: Member> LockQueue<M> {
         }
     }
 
-    async fn get(&self, key: &Bytes, serializable: bool) -> Result<RangeResponse, Error> {
+    async fn get_local(&self, key: &Bytes) -> Result<RangeResponse, Error> {
         let request = RangeRequest {
             key: key.clone(),
-            serializable,
+            serializable: true,
             ..RangeRequest::default()
         };
         kv::range(&*self.member, request, &self.now()).await
     }
 
-    /// Who has it.
+    /// Returns the key that holds the lock, if any.
     pub async fn holder(&self, name: &Bytes) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Error> {
         let reply = kv::range(&*self.member, by_creation(name), &self.now()).await?;
         Ok(reply.kvs.into_iter().next().map(|first| (reply.header, first)))
     }
 
-    /// Waits for a change of what is watched; a lease of this call lives on meanwhile.
+    /// Waits until a watched key changes, renewing this call's own lease meanwhile.
     pub async fn wait(&mut self, watched: &Watched<M>) -> Result<(), Error> {
         let mut stopping = self.member.stopping();
         loop {
@@ -224,29 +234,19 @@ impl<M: Member> LockQueue<M> {
                     return Err(Error::DeadlineExceeded);
                 }
             }
-            // If it cannot be renewed now, there is time for another attempt.
+            // The TTL leaves time for another attempt if this one fails.
             drop(self.member.lease_renew(vec![self.own_lease], self.now().deadline).await);
             self.renew_at = Instant::now() + RENEW_EVERY;
         }
     }
 
-    /// Deletes a key that was made at a revision, if it is there.
+    /// Deletes `key` if its create revision is `made_at`.
     pub async fn leave(&self, key: &Bytes, made_at: i64) -> Result<TxnResponse, Error> {
-        let delete = DeleteRangeRequest {
-            key: key.clone(),
-            ..DeleteRangeRequest::default()
-        };
-        self.if_made_at(key, made_at, Request::RequestDeleteRange(delete), None)
-            .await
+        self.if_made_at(key, made_at, delete(key)).await
     }
 
-    /// Takes an entry back when this is dropped, unless [`Leaving::keep`] was called: its client has gone, or was told of an error.
-    pub fn leaving(&self, entry: &Entry) -> Leaving<M> {
-        Leaving(Some((self.of_its_own(), entry.key.clone(), entry.made_at)))
-    }
-
-    /// For what is done in the name of the client, even after their call has ended.
-    fn of_its_own(&self) -> Self {
+    /// Returns a copy without the client's deadline, for work that outlives the call.
+    fn detached(&self) -> Self {
         Self {
             member: Arc::clone(&self.member),
             caller: self.caller.clone(),
@@ -257,26 +257,87 @@ impl<M: Member> LockQueue<M> {
     }
 }
 
-/// See [`LockQueue::leaving`].
-pub(super) struct Leaving<M: Member>(Option<(LockQueue<M>, Bytes, i64)>);
+/// A guard that withdraws a call's entry from the queue when dropped, where that is safe.
+pub(super) struct Cleanup<M: Member>(Option<Box<(LockQueue<M>, Entry)>>);
 
-impl<M: Member> Leaving<M> {
-    /// The client has heard that it is theirs.
-    pub fn keep(mut self) {
+impl<M: Member> Cleanup<M> {
+    /// Keeps the entry. Must be called before the client is told that it holds the lock.
+    pub fn disarm(mut self) {
         self.0 = None;
     }
 }
 
-impl<M: Member> Drop for Leaving<M> {
+impl<M: Member> Drop for Cleanup<M> {
     fn drop(&mut self) {
-        if let Some((queue, key, made_at)) = self.0.take() {
-            // If it fails, the key goes with its lease.
-            tokio::spawn(async move { drop(queue.leave(&key, made_at).await) });
+        if let Some((queue, entry)) = self.0.take().map(|armed| *armed) {
+            // If this fails, the key is deleted when its lease ends.
+            tokio::spawn(async move { drop(kv::txn(&*queue.member, withdrawal(&entry), &queue.now()).await) });
         }
     }
 }
 
-/// Keys that somebody waits for.
+/// Returns the transaction that deletes an abandoned entry under the two rules in the module documentation.
+fn withdrawal(entry: &Entry) -> TxnRequest {
+    if ::kv::mutants::is("lock-cleanup-unguarded") {
+        return when(created_at(&entry.key, entry.made_at), delete(&entry.key));
+    }
+    let is_latest_claim = modified_at(&entry.key, entry.claimed_at);
+    if entry.claimed_at == entry.made_at {
+        return when(is_latest_claim, delete(&entry.key));
+    }
+    // A comparison over a range holds only if it holds for every key, so "an older key exists" is its failure branch.
+    let RangeRequest { key, range_end, .. } = by_creation(&entry.name);
+    let is_first = Compare {
+        result: CompareResult::Greater as i32,
+        range_end,
+        ..created_at(&key, entry.made_at - 1)
+    };
+    let unless_first = TxnRequest {
+        compare: vec![is_first],
+        success: Vec::new(),
+        failure: only(delete(&entry.key)),
+    };
+    when(is_latest_claim, Request::RequestTxn(unless_first))
+}
+
+fn when(compare: Compare, then: Request) -> TxnRequest {
+    TxnRequest {
+        compare: vec![compare],
+        success: only(then),
+        failure: Vec::new(),
+    }
+}
+
+fn only(request: Request) -> Vec<RequestOp> {
+    vec![RequestOp { request: Some(request) }]
+}
+
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        target: CompareTarget::Create as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        ..Compare::default()
+    }
+}
+
+fn modified_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        target: CompareTarget::Mod as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Compare::default()
+    }
+}
+
+fn delete(key: &Bytes) -> Request {
+    Request::RequestDeleteRange(DeleteRangeRequest {
+        key: key.clone(),
+        ..DeleteRangeRequest::default()
+    })
+}
+
+/// A watch registration that signals changes in a key range.
 pub(super) struct Watched<M: Member> {
     member: Arc<M>,
     stream: Arc<Stream>,
@@ -284,7 +345,7 @@ pub(super) struct Watched<M: Member> {
 }
 
 impl<M: Member> Watched<M> {
-    /// From here on no change is missed.
+    /// Registers the range. Every later change is signalled.
     pub fn new(member: &Arc<M>, range: KeyRange) -> Result<Self, Error> {
         let stream = Arc::new(Stream::on_this_runtime(None));
         let (registration, _) = member.watchers().register(&stream, 0, range)?;
@@ -297,7 +358,7 @@ impl<M: Member> Watched<M> {
 
     async fn changed(&self) {
         self.stream.woken().await;
-        // The next one is told of again.
+        // Clear the marks so that the next change wakes the stream again.
         self.stream.take_marked();
         self.registration.take_mark();
     }
@@ -313,22 +374,22 @@ fn is_there(found: &RangeResponse, made_at: i64) -> bool {
     found.kvs.iter().any(|found| found.create_revision == made_at)
 }
 
-/// What the keys of a name begin with.
+/// Returns the prefix of a queue's keys.
 fn below(name: &Bytes) -> Bytes {
     [&name[..], b"/"].concat().into()
 }
 
-/// All keys below a name.
+/// Returns the range of a queue's keys.
 pub(super) fn all_below(name: &Bytes) -> KeyRange {
     let RangeRequest { key, range_end, .. } = by_creation(name);
     KeyRange::new(key, range_end)
 }
 
-/// The key below a name that was made first.
+/// Returns a request for the oldest key of a queue.
 fn by_creation(name: &Bytes) -> RangeRequest {
     RangeRequest {
         key: below(name),
-        // What follows on the slash.
+        // '0' is the byte after '/'.
         range_end: [&name[..], b"0"].concat().into(),
         limit: 1,
         sort_target: SortTarget::Create as i32,
@@ -337,7 +398,7 @@ fn by_creation(name: &Bytes) -> RangeRequest {
     }
 }
 
-/// As Go prints it: a minus sign before the digits.
+/// Formats a lease ID like Go's `%x`: a negative ID gets a minus sign.
 fn hex(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())

@@ -1,0 +1,103 @@
+//! Mutual exclusion of the Lock and Election services, checked from the clients' point of view.
+//!
+//! ```text
+//!   A  acquired |-----------| releasing
+//!   B                  acquired |-------| releasing       correct: B's call returned after A began to release
+//!   C                       acquired |------| releasing   "two lock holders"
+//! ```
+//! The workload's leases outlive the run, so only a holder's own release may end its hold.
+
+use super::anomaly;
+use crate::checkers::{Anomaly, describe::time};
+use std::collections::BTreeMap;
+
+/// A period in which a client was entitled to believe that it held a lock or led an election.
+#[derive(Clone, Debug)]
+pub struct Hold {
+    pub name: String,
+    pub key: String,
+    /// The fencing token in the response.
+    pub token: i64,
+    /// When the successful call returned, in nanoseconds.
+    pub acquired: u64,
+    /// When the client began to release, in nanoseconds.
+    pub releasing: u64,
+    /// Whether a linearizable read just before the release found the key.
+    pub key_existed: bool,
+}
+
+/// Returns every overlap of two holds, every key lost during its hold, and every fencing token out of order.
+pub fn check(holds: &[Hold]) -> Vec<Anomaly> {
+    let mut holds: Vec<&Hold> = holds.iter().collect();
+    holds.sort_by_key(|hold| hold.acquired);
+    let mut anomalies = Vec::new();
+    // For each name, the earlier hold that ends last.
+    let mut latest: BTreeMap<&str, &Hold> = BTreeMap::new();
+    for hold in holds {
+        let previous = latest.get(hold.name.as_str()).copied();
+        if let Some(previous) = previous {
+            let both = || format!("{}, and {}", describe(previous), describe(hold));
+            if hold.acquired < previous.releasing {
+                anomalies.push(anomaly("two lock holders", both(), &[]));
+            } else if hold.token <= previous.token {
+                anomalies.push(anomaly("fencing token did not increase", both(), &[]));
+            }
+        }
+        if !hold.key_existed {
+            let text = format!("{}, but the key was deleted before its release", describe(hold));
+            anomalies.push(anomaly("lock key lost", text, &[]));
+        }
+        if previous.is_none_or(|previous| previous.releasing < hold.releasing) {
+            latest.insert(&hold.name, hold);
+        }
+    }
+    anomalies
+}
+
+fn describe(hold: &Hold) -> String {
+    let (from, until) = (time(hold.acquired), time(hold.releasing));
+    format!("{} was held from {from} to {until} with token {}", hold.key, hold.token)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hold(name: &str, token: i64, acquired: u64, releasing: u64) -> Hold {
+        Hold {
+            name: name.to_owned(),
+            key: format!("{name}/{token}"),
+            token,
+            acquired,
+            releasing,
+            key_existed: true,
+        }
+    }
+
+    #[test]
+    fn violations_are_named_and_correct_histories_pass() {
+        let lost = Hold {
+            key_existed: false,
+            ..hold("a", 1, 0, 10)
+        };
+        let two = "two lock holders";
+        let cases: [(Vec<Hold>, &[&str]); 6] = [
+            (vec![hold("a", 2, 11, 20), hold("a", 1, 0, 10)], &[]),
+            (vec![hold("a", 2, 0, 10), hold("b", 1, 5, 20)], &[]),
+            (vec![hold("a", 1, 0, 10), hold("a", 2, 9, 20)], &[two]),
+            (
+                vec![hold("a", 1, 0, 50), hold("a", 2, 10, 20), hold("a", 3, 30, 40)],
+                &[two, two],
+            ),
+            (
+                vec![hold("a", 2, 0, 10), hold("a", 2, 11, 20)],
+                &["fencing token did not increase"],
+            ),
+            (vec![lost], &["lock key lost"]),
+        ];
+        for (holds, expected) in cases {
+            let found: Vec<String> = check(&holds).into_iter().map(|anomaly| anomaly.name).collect();
+            assert_eq!(found, expected, "{holds:?}");
+        }
+    }
+}
