@@ -102,7 +102,8 @@ impl Watch<'_> {
 /// An empty batch is a progress notification: all events up to `header.revision` have been delivered.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch {
-    /// The header of the server's response.
+    /// The header of the server's response. While the watch catches up, its revision may be ahead of the events: resume
+    /// from [`Watcher::next_revision`].
     pub header: ResponseHeader,
     /// The events in revision order. No event is repeated, and a revision is never split across batches.
     pub events: Vec<Event>,

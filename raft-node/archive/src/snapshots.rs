@@ -28,6 +28,8 @@ pub struct Snapshot {
     pub(crate) name: SnapshotName,
     path: Path,
     bytes: u64,
+    /// When it was written, by the storage's clock.
+    stored_ms: u64,
 }
 
 impl Snapshot {
@@ -108,6 +110,7 @@ impl Archive {
                 name: SnapshotName::of(&object.location)?,
                 path: object.location,
                 bytes: object.size,
+                stored_ms: object.last_modified.timestamp_millis().max(0) as u64,
             })
         });
         Ok(known.collect())
@@ -153,11 +156,19 @@ impl Archive {
     }
 
     /// Removes what nobody needs to make a state again that is no older than `age`.
+    ///
+    /// A snapshot counts as old only if the members' clocks and the storage's clock agree, so one wrong clock deletes
+    /// nothing early. The storage's current time is taken from the latest snapshot: call this after writing one.
     pub async fn forget(&self, cluster: u64, now_ms: u64, age: Duration) -> Result<(), Error> {
         let snapshots = self.snapshots(cluster).await?;
-        let oldest = now_ms.saturating_sub(age.as_millis() as u64);
+        let storage_now_ms = snapshots.last().map_or(0, |latest| latest.stored_ms);
+        let has_expired = |snapshot: &Snapshot| {
+            let by_members_ms = now_ms.saturating_sub(snapshot.time_ms());
+            let by_storage_ms = storage_now_ms.saturating_sub(snapshot.stored_ms);
+            Duration::from_millis(by_members_ms.min(by_storage_ms)) >= age
+        };
         // The last one that is as old: from there the oldest state that is wanted is made.
-        let Some(first) = snapshots.iter().rposition(|snapshot| snapshot.time_ms() <= oldest) else {
+        let Some(first) = snapshots.iter().rposition(has_expired) else {
             return Ok(());
         };
         let needed = snapshots[first].name.number;

@@ -1,6 +1,9 @@
 //! An archive in a directory, as members write it who do not always know of each other.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    fs::{self, File},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
@@ -62,6 +65,20 @@ impl Kept {
         let sum = Bytes::copy_from_slice(digest(&SHA256, &body).as_ref());
         upload.write(sum).await.expect("there is room");
         upload.finish().await.expect("it is what was written");
+    }
+
+    /// Sets the times at which the storage says that the snapshots were written, oldest snapshot first.
+    fn set_storage_times(&self, times_ms: &[u64]) {
+        let directory = self.directory.path().join(format!("{CLUSTER:016x}/snapshots"));
+        let entries = fs::read_dir(directory).expect("it can be listed");
+        let mut paths: Vec<_> = entries.map(|entry| entry.expect("it can be listed").path()).collect();
+        paths.sort();
+        assert_eq!(paths.len(), times_ms.len());
+        for (path, ms) in paths.iter().zip(times_ms) {
+            let file = File::open(path).expect("it can be opened");
+            let time = UNIX_EPOCH + Duration::from_millis(*ms);
+            file.set_modified(time).expect("it is ours");
+        }
     }
 
     /// The numbers of the entries behind the snapshot from which a state is made.
@@ -159,6 +176,8 @@ async fn a_gap_is_named_and_what_is_old_goes() {
     assert_eq!(shown, [(1, 2), (51, 52)]);
     assert_eq!(kept.archive.clusters().await, Ok(vec![CLUSTER]));
 
+    kept.snapshot(&line, 52, now_ms()).await;
+    kept.set_storage_times(&[begin, begin + 4 * HOUR, now_ms()]);
     let age = |hours: u64| Duration::from_millis(hours * HOUR);
     kept.archive
         .forget(CLUSTER, now_ms(), age(7))
@@ -174,7 +193,42 @@ async fn a_gap_is_named_and_what_is_old_goes() {
         .await
         .expect("it can be removed");
     assert!(kept.wanted(Until::Time(begin + HOUR)).await.is_err());
-    assert_eq!(kept.wanted(Until::End).await, Ok(vec![52]));
+    assert_eq!(kept.wanted(Until::Time(begin + 5 * HOUR)).await, Ok(vec![52]));
+}
+
+#[tokio::test]
+async fn one_wrong_clock_does_not_shorten_the_retention() {
+    const YEAR: u64 = 365 * 24 * HOUR;
+    let now = now_ms();
+    // With a retention of 10 hours only the first snapshot can go: the second is the base for the oldest state.
+    let right = [30, 20, 5, 2, 0].map(|hours| now - hours * HOUR);
+    let wrong = |index: usize, time_ms: u64| {
+        let mut times = right;
+        times[index] = time_ms;
+        times
+    };
+    for (case, by_members, by_storage) in [
+        ("all clocks are right", right, right),
+        ("the leader is ahead", wrong(4, now + YEAR), right),
+        ("an earlier leader was behind", wrong(3, now - YEAR), right),
+        ("an earlier leader was ahead", wrong(0, now + YEAR), right),
+        ("the storage is ahead", right, wrong(4, now + YEAR)),
+        ("the storage was behind", right, wrong(3, now - YEAR)),
+    ] {
+        let kept = Kept::new();
+        let mut line = kept.line().await;
+        line.begin_anew(place(0));
+        for (number, time_ms) in (1..).zip(by_members) {
+            line.append(vec![entry(number, time_ms)]).await.expect("there is room");
+            kept.snapshot(&line, number, time_ms).await;
+        }
+        kept.set_storage_times(&by_storage);
+        let forgotten = kept.archive.forget(CLUSTER, by_members[4], Duration::from_hours(10));
+        forgotten.await.expect("it can be removed");
+        let left = kept.archive.snapshots(CLUSTER).await.expect("it can be read");
+        let left: Vec<_> = left.iter().map(|snapshot| snapshot.place().index).collect();
+        assert_eq!(left, [2, 3, 4, 5], "{case}");
+    }
 }
 
 #[tokio::test]

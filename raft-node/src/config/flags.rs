@@ -80,7 +80,8 @@ pub fn read(
 
 fn on_command_line(matches: &ArgMatches) -> Given {
     let given = FLAGS.iter().filter_map(|flag| {
-        let text = matches.get_one::<String>(flag.name)?.clone();
+        let texts: Vec<&str> = matches.get_many::<String>(flag.name)?.map(String::as_str).collect();
+        let text = texts.join(",");
         let origin = format!("--{}", flag.name);
         let given = true;
         Some((flag.name, Value { text, origin, given }))
@@ -139,6 +140,8 @@ fn command() -> Command {
             .help(about);
         let arg = if flag.is_switch() {
             arg.num_args(0..=1).require_equals(true).default_missing_value("true")
+        } else if flag.accumulates() {
+            arg.num_args(1).action(ArgAction::Append)
         } else {
             arg.num_args(1)
         };

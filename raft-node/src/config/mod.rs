@@ -371,12 +371,16 @@ fn quota(bytes: i64) -> Option<u64> {
     }
 }
 
+/// Minimum of `--auto-compaction-interval`: every compaction is a Raft entry and causes a flush.
+const COMPACTION_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
 fn auto_compaction(values: &Values) -> Result<Option<Retention>, StartError> {
     let (mode, retention) = ("auto-compaction-mode", "auto-compaction-retention");
     let counts_revisions = values.choose(mode, &[("periodic", false), ("revision", true)])?;
+    let interval = values.interval("auto-compaction-interval", COMPACTION_INTERVAL_MIN)?;
     // What is kept by default is an hour, whatever is counted.
     if counts_revisions && values.get(retention).given {
-        return values.read(retention, values::revisions);
+        return values.read(retention, |text| values::revisions(text, interval));
     }
     values.read(retention, values::retention)
 }

@@ -82,6 +82,11 @@ impl Flag {
         ["true", "false"].contains(&self.default)
     }
 
+    /// Returns whether repeated occurrences add up. Of every other flag, lists included, etcd keeps only the last.
+    pub fn accumulates(&self) -> bool {
+        self.name == "feature-gates"
+    }
+
     /// Its names, older ones first.
     pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.older.iter().copied().chain([self.name])
@@ -150,6 +155,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";
     Read "auto-compaction-mode" "periodic" "What the retention counts: time (periodic) or revisions (revision)";
     Read "auto-compaction-retention" "1h" "How much history is kept (no unit: hours, or revisions; 0: all)";
+    Read "auto-compaction-interval" "5m" "Time between compactions when the retention counts revisions";
     Read "backup-interval" "0s" "Time between two backups that this member writes by itself (0: none)";
     Read "backup-dir" "" "Where they go";
     Read "backup-keep" "7" "How many of them are kept";

@@ -65,23 +65,27 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     Time(Duration),
-    Revisions(i64),
+    /// The latest `count` revisions, enforced once per `interval`.
+    Revisions {
+        count: i64,
+        interval: Duration,
+    },
 }
 
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Time(time) => write!(f, "{time:?}"),
-            Self::Revisions(count) => write!(f, "{count} revisions"),
+            Self::Revisions { count, .. } => write!(f, "{count} revisions"),
         }
     }
 }
 
 /// Reads `--auto-compaction-retention` where it counts revisions; zero switches compaction off.
-pub fn revisions(text: &str) -> Result<Option<Retention>, String> {
+pub fn revisions(text: &str, interval: Duration) -> Result<Option<Retention>, String> {
     let count = text.parse::<i64>().ok().filter(|count| *count >= 0);
     let count = count.ok_or("a number of revisions is needed")?;
-    Ok((count > 0).then_some(Retention::Revisions(count)))
+    Ok((count > 0).then_some(Retention::Revisions { count, interval }))
 }
 
 /// Reads `--auto-compaction-retention` where it is a time: without a unit the number counts hours; zero switches
@@ -135,7 +139,9 @@ mod tests {
         assert_eq!(retention("0"), Ok(None));
         assert!(retention("soon").is_err());
         assert!(retention("18446744073709551615").is_err());
-        assert_eq!(revisions("1000"), Ok(Some(Retention::Revisions(1000))));
+        let (count, interval) = (1000, Duration::from_mins(5));
+        let revisions = |text| revisions(text, interval);
+        assert_eq!(revisions("1000"), Ok(Some(Retention::Revisions { count, interval })));
         assert_eq!(revisions("0"), Ok(None));
         assert!(revisions("-1").is_err() && revisions("5m").is_err());
     }

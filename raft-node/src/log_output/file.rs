@@ -53,7 +53,7 @@ impl LogFile {
         if rotation.compresses {
             compress(&aside)?;
         }
-        self.remove_old(rotation)
+        self.remove_old(rotation, &aside)
     }
 
     fn aside(&self, now: SystemTime) -> PathBuf {
@@ -73,10 +73,13 @@ impl LogFile {
         (text(self.path.file_stem()) + "-", ending.unwrap_or_default())
     }
 
-    fn remove_old(&self, rotation: &Rotation) -> io::Result<()> {
+    fn remove_old(&self, rotation: &Rotation, newest: &Path) -> io::Result<()> {
         let mut files = self.put_aside()?;
         // Their names have the time in them.
         files.sort();
+        // Names that sort after the newest file date from before the clock was set back.
+        let up_to_newest = files.partition_point(|file| file <= newest || file.with_extension("") == newest);
+        files.rotate_left(up_to_newest);
         let too_many = files.len().saturating_sub(rotation.files_max.unwrap_or(usize::MAX));
         for (at, file) in files.iter().enumerate() {
             let is_old = || Some(file.metadata().ok()?.modified().ok()?.elapsed().ok()? > rotation.age_max?);
@@ -180,6 +183,25 @@ mod tests {
             let packed = File::open(directory.path().join(name)).unwrap();
             GzDecoder::new(packed).read_to_string(&mut text).unwrap();
             assert_eq!(text, wanted);
+        }
+    }
+
+    #[test]
+    fn newest_file_is_kept_after_the_clock_was_set_back() {
+        for compresses in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            let future = directory.path().join("dipper-2099-01-31T12-00-00.123.log");
+            fs::write(&future, "").unwrap();
+            let rotation = Rotation {
+                file_bytes_max: 1,
+                age_max: None,
+                files_max: Some(1),
+                compresses,
+            };
+            let mut file = LogFile::open(&directory.path().join("dipper.log"), Some(rotation)).unwrap();
+            file.write_all(b"first\n").unwrap();
+            file.write_all(b"second\n").unwrap();
+            assert_eq!((future.exists(), names(directory.path()).len()), (false, 2));
         }
     }
 

@@ -18,7 +18,11 @@ use proto::{
 };
 use serde_json::json;
 
-use super::{Node, Running, looks, tasks::integrity, usage};
+use super::{
+    Node, Running, looks,
+    tasks::{integrity, token_clocks},
+    usage,
+};
 use crate::driver::{Published, View};
 
 /// etcd's name of the alarm.
@@ -184,6 +188,7 @@ impl Node {
 pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<String> {
     match path {
         page if page.starts_with(usage::PAGE) => usage::page(&*node?, view, page),
+        page if page.starts_with(token_clocks::PAGE) => token_clocks::page(&*node?, page),
         looks::PAGE => node.map(|node| node.look_page()),
         "/version" => Some(
             json!({"etcdserver": proto::ETCD_VERSION, "etcdcluster": proto::ETCD_CLUSTER_VERSION,

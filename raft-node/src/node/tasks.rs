@@ -2,7 +2,7 @@
 //! watches its free space (`space`), raises the version of the cluster (`version`), gives a restored one a key
 //! (`token_key`), finishes replacements (`replacement`), takes new certificates (`certificates`), writes backups
 //! (`backups`), looks for states that are wrong (`integrity`), and reads its files again before a reader meets a flipped
-//! bit.
+//! bit. It also exchanges the clocks that measure the age of tokens (`token_clocks`).
 
 pub mod archive;
 pub mod backups;
@@ -11,6 +11,7 @@ mod compaction;
 pub mod integrity;
 mod replacement;
 pub mod space;
+pub mod token_clocks;
 mod token_key;
 pub(super) mod version;
 
@@ -83,6 +84,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Found)
         ));
     }
     runtime.spawn(version::raise(Arc::clone(node), has_founded));
+    runtime.spawn(token_clocks::exchange(Arc::clone(node)));
     runtime.spawn(token_key::make(Arc::clone(node)));
     runtime.spawn(replacement::finish(Arc::clone(node)));
     runtime.spawn(measure(Arc::clone(node)));

@@ -8,7 +8,7 @@ use std::{
 use crate::harness::{Cluster, Kind, rpc::Rpc};
 use proto::{Error, etcdserverpb::RangeRequest};
 
-/// History is looked at every five seconds at the latest.
+/// Many times the compaction intervals of these tests.
 const FORGOTTEN_WITHIN: Duration = Duration::from_secs(20);
 
 fn at(rpc: &Rpc, revision: i64) -> Result<(), String> {
@@ -32,15 +32,36 @@ fn await_forgotten(rpc: &Rpc, revision: i64) {
 
 #[test]
 fn so_many_revisions_are_kept() {
-    let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=100"];
+    let flags = [
+        "--auto-compaction-mode=revision",
+        "--auto-compaction-retention=100",
+        "--auto-compaction-interval=1s",
+    ];
     let cluster = Cluster::start(Kind::Dipper, 3, &flags);
     let rpc = Rpc::connect(cluster.client_url(0));
     let last = (0..500)
         .map(|_| rpc.put(b"k", b"v").unwrap().header.unwrap().revision)
         .last()
         .unwrap();
-    await_forgotten(&rpc, last - 111);
+    await_forgotten(&rpc, last - 101);
     assert_eq!(at(&rpc, last - 100), Ok(()));
+}
+
+#[test]
+fn revision_retention_lets_a_reader_lag_for_seconds() {
+    let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=10"];
+    let cluster = Cluster::start(Kind::Dipper, 1, &flags);
+    let rpc = Rpc::connect(cluster.client_url(0));
+    let first = rpc.put(b"k", b"v").unwrap().header.unwrap().revision;
+    for _ in 0..30 {
+        rpc.put(b"busy", b"v").unwrap();
+    }
+    // The first compaction is due 5 minutes after the start.
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(8) {
+        assert_eq!(at(&rpc, first), Ok(()));
+        thread::sleep(Duration::from_millis(200));
+    }
 }
 
 #[test]

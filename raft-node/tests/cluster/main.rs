@@ -43,3 +43,4 @@ mod tracing;
 mod transcript;
 mod upgrade;
 mod users;
+mod wall_clock;

@@ -188,6 +188,36 @@ fn older_names_of_flags_set_the_same() {
 
 /// What others pass to etcd.
 #[test]
+fn revision_retention_compacts_every_five_minutes_by_default() {
+    let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=1000"];
+    let (count, interval) = (1000, Duration::from_mins(5));
+    let retention = parse(&flags, &[]).0.auto_compaction;
+    assert_eq!(retention, Some(Retention::Revisions { count, interval }));
+}
+
+#[test]
+fn repeated_feature_gates_accumulate() {
+    let gates = |flags: &[&str]| parse(flags, &[]).0.initial_corrupt_check;
+    let (on, off) = (
+        "--feature-gates=InitialCorruptCheck=true",
+        "--feature-gates=InitialCorruptCheck=false",
+    );
+    assert!(gates(&[on, "--feature-gates", "CompactHashCheck=true"]));
+    assert!(gates(&[on, "--feature-gates="]));
+    assert!(gates(&[off, on]));
+    assert!(!gates(&[on, off]));
+}
+
+#[test]
+fn last_occurrence_of_another_list_flag_wins() {
+    let flags = [
+        "--advertise-client-urls=http://a:1,http://b:1",
+        "--advertise-client-urls=http://c:1",
+    ];
+    assert_eq!(texts(&parse(&flags, &[]).0.advertise_client_urls), ["http://c:1"]);
+}
+
+#[test]
 fn manifests_for_etcd_start_a_member() {
     let kubeadm = "--advertise-client-urls=https://10.0.0.1:2379 --cert-file=/pki/server.crt --client-cert-auth=true \
                    --data-dir=/var/lib/etcd \

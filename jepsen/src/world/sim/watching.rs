@@ -192,12 +192,12 @@ impl World {
                 return false;
             }
         };
+        let encoded = open.cursor.form().encode(&page, view.revision(), &encodings);
         let header = ResponseHeader {
-            revision: page.next_revision - 1,
+            revision: open.cursor.header_revision(&encoded),
             ..ResponseHeader::default()
         };
         let mut outbox = Outbox::default();
-        let encoded = open.cursor.form().encode(&page, view.revision(), &encodings);
         open.cursor.take_page(&encoded, header, RESPONSE_BYTES, &mut outbox);
         self.watchers[number].next = page.next_revision;
         for reply in outbox.take() {

@@ -6,13 +6,17 @@
 //! ```
 //! A token names the revision of users and roles as of which its user proved who they are: once they have got another password, or
 //! is gone, it is void.
+//!
+//! A token states its expiry twice. The claim `dipper` refers to the monotonic clock of the issuing process (see
+//! `clocks`), and decides wherever that clock is known. The standard claim `exp` refers to wall time, and decides
+//! everywhere else: in earlier releases, in other programs, and for tokens that they issue.
 
 use std::{
     collections::HashMap,
     fs,
     path::{Path, PathBuf},
     sync::{
-        PoisonError, RwLock,
+        Arc, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -24,7 +28,10 @@ use kv::{Auth, Principal};
 use proto::Error;
 use serde_json::{Value, json};
 
-use super::keys::{Keys, SignMethod};
+use super::{
+    clocks::TokenClocks,
+    keys::{Keys, SignMethod},
+};
 use crate::limits::TOKENS_KNOWN_MAX;
 
 /// What `--auth-token` says.
@@ -53,6 +60,7 @@ pub struct Tokens {
     /// Those of the flag; without them the cluster's own key counts.
     given: Option<Keys>,
     ttl: Duration,
+    clocks: Arc<TokenClocks>,
     /// Tokens that were checked, so that most requests cost no cryptography.
     known: RwLock<HashMap<Bytes, Known>>,
 }
@@ -61,8 +69,43 @@ struct Known {
     principal: Principal,
     /// The cluster's key by which it was good.
     key: Bytes,
-    /// In seconds since 1970. One that is used lives on.
-    ends: AtomicU64,
+    clock: Clock,
+    /// Expiry by `clock`. Every use of a simple token extends it.
+    expires_ms: AtomicU64,
+}
+
+/// The local clock that an expiry time refers to.
+#[derive(Clone, Copy)]
+enum Clock {
+    /// Time since the start of this process.
+    Monotonic,
+    /// Time since 1970.
+    Wall,
+}
+
+/// The claim `dipper`: when a token was issued, by the monotonic clock of the issuing process.
+struct Issued {
+    clock_id: u64,
+    /// Whole seconds, like `exp`, so that frequent logins of one user share a token and its cache entry.
+    at_s: u64,
+    ttl_s: u64,
+}
+
+impl Issued {
+    const CLAIM: &str = "dipper";
+
+    fn to_json(&self) -> Value {
+        json!({"clock": format!("{:x}", self.clock_id), "at": self.at_s, "ttl": self.ttl_s})
+    }
+
+    fn from_claims(claims: &Value) -> Option<Self> {
+        let claim = claims.get(Self::CLAIM)?;
+        Some(Self {
+            clock_id: u64::from_str_radix(claim.get("clock")?.as_str()?, 16).ok()?,
+            at_s: claim.get("at")?.as_u64()?,
+            ttl_s: claim.get("ttl")?.as_u64()?,
+        })
+    }
 }
 
 impl Tokens {
@@ -84,13 +127,29 @@ impl Tokens {
         Ok(Self {
             given,
             ttl,
+            clocks: Arc::new(TokenClocks::start()),
             known: RwLock::default(),
         })
     }
 
+    /// Returns the clocks that measure the age of tokens, for the exchange with other members.
+    pub fn clocks(&self) -> &Arc<TokenClocks> {
+        &self.clocks
+    }
+
     /// A token for a user who has proved who they are.
     pub fn make(&self, auth: &Auth, user: &str) -> Result<String, Error> {
-        let claims = json!({"username": user, "revision": auth.revision(), "exp": now() + self.ttl.as_secs()});
+        let issued = Issued {
+            clock_id: self.clocks.own_id(),
+            at_s: self.clocks.own_ms() / 1000,
+            ttl_s: self.ttl.as_secs(),
+        };
+        let claims = json!({
+            "username": user,
+            "revision": auth.revision(),
+            "exp": (wall_ms() / 1000).saturating_add(issued.ttl_s),
+            Issued::CLAIM: issued.to_json(),
+        });
         let token = match &self.given {
             // A cluster that was restored makes one with its first leader.
             None if auth.token_key().is_empty() => return Err(Error::NoLeader),
@@ -116,15 +175,16 @@ impl Tokens {
     fn known(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let found = known.get(token)?;
-        let now = now();
-        if now >= found.ends.load(Ordering::Relaxed) {
+        let now_ms = self.now_ms(found.clock);
+        if now_ms >= found.expires_ms.load(Ordering::Relaxed) {
             return None;
         }
         if self.given.is_none() {
             if found.key != auth.token_key() {
                 return None;
             }
-            found.ends.fetch_max(now + self.ttl.as_secs(), Ordering::Relaxed);
+            let extended_ms = now_ms.saturating_add(millis(self.ttl.as_secs()));
+            found.expires_ms.fetch_max(extended_ms, Ordering::Relaxed);
         }
         Some(found.principal.clone())
     }
@@ -140,13 +200,10 @@ impl Tokens {
             name: Bytes::copy_from_slice(claims.get("username")?.as_str()?.as_bytes()),
             revision: claims.get("revision")?.as_f64()? as u64,
         };
-        let (begins, ends) = (second(&claims, "nbf", 0)?, second(&claims, "exp", u64::MAX)?);
-        if !(begins..ends).contains(&now()) {
-            return None;
-        }
+        let (clock, expires_ms) = self.expiry(&claims)?;
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= TOKENS_KNOWN_MAX {
-            known.retain(|_, other| now() < other.ends.load(Ordering::Relaxed));
+            known.retain(|_, other| self.now_ms(other.clock) < other.expires_ms.load(Ordering::Relaxed));
         }
         if known.len() < TOKENS_KNOWN_MAX {
             let (key, principal) = (auth.token_key().clone(), principal.clone());
@@ -155,11 +212,39 @@ impl Tokens {
                 Known {
                     principal,
                     key,
-                    ends: AtomicU64::new(ends),
+                    clock,
+                    expires_ms: AtomicU64::new(expires_ms),
                 },
             );
         }
         Some(principal)
+    }
+
+    /// Returns when a token expires, or `None` if it is not valid now.
+    fn expiry(&self, claims: &Value) -> Option<(Clock, u64)> {
+        let (issued, own_ms) = (Issued::from_claims(claims), self.clocks.own_ms());
+        if let Some(issued) = &issued
+            && let Some(issuer_ms) = self.clocks.reading_ms(issued.clock_id, own_ms)
+        {
+            let age_ms = issuer_ms.saturating_sub(millis(issued.at_s));
+            let left_ms = millis(issued.ttl_s).saturating_sub(age_ms);
+            return (left_ms > 0).then_some((Clock::Monotonic, own_ms.saturating_add(left_ms)));
+        }
+        let begins_ms = millis(second(claims, "nbf", 0)?);
+        let expires_ms = millis(second(claims, "exp", u64::MAX)?);
+        // A token from a member whose wall clock was a year ahead must not be valid for a year. This tolerates a skew
+        // of one TTL, which is also what `exp` tolerates in the other direction.
+        let left_ms_max = issued.map_or(u64::MAX, |issued| millis(issued.ttl_s).saturating_mul(2));
+        let now_ms = wall_ms();
+        let is_valid = (begins_ms..expires_ms).contains(&now_ms) && expires_ms - now_ms <= left_ms_max;
+        is_valid.then_some((Clock::Wall, expires_ms))
+    }
+
+    fn now_ms(&self, clock: Clock) -> u64 {
+        match clock {
+            Clock::Monotonic => self.clocks.own_ms(),
+            Clock::Wall => wall_ms(),
+        }
     }
 }
 
@@ -182,7 +267,60 @@ fn bad(why: &str) -> StartError {
     StartError::new(Cause::BadValue, format!("invalid value for --auth-token: {why}"))
 }
 
-fn now() -> u64 {
+fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
+    since.map_or(0, |since| since.as_millis() as u64)
+}
+
+fn millis(seconds: u64) -> u64 {
+    seconds.saturating_mul(1000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL_S: u64 = 300;
+    const YEAR_S: i64 = 365 * 86_400;
+
+    /// Returns the claims of a token that clock `a` issued at `at_s`, on a member whose wall clock was off by `skew_s`.
+    fn claims(at_s: u64, skew_s: i64) -> Value {
+        let issued = Issued {
+            clock_id: 0xa,
+            at_s,
+            ttl_s: TTL_S,
+        };
+        json!({"exp": (wall_ms() / 1000 + TTL_S).saturating_add_signed(skew_s), Issued::CLAIM: issued.to_json()})
+    }
+
+    fn tokens() -> Tokens {
+        Tokens::new(&Signing::Simple, Duration::from_secs(TTL_S)).unwrap()
+    }
+
+    #[test]
+    fn known_issuer_clock_overrides_wall_time() {
+        let tokens = tokens();
+        tokens.clocks().merge("a.1000000.0");
+        for skew_s in [-YEAR_S, 0, YEAR_S] {
+            for (at_s, is_valid) in [(1001, true), (1000, true), (800, true), (700, false), (0, false)] {
+                let expiry = tokens.expiry(&claims(at_s, skew_s));
+                assert_eq!(expiry.is_some(), is_valid, "issued at {at_s} s, skew {skew_s} s");
+            }
+        }
+    }
+
+    #[test]
+    fn unknown_issuer_clock_falls_back_to_wall_time() {
+        for (skew_s, is_valid) in [(-600, false), (-200, true), (0, true), (200, true), (YEAR_S, false)] {
+            let expiry = tokens().expiry(&claims(0, skew_s));
+            assert_eq!(expiry.is_some(), is_valid, "skew {skew_s} s");
+        }
+    }
+
+    #[test]
+    fn token_of_an_earlier_release_expires_by_wall_time() {
+        let now_s = wall_ms() / 1000;
+        assert!(tokens().expiry(&json!({"exp": now_s + 100 * TTL_S})).is_some());
+        assert!(tokens().expiry(&json!({"exp": now_s})).is_none());
+    }
 }

@@ -16,8 +16,7 @@ pub struct Cursor {
     watch_id: i64,
     /// As asked; for one "from now" the revision at which it was opened.
     start: i64,
-    /// It began "from now" and has had no event yet.
-    is_unheard: bool,
+    phase: Phase,
     /// The first revision that it has not seen, unless the index vouches for more.
     next: i64,
     /// Whether it must pull. Otherwise it has seen everything that left no mark.
@@ -25,6 +24,15 @@ pub struct Cursor {
     wants: Wants,
     /// Whether it had events since the last progress tick.
     active: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The watch began "from now" and has had no event yet.
+    Unheard,
+    /// The watch began at a past revision and has not yet reached the store's revision.
+    CatchingUp,
+    Live,
 }
 
 /// What its client asked for.
@@ -52,11 +60,6 @@ pub struct EncodedPage {
 }
 
 impl EncodedPage {
-    /// The first revision that it does not speak of.
-    pub fn next_revision(&self) -> i64 {
-        self.next_revision
-    }
-
     /// Whether there was nothing for the watch in it.
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()
@@ -121,11 +124,10 @@ impl Cursor {
             fragment: request.fragment,
             progress: request.progress_notify,
         };
-        let is_unheard = request.start_revision == 0;
-        let (start, next) = if is_unheard {
-            (revision, revision + 1)
-        } else {
-            (request.start_revision, request.start_revision)
+        let (phase, start, next) = match request.start_revision {
+            0 => (Phase::Unheard, revision, revision + 1),
+            start if start <= revision => (Phase::CatchingUp, start, start),
+            start => (Phase::Live, start, start),
         };
         let behind = next <= unmarked_to;
         Ok((
@@ -133,7 +135,7 @@ impl Cursor {
                 registration,
                 watch_id,
                 start,
-                is_unheard,
+                phase,
                 next,
                 behind,
                 wants,
@@ -184,7 +186,7 @@ impl Cursor {
 
     /// The revision at which it was opened, if it began there and its client has had no event yet.
     pub fn unheard_since(&self) -> Option<i64> {
-        self.is_unheard.then_some(self.start)
+        (self.phase == Phase::Unheard).then_some(self.start)
     }
 
     /// Whether its client wants to hear of progress by itself.
@@ -203,6 +205,20 @@ impl Cursor {
         !std::mem::take(&mut self.active)
     }
 
+    /// Returns the header revision for the events of `page`.
+    ///
+    /// While the watch catches up this is the store's revision, as in etcd, and events up to it may still follow.
+    /// Clients resume after the last event, and use the header only of responses without events, which a page never
+    /// produces. Once the watch has caught up, the header never passes an unsent event, even when a burst takes several
+    /// pages.
+    pub fn header_revision(&self, page: &EncodedPage) -> i64 {
+        if self.phase == Phase::CatchingUp {
+            page.revision
+        } else {
+            page.next_revision - 1
+        }
+    }
+
     /// Takes a page and adds the responses; whether there is more to pull.
     pub fn take_page(
         &mut self,
@@ -213,8 +229,13 @@ impl Cursor {
     ) -> bool {
         self.next = page.next_revision;
         self.behind = page.next_revision <= page.revision;
+        self.phase = match self.phase {
+            Phase::Unheard if page.events.is_empty() => Phase::Unheard,
+            Phase::CatchingUp if self.behind => Phase::CatchingUp,
+            _ => Phase::Live,
+        };
         if !page.events.is_empty() {
-            (self.active, self.is_unheard) = (true, false);
+            self.active = true;
             let own = WatchResponse {
                 header: Some(header),
                 watch_id: self.watch_id,

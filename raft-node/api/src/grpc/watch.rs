@@ -370,7 +370,7 @@ impl<M: Member> Session<M> {
             return;
         };
         let bytes_max = member.limits().max_request_bytes + GRPC_OVERHEAD_BYTES;
-        let header = header(member, page.next_revision() - 1);
+        let header = header(member, cursor.header_revision(page));
         if cursor.take_page(page, header, bytes_max, &mut self.outbox) {
             self.behind.push_back(watch_id);
         }

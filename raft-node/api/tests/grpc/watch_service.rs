@@ -533,6 +533,57 @@ async fn history_beyond_memory_is_read_on_the_pool_even_when_it_is_busy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn catching_up_watch_reports_the_store_revision() {
+    // With the history in the event cache, and with the history on disk.
+    for served in [Served::start(), Served::with(limits(), 4096)] {
+        let value = "v".repeat(20_000);
+        let last = (0..30).map(|_| put(&served, "k", &value)).max().unwrap();
+        let mut stream = Stream::open(&served).await;
+        let from_the_start = WatchCreateRequest {
+            start_revision: 1,
+            ..on("k")
+        };
+        stream.create(from_the_start).await;
+        stream.ask_progress().await;
+        let (mut revisions, mut responses) = (Vec::new(), 0);
+        loop {
+            let response = stream.next().await;
+            assert_eq!(header_revision(&response), last);
+            // Clients resume after the header of a response without events, so that one must come last.
+            if response.events.is_empty() {
+                break;
+            }
+            revisions.extend(response.events.iter().map(|event| told(event).2));
+            responses += 1;
+        }
+        assert_eq!(revisions, (2..=last).collect::<Vec<_>>());
+        assert!(responses > 1, "the history fits into one response");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn header_of_a_caught_up_watch_never_passes_an_unsent_event() {
+    let served = Served::start();
+    let first = put(&served, "k", "v");
+    let mut stream = Stream::open(&served).await;
+    let from_the_start = WatchCreateRequest {
+        start_revision: first,
+        ..on("k")
+    };
+    stream.create(from_the_start).await;
+    assert_eq!(told(&stream.next().await.events[0]).2, first);
+    // More than HTTP/2 flow control admits, so the watch lags behind the store.
+    let value = "v".repeat(100_000);
+    let last = (0..100).map(|_| put(&served, "k", &value)).max().unwrap();
+    let mut received = first;
+    while received < last {
+        let response = stream.next().await;
+        received = told(response.events.last().unwrap()).2;
+        assert_eq!(header_revision(&response), received);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_watches_on_one_stream_wake_alone() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;

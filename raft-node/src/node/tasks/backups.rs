@@ -1,19 +1,18 @@
 //! Backups that nobody has to ask for (`--backup-interval`): each is read again before it gets its name, and then the oldest
 //! ones go.
 //!
-//! ```text
-//!   <backup-dir>/dipper-<member id>-20261220T020304Z.db    a good one; several members may have the same directory
-//!   <backup-dir>/dipper-...db.part                         one that is being written, or was cut off
-//! ```
+//! The schedule and the age metric use the monotonic clock. Only a restart has to estimate the newest backup's age from
+//! wall time. `files` names, orders and prunes the backups.
+
+mod files;
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     sync::{
-        Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering},
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
     },
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime},
 };
 
 use api::metrics::BackupFacts;
@@ -24,17 +23,16 @@ use host::{
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
+use self::files::BackupFiles;
 use super::{blocking, serves};
-use crate::{limits, log_output::rfc3339, node::Node};
-
-const SUFFIX: &str = ".db";
+use crate::{limits, node::Node};
 
 /// What became of them.
 #[derive(Debug)]
 pub struct History {
     is_kept: bool,
-    /// In seconds since 1970; before the first one, when the member was started.
-    last_good_at: AtomicI64,
+    /// An instant, and the age of the last good backup at that instant. Without a backup the age counts from the start.
+    last_good: Mutex<(Instant, Duration)>,
     failures: AtomicU64,
 }
 
@@ -43,7 +41,7 @@ impl History {
     pub fn new(is_kept: bool) -> Self {
         Self {
             is_kept,
-            last_good_at: AtomicI64::new(seconds(SystemTime::now())),
+            last_good: Mutex::new((Instant::now(), Duration::ZERO)),
             failures: AtomicU64::new(0),
         }
     }
@@ -57,17 +55,13 @@ impl History {
     }
 
     fn age_seconds(&self) -> u64 {
-        let since = seconds(SystemTime::now()) - self.last_good_at.load(Ordering::Relaxed);
-        since.max(0) as u64
+        let (noted_at, age) = *self.last_good.lock().unwrap_or_else(PoisonError::into_inner);
+        (age + noted_at.elapsed()).as_secs()
     }
 
-    fn note_good(&self, at: SystemTime) {
-        self.last_good_at.store(seconds(at), Ordering::Relaxed);
+    fn note_good(&self, age: Duration) {
+        *self.last_good.lock().unwrap_or_else(PoisonError::into_inner) = (Instant::now(), age);
     }
-}
-
-fn seconds(at: SystemTime) -> i64 {
-    at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
 }
 
 /// Writes backups as long as the member runs. A restart does not make them more frequent.
@@ -75,29 +69,26 @@ pub async fn write(node: Arc<Node>, schedule: Schedule) {
     if !serves(&node).await {
         return;
     }
-    let prefix = format!("dipper-{:x}-", node.identity.member_id);
-    let (directory, own) = (schedule.directory.clone(), prefix.clone());
-    let found = blocking(move || prepare(&directory, &own)).await;
-    let newest = found.unwrap_or_else(|error| {
+    let files = BackupFiles::new(schedule.directory.clone(), node.identity.member_id);
+    let newest = on_disk(&files, BackupFiles::prepare).await.unwrap_or_else(|error| {
         warn!(node.logger, "cannot look for earlier backups"; "directory" => %schedule.directory.display(),
             "error" => %error);
         None
     });
-    if let Some(newest) = newest {
-        node.backup_history.note_good(newest);
-        sleep(schedule.interval.saturating_sub(newest.elapsed().unwrap_or_default())).await;
+    // The age of a backup that is dated in the future is unknown, so the next one is due immediately.
+    if let Some(age) = newest.and_then(|newest| newest.elapsed().ok()) {
+        node.backup_history.note_good(age);
+        sleep(schedule.interval.saturating_sub(age)).await;
     }
     loop {
-        let path = schedule
-            .directory
-            .join(format!("{prefix}{}{SUFFIX}", compact(&rfc3339(SystemTime::now()))));
+        let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
         match back_up(&node, path.clone()).await {
             Ok(Head { revision, bytes, .. }) => {
-                node.backup_history.note_good(SystemTime::now());
+                node.backup_history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and read it again"; "path" => %path.display(), "revision" => revision,
                     "bytes" => bytes);
-                let (directory, prefix, keep) = (schedule.directory.clone(), prefix.clone(), schedule.keep);
-                if let Err(error) = blocking(move || remove_old(&directory, &prefix, keep)).await {
+                let keep = schedule.keep;
+                if let Err(error) = on_disk(&files, move |files| files.add_and_prune(&path, keep)).await {
                     warn!(node.logger, "cannot remove old backups"; "error" => %error);
                 }
                 sleep(schedule.interval).await;
@@ -132,85 +123,7 @@ async fn back_up(node: &Node, path: PathBuf) -> Result<Head, String> {
     node.backups.save(move || published.view.load_full(), path, admit).await
 }
 
-/// `2026-12-20T02:03:04.567Z` without what file names cannot have everywhere.
-fn compact(time: &str) -> String {
-    let seconds = time.split('.').next().unwrap_or(time);
-    seconds.replace(['-', ':'], "") + "Z"
-}
-
-/// Makes the directory and removes what an earlier run did not finish; when the newest backup was written.
-fn prepare(directory: &Path, prefix: &str) -> io::Result<Option<SystemTime>> {
-    fs::create_dir_all(directory)?;
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        if name.to_string_lossy().starts_with(prefix) && name.to_string_lossy().ends_with(".part") {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    let newest = backups(directory, prefix)?.pop();
-    newest.map(|newest| newest.metadata()?.modified()).transpose()
-}
-
-/// Of this member, the oldest first.
-fn backups(directory: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name.starts_with(prefix) && name.ends_with(SUFFIX) {
-            found.push(entry.path());
-        }
-    }
-    found.sort();
-    Ok(found)
-}
-
-fn remove_old(directory: &Path, prefix: &str, keep: usize) -> io::Result<()> {
-    let found = backups(directory, prefix)?;
-    let old = found.len().saturating_sub(keep);
-    found[..old].iter().try_for_each(fs::remove_file)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_becomes_part_of_a_name_that_sorts() {
-        assert_eq!(compact("2026-12-20T02:03:04.567Z"), "20261220T020304Z");
-    }
-
-    #[test]
-    fn the_oldest_of_this_member_go() {
-        let directory = tempfile::tempdir().unwrap();
-        let names = |directory: &Path| {
-            let mut names: Vec<_> = fs::read_dir(directory)
-                .unwrap()
-                .map(|entry| entry.unwrap().file_name())
-                .collect();
-            names.sort();
-            names
-        };
-        for name in [
-            "dipper-a-1.db",
-            "dipper-a-3.db",
-            "dipper-a-2.db",
-            "dipper-a-4.db.part",
-            "dipper-ab-0.db",
-            "mine",
-        ] {
-            fs::write(directory.path().join(name), "").unwrap();
-        }
-        assert!(prepare(directory.path(), "dipper-a-").unwrap().is_some());
-        remove_old(directory.path(), "dipper-a-", 2).unwrap();
-        assert_eq!(
-            names(directory.path()),
-            ["dipper-a-2.db", "dipper-a-3.db", "dipper-ab-0.db", "mine"]
-        );
-        remove_old(directory.path(), "dipper-a-", 9).unwrap();
-        assert_eq!(names(directory.path()).len(), 4);
-        assert_eq!(prepare(&directory.path().join("new"), "dipper-a-").unwrap(), None);
-    }
+async fn on_disk<T: Send + 'static>(files: &BackupFiles, work: impl FnOnce(&BackupFiles) -> T + Send + 'static) -> T {
+    let files = files.clone();
+    blocking(move || work(&files)).await
 }

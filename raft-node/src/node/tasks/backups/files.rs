@@ -1,0 +1,216 @@
+//! Names, order and pruning of one member's scheduled backups. Several members may share the directory.
+//!
+//! ```text
+//!   dipper-<member id>-20261220T020304Z.db    a verified backup, named after the wall time at which it began
+//!   dipper-<member id>-...db.part             a backup that is being written, or was interrupted
+//!   .dipper-<member id>-order                 the backups' names, oldest first
+//! ```
+//! Backups are pruned in the order in which they were written. That is the order of their names unless the wall clock
+//! was set back, and only then does the order file exist. The names carry no sequence number, because earlier releases
+//! and operators' scripts sort them.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use host::backup::NewFile;
+
+use crate::log_output::rfc3339;
+
+const SUFFIX: &str = ".db";
+
+/// One member's backups in a directory.
+#[derive(Clone)]
+pub struct BackupFiles {
+    directory: PathBuf,
+    prefix: String,
+}
+
+impl BackupFiles {
+    pub fn new(directory: PathBuf, member_id: u64) -> Self {
+        let prefix = format!("dipper-{member_id:x}-");
+        Self { directory, prefix }
+    }
+
+    /// Creates the directory, removes unfinished backups, and returns the time in the name of the newest backup. Unlike
+    /// the modification time on a network share, that time comes from this member's clock.
+    pub fn prepare(&self) -> io::Result<Option<SystemTime>> {
+        fs::create_dir_all(&self.directory)?;
+        for name in self.file_names()? {
+            if Path::new(&name)
+                .extension()
+                .is_some_and(|extension| extension == "part")
+            {
+                fs::remove_file(self.directory.join(name))?;
+            }
+        }
+        Ok(self.oldest_first()?.last().and_then(|name| self.time_of(name)))
+    }
+
+    /// Returns the path for a backup that begins at `now`. It takes a later second if a clock that was set back would
+    /// repeat the name of an existing backup.
+    pub fn unused_path(&self, mut now: SystemTime) -> PathBuf {
+        loop {
+            let path = self
+                .directory
+                .join(format!("{}{}{SUFFIX}", self.prefix, format_time(now)));
+            if !path.exists() {
+                return path;
+            }
+            now += Duration::from_secs(1);
+        }
+    }
+
+    /// Records `written` as the newest backup, and removes all but the newest `keep`.
+    pub fn add_and_prune(&self, written: &Path, keep: usize) -> io::Result<()> {
+        let mut names = self.oldest_first()?;
+        names.sort_by_key(|name| written.ends_with(name));
+        // Prunes even if the order cannot be recorded: the cause may be a full disk.
+        let recorded = self.record_order(&names);
+        for name in &names[..names.len().saturating_sub(keep)] {
+            fs::remove_file(self.directory.join(name))?;
+        }
+        recorded
+    }
+
+    /// Lists the backups. Those that the order file lacks were written after it, and follow in the order of their
+    /// names.
+    fn oldest_first(&self) -> io::Result<Vec<String>> {
+        let mut unlisted = self.file_names()?;
+        unlisted.retain(|name| self.time_of(name).is_some());
+        let order = unless_missing(fs::read(self.order_path()))?;
+        let order = String::from_utf8_lossy(&order);
+        let mut names: Vec<_> = order.lines().filter_map(|name| unlisted.take(name)).collect();
+        names.extend(unlisted);
+        Ok(names)
+    }
+
+    fn record_order(&self, names: &[String]) -> io::Result<()> {
+        if names.is_sorted() {
+            return unless_missing(fs::remove_file(self.order_path()));
+        }
+        let mut file = NewFile::create(&self.order_path())?;
+        file.write_all((names.join("\n") + "\n").as_bytes())?;
+        file.keep()
+    }
+
+    fn order_path(&self) -> PathBuf {
+        self.directory.join(format!(".{}order", self.prefix))
+    }
+
+    fn file_names(&self) -> io::Result<BTreeSet<String>> {
+        let mut names = BTreeSet::new();
+        for entry in fs::read_dir(&self.directory)? {
+            let name = entry?.file_name().into_string().ok();
+            names.extend(name.filter(|name| name.starts_with(&self.prefix)));
+        }
+        Ok(names)
+    }
+
+    /// Returns the time in a backup's name, or `None` for any other file, such as a backup that an operator renamed.
+    fn time_of(&self, name: &str) -> Option<SystemTime> {
+        parse_time(name.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?)
+    }
+}
+
+fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
+}
+
+/// Formats a time as `20261220T020304Z`.
+fn format_time(time: SystemTime) -> String {
+    let text = rfc3339(time);
+    let seconds = text.split('.').next().unwrap_or(&text);
+    seconds.replace(['-', ':'], "") + "Z"
+}
+
+/// Inverts [`format_time`].
+fn parse_time(text: &str) -> Option<SystemTime> {
+    let field = |from: usize, to: usize| text.get(from..to)?.parse::<u64>().ok();
+    let (year, month, day) = (field(0, 4)?, field(4, 6)?, field(6, 8)?);
+    // Counts years from March, so that the leap day comes last. 1970-01-01 is day 719,469 of that calendar.
+    let (year, month) = (year.checked_sub(u64::from(month <= 2))?, (month + 9) % 12);
+    let days = year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day;
+    let seconds = days.checked_sub(719_469)? * 86_400 + field(9, 11)? * 3600 + field(11, 13)? * 60 + field(13, 15)?;
+    let time = UNIX_EPOCH + Duration::from_secs(seconds);
+    (format_time(time) == text).then_some(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn day(number: u64) -> SystemTime {
+        UNIX_EPOCH + Duration::from_hours(24 * number)
+    }
+
+    fn back_up(files: &BackupFiles, now: SystemTime, keep: usize) -> PathBuf {
+        let path = files.unused_path(now);
+        fs::write(&path, "").unwrap();
+        files.add_and_prune(&path, keep).unwrap();
+        path
+    }
+
+    #[test]
+    fn time_in_a_name_can_be_read_back() {
+        let time = UNIX_EPOCH + Duration::from_millis(1_797_732_184_567);
+        assert_eq!(format_time(time), "20261220T020304Z");
+        for number in 0..50_000 {
+            let time = day(number) + Duration::from_secs(number * 7 % 86_400);
+            assert_eq!(parse_time(&format_time(time)), Some(time));
+        }
+        for text in ["", "20261320T020304Z", "00000101T000000Z", "20261220T020304Z-copy"] {
+            assert_eq!(parse_time(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn latest_written_backups_are_kept_whatever_the_clock_does() {
+        const KEEP: usize = 3;
+        for days in [
+            [500, 501, 502, 503, 504, 505, 506, 507, 508],
+            [500, 501, 865, 866, 867, 505, 506, 507, 508],
+            [500, 501, 502, 135, 136, 505, 506, 507, 508],
+            [900, 800, 700, 600, 500, 501, 502, 503, 504],
+            [500, 500, 500, 500, 500, 501, 502, 503, 504],
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let files = BackupFiles::new(directory.path().to_owned(), 0xa);
+            let mut written = Vec::new();
+            for number in days {
+                written.push(back_up(&files, day(number), KEEP));
+                let names = files.oldest_first().unwrap();
+                let kept: Vec<_> = names.iter().map(|name| directory.path().join(name)).collect();
+                assert_eq!(kept, written[written.len().saturating_sub(KEEP)..], "{days:?}");
+                assert_eq!(kept.iter().collect::<BTreeSet<_>>().len(), kept.len(), "{days:?}");
+                let newest = files.prepare().unwrap().unwrap();
+                assert!((day(number)..day(number + 1)).contains(&newest), "{days:?}");
+            }
+            // The names are in order again, so the order file is gone.
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), KEEP, "{days:?}");
+        }
+    }
+
+    #[test]
+    fn only_this_members_backups_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = BackupFiles::new(directory.path().join("new"), 0xa);
+        assert_eq!(files.prepare().unwrap(), None);
+        let foreign = ["dipper-ab-19700101T000000Z.db", "dipper-a-0-renamed.db", "mine"];
+        let own = ["dipper-a-19700102T000000Z.db", "dipper-a-19700103T000000Z.db.part"];
+        for name in foreign.iter().chain(&own) {
+            fs::write(files.directory.join(name), "").unwrap();
+        }
+        assert_eq!(files.prepare().unwrap(), Some(day(1)));
+        assert!(back_up(&files, day(3), 1).exists());
+        assert_eq!(foreign.map(|name| files.directory.join(name).exists()), [true; 3]);
+        assert_eq!(own.map(|name| files.directory.join(name).exists()), [false; 2]);
+    }
+}

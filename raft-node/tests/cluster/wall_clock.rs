@@ -1,0 +1,222 @@
+//! Members whose wall clock is wrong (libfaketime) accept and expire tokens, and keep their newest backups.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use dipper_client::Client;
+use proto::{
+    Error,
+    etcdserverpb::{AuthenticateRequest, RangeRequest, auth_client::AuthClient},
+};
+use serde_json::Value;
+use tonic::{Request, transport::Endpoint};
+
+use crate::harness::{
+    Cluster, Kind,
+    rpc::{Rpc, block_on, within},
+};
+
+const DEADLINE: Duration = Duration::from_mins(1);
+const YEAR_S: i64 = 365 * 86_400;
+/// Any two of these differ by more than the default token TTL.
+const SKEWS_S: [i64; 3] = [0, 600, -600];
+
+fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < DEADLINE, "timed out waiting for {what}");
+        thread::sleep(Duration::from_millis(100));
+    }
+}
+
+fn libfaketime() -> PathBuf {
+    let per_architecture = fs::read_dir("/usr/lib").unwrap().map(|entry| entry.unwrap().path());
+    let mut candidates = per_architecture
+        .chain(["/usr/lib".into(), "/usr/lib64".into()])
+        .map(|directory| directory.join("faketime/libfaketimeMT.so.1"));
+    let found = candidates.find(|path| path.exists());
+    found.expect("libfaketime is not installed: `.ci/setup test` installs it")
+}
+
+/// Restarts a member with its wall clock off by `skew_s`, and checks that the skew took effect.
+fn restart_with_skew(cluster: &mut Cluster, member: usize, skew_s: i64) {
+    cluster.kill(member);
+    let variables = [
+        ("LD_PRELOAD", libfaketime().display().to_string()),
+        ("FAKETIME", format!("{skew_s:+}")),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ("NO_FAKE_STAT", "1".to_owned()),
+    ];
+    cluster.member_mut(member).variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
+    cluster.restart(member);
+    // Unlike the harness's readiness check, this needs no user.
+    wait_for("the member to be ready", || {
+        cluster.http(member, "/readyz").is_ok_and(|(status, _)| status == 200)
+    });
+    let variables: Value = serde_json::from_str(&cluster.http(member, "/debug/vars").unwrap().1).unwrap();
+    let measured_s = (variables["unix_ms"].as_i64().unwrap() - doctor::unix_ms()) / 1000;
+    assert!((measured_s - skew_s).abs() < 60, "the skew is {measured_s} s");
+}
+
+fn skewed_cluster_with_auth(flag: &str) -> Cluster {
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &["--bcrypt-cost=4", flag]);
+    block_on(async {
+        let client = Client::builder().endpoints([cluster.client_url(0)]).lazy().unwrap();
+        client.user_add("root", "root").await.unwrap();
+        client.role_add("root").await.unwrap();
+        client.user_grant_role("root", "root").await.unwrap();
+        client.auth_enable().await.unwrap();
+    });
+    for (member, skew_s) in SKEWS_S.into_iter().enumerate() {
+        restart_with_skew(&mut cluster, member, skew_s);
+    }
+    cluster
+}
+
+fn log_in(cluster: &Cluster, member: usize) -> String {
+    let (name, password) = ("root".to_owned(), "root".to_owned());
+    let mut token = None;
+    // A login fails while the cluster elects a leader.
+    wait_for("a login", || {
+        let request = AuthenticateRequest {
+            name: name.clone(),
+            password: password.clone(),
+        };
+        let response = block_on(async {
+            let endpoint = Endpoint::from_shared(cluster.client_url(member).to_owned()).unwrap();
+            let mut auth = AuthClient::new(endpoint.connect_lazy());
+            within(auth.authenticate(request)).await
+        });
+        match response {
+            Ok(response) => token = Some(response.token),
+            Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status}"),
+        }
+        token.is_some()
+    });
+    token.unwrap()
+}
+
+fn accepts(cluster: &Cluster, member: usize, token: &str) -> bool {
+    let mut request = Request::new(RangeRequest {
+        key: "k".into(),
+        serializable: true,
+        ..RangeRequest::default()
+    });
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    let mut rpc = Rpc::connect(cluster.client_url(member));
+    let response = block_on(within(rpc.kv.range(request)));
+    response
+        .inspect_err(|status| assert_eq!(status.message(), Error::InvalidAuthToken.text()))
+        .is_ok()
+}
+
+fn all_accept(cluster: &Cluster, token: &str) -> bool {
+    (0..cluster.len()).all(|member| accepts(cluster, member, token))
+}
+
+#[test]
+fn tokens_are_valid_on_skewed_members_across_a_rolling_restart() {
+    let mut cluster = skewed_cluster_with_auth("--auth-token=simple");
+    let tokens = [0, 1, 2].map(|member| log_in(&cluster, member));
+    for token in &tokens {
+        wait_for("all members to accept a fresh token", || all_accept(&cluster, token));
+    }
+    // This also replaces the leader, and gives every member another skew.
+    for (member, skew_s) in [YEAR_S, -YEAR_S, 0].into_iter().enumerate() {
+        restart_with_skew(&mut cluster, member, skew_s);
+        for token in &tokens {
+            wait_for("all members to accept an earlier token", || all_accept(&cluster, token));
+        }
+    }
+}
+
+#[test]
+fn tokens_expire_on_skewed_members() {
+    const TTL: Duration = Duration::from_secs(3);
+    let directory = tempfile::tempdir().unwrap();
+    let key = directory.path().join("key");
+    fs::write(&key, [7; 32]).unwrap();
+    let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=3s", key.display());
+    for flag in ["--auth-token-ttl=3", &jwt] {
+        let cluster = skewed_cluster_with_auth(flag);
+        let mut tokens = Vec::new();
+        for member in 0..3 {
+            wait_for("all members to accept a fresh token", || {
+                tokens.push(log_in(&cluster, member));
+                all_accept(&cluster, tokens.last().unwrap())
+            });
+        }
+        // These tokens are in the members' caches. Logins in a later second yield tokens that no member has seen.
+        thread::sleep(Duration::from_secs(1));
+        tokens.extend((0..3).map(|member| log_in(&cluster, member)));
+        // Polling would extend simple tokens. The margin covers the delay of the clock exchange.
+        thread::sleep(2 * TTL);
+        for token in &tokens {
+            let accepted = [0, 1, 2].map(|member| accepts(&cluster, member, token));
+            assert_eq!(accepted, [false; 3], "{flag}: {token}");
+        }
+    }
+}
+
+/// Returns the paths of all backups that member 0 has written, in that order.
+fn written_backups(cluster: &Cluster) -> Vec<PathBuf> {
+    let log = cluster.member(0).log_text();
+    let lines = log.lines().filter(|line| line.contains("wrote a backup"));
+    let lines = lines.filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    lines.map(|line| line["path"].as_str().unwrap().into()).collect()
+}
+
+fn backup_count(directory: &Path) -> usize {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    paths
+        .filter(|path| path.extension().is_some_and(|end| end == "db"))
+        .count()
+}
+
+#[test]
+fn newest_backups_are_kept_after_clock_jumps() {
+    const KEEP: usize = 2;
+    let directory = tempfile::tempdir().unwrap();
+    let backup_dir = format!("--backup-dir={}", directory.path().display());
+    // With this interval, only a start that cannot trust the newest backup's time writes another one.
+    let flags = ["--backup-interval=1h", "--backup-keep=2", &backup_dir];
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &flags);
+    wait_for("the first backup", || written_backups(&cluster).len() == 1);
+    for (before, skew_s) in (1..).zip([YEAR_S, 2 * YEAR_S, 0, -YEAR_S, YEAR_S / 2]) {
+        restart_with_skew(&mut cluster, 0, skew_s);
+        wait_for("another backup", || written_backups(&cluster).len() > before);
+        wait_for("pruning", || backup_count(directory.path()) == KEEP);
+        let written = written_backups(&cluster);
+        let left: Vec<_> = written.iter().filter(|path| path.exists()).cloned().collect();
+        assert_eq!(left, written[written.len() - KEEP..], "skew {skew_s} s");
+    }
+}
+
+#[test]
+fn backup_age_recovers_after_the_clock_was_ahead() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let backup_dir = format!("--backup-dir={}", directory.path().display());
+    let flags = ["--backup-interval=1h".to_owned(), backup_dir];
+    cluster.member_mut(0).arguments.extend(flags);
+    let age_s = |cluster: &Cluster| -> u64 {
+        let page = cluster.http(0, "/metrics").unwrap().1;
+        let value = page
+            .lines()
+            .find_map(|line| line.strip_prefix("dipper_backup_age_seconds "));
+        value.unwrap().parse().unwrap()
+    };
+    for (count, skew_s) in [(1, YEAR_S), (2, 0)] {
+        restart_with_skew(&mut cluster, 0, skew_s);
+        wait_for("a backup", || written_backups(&cluster).len() == count);
+        wait_for("the age to advance", || (2..600).contains(&age_s(&cluster)));
+    }
+    // A restart keeps the age of a backup that is not yet due.
+    restart_with_skew(&mut cluster, 0, 1800);
+    wait_for("the age to be restored", || (1800..2400).contains(&age_s(&cluster)));
+    assert_eq!(written_backups(&cluster).len(), 2);
+}
