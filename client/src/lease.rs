@@ -1,9 +1,15 @@
 //! Lease requests, and the background task that keeps a lease alive.
 //!
-//! The task renews three times per TTL. It stops when the server reports that the lease is gone, or after a full TTL
-//! without a response, when the holder must assume that it has expired.
+//! The task renews three times per TTL. It stops when the server reports that the lease is gone, or a full TTL after it
+//! sent the last successful renewal, when the holder must assume that it has expired.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -13,7 +19,7 @@ use proto::etcdserverpb::{
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
@@ -27,6 +33,9 @@ use crate::{
     wire::Wire,
 };
 
+/// Time to wait for a response before switching to another member. Responses normally take milliseconds. Each attempt
+/// that times out adds this much for the next one, so that a slow cluster can still renew.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Renewals per TTL. With three, a lease survives two lost responses.
 const RENEWALS_PER_TTL: u32 = 3;
 
@@ -92,10 +101,14 @@ impl Client {
     /// Fails with [`ServerError::LeaseNotFound`](crate::ServerError::LeaseNotFound) if the lease has expired or was
     /// revoked.
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
+        let attempts = AtomicU32::new(0);
         let response = self
-            .read(|endpoint, _| async move {
-                let mut stream = KeepAliveStream::open(&endpoint, id).await?;
-                stream.receive().await.map(Response::new)
+            .read(|endpoint, _| {
+                let response_timeout = RESPONSE_TIMEOUT * (attempts.fetch_add(1, Ordering::Relaxed) + 1);
+                async move {
+                    let mut stream = KeepAliveStream::open(&endpoint, id, response_timeout).await?;
+                    stream.receive().await.map(Response::new)
+                }
             })
             .await?;
         if response.ttl > 0 { Ok(response) } else { Err(gone()) }
@@ -203,16 +216,23 @@ impl Renewal {
         // The TTL is unknown until the first response, so the call deadline applies until then.
         let mut lost_at = self.client.deadline();
         let mut last_error = Error::timeout(self.client.options.call_deadline);
+        let mut response_timeout = RESPONSE_TIMEOUT;
         while Instant::now() < lost_at {
             let endpoint = self.client.write_endpoint().await;
-            let began = Instant::now();
+            let (began, was_lost_at) = (Instant::now(), lost_at);
             let mut failure = Failure::Unresponsive;
-            match timeout_at(lost_at, self.renew_on(&endpoint, &mut lost_at)).await {
+            match timeout_at(lost_at, self.renew_on(&endpoint, &mut lost_at, response_timeout)).await {
                 Ok(StreamEnd::LeaseGone) => {
                     last_error = gone();
                     break;
                 }
                 Ok(StreamEnd::Failed(status)) => {
+                    // A timeout after a success is more likely a failed member than a slow cluster.
+                    if lost_at != was_lost_at {
+                        response_timeout = RESPONSE_TIMEOUT;
+                    } else if began.elapsed() >= response_timeout {
+                        response_timeout += RESPONSE_TIMEOUT;
+                    }
                     failure = failure_of(&status);
                     last_error = from_status(&status);
                     self.client.route.invalidate_token(&last_error, began);
@@ -226,8 +246,9 @@ impl Renewal {
     }
 
     /// Renews over one stream until it closes or times out. Every response extends `lost_at`.
-    async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant) -> StreamEnd {
-        let mut stream = match KeepAliveStream::open(endpoint, self.id).await {
+    async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant, response_timeout: Duration) -> StreamEnd {
+        let mut sent_at = Instant::now();
+        let mut stream = match KeepAliveStream::open(endpoint, self.id, response_timeout).await {
             Ok(stream) => stream,
             Err(status) => return StreamEnd::Failed(status),
         };
@@ -238,9 +259,11 @@ impl Renewal {
                 Err(status) => return StreamEnd::Failed(status),
             };
             let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-            *lost_at = Instant::now() + ttl;
+            // The leader may have restarted the TTL at any time after the request was sent.
+            *lost_at = sent_at + ttl;
             self.state.send_replace(KeepAliveState::Alive(response));
-            sleep((ttl / RENEWALS_PER_TTL).max(RENEW_INTERVAL_MIN)).await;
+            sleep_until(sent_at + (ttl / RENEWALS_PER_TTL).max(RENEW_INTERVAL_MIN)).await;
+            sent_at = Instant::now();
             if stream.send(self.id).await.is_err() {
                 return StreamEnd::Failed(Status::unavailable("the stream ended"));
             }
@@ -257,14 +280,12 @@ enum StreamEnd {
 struct KeepAliveStream {
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
     responses: Streaming<LeaseKeepAliveResponse>,
+    response_timeout: Duration,
 }
 
 impl KeepAliveStream {
-    /// Time to wait for a response before switching to another member. Responses normally take milliseconds.
-    const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
-
     /// Opens a stream and sends the first renewal.
-    async fn open(endpoint: &Endpoint, id: i64) -> Result<Self, Status> {
+    async fn open(endpoint: &Endpoint, id: i64, response_timeout: Duration) -> Result<Self, Status> {
         let (requests, receiver) = mpsc::channel(1);
         requests
             .try_send(LeaseKeepAliveRequest { id })
@@ -273,9 +294,13 @@ impl KeepAliveStream {
         request
             .metadata_mut()
             .insert("hasleader", MetadataValue::from_static("true"));
-        let responses = timeout(Self::RESPONSE_TIMEOUT, lease(endpoint).lease_keep_alive(request)).await;
+        let responses = timeout(response_timeout, lease(endpoint).lease_keep_alive(request)).await;
         let responses = responses.map_err(|_| Self::timed_out())??.into_inner();
-        Ok(Self { requests, responses })
+        Ok(Self {
+            requests,
+            responses,
+            response_timeout,
+        })
     }
 
     async fn send(&self, id: i64) -> Result<(), mpsc::error::SendError<LeaseKeepAliveRequest>> {
@@ -283,7 +308,7 @@ impl KeepAliveStream {
     }
 
     async fn receive(&mut self) -> Result<LeaseKeepAliveResponse, Status> {
-        let response = timeout(Self::RESPONSE_TIMEOUT, self.responses.message())
+        let response = timeout(self.response_timeout, self.responses.message())
             .await
             .map_err(|_| Self::timed_out())??;
         response.ok_or_else(|| Status::unavailable("the stream ended"))

@@ -5,4 +5,5 @@ mod calls;
 mod cluster;
 mod package;
 mod public_api;
+mod slow_renewals;
 mod unread_watch;

@@ -63,7 +63,11 @@ fn renewals_are_answered_while_apply_stalls() {
         }
         assert_eq!(trio.peer(2).store.view().leases(), [LEASE]);
         trio.run_all(2 * S);
-        assert_eq!(trio.peer(2).store.view().leases(), [0; 0], "expiry does not wait for apply");
+        assert_eq!(
+            trio.peer(2).store.view().leases(),
+            [0; 0],
+            "expiry does not wait for apply"
+        );
     }
 }
 

@@ -1,0 +1,97 @@
+//! Tests lease renewal against a mock server whose responses are slow.
+
+use std::{pin::Pin, time::Duration};
+
+use dipper_client::{Client, KeepAliveState, etcdserverpb as pb};
+use futures_util::{Stream, StreamExt};
+use proto::etcdserverpb::lease_server::{Lease, LeaseServer};
+use tokio::{net::TcpListener, task::JoinSet, time::Instant};
+use tokio_stream::wrappers::TcpListenerStream;
+use tonic::{Request, Response, Status, Streaming, transport::Server};
+
+/// Longer than the client's first response timeout.
+const DELAY: Duration = Duration::from_secs(2);
+
+/// Responds to each renewal after [`DELAY`], with the lease id as the TTL.
+struct SlowLeases;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Lease for SlowLeases {
+    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+
+    async fn lease_keep_alive(
+        &self,
+        requests: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> Reply<Self::LeaseKeepAliveStream> {
+        let responses = requests.into_inner().then(|request| async {
+            let id = request?.id;
+            tokio::time::sleep(DELAY).await;
+            Ok(pb::LeaseKeepAliveResponse {
+                header: None,
+                id,
+                ttl: id,
+            })
+        });
+        Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn lease_grant(&self, _: Request<pb::LeaseGrantRequest>) -> Reply<pb::LeaseGrantResponse> {
+        Err(Status::unimplemented("mock"))
+    }
+
+    async fn lease_revoke(&self, _: Request<pb::LeaseRevokeRequest>) -> Reply<pb::LeaseRevokeResponse> {
+        Err(Status::unimplemented("mock"))
+    }
+
+    async fn lease_time_to_live(&self, _: Request<pb::LeaseTimeToLiveRequest>) -> Reply<pb::LeaseTimeToLiveResponse> {
+        Err(Status::unimplemented("mock"))
+    }
+
+    async fn lease_leases(&self, _: Request<pb::LeaseLeasesRequest>) -> Reply<pb::LeaseLeasesResponse> {
+        Err(Status::unimplemented("mock"))
+    }
+}
+
+/// Returns a client of a new mock server, which stops when the set is dropped.
+async fn connect() -> (Client, JoinSet<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let router = Server::builder().add_service(LeaseServer::new(SlowLeases));
+    let mut server = JoinSet::new();
+    server.spawn(async move {
+        router
+            .serve_with_incoming(TcpListenerStream::new(listener))
+            .await
+            .unwrap();
+    });
+    let options = dipper_client::ConnectOptions {
+        call_deadline: Duration::from_secs(30),
+        ..Default::default()
+    };
+    (Client::connect([endpoint], options).await.unwrap(), server)
+}
+
+#[tokio::test]
+async fn slow_responses_still_renew() {
+    let (client, _server) = connect().await;
+    let mut keep_alive = client.lease_keep_alive(60);
+    let (once, state) = tokio::join!(client.lease_keep_alive_once(60), keep_alive.changed());
+    assert_eq!(once.unwrap().ttl, 60);
+    assert!(matches!(state, Some(KeepAliveState::Alive(_))), "{state:?}");
+}
+
+#[tokio::test]
+async fn ttl_counts_from_the_request() {
+    let (client, _server) = connect().await;
+    // The second response arrives 2 s after the first, but 4 s after the first request.
+    let mut keep_alive = client.lease_keep_alive(3);
+    let give_up = Instant::now() + Duration::from_secs(20);
+    while !matches!(keep_alive.changed().await, Some(KeepAliveState::Lost(_))) {
+        assert!(
+            Instant::now() < give_up,
+            "the holder trusts a lease that may have expired"
+        );
+    }
+}
