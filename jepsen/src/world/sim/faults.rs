@@ -26,10 +26,10 @@ impl World {
         let long = self.rng.between(50 * MS, 2 * S);
         let harm = self.swarm.harms[self.rng.below(self.swarm.harms.len() as u64) as usize];
         // With a long election timeout, short faults alone would never cause an election.
-        let is_stretched = self.swarm.stretched(long) > long && self.rng.permille(150);
+        let is_stretched = self.swarm.stretched(long) > long && self.rng.permille(300);
         let long = match harm {
-            Harm::Sleep => long * 20,
-            Harm::SlowApply => long * 3,
+            Harm::Sleep => 5 * S + long * 15,
+            Harm::SlowApply => long * 4,
             _ if is_stretched => self.swarm.stretched(long),
             _ => long,
         };

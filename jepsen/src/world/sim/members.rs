@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// Takes the next step towards a leader that a sleeping member does not know.
+    /// Takes the next step towards a leader that a sleeping member does not know. Then removes the ones that it knows.
     pub fn change_members_during_sleep(&mut self) {
         let Some(leader) = (0..self.members()).find(|index| self.leads(*index)) else {
             return;
@@ -126,7 +126,11 @@ impl World {
         let spare = self.nodes.iter().position(|node| node.place == Place::Spare);
         let change = match (newest, spare) {
             (Some(learner), _) if learner.is_learner => Change::Promote(learner.id),
-            (Some(voter), _) => return self.ask_to_move(leader, Some(voter.id)),
+            (Some(voter), _) if voter.id != id_of(leader) => return self.ask_to_move(leader, Some(voter.id)),
+            (Some(_), _) => match table.members.iter().find(|member| self.is_up(index_of(member.id))) {
+                Some(oldest) if oldest.id != id_of(leader) => Change::Remove(oldest.id),
+                _ => return,
+            },
             (None, Some(spare)) => add(id_of(spare), true),
             (None, None) => return,
         };

@@ -11,20 +11,9 @@ pub const S: Duration = Duration::from_secs(1);
 
 /// The default of `--election-timeout`.
 const ELECTION_DEFAULT: Duration = Duration::from_millis(500);
-/// Heartbeat interval and election timeout in ms: Dipper's defaults, etcd's, Kubespray's, the smallest ratio that is
-/// allowed, and a raised election timeout with the default heartbeat.
-const TIMING_FLAGS: [(u32, u32); 10] = [
-    (30, 500),
-    (30, 500),
-    (30, 500),
-    (30, 500),
-    (30, 500),
-    (100, 1_000),
-    (250, 5_000),
-    (400, 2_000),
-    (30, 2_000),
-    (300, 3_000),
-];
+/// Slower heartbeat intervals and election timeouts in ms: etcd's, Kubespray's, the smallest ratio that is allowed, a
+/// raised election timeout with the default heartbeat, and one for a wide-area network.
+const SLOW_TIMING_FLAGS: [(u32, u32); 5] = [(100, 1_000), (250, 5_000), (400, 2_000), (30, 2_000), (300, 3_000)];
 
 /// What the nemesis can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,8 +165,10 @@ impl Swarm {
 
     /// Draws the timing flags, the network latency and the speed of apply, and adds the faults that go with them.
     pub fn draw_timing(&mut self, rng: &mut Rng) {
-        let (heartbeat_ms, election_ms) = rng.pick(&TIMING_FLAGS);
-        (self.heartbeat, self.election) = (MS * heartbeat_ms, MS * election_ms);
+        if rng.permille(300) {
+            let (heartbeat_ms, election_ms) = rng.pick(&SLOW_TIMING_FLAGS);
+            (self.heartbeat, self.election) = (MS * heartbeat_ms, MS * election_ms);
+        }
         // Raft needs a round trip well below the election timeout: a third here, where etcd advises a tenth.
         let latency_max = (self.election / 6).min(300 * MS);
         self.latency = if self.election == ELECTION_DEFAULT {
@@ -187,11 +178,15 @@ impl Swarm {
         };
         self.far_member = rng.permille(400).then(|| rng.below(self.members as u64) as usize);
         self.healthy_apply = US * rng.pick(&[50, 50, 20_000, 300_000]);
-        if rng.permille(400) {
-            self.harms.push(Harm::SlowApply);
+        if self.newcomers > 0 && self.members >= 3 && rng.permille(300) {
+            // The leader refuses most membership changes unless the cluster has been calm for 5 s.
+            self.harms = vec![rng.pick(&self.harms), Harm::ChangeMembers];
+            self.harms.extend([Harm::Sleep; 8]);
+            self.fault_every = self.fault_every.min(500 * MS);
         }
-        if self.newcomers > 0 && rng.permille(600) {
-            self.harms.push(Harm::Sleep);
+        if rng.permille(300) {
+            self.harms.extend([Harm::SlowApply; 2]);
+            self.workloads.insert(0, Kind::Lease);
         }
     }
 
