@@ -85,10 +85,11 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) 
 #[test]
 fn every_member_serves_over_links_with_300_ms_delay() {
     let flags = ["--heartbeat-interval=300", "--election-timeout=3000"];
+    // Bound first, so that they cannot take a port that is meant for a member.
+    let listeners = [(); 3].map(|()| block_on(TcpListener::bind("127.0.0.1:0")).unwrap());
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
     let mut proxies = JoinSet::new();
-    for i in 0..3 {
-        let listener = block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    for (i, listener) in listeners.into_iter().enumerate() {
         let url = cluster.member(i).peer_url.clone();
         advertise(
             &mut cluster,

@@ -177,16 +177,11 @@ fn unclaimed(
     let unknown = Candidates::of(history, |outcome| matches!(outcome, Outcome::Unknown(_)));
     let failed = Candidates::of(history, |outcome| matches!(outcome, Outcome::Failed(_)));
     // A revision that looks like a lease expiry needs no request, but may also be a delete with an unknown outcome.
-    let (mut open, mut ends) = (Vec::new(), Vec::new());
-    for (revision, events) in log.from(2) {
-        if claims.place_of(revision).is_none() && !events.is_empty() {
-            if lease_of_end(log.at(revision - 1), events).is_some() {
-                ends.push(revision);
-            } else {
-                open.push(revision);
-            }
-        }
-    }
+    let (ends, open): (Vec<i64>, Vec<i64>) = log
+        .from(2)
+        .filter(|(revision, events)| claims.place_of(*revision).is_none() && !events.is_empty())
+        .map(|(revision, _)| revision)
+        .partition(|revision| lease_of_end(log.at(revision - 1), log.events(*revision)).is_some());
     let in_time = |revision: i64, (_, operation): &Indexed<'_>| floors.before(operation.invoked).0 < revision;
     let edges: Vec<Vec<Indexed<'_>>> = open
         .iter()
