@@ -100,7 +100,7 @@ impl Permissions {
             if self.round.is_multiple_of(2) {
                 for _ in 0..WRITES_FOR_SNAPSHOT {
                     // `is_conclusive` checks that this had its effect.
-                    drop(root.put("filler", "").await);
+                    drop(root.put("guest/filler", "").await);
                 }
             }
             Ok(())
@@ -147,6 +147,12 @@ impl Permissions {
         if self.probes < expected && self.anomalies.is_empty() {
             return failed("after the last fault, some of the guest's requests were neither executed nor denied");
         }
+        // The history ends with a read of all keys, which must not return keys whose writes it does not contain.
+        cluster.block_on(async {
+            let root = pinned(0, &cluster.access, CALL_DEADLINE)?;
+            let deleted = root.delete("guest/").prefix().await;
+            deleted.or_else(|error| failed(format!("cannot delete the guest's keys: {error}")))
+        })?;
         Ok((self.anomalies, self.probes))
     }
 }
