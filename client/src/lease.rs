@@ -221,12 +221,12 @@ impl Renewal {
             let endpoint = self.client.write_endpoint().await;
             let (began, was_lost_at) = (Instant::now(), lost_at);
             let mut failure = Failure::Unresponsive;
-            match timeout_at(lost_at, self.renew_on(&endpoint, &mut lost_at, response_timeout)).await {
-                Ok(StreamEnd::LeaseGone) => {
+            match self.renew_on(&endpoint, &mut lost_at, response_timeout).await {
+                StreamEnd::LeaseGone => {
                     last_error = gone();
                     break;
                 }
-                Ok(StreamEnd::Failed(status)) => {
+                StreamEnd::Failed(status) => {
                     // A timeout after a success is more likely a failed member than a slow cluster.
                     if lost_at != was_lost_at {
                         response_timeout = RESPONSE_TIMEOUT;
@@ -237,7 +237,7 @@ impl Renewal {
                     last_error = from_status(&status);
                     self.client.route.invalidate_token(&last_error, began);
                 }
-                Err(_) => {}
+                StreamEnd::TtlElapsed => {}
             }
             self.client.route.failed(&endpoint, failure);
             sleep(ROUND_PAUSE).await;
@@ -245,18 +245,20 @@ impl Renewal {
         self.state.send_replace(KeepAliveState::Lost(last_error));
     }
 
-    /// Renews over one stream until it closes or times out. Every response extends `lost_at`.
+    /// Renews over one stream until it closes, times out or `lost_at` passes. Every response extends `lost_at`.
     async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant, response_timeout: Duration) -> StreamEnd {
         let mut sent_at = Instant::now();
-        let mut stream = match KeepAliveStream::open(endpoint, self.id, response_timeout).await {
-            Ok(stream) => stream,
-            Err(status) => return StreamEnd::Failed(status),
+        let mut stream = match timeout_at(*lost_at, KeepAliveStream::open(endpoint, self.id, response_timeout)).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(status)) => return StreamEnd::Failed(status),
+            Err(_) => return StreamEnd::TtlElapsed,
         };
         loop {
-            let response = match stream.receive().await {
-                Ok(response) if response.ttl <= 0 => return StreamEnd::LeaseGone,
-                Ok(response) => response,
-                Err(status) => return StreamEnd::Failed(status),
+            let response = match timeout_at(*lost_at, stream.receive()).await {
+                Ok(Ok(response)) if response.ttl <= 0 => return StreamEnd::LeaseGone,
+                Ok(Ok(response)) => response,
+                Ok(Err(status)) => return StreamEnd::Failed(status),
+                Err(_) => return StreamEnd::TtlElapsed,
             };
             let ttl = Duration::from_secs(response.ttl.unsigned_abs());
             // The leader may have restarted the TTL at any time after the request was sent.
@@ -274,6 +276,8 @@ impl Renewal {
 /// The reason a keep-alive stream stopped.
 enum StreamEnd {
     LeaseGone,
+    /// No renewal succeeded in time, so the lease may have expired.
+    TtlElapsed,
     Failed(Status),
 }
 

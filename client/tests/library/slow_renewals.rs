@@ -70,7 +70,7 @@ async fn connect() -> (Client, JoinSet<()>) {
         call_deadline: Duration::from_secs(30),
         ..Default::default()
     };
-    (Client::connect([endpoint], options).await.unwrap(), server)
+    (Client::lazy([endpoint], options).unwrap(), server)
 }
 
 #[tokio::test]
