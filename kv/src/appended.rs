@@ -1,4 +1,4 @@
-//! The events of a batch, which come in order: no hash finds them, and nothing sorts them.
+//! The event rows of a write batch. They arrive in key order, so they need neither a hash table nor sorting.
 
 use crate::touched::Held;
 use bytes::Bytes;
@@ -10,14 +10,14 @@ pub(crate) struct Appended {
 }
 
 impl Appended {
-    /// With room for so many rows.
+    /// Creates an empty list with capacity for `rows` rows.
     pub(crate) fn with_room(rows: usize) -> Self {
         Self {
             rows: Vec::with_capacity(rows),
         }
     }
 
-    /// Adds a row behind all others.
+    /// Appends a row. Its key must be greater than all earlier keys.
     pub(crate) fn push(&mut self, key: Bytes, row: Bytes) {
         assert!(
             self.rows.last().is_none_or(|(last, _)| *last < key),
@@ -26,13 +26,13 @@ impl Appended {
         self.rows.push((key, Some(row)));
     }
 
-    /// The row, if it is one of these.
+    /// Returns the row for `key`, if this batch added it.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Held> {
         let position = self.rows.binary_search_by(|(own, _)| own[..].cmp(key)).ok()?;
         Some(&self.rows[position].1)
     }
 
-    /// The rows of `[from, to)`.
+    /// Returns the rows in `[from, to)`.
     pub(crate) fn in_range(&self, from: &[u8], to: Option<&[u8]>) -> impl Iterator<Item = (&Bytes, &Held)> {
         let below = |key: &[u8]| self.rows.partition_point(|(own, _)| own[..] < *key);
         let end = to.map_or(self.rows.len(), below);
@@ -40,7 +40,7 @@ impl Appended {
         rows.iter().map(|(key, row)| (key, row))
     }
 
-    /// All of them.
+    /// Returns all rows in key order.
     pub(crate) fn into_rows(self) -> impl Iterator<Item = (Bytes, Held)> {
         self.rows.into_iter()
     }
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_found_one_by_one_and_by_range() {
+    fn finds_rows_by_key_and_by_range() {
         let mut appended = Appended::with_room(2);
         for key in ["b", "d", "f"] {
             appended.push(key.into(), format!("row of {key}").into());

@@ -1,8 +1,8 @@
-//! What each command does: a pure function of the state and the entry that carries it. Everything that a
-//! clock or a die decides was decided before the command was proposed.
+//! Applies commands. The result is a pure function of the state and the log entry: anything that depends on a clock or
+//! on randomness is decided before the command is proposed.
 //!
-//! A command ends in a response or in the error that the client gets; either way it is applied, on every
-//! member alike. Not here: batches and their publication (`store`), the rows (`writer`).
+//! A command yields a response or an error for the client. Either way it counts as applied, identically on every
+//! member. See `store` for batching and publishing, and `writer` for the rows.
 
 use crate::{
     auth::{self, KeyRanges, Principal},
@@ -27,60 +27,60 @@ use proto::{
     node::{Command, LeaseExpire, Place, command::Op},
 };
 
-/// Keys of a lease that are looked at before they are deleted.
+/// Maximum number of a lease's keys that are read at a time during a revoke.
 const REVOKE_PAGE_KEYS: usize = 4096;
 /// Maximum bytes of those keys, give or take one key.
 const REVOKE_PAGE_BYTES: usize = 4 << 20;
 
-/// What a command answers. Headers have only the revision: the rest is the member's to fill in.
+/// The response to a command. Its header contains only the revision; the member fills in the other fields.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// To a put.
+    /// The response to a put.
     Put(PutResponse),
-    /// To a delete.
+    /// The response to a delete.
     DeleteRange(DeleteRangeResponse),
-    /// To a transaction.
+    /// The response to a transaction.
     Txn(TxnResponse),
-    /// To a compaction.
+    /// The response to a compaction.
     Compact(CompactionResponse),
-    /// To a grant.
+    /// The response to a lease grant.
     LeaseGrant(LeaseGrantResponse),
-    /// To a revoke.
+    /// The response to a lease revoke.
     LeaseRevoke(LeaseRevokeResponse),
-    /// To an expiry: the leases that ended by it.
+    /// The IDs of the leases that an expiry command revoked.
     LeaseExpire(Vec<i64>),
-    /// To an alarm.
+    /// The response to an alarm request.
     Alarm(AlarmResponse),
-    /// To a member that said its name.
+    /// A member published its name and client URLs.
     PublishMember,
-    /// To a leader that knows what all members can read.
+    /// The leader raised the cluster version.
     RaiseVersion,
-    /// To whoever adds, removes, promotes, dismisses or moves a member.
+    /// A member was added, removed, promoted, updated or marked as draining.
     ChangeMembers,
-    /// To whoever changes users, roles, or whether they count.
+    /// Users or roles changed, or authentication was enabled or disabled.
     ChangeAuth(Option<ResponseHeader>),
-    /// To whoever tells what the followed cluster did: this one's revision, and its place in an archive.
+    /// Changes from the followed cluster were applied. Contains this cluster's revision and its archive position.
     Follow(i64, Place),
 }
 
-/// What whoever watches over the time of leases has to know.
+/// A lease change that the lease expiry timer must know about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// It exists from now on.
+    /// A lease was granted.
     Granted {
-        /// The lease.
+        /// The lease ID.
         id: i64,
-        /// Its seconds.
+        /// The TTL in seconds.
         ttl: i64,
     },
-    /// It does not exist any more.
+    /// A lease was revoked or expired.
     Revoked {
-        /// The lease.
+        /// The lease ID.
         id: i64,
     },
 }
 
-/// Applies one command of an entry of the given term. The response has key-value pairs only as far as `budget` allows.
+/// Applies one command from an entry of `term`. `budget` limits the key-value pairs in the response.
 pub(crate) fn command<E: Engine>(
     writer: &mut Writer<'_, E>,
     term: u64,
@@ -133,7 +133,7 @@ pub(crate) fn command<E: Engine>(
     response
 }
 
-/// The keys that a command reads for sure.
+/// Adds the keys that a command is expected to read to `keys`, for prefetching.
 pub(crate) fn wanted(command: &Command, keys: &mut Vec<Wanted>) {
     match &command.op {
         Some(Op::Put(put)) => keys.push(wanted_by_put(put)),
@@ -176,7 +176,8 @@ fn wanted_by_delete(delete: &DeleteRangeRequest) -> Option<Wanted> {
     })
 }
 
-/// A full store still serves what makes room; a store that may be wrong serves nothing.
+/// Rejects commands that grow the store under a NOSPACE alarm, and all key operations while CORRUPT alarms stop the
+/// cluster.
 fn refuse_if_alarmed<E: Engine>(writer: &Writer<'_, E>, command: &Command) -> Result<(), Error> {
     let registry = &writer.registry;
     let is_full = registry.has_alarm(AlarmType::Nospace);
@@ -202,8 +203,8 @@ fn put<E: Engine>(writer: &mut Writer<'_, E>, request: &PutRequest, budget: &mut
     Ok(txn::run_put(writer, request, budget))
 }
 
-/// From here on the history below the revision is forgotten. Its events go with their files when this is flushed; the
-/// rows of deleted keys mean nothing any more and are swept later, some with every batch.
+/// Compacts the history below a revision. The next flush drops the files with its events. Obsolete tombstones are swept
+/// incrementally, some with every batch.
 fn compact<E: Engine>(writer: &mut Writer<'_, E>, request: &CompactionRequest) -> Result<CompactionResponse, Error> {
     let compacted = writer.state.compact_revision;
     if request.revision <= compacted {
@@ -251,8 +252,10 @@ fn lease_revoke<E: Engine>(
     })
 }
 
-/// Ends leases whose time is over, each in a revision of its own, if the leader that says so was leading
-/// when it was agreed upon: a deposed one does not know what its successor renewed. None ends in a cluster that follows another one.
+/// Revokes expired leases, each in its own revision.
+///
+/// Does nothing unless the entry has the term of the leader that proposed it, because a deposed leader does not know
+/// which leases its successor renewed. Leases never expire in a cluster that follows another one.
 fn lease_expire<E: Engine>(
     writer: &mut Writer<'_, E>,
     term: u64,
@@ -273,7 +276,7 @@ fn lease_expire<E: Engine>(
     ended
 }
 
-/// Deletes the keys of a lease, in order, and the lease.
+/// Deletes a lease and its keys. Returns whether the lease existed.
 fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes: &mut Vec<LeaseChange>) -> bool {
     let Some(ttl) = writer.registry.leases.remove(&id) else {
         return false;

@@ -1,5 +1,5 @@
-//! Many small rows in one piece of memory, which lives as long as any of them: an allocation each, and what an allocator
-//! and a count of references cost with it, is more than the copy of a small row.
+//! Packs many small rows into one allocation, which lives as long as any of them. Copying a small row is cheaper than
+//! allocating and reference-counting it separately.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,16 +7,16 @@ use bytes::{Bytes, BytesMut};
 #[derive(Debug, Default)]
 pub(crate) struct Arena {
     free: BytesMut,
-    /// Of the next piece, as long as no row is larger.
+    /// Size of the next allocation, unless a row needs more.
     bytes: usize,
 }
 
 impl Arena {
-    /// The first row has its own piece: most scans end there.
+    /// Size of the second allocation. The first holds only the first row, because most scans stop there.
     const SECOND_BYTES: usize = 4 << 10;
     const BYTES_MAX: usize = 64 << 10;
 
-    /// Where the next row is to be written, of exactly so many bytes; [`Arena::take`] ends it.
+    /// Returns the buffer for the next row, which must be exactly `bytes` long. [`Arena::take`] completes the row.
     pub(crate) fn room(&mut self, bytes: usize) -> &mut BytesMut {
         if self.free.capacity() < bytes {
             self.free = BytesMut::with_capacity(bytes.max(self.bytes));
@@ -25,7 +25,7 @@ impl Arena {
         &mut self.free
     }
 
-    /// What was written since the last call.
+    /// Returns the bytes written since the previous call.
     pub(crate) fn take(&mut self) -> Bytes {
         self.free.split().freeze()
     }
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_share_pieces_and_large_ones_have_their_own() {
+    fn small_rows_share_an_allocation() {
         let mut arena = Arena::default();
         let mut row = |bytes: usize| {
             arena.room(bytes).resize(bytes, bytes as u8);

@@ -1,7 +1,7 @@
-//! What is wrong with a request by itself, in the order in which etcd looks: first mistake, first error. Used
-//! before a request is proposed, and again at apply, where it must not matter who proposed it.
+//! Stateless request validation. The checks run in etcd's order, so a request with several mistakes gets the same
+//! error. They run before a request is proposed and again at apply, which must not rely on the proposer.
 //!
-//! Not here: what depends on the state (unknown leases, missing keys, compacted revisions: `txn`, `apply`).
+//! See `txn` and `apply` for the checks that depend on the state: unknown leases, missing keys, compacted revisions.
 
 use bytes::Bytes;
 use proto::{
@@ -15,7 +15,7 @@ use proto::{
 };
 use std::collections::BTreeSet;
 
-/// What etcd adds to the size of a put for its own bookkeeping.
+/// Overhead that etcd adds to the size of a put when it checks the quota.
 const PUT_COST_BYTES: u64 = 256;
 const LEASE_COST_BYTES: u64 = 64;
 /// Maximum compares and operations over key ranges in a transaction, nested ones included, as a multiple of
@@ -23,7 +23,7 @@ const LEASE_COST_BYTES: u64 = 64;
 /// nesting, 3 is enough.
 const SCANS_PER_OP_MAX: usize = 8;
 
-/// Checks a range.
+/// Validates a range request.
 pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -35,7 +35,7 @@ pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a put.
+/// Validates a put request.
 pub fn check_put(request: &PutRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         Err(Error::EmptyKey)
@@ -48,7 +48,7 @@ pub fn check_put(request: &PutRequest) -> Result<(), Error> {
     }
 }
 
-/// Checks a delete.
+/// Validates a delete request.
 pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         Err(Error::EmptyKey)
@@ -57,7 +57,7 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
     }
 }
 
-/// Checks a transaction: its operations, their number, and that no key is written twice.
+/// Validates a transaction: its operations, their number, and that no key is written twice.
 pub fn check_txn(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> {
     check_ops(request, max_txn_ops)?;
     // Apply passes `usize::MAX`, so this limit never changes the result of a committed entry.
@@ -73,8 +73,8 @@ pub fn check_txn(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> 
     Ok(())
 }
 
-/// A nested transaction has what its parent left of the number of operations; that also bounds the depth,
-/// since a parent has at least the operation that is its child.
+/// Validates the operations and their number. A nested transaction may use what its parent leaves of `max_txn_ops`.
+/// That also bounds the nesting depth, because each parent has at least one operation.
 fn check_ops(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> {
     let ops = request
         .compare
@@ -125,10 +125,11 @@ impl Written {
     }
 }
 
-/// The keys that operations write, or that one is written twice. Exactly as strict as etcd, which looks at
-/// the deletes of this level, then at nested transactions in order, then at the puts of this level: a delete
-/// in one nested transaction of what an *earlier* one puts passes, and so does a put beside a delete without
-/// an end, whose range etcd reads as one that ends before it starts.
+/// Returns the keys that the operations write, or an error if a key is written twice.
+///
+/// This is exactly as strict as etcd, which checks the deletes of this level, then nested transactions in order, then
+/// the puts of this level. Two overlaps therefore pass: a nested delete of a key that an *earlier* nested transaction
+/// puts, and a put next to an open-ended delete, whose range etcd treats as empty.
 fn written(ops: &[RequestOp]) -> Result<Written, Error> {
     let mut all = Written::default();
     for op in ops {
@@ -157,7 +158,7 @@ fn written(ops: &[RequestOp]) -> Result<Written, Error> {
     Ok(all)
 }
 
-/// Only one branch of a nested transaction runs: both may put the same key.
+/// Adds the writes of a nested transaction. Only one branch runs, so both may put the same key.
 fn add_nested(all: &mut Written, success: Written, failure: Written) -> Result<(), Error> {
     for branch in [&success, &failure] {
         if branch.puts.iter().any(|key| all.puts.contains(key) || all.deletes(key)) {
@@ -172,7 +173,8 @@ fn add_nested(all: &mut Written, success: Written, failure: Written) -> Result<(
     Ok(())
 }
 
-/// What a command may add to the state, as etcd reckons it. 0 is a command that a full store still serves.
+/// Returns the bytes that a command may add to the state, computed as in etcd. A full store still accepts commands that
+/// cost 0.
 pub fn quota_cost(command: &Command) -> u64 {
     command.op.as_ref().map_or(0, |op| match op.row().growth {
         Growth::Nothing => 0,
@@ -191,7 +193,7 @@ fn puts_cost(op: &Op) -> u64 {
             puts.map(|event| PUT_COST_BYTES + (event.key.len() + event.value.len()) as u64)
                 .sum()
         }
-        other => panic!("nobody knows what this command puts: {other:?}"),
+        other => panic!("no quota cost is defined for this command: {other:?}"),
     }
 }
 

@@ -1,8 +1,8 @@
-//! A range in pieces, for RangeStream: the state is pinned, the pieces grow towards what a message may hold,
-//! and only the last says header, count and `more`, so that the merged pieces equal the one answer.
+//! Splits a range into chunks for RangeStream. All chunks come from one snapshot and grow toward the message size
+//! limit. Only the last has the header, count and `more`, so the merged chunks equal the Range response.
 //!
-//! No iterator outlives a piece: each seeks again, so that a slow client holds a snapshot but no files. Rows in another
-//! order than that of their keys are the exception: they are all read, and sorted, before the first piece.
+//! Each chunk uses a new iterator, so a slow client pins a snapshot but no files. A range that is not sorted by key is
+//! the exception: it is read and sorted in full before the first chunk.
 
 use crate::{
     engine::Engine,
@@ -20,26 +20,26 @@ use proto::{
     mvccpb::KeyValue,
 };
 
-/// Keys in the first piece: it is on its way before a large range was read.
+/// Number of keys in the first chunk. It is small so that the client gets data early.
 const FIRST_PIECE_KEYS: usize = 10;
 
-/// The pieces of one range.
+/// The chunks of one range response.
 pub struct RangeChunks<E: Engine> {
     view: View<E>,
     request: RangeRequest,
     at: At,
     range: KeyRange,
-    /// Where the next piece starts; `None` after the last.
+    /// First key of the next chunk; `None` after the last chunk.
     from: Option<Bytes>,
     left: usize,
     keys: usize,
     count: Option<i64>,
-    /// What is left of an answer that had to be sorted.
+    /// The unsent part of a response that had to be sorted.
     sorted: Option<RangeResponse>,
 }
 
 impl<E: Engine> View<E> {
-    /// Starts to answer a range in pieces; the errors are those that are known before the first.
+    /// Starts a chunked range. Returns the errors that can be detected before the first chunk.
     pub fn range_chunks(&self, request: RangeRequest) -> Result<RangeChunks<E>, Error> {
         let at = self.admit(&request)?;
         check_range_stream(&request)?;
@@ -65,7 +65,7 @@ impl<E: Engine> View<E> {
     }
 }
 
-/// Refuses what RangeStream does not do; clients fall back to Range on exactly this code.
+/// Rejects options that RangeStream does not support. Clients fall back to Range on exactly this error code.
 pub fn check_range_stream(request: &RangeRequest) -> Result<(), Error> {
     let is_ordered_by_key = match request.sort_order() {
         SortOrder::None => true,
@@ -82,7 +82,7 @@ pub fn check_range_stream(request: &RangeRequest) -> Result<(), Error> {
 }
 
 impl<E: Engine> RangeChunks<E> {
-    /// The next piece, of about `bytes_max`; `None` after the last. May read the disk.
+    /// Returns the next chunk, of about `bytes_max`, or `None` after the last. May read the disk.
     pub fn next_chunk(&mut self, bytes_max: usize) -> Option<Result<RangeResponse, Error>> {
         let from = self.from.take()?;
         if let Some(sorted) = &mut self.sorted {
@@ -99,7 +99,7 @@ impl<E: Engine> RangeChunks<E> {
         }
         let count = match self.count {
             Some(count) => count,
-            // Early, while what happened since the revision is still in memory.
+            // Count early, while the events since the revision are still cached.
             None => self
                 .view
                 .unless_forgotten(self.at, self.view.count(&self.range, self.at))?,
@@ -130,7 +130,7 @@ impl<E: Engine> RangeChunks<E> {
     }
 }
 
-/// The first rows of an answer; with the last of them goes everything else that it says.
+/// Splits the first pairs off a response. The last chunk also gets all other fields.
 fn cut(answer: &mut RangeResponse, bytes_max: usize) -> RangeResponse {
     let mut bytes = 0;
     let fits = |kv: &&KeyValue| {

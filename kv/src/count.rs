@@ -1,27 +1,26 @@
-//! How many keys are in a range, without walking it: fences.
+//! The count index, which counts the keys in a range without scanning all of it.
 //!
 //! ```text
-//! keys    ""........"f".........."m"......"t"..........   fences: sparse keys, every ~256th
-//! counts       201        388          90       267       live keys from one fence up to the next
+//! keys    ""........"f".........."m"......"t"..........   boundaries: about every 256th key
+//! counts       201        388          90       267       live keys in the gap up to the next boundary
 //! range          [----------------------)                 = scan to "f", + 388, + scan from "m"
 //! ```
-//! Fences are grouped in blocks with sums, so that a count adds up some hundreds of numbers for a hundred
-//! million keys. Memory is about a third of a byte per key. A block is one row on disk, written with a flush
-//! when it changed since the last.
+//! Boundaries are grouped into blocks with subtotals, so counting 100 million keys adds up a few hundred numbers. The
+//! index takes about 0.3 bytes of memory per key. Each block is one row on disk, which a flush writes if it changed.
 //!
-//! Not here: who scans the two ends, and what happened since the fences counted (see `view`, `writer`).
+//! `view` and `writer` scan the two ends of a range and correct for changes since the index's revision.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint};
 use std::collections::BTreeMap;
 
-/// Keys between fences when they are set.
+/// Number of keys between newly placed boundaries.
 pub const FENCE_KEYS: i64 = 256;
-/// More keys between two fences than this are worth another fence.
+/// Number of keys above which a gap is split.
 pub const FENCE_KEYS_MAX: i64 = 2 * FENCE_KEYS;
-/// Fewer keys than this do not deserve a fence of their own.
+/// Number of keys below which a gap is merged into the previous one.
 const FENCE_KEYS_MIN: i64 = 32;
-/// Fences in a block: about the square root of what 100 million keys need.
+/// Maximum boundaries per block: about the square root of the number that 100 million keys need.
 const BLOCK_FENCES_MAX: usize = 512;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,14 +36,15 @@ struct Block {
     is_dirty: bool,
 }
 
-/// Exact counts between sparse keys.
+/// The count index: exact key counts between sparse boundary keys.
 #[derive(Clone, Debug)]
 pub struct Fences {
     blocks: Vec<Block>,
     dropped: Vec<Bytes>,
 }
 
-/// Sets a fence at every so many keys of a gap that begins at `low`. Fences live long: their keys are copied.
+/// Splits the gap that starts at `low` every `FENCE_KEYS` keys, and returns the boundaries with their counts.
+/// Boundaries are long-lived, so their keys are copied.
 pub fn fence_in(low: Bytes, keys: impl Iterator<Item = Bytes>) -> Vec<(Bytes, i64)> {
     let mut fences = vec![(low, 0)];
     for key in keys {
@@ -56,19 +56,19 @@ pub fn fence_in(low: Bytes, keys: impl Iterator<Item = Bytes>) -> Vec<(Bytes, i6
     fences
 }
 
-/// The part of a range that consists of whole gaps between fences.
+/// The part of a range that consists of complete gaps between boundaries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Whole {
-    /// Its first possible key.
+    /// Inclusive start.
     pub from: Bytes,
-    /// The first key behind it.
+    /// Exclusive end.
     pub to: Option<Bytes>,
-    /// Live keys in it.
+    /// Number of live keys.
     pub keys: i64,
 }
 
 impl Whole {
-    /// Whether it covers a key.
+    /// Returns whether `key` is in this part.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.from.as_ref() <= key && self.to.as_ref().is_none_or(|to| key < to.as_ref())
     }
@@ -81,11 +81,11 @@ impl Default for Fences {
 }
 
 impl Fences {
-    /// Fences at the given keys, of which the first is "" and counts what is before the second.
+    /// Creates an index from boundaries and their counts. The first boundary must be the empty key.
     pub fn new(fences: Vec<(Bytes, i64)>) -> Self {
         assert!(
             fences.first().is_some_and(|(low, _)| low.is_empty()),
-            "the first fence is before all keys"
+            "the first boundary must be the empty key"
         );
         let fences: Vec<_> = fences.into_iter().map(|(low, keys)| Fence { low, keys }).collect();
         let blocks = fences
@@ -98,13 +98,13 @@ impl Fences {
         }
     }
 
-    /// The key of the fence that counts `key`.
+    /// Returns the lower boundary of the gap that contains `key`.
     pub fn fence_of(&self, key: &[u8]) -> Bytes {
         let (block, fence) = self.find(key);
         self.blocks[block].fences[fence].low.clone()
     }
 
-    /// The fence that counts `key`: its own key, and the next fence's.
+    /// Returns the lower and upper boundary of the gap that contains `key`.
     pub fn around(&self, key: &[u8]) -> (Bytes, Option<Bytes>) {
         let (block, fence) = self.find(key);
         let next = self.blocks[block].fences.get(fence + 1);
@@ -115,7 +115,7 @@ impl Fences {
         )
     }
 
-    /// The gaps that would hold too many keys after these were counted: from where, to where.
+    /// Returns the bounds of the gaps that would hold too many keys after adding `deltas`.
     pub fn crowded(&self, deltas: &BTreeMap<Bytes, i64>) -> Vec<(Bytes, Option<Bytes>)> {
         let crowded = deltas
             .iter()
@@ -123,24 +123,24 @@ impl Fences {
         crowded.map(|(low, _)| self.around(low)).collect()
     }
 
-    /// The keys that the fence at `low` counts.
+    /// Returns the number of keys in the gap that starts at `low`.
     pub fn keys_at(&self, low: &[u8]) -> i64 {
         let (block, fence) = self.find(low);
         let fence = &self.blocks[block].fences[fence];
-        assert!(fence.low == low, "there is no fence at {low:?}");
+        assert!(fence.low == low, "there is no count-index boundary at {low:?}");
         fence.keys
     }
 
-    /// All live keys.
+    /// Returns the number of live keys.
     pub fn total(&self) -> i64 {
         self.blocks.iter().map(|block| block.total).sum()
     }
 
-    /// The whole gaps within `[from, to)`, if there are any.
+    /// Returns the complete gaps within `[from, to)`, if there are any.
     pub fn whole(&self, from: &[u8], to: Option<&[u8]>) -> Option<Whole> {
         let first = self.first_at_or_after(from)?;
         let last = match to {
-            // The gap that `to` falls into is not whole.
+            // The gap that contains `to` is incomplete.
             Some(to) => self.find(to),
             None => (self.blocks.len(), 0),
         };
@@ -156,33 +156,36 @@ impl Fences {
         })
     }
 
-    /// Counts keys that came and went, by the fence that counts them.
+    /// Adjusts the counts by `deltas`, which is keyed by lower boundary.
     pub fn add(&mut self, deltas: &BTreeMap<Bytes, i64>) {
         for (low, delta) in deltas {
             let (at, fence) = self.find(low);
             let block = &mut self.blocks[at];
-            assert!(block.fences[fence].low == low, "there is no fence at {low:?}");
+            assert!(
+                block.fences[fence].low == low,
+                "there is no count-index boundary at {low:?}"
+            );
             block.fences[fence].keys += delta;
             block.total += delta;
             block.is_dirty = true;
             let keys = block.fences[fence].keys;
-            assert!(keys >= 0, "the fence at {low:?} counts {keys} keys");
+            assert!(keys >= 0, "the count-index gap at {low:?} counts {keys} keys");
             if keys < FENCE_KEYS_MIN {
                 self.merge(at, fence);
             }
         }
     }
 
-    /// Replaces one fence by several, of which the first is at the same key.
+    /// Replaces one gap with several. The first must start at the same key.
     pub fn split(&mut self, pieces: Vec<(Bytes, i64)>) {
-        let low = &pieces.first().expect("a split leaves something").0;
+        let low = &pieces.first().expect("a split has at least one gap").0;
         let (at, fence) = self.find(low);
         let block = &mut self.blocks[at];
         let keys: i64 = pieces.iter().map(|(_, keys)| keys).sum();
         let old = &block.fences[fence];
         assert!(
             old.low == low && old.keys == keys,
-            "the fence at {:?} counts {}, not {keys}",
+            "the count-index gap at {:?} counts {}, not {keys}",
             old.low,
             old.keys
         );
@@ -199,8 +202,8 @@ impl Fences {
         }
     }
 
-    /// The rows that changed since they were last taken: by the first fence of the block, `None` if there is
-    /// no such block any more.
+    /// Returns the blocks that changed since the previous call, keyed by their first boundary. A removed block is
+    /// `None`.
     pub fn take_rows(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut rows: Vec<_> = std::mem::take(&mut self.dropped)
             .into_iter()
@@ -213,13 +216,13 @@ impl Fences {
         rows
     }
 
-    /// Fences from all their rows, in order.
+    /// Loads the index from all its rows, in key order.
     pub fn from_rows(rows: impl Iterator<Item = Bytes>) -> Self {
         let blocks: Vec<_> = rows.map(Block::decode).collect();
         let first = blocks.first().map(|block| &block.fences[0].low);
         assert!(
             first.is_some_and(Bytes::is_empty),
-            "corrupt fences: the first is at {first:?}"
+            "corrupt count index: the first boundary is {first:?}"
         );
         Self {
             blocks,
@@ -227,7 +230,7 @@ impl Fences {
         }
     }
 
-    /// The fence whose gap `key` falls into.
+    /// Returns the block and the position in it of the gap that contains `key`.
     fn find(&self, key: &[u8]) -> (usize, usize) {
         let block = self.blocks.partition_point(|block| block.fences[0].low <= key) - 1;
         let fence = self.blocks[block].fences.partition_point(|fence| fence.low <= key) - 1;
@@ -255,7 +258,7 @@ impl Fences {
         keys(&self.blocks[first.0].fences[first.1..]) + between + ending
     }
 
-    /// Joins a fence that counts little to the one before it, if that does not count too much.
+    /// Merges a small gap into the previous one, unless the result would be too large.
     fn merge(&mut self, at: usize, fence: usize) {
         let keys = self.blocks[at].fences[fence].keys;
         if fence > 0 {
@@ -265,9 +268,9 @@ impl Fences {
                 block.fences.remove(fence);
             }
         } else if at > 0 && self.blocks[at].fences.len() == 1 {
-            // The last fence of a block: the block goes with it.
+            // This is the block's only boundary, so merging removes the block.
             let before = &mut self.blocks[at - 1];
-            let last = before.fences.last_mut().expect("a block has a fence");
+            let last = before.fences.last_mut().expect("a block has a boundary");
             if last.keys + keys <= FENCE_KEYS {
                 last.keys += keys;
                 before.total += keys;
@@ -302,17 +305,17 @@ impl Block {
     fn decode(mut row: Bytes) -> Self {
         let mut fences = Vec::new();
         while row.has_remaining() {
-            let length = decode_varint(&mut row).expect("corrupt fences: a length does not end") as usize;
+            let length = decode_varint(&mut row).expect("corrupt count index: truncated length") as usize;
             assert!(
                 length <= row.len(),
-                "corrupt fences: a key of {length} bytes in {}",
+                "corrupt count index: a key of {length} bytes in {}",
                 row.len()
             );
             let low = Bytes::copy_from_slice(&row.split_to(length));
-            let keys = decode_varint(&mut row).expect("corrupt fences: a count does not end") as i64;
+            let keys = decode_varint(&mut row).expect("corrupt count index: truncated count") as i64;
             fences.push(Fence { low, keys });
         }
-        assert!(!fences.is_empty(), "corrupt fences: a block without a fence");
+        assert!(!fences.is_empty(), "corrupt count index: empty block");
         Self {
             is_dirty: false,
             ..Self::new(fences)
@@ -357,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_hold_everything_and_small_fences_merge() {
+    fn index_round_trips_and_small_gaps_merge() {
         let mut fences = counted(20_000);
         let mut rows: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let mut save = |fences: &mut Fences| {

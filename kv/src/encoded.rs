@@ -1,15 +1,15 @@
-//! The answer to a range, written while it is read: from the engine's memory into the pieces that go to the client, so
-//! that ten thousand rows are copied once and never allocated one by one.
+//! Encodes a range response while scanning. Rows are copied once, from the engine's memory into the buffers that are
+//! sent to the client, without an allocation per row.
 //!
 //! ```text
-//!   rest     header, count, more                         fields of RangeResponse; a message is its fields in any order
-//!   pieces   kvs: row | row | row ..   row | row ..      as they are on the wire
-//!   tail     so many bytes more                          read again, from the same snapshot, when there is room for them
+//!   rest     header, count, more                 other fields of RangeResponse; protobuf allows any field order
+//!   pieces   kvs: row | row ..   row | row ..    in wire format
+//!   tail     length of the remaining rows        read again from the same snapshot when they can be sent
 //! ```
-//! A message begins with its length, so a long answer is walked twice: the first time what is beyond the pieces is only
-//! measured. It takes no more memory than a short one.
+//! A gRPC message starts with its length, so a large response is scanned twice: the first scan only measures the tail.
+//! It therefore takes no more memory than a small one.
 //!
-//! An answer of the past has no tail: a compaction could drop its rows between the two walks. A sorted range is
+//! A historical response has no tail, because a compaction could drop its rows between the two scans. A sorted range is
 //! collected (`range`) and left in `rest` for the caller to encode.
 
 use crate::{
@@ -29,26 +29,26 @@ use proto::{
 };
 use std::{ops::ControlFlow, sync::Arc};
 
-/// What of an answer is encoded at once: beyond it a second walk costs less than the memory.
+/// Maximum bytes that the first scan encodes. Beyond this, a second scan is cheaper than the memory.
 const PIECES_BYTES_MAX: usize = 2 << 20;
-/// What of its tail is, each time that there is room.
+/// Maximum bytes of a tail that are encoded per step.
 const TURN_BYTES: usize = 1 << 20;
-/// What all long answers have encoded at a time, about: where there are hundreds of them, each gets along with less.
+/// Approximate limit on the encoded bytes of all large responses together. With hundreds in flight, each gets less.
 const ALL_BYTES_MAX: usize = 128 << 20;
-/// Less would cost more than it saves.
+/// Minimum bytes per step. Smaller steps cost more than they save.
 const TURN_BYTES_MIN: usize = 64 << 10;
 
-/// An answer to a range, in parts of one message.
+/// A range response, as the parts of one message.
 pub struct EncodedRange<E: Engine> {
-    /// All other fields, and the rows that are not encoded.
+    /// All other fields, and any rows that are not encoded yet.
     pub rest: RangeResponse,
-    /// Rows; none of the pieces is empty.
+    /// Encoded rows. No buffer is empty.
     pub pieces: Vec<Bytes>,
-    /// Further rows.
+    /// The remaining rows.
     pub tail: Option<RangeTail<E>>,
 }
 
-/// Rows whose bytes are known, and that are still to be encoded.
+/// Rows that are measured but not encoded yet.
 pub struct RangeTail<E: Engine> {
     view: View<E>,
     request: RangeRequest,
@@ -58,13 +58,13 @@ pub struct RangeTail<E: Engine> {
 }
 
 impl<E: Engine> View<E> {
-    /// What a long answer may encode now, and `most` if there are few.
+    /// Returns how many bytes a large response may encode now: its share of `ALL_BYTES_MAX`, up to `most`.
     fn share(&self, most: usize) -> usize {
         let answers = Arc::strong_count(&self.shared.answering);
         (ALL_BYTES_MAX / answers).clamp(TURN_BYTES_MIN, most)
     }
 
-    /// As [`View::range`]. May read the disk.
+    /// Reads a range like [`View::range`], and encodes its rows. May read the disk.
     pub fn range_encoded(&self, request: &RangeRequest) -> Result<EncodedRange<E>, Error> {
         let at = self.admit(request)?;
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
@@ -110,7 +110,7 @@ impl<E: Engine> View<E> {
         Ok(EncodedRange { rest, pieces, tail })
     }
 
-    /// Encodes the first rows, and measures the others.
+    /// Encodes the first rows and measures the rest.
     fn walk_latest(&self, range: &KeyRange, walk: &mut Walk<'_>, pieces: &mut Pieces) -> Option<RangeTail<E>> {
         let (request, end) = (walk.request, range.to());
         let (mut from, mut bytes) = (None, 0);
@@ -163,7 +163,7 @@ impl<E: Engine> View<E> {
         Ok(())
     }
 
-    /// Shows the latest rows, with their values if the answer has them.
+    /// Visits the latest rows. Loads their values only if the response includes them.
     fn visit(
         &self,
         request: &RangeRequest,
@@ -179,11 +179,11 @@ impl<E: Engine> View<E> {
     }
 }
 
-/// What an answer has by now.
+/// The progress of a scan.
 struct Walk<'a> {
     request: &'a RangeRequest,
     limit: Option<usize>,
-    /// Keys that were looked at.
+    /// Number of keys scanned.
     walked: i64,
     rows: usize,
     bytes: usize,
@@ -203,7 +203,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Gives a row to `add` if it is asked for, until the answer is full.
+    /// Passes a row to `add` if it matches the request's filters. Breaks when the response is full.
     fn take(&mut self, key: &[u8], record: RecordRef<'_>, add: impl FnOnce(&WireRow<'_>)) -> ControlFlow<()> {
         self.walked += 1;
         let Some(row) = WireRow::of(self.request, key, record) else {
@@ -224,17 +224,17 @@ impl<'a> Walk<'a> {
 }
 
 impl<E: Engine> RangeTail<E> {
-    /// Of all that is still to come.
+    /// Returns the encoded size of the remaining rows.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether there are so many long answers that each encodes less than it could.
+    /// Returns whether so many large responses are in flight that each gets a reduced share of memory.
     pub fn is_one_of_many(&self) -> bool {
         self.view.share(TURN_BYTES) < TURN_BYTES
     }
 
-    /// The next pieces, about a mebibyte at most; none when there are no more. May read the disk.
+    /// Encodes up to about 1 MiB of further rows. Returns an empty list at the end. May read the disk.
     pub fn next_pieces(&mut self) -> Vec<Bytes> {
         let mut pieces = Pieces::default();
         let mut next = None;
@@ -246,7 +246,7 @@ impl<E: Engine> RangeTail<E> {
             let Some(row) = WireRow::of(request, key, RecordRef::read(row)) else {
                 return ControlFlow::Continue(());
             };
-            // What is beyond the limit was not promised.
+            // Rows beyond the limit are not part of the announced length.
             if pieces.bytes == left {
                 return ControlFlow::Break(());
             }
@@ -273,7 +273,7 @@ impl<E: Engine> RangeTail<E> {
     }
 }
 
-/// Rows, one after the other.
+/// Buffers of consecutive encoded rows.
 #[derive(Default)]
 struct Pieces {
     full: Vec<Bytes>,
@@ -292,7 +292,7 @@ impl Pieces {
         self.bytes += bytes;
     }
 
-    /// Each piece is larger than the one before, up to a size that HTTP/2 sends at once.
+    /// Ensures capacity for `bytes`. Buffers double in size, up to what HTTP/2 sends in one write.
     fn make_room(&mut self, bytes: usize) {
         if self.piece.capacity() - self.piece.len() >= bytes {
             return;

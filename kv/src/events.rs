@@ -1,8 +1,8 @@
-//! What happened from a revision on: the one source of watches, whether they tail, catch up or come back.
+//! Reads the events from a revision on. All watches use this, whether they are up to date, catching up or resuming.
 //!
-//! A page holds whole revisions. It ends when it is large, or when it has looked at much without finding
-//! much; the next begins at `next_revision`. Recent events come from the ring; older ones
-//! are read from `ev`, each page on its own.
+//! A page holds whole revisions. It ends when it reaches its size limit or has scanned many events, and the next page
+//! starts at `next_revision`. Recent events come from the event cache. Older ones are read from `ev`, with a new scan
+//! for each page.
 
 use crate::{
     engine::{Cached, Engine, Family, Rows, Snapshot},
@@ -15,24 +15,24 @@ use bytes::Bytes;
 use proto::KeyRange;
 use std::{borrow::Borrow, convert::Infallible, sync::Arc};
 
-/// Batches of the ring that one page takes: a watch far behind must not hold its lock for all that follow.
+/// Maximum event-cache segments per page, so that a lagging watch holds the cache's lock only briefly.
 const PAGE_SEGMENTS_MAX: usize = 1024;
-/// Events read for one page, matching or not, before it ends.
+/// Maximum events scanned for one page, whether or not they match.
 const PAGE_EVENTS_MAX: usize = 64 * 1024;
 
-/// The events of some revisions.
+/// The events of consecutive revisions.
 #[derive(Clone, Debug, Default)]
 pub struct EventsPage {
-    /// In order; whole revisions.
+    /// The events of whole revisions, in order.
     pub events: Vec<Event>,
-    /// The first revision that the page does not speak of.
+    /// The first revision that the page does not cover.
     pub next_revision: i64,
 }
 
-/// The revision asked for is forgotten.
+/// The error for a requested revision that is compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
-    /// The first revision that can be asked for.
+    /// The oldest revision that is still available.
     pub compact_revision: i64,
 }
 
@@ -46,11 +46,11 @@ struct Filling<'a> {
     revision: i64,
 }
 
-/// What was asked for is in memory no more.
+/// A cache miss: the request needs a disk read.
 struct Missed;
 
 impl<E: Engine> View<E> {
-    /// The events of a range from a revision on, up to this View's. May read the disk.
+    /// Returns a page of a range's events, from a revision up to this view's. May read the disk.
     pub fn events(
         &self,
         range: &KeyRange,
@@ -80,13 +80,13 @@ impl<E: Engine> View<E> {
         Ok(page)
     }
 
-    /// The last events of a key before a revision, the latest first: as many as asked for, or fewer if they are large. Whether
-    /// there are more that are kept. May read the disk.
+    /// Returns a key's last `count` events before a revision, newest first, and whether older ones exist. Returns fewer
+    /// once they reach `bytes_max`. May read the disk.
     pub fn last_events(&self, key: &[u8], before: i64, count: usize, bytes_max: usize) -> (Vec<Event>, bool) {
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut next = history::last_change(&self.snapshot, key);
         while let Some(at) = next.filter(|at| at.main >= self.compact_revision()) {
-            // What is missing was compacted since.
+            // A missing event was compacted concurrently.
             let Some(row) = self.snapshot.get(Family::Ev, &layout::event_key(at)) else {
                 break;
             };
@@ -109,7 +109,7 @@ impl<E: Engine> View<E> {
         (events, false)
     }
 
-    /// As [`Self::events`], if memory alone can tell.
+    /// Returns the same as [`Self::events`], or `None` if that needs a disk read.
     pub fn events_in_memory(
         &self,
         range: &KeyRange,
@@ -125,7 +125,8 @@ impl<E: Engine> View<E> {
         self.recent_events(filling, prev_kv, read).ok()
     }
 
-    /// Shows each key that changed from a revision on, and when; false if memory alone cannot tell.
+    /// Calls `see` with the key and revision of each change from a revision on. Returns false if they are not all
+    /// cached.
     pub fn changed_keys(&self, from_revision: i64, mut see: impl FnMut(&[u8], i64)) -> bool {
         let segments = self.segments(from_revision, usize::MAX);
         for segment in segments.iter().flatten() {
@@ -141,7 +142,7 @@ impl<E: Engine> View<E> {
         Some(recent.ring.since(from_revision)?.take(count_max).cloned().collect())
     }
 
-    /// From the ring, if they are all there. What one of them only names is read.
+    /// Fills a page from the event cache, if it has all events. `read` loads referenced events that are not cached.
     fn recent_events(
         &self,
         filling: Filling<'_>,
@@ -176,8 +177,8 @@ impl<E: Engine> View<E> {
         Ok(Ok(page))
     }
 
-    /// Rows of a compacted revision may be gone even from a snapshot; nothing else explains that the event at `incomplete`
-    /// names one which is not there.
+    /// Returns an error if a concurrent compaction passed `from_revision`, because it can remove rows even from a
+    /// snapshot. Panics if the event at `incomplete` references a missing event and no compaction explains that.
     fn explain(&self, from_revision: i64, incomplete: Option<i64>) -> Result<(), Compacted> {
         let compact_revision = self.shared.read().compact_revision;
         if from_revision < compact_revision {
@@ -185,17 +186,17 @@ impl<E: Engine> View<E> {
         }
         assert!(
             incomplete.is_none_or(|revision| revision <= compact_revision),
-            "what the event at {incomplete:?} replaced is missing, and nothing compacted it"
+            "the previous value of the event at {incomplete:?} is missing but was not compacted"
         );
         Ok(())
     }
 
-    /// What an event at the compacted revision replaced is of a revision that nobody can read any more.
+    /// Returns whether to load an event's previous value. At the compacted revision, that value is no longer readable.
     fn is_before_wanted(&self, at: Revision, prev_kv: PrevKv) -> bool {
         prev_kv == PrevKv::With && at.main > self.compact_revision()
     }
 
-    /// The event of a change. If it only names what it replaced, `read` finds that, or its revision is `incomplete`.
+    /// Decodes a change, and loads a referenced previous value with `read`. Sets `incomplete` if that value is missing.
     fn event<M>(
         &self,
         change: &Change,
@@ -213,7 +214,7 @@ impl<E: Engine> View<E> {
             }
         }
         let mut event = Event::decode(change.at, &change.row, named);
-        // A row may hold what the compaction has forgotten.
+        // The row may embed a previous value that is already compacted.
         if event.revision <= self.compact_revision() {
             event.prev = None;
         }
@@ -237,7 +238,8 @@ impl<'a> Filling<'a> {
         }
     }
 
-    /// Takes changes, which end with revision `last`, and at least one revision. Only those of the range are made events.
+    /// Fills the page from changes that end at revision `last`. Takes at least one revision, and decodes only the
+    /// changes in the range.
     fn fill<M>(
         mut self,
         changes: impl Iterator<Item = impl Borrow<Change>>,

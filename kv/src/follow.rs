@@ -1,13 +1,13 @@
-//! Doing again what entries of another cluster did: of one that is followed, or of an archive from which a state is restored.
-//! Revisions come out the same, so a client that has seen one cluster goes on at the other.
+//! Replays the changes of another cluster, either while following it or when restoring from its archive. Revisions are
+//! preserved, so a client can move from one cluster to the other.
 //!
 //! ```text
-//!   the entry did                       here, at revision 5
-//!   lease 9 begins; 6: a = 1; 7: b = 2  revisions 6 and 7
-//!   the same once more                  nothing: they are there
-//!   10: c = 3                           refused: 8 and 9 are missing
+//!   source entry                         result on a store at revision 5
+//!   grant lease 9; 6: a = 1; 7: b = 2    revisions 6 and 7
+//!   the same entry again                 no change: already applied
+//!   10: c = 3                            rejected: 8 and 9 are missing
 //! ```
-//! While a cluster follows another one, nobody else changes its keys and leases (`apply`), and no lease ends by itself.
+//! While a cluster follows another one, clients cannot change its keys and leases (`apply`), and leases do not expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ use crate::{
     writer::Writer,
 };
 
-/// The refusal of a cluster that was not made for it.
+/// The error for a follow request to a cluster that is not following another one.
 pub const FOLLOWS_NOBODY: Error = Error::FailedPrecondition(
     "dipper: this cluster does not follow another one; `dipperctl snapshot restore --follow` makes one that does",
 );
@@ -41,11 +41,11 @@ const DOES_NOT_FIT: Error = Error::InvalidArgument(
     "dipper: these changes do not fit the state of this cluster; restore it from a snapshot of their source",
 );
 
-/// What an entry did cannot be done on this state.
+/// The error for an entry that cannot be replayed on this state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DoesNotFit;
 
-/// Follows the other cluster as far as the request goes. An entry that does not fit ends it; those before it are done.
+/// Replays the entries of a request. Stops at the first entry that does not fit the state; earlier ones stay applied.
 pub(crate) fn apply<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &Follow,
@@ -55,8 +55,8 @@ pub(crate) fn apply<E: Engine>(
         return Err(FOLLOWS_NOBODY);
     }
     for entry in &request.entries {
-        // Changes of users and leases have no revisions: the index of their entry says whether they are here. What comes from a
-        // watch has no index.
+        // User and lease changes have no revision, so duplicates are detected by entry index. Entries that come from a
+        // watch have no index.
         let place = entry.place.unwrap_or_default();
         if (1..=writer.registry.followed.index).contains(&place.index) {
             continue;
@@ -74,7 +74,7 @@ pub(crate) fn apply<E: Engine>(
     Ok(Response::Follow(writer.revision(), writer.registry.followed))
 }
 
-/// Does what an entry did to keys and leases, as far as the state has not got it, up to a revision.
+/// Replays an entry's key and lease changes up to `last_revision`. Skips revisions that the state already has.
 pub(crate) fn redo<E: Engine>(
     writer: &mut Writer<'_, E>,
     entry: &ArchivedEntry,
@@ -87,7 +87,7 @@ pub(crate) fn redo<E: Engine>(
     if !(1..=place.revision.saturating_add(1)).contains(&journal.first) {
         return Err(DoesNotFit);
     }
-    // First those that keys are attached to.
+    // Grant leases first, because the events may attach keys to them.
     for lease in journal.leases.iter().filter(|lease| lease.ttl > 0) {
         set_lease(writer, lease.id, lease.ttl, changes);
     }
@@ -103,18 +103,18 @@ pub(crate) fn redo<E: Engine>(
     if place.revision > writer.revision() {
         return Err(DoesNotFit);
     }
-    // What became of each in the end.
+    // Apply the final state of each lease.
     let leases: BTreeMap<i64, &ChangedLease> = journal.leases.iter().map(|lease| (lease.id, lease)).collect();
     for (id, lease) in leases {
         set_lease(writer, id, lease.ttl, changes);
     }
     if !journal.authors.is_empty() {
-        // Before all entries of this cluster that leave it at the same revision.
+        // Index 0 sorts before all of this cluster's own entries at the same revision.
         let at = Revision {
             main: place.revision,
             sub: 0,
         };
-        // Only who made the revisions: a change of users may hold the key that signs tokens.
+        // Omit user changes, which may contain the token signing key.
         let journal = Journal {
             users: Vec::new(),
             ..journal.clone()
@@ -124,7 +124,7 @@ pub(crate) fn redo<E: Engine>(
     Ok(())
 }
 
-/// Does what an entry did to users and roles.
+/// Replays an entry's changes to users and roles.
 pub(crate) fn redo_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), DoesNotFit> {
     let mut changes = entry.journal.iter().flat_map(|journal| &journal.users);
     changes.try_for_each(|change| {
@@ -134,7 +134,7 @@ pub(crate) fn redo_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &Archived
     })
 }
 
-/// All of a revision, or nothing.
+/// Replays one revision atomically.
 fn redo_revision<E: Engine>(
     writer: &mut Writer<'_, E>,
     revision: i64,
@@ -165,7 +165,7 @@ fn redo_revision<E: Engine>(
     Ok(())
 }
 
-/// A revision deletes keys that are there or that it has put itself, and attaches keys to leases that exist.
+/// Returns whether a revision deletes only keys that exist or that it put itself, and uses only existing leases.
 fn fit<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) -> bool {
     let mut put = BTreeSet::new();
     events.iter().all(|event| {
@@ -177,7 +177,7 @@ fn fit<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) -> bool {
     })
 }
 
-/// A TTL of 0 ends a lease, unless keys are attached to it.
+/// Creates or updates a lease. A TTL of 0 revokes it, unless keys are attached to it.
 fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: &mut Vec<LeaseChange>) {
     let row = |ttl: i64| Bytes::copy_from_slice(&ttl.to_be_bytes());
     let before = writer.registry.leases.get(&id).copied();

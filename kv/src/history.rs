@@ -1,16 +1,17 @@
-//! Reading the past: the record of a key at a revision, and the keys of a range at a revision.
+//! Historical reads: the record of a key, or the keys of a range, at an earlier revision.
 //!
 //! ```text
 //! cur  "a" -> written at 9          reading at 5:
-//! ev   9   -> replaced what 6 wrote     9 > 5: go on with 6
-//! ev   6   -> replaced what 3 wrote     6 > 5: what 3 wrote is the answer, and 6 has it or 3 does
+//! ev   9   -> previous change is 6      9 > 5: continue with 6
+//! ev   6   -> previous change is 3      6 > 5: the result is 3's record, embedded in event 6 or read from event 3
 //! ```
-//! A deleted key starts from its row in `gone` instead. Rows are only ever followed while they are younger than the
-//! revision asked for, and what those name is kept for them: nothing that a compaction below it drops is missed.
+//! For a deleted key, the chain starts at its tombstone in `gone`. Only events newer than the requested revision are
+//! followed, and compaction keeps the events that they reference, so a compaction below that revision does no harm.
 //!
-//! For recent revisions that way is also in memory (`links`). Without it, a key that changed a thousand times since is a thousand
-//! look-ups away. So a reader spends as much time on reading the events behind that revision in order, once, for all keys of the
-//! range and all who read it (`notes`): whichever way finds a key first ends the search.
+//! For recent revisions the chain is also in memory (`links`). Otherwise a key that has changed 1,000 times since costs
+//! 1,000 lookups. A reader therefore spends equal time on scanning the events after the revision in order, which is
+//! done once for all keys of the range and all its readers (`notes`). The method that finds a key first ends the
+//! search.
 
 use crate::{
     engine::{Family, Rows},
@@ -21,35 +22,35 @@ use crate::{
 use bytes::Bytes;
 use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
 
-/// Keys that a scan of the past looks at together, once it has found that somebody wants so many.
+/// Maximum keys that a historical scan resolves together. The batch starts at 1 and doubles as the caller reads on.
 const AHEAD_MAX: usize = 128;
-/// Of large values it looks at fewer together.
+/// Maximum bytes of values in such a batch.
 const AHEAD_BYTES_MAX: usize = 1 << 20;
 
-/// A live key at the revision that was asked for.
+/// A key that is live at the requested revision, and its record.
 pub type Live = (Bytes, Record);
 
-/// An event that should be there is not: the history was compacted while it was read.
+/// The error for a missing event: the history was compacted during the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forgotten;
 
-/// The latest record of a key.
+/// Returns the latest record of a key.
 pub fn latest<R: Rows>(rows: &R, key: &[u8]) -> Option<Record> {
     rows.get(Family::Cur, key).map(Record::decode)
 }
 
-/// The last change of a key, if it is live or its delete is not forgotten.
+/// Returns the revision of a key's last change, if the key is live or still has a tombstone.
 pub(crate) fn last_change<R: Rows>(rows: &R, key: &[u8]) -> Option<Revision> {
     let deleted = || rows.get(Family::Gone, key).map(|row| layout::revision_of(&row));
     latest(rows, key).map(|record| record.modified).or_else(deleted)
 }
 
-/// The change of the same key before that of an event's row.
+/// Returns the revision of the same key's previous change, given an event's row.
 pub(crate) fn change_before(row: &[u8]) -> Option<Revision> {
     EventRef::read(row).before().revision()
 }
 
-/// The record of a key as of a revision that is not compacted.
+/// Returns the record of a key at a revision that is not compacted.
 pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, Forgotten> {
     let (record, at) = match latest(rows, key) {
         Some(record) => {
@@ -68,7 +69,7 @@ pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<
     }
 }
 
-/// The live keys of `[from, to)`, in order.
+/// Returns the live keys in `[from, to)`, in order.
 pub fn scan_latest<'a, R: Rows>(
     rows: &'a R,
     from: &'a [u8],
@@ -78,7 +79,7 @@ pub fn scan_latest<'a, R: Rows>(
         .map(|(key, row)| Ok((key, Record::decode(row))))
 }
 
-/// The keys of `[from, to)` that were live at a revision that is not compacted, in order.
+/// Returns the keys in `[from, to)` that were live at a revision that is not compacted, in order.
 pub fn scan_at<'a, R: Rows>(
     rows: &'a R,
     from: &'a [u8],
@@ -111,7 +112,7 @@ pub fn scan_at<'a, R: Rows>(
 
 type LastChange = (Bytes, Option<Record>, Revision);
 
-/// The next key of either family; no key is in both.
+/// Returns the next key from the live keys or the tombstones. No key is in both.
 fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes)>>(
     live: &mut Peekable<I>,
     gone: &mut Peekable<J>,
@@ -137,27 +138,27 @@ fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes
     }
 }
 
-/// What a key was at the revision.
+/// The state of a key at the requested revision.
 enum Then {
     Known(Option<Record>),
-    /// What the event of then made.
+    /// The record is in the event at this revision, which is not read yet.
     Made(Revision),
 }
 
-/// One reader's way back to a revision.
+/// The state of one historical read.
 struct Past<'a, R> {
     rows: &'a R,
     revision: i64,
     from: &'a [u8],
     to: Option<&'a [u8]>,
-    /// The last change that was met.
+    /// The newest revision seen so far.
     newest: i64,
-    /// Once a key was met for which links were not enough.
+    /// The historical-read cache of this range. Set at the first key that in-memory pointers cannot resolve.
     notes: Option<Arc<Notes>>,
 }
 
 impl<'a, R: Rows> Past<'a, R> {
-    /// For keys in `[from, to)`.
+    /// Starts a read of keys in `[from, to)`.
     fn new(rows: &'a R, revision: i64, from: &'a [u8], to: Option<&'a [u8]>) -> Self {
         Self {
             rows,
@@ -169,7 +170,7 @@ impl<'a, R: Rows> Past<'a, R> {
         }
     }
 
-    /// The keys of some that were live at the revision. What events made is read in the order of the events.
+    /// Resolves several keys and returns those that were live at the revision. Reads their events in revision order.
     fn follow_all(&mut self, changes: Vec<LastChange>) -> Vec<Result<Live, Forgotten>> {
         let mut found: Vec<_> = changes
             .into_iter()
@@ -198,7 +199,7 @@ impl<'a, R: Rows> Past<'a, R> {
         live.collect()
     }
 
-    /// Goes back from the last change of a key to its state at the revision.
+    /// Follows a key's changes back from the last one to its state at the revision.
     fn follow(&mut self, key: &[u8], mut record: Option<Record>, mut at: Revision) -> Result<Then, Forgotten> {
         self.newest = self.newest.max(at.main);
         while at.main > self.revision {
@@ -223,7 +224,8 @@ impl<'a, R: Rows> Past<'a, R> {
         Ok(Then::Known(record))
     }
 
-    /// The earliest change of a key that links or notes know of, from `at` back to the one that made the record of then.
+    /// Skips back from `at` as far as the in-memory pointers and the historical-read cache allow, but not beyond the
+    /// event that wrote the requested record.
     fn skip_back(&mut self, key: &[u8], mut at: Revision) -> Revision {
         let notebook = self.rows.notebook();
         match notebook.map(|notebook| notebook.links.follow(at, self.revision)) {
@@ -240,7 +242,7 @@ impl<'a, R: Rows> Past<'a, R> {
     }
 }
 
-/// An event with what it replaced.
+/// Decodes an event and loads its previous value.
 pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Event, Forgotten> {
     let named = match EventRef::read(row).before() {
         Before::Named(then) => Some(made(rows, then)?),
@@ -249,16 +251,16 @@ pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Even
     Ok(Event::decode(at, row, named))
 }
 
-/// The row of `cur` that the event of then made.
+/// Returns the encoded record that the event at `then` wrote.
 fn made<R: Rows>(rows: &R, then: Revision) -> Result<Bytes, Forgotten> {
     let row = rows.get(Family::Ev, &layout::event_key(then)).ok_or(Forgotten)?;
     Ok(record_of(then, &row))
 }
 
-/// The same, of that event's row.
+/// Extracts the encoded record from the row of the event at `then`.
 pub(crate) fn record_of(then: Revision, row: &Bytes) -> Bytes {
     let record = EventRef::read(row).record.map(|record| row.slice_ref(record));
-    record.unwrap_or_else(|| panic!("the event at {then:?} is named as one that made a record, and is a delete"))
+    record.unwrap_or_else(|| panic!("the event at {then:?} is referenced as a put but is a delete"))
 }
 
 #[cfg(test)]
@@ -274,7 +276,7 @@ mod tests {
     use std::{cell::Cell, collections::BTreeMap};
     use xxhash_rust::xxh3::xxh3_64;
 
-    /// Counts look-ups, and events that are read in order.
+    /// A wrapper that counts point lookups and scanned events.
     struct Counted<R> {
         rows: R,
         lookups: Cell<i64>,
@@ -293,7 +295,7 @@ mod tests {
         }
     }
 
-    /// The rows behind puts of keys by their numbers. Each value is its revision, written out.
+    /// Returns the rows after putting the numbered keys. Each value is its revision as text.
     fn after(puts: impl Iterator<Item = (Revision, i64)>) -> Counted<impl Rows> {
         let (engine, mut batch) = (MemoryEngine::default(), Batch::default());
         let mut latest: BTreeMap<i64, Record> = BTreeMap::new();
@@ -309,7 +311,7 @@ mod tests {
             let before = was.map_or(Before::Nothing, |was| Before::Named(was.modified));
             let (event, row) = seal(&key, Some(&record), before, 0, &mut Arena::default());
             batch.put(Family::Ev, layout::event_key(at), event);
-            batch.put(Family::Cur, key, row.expect("it made a record"));
+            batch.put(Family::Cur, key, row.expect("a put has a record"));
             latest.insert(number, record);
         }
         engine.write(&batch);
@@ -321,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_changed_often_are_not_followed_change_by_change() {
+    fn hot_keys_do_not_cost_a_lookup_per_change() {
         const KEYS: i64 = 10;
         const CHANGES: i64 = 1_000;
         let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
@@ -335,7 +337,7 @@ mod tests {
             live.map(|live| live.map(|(_, record)| (record.version, record.modified.main)))
                 .collect()
         };
-        // The first key is the last of its round.
+        // The first key is written last in each round.
         let expected: Vec<_> = [2 * KEYS].into_iter().chain(KEYS + 1..2 * KEYS).collect();
         let expected: Vec<_> = expected.into_iter().map(|main| Ok((2, main))).collect();
         assert_eq!(then(b"k"), expected);
@@ -345,13 +347,13 @@ mod tests {
             "{lookups} look-ups"
         );
         assert!(events <= STEP_EVENTS + 1, "{events} events");
-        // Who comes back finds the way noted.
+        // A second read of the same revision uses the cache.
         assert_eq!(then(b"k0005"), expected[5..]);
         assert_eq!(counted.lookups.get(), 5, "one look-up for each key");
     }
 
     #[test]
-    fn with_links_a_first_list_of_the_past_reads_one_event_for_each_key() {
+    fn links_limit_historical_scan_to_one_lookup_per_key() {
         const KEYS: i64 = 100;
         let counted = after((1..=20 * KEYS).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let events = counted.rows.scan(Family::Ev, &[], None);
@@ -371,10 +373,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_the_past_costs_little_more_when_ten_times_as_much_was_written_since() {
+    fn historical_scan_cost_barely_grows_with_later_writes() {
         const KEYS: i64 = 1_000;
         const REVISION: i64 = 500;
-        // Three keys in no order for each revision, so that steps end within revisions. Some keys are younger than the list.
+        // Each revision writes 3 random keys, so scan steps end inside revisions. Some keys are created after
+        // `REVISION`.
         let put = |change: i64| {
             let (main, sub) = (1 + change / 3, change % 3);
             let number = xxh3_64(&main.to_be_bytes()) % KEYS as u64;
@@ -388,6 +391,6 @@ mod tests {
             assert!(found.eq(expected.values().copied().map(Ok)));
             counted.lookups.get() + counted.events.get() / EVENTS_PER_LOOKUP
         });
-        assert!(costs[1] < 2 * costs[0], "{costs:?} look-ups, or the time of as many");
+        assert!(costs[1] < 2 * costs[0], "{costs:?} lookup equivalents");
     }
 }

@@ -1,13 +1,14 @@
-//! Whether this member's state is what it should be, and what it means that one is not.
+//! Detects a corrupt state, and decides whether the cluster can keep serving.
 //!
 //! ```text
-//!   at every 256th entry    the hash of all that is replicated, kept for some time     members compare it with each other
-//!   now and then            all live keys are read, and their hashes summed up         equal to the sum that apply keeps
+//!   every 256th entry    hash the replicated state and keep the hash      members compare their hashes
+//!   periodically         scan all live keys and sum their hashes          must equal the sum that apply maintains
 //! ```
-//! The first finds members that made different things of the same entries, the second rows that are not as they were written.
+//! The first check finds members that applied the same entries differently. The second finds rows that changed after
+//! they were written.
 //!
-//! A state that differs is known by the alarm CORRUPT of its member. The others go on, as long as they are a majority: before
-//! version [`INTEGRITY_FROM`] of the cluster, and in etcd, one such alarm stops all.
+//! A member with a divergent state gets a CORRUPT alarm. The other members keep serving as long as they form a quorum.
+//! In etcd, and before cluster version [`INTEGRITY_FROM`], a single such alarm stops the whole cluster.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -26,17 +27,17 @@ use crate::{
     view::View,
 };
 
-/// Entries between two hashes that are kept.
+/// Number of entries between two recorded hashes.
 const AGREED_EVERY: u64 = 256;
-/// Hashes that are kept: at full load those of half a minute.
+/// Maximum number of recorded hashes: about 30 s at full load.
 const AGREED_MAX: usize = 128;
-/// What is read between two pauses.
+/// Bytes scanned between two pauses.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// An entry, and the hash of the state behind it.
+/// An entry index and the state hash after that entry.
 pub type Agreed = (u64, u64);
 
-/// The hashes of the recent past.
+/// Recently recorded state hashes.
 #[derive(Debug, Default)]
 pub(crate) struct Hashes(VecDeque<Agreed>);
 
@@ -52,7 +53,7 @@ impl Hashes {
     }
 }
 
-/// Whether members with a corrupt state leave none that could go on without them.
+/// Returns whether the CORRUPT alarms stop the whole cluster.
 pub(crate) fn stops_all(alarms: impl Iterator<Item = (i32, u64)>, membership: &Membership) -> bool {
     let corrupt = alarms.filter(|(alarm, _)| *alarm == AlarmType::Corrupt as i32);
     let corrupt: BTreeSet<u64> = corrupt.map(|(_, member)| member).collect();
@@ -61,12 +62,12 @@ pub(crate) fn stops_all(alarms: impl Iterator<Item = (i32, u64)>, membership: &M
     }
     let voters = membership.members.iter().filter(|member| !member.is_learner);
     let (sound, others): (Vec<_>, Vec<_>) = voters.partition(|voter| !corrupt.contains(&voter.id));
-    // Member 0 is nobody: which state is right is not known.
+    // Member ID 0 means that it is unknown which state is correct.
     corrupt.contains(&0) || sound.len() <= others.len()
 }
 
 impl<E: Engine> View<E> {
-    /// The hashes of the state behind recent entries, this View's own last.
+    /// Returns the state hashes after recent entries, ending with this view's own.
     pub fn agreed_hashes(&self) -> Vec<Agreed> {
         let mut hashes: Vec<Agreed> = self.shared.read().hashes.0.iter().copied().collect();
         hashes.retain(|(index, _)| *index < self.applied().index);
@@ -74,19 +75,20 @@ impl<E: Engine> View<E> {
         hashes
     }
 
-    /// Whether the state of a member is known to be wrong, while others go on without it.
+    /// Returns whether a member is marked corrupt while the rest of the cluster keeps serving.
     pub fn is_given_up(&self, member: u64) -> bool {
         let is_corrupt = |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && alarm.member_id == member;
         self.alarms.iter().any(is_corrupt) && !self.is_stopped()
     }
 
-    /// Whether nobody may be served, because too many states are wrong.
+    /// Returns whether CORRUPT alarms stop the whole cluster from serving.
     pub fn is_stopped(&self) -> bool {
         let alarms = self.alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id));
         stops_all(alarms, &self.membership)
     }
 
-    /// Reads all live keys: whether they are what was written. `pause` is called between pieces. May read the disk for long.
+    /// Scans all live keys and returns whether they match the maintained hash. Calls `pause` every 4 MiB. May read the
+    /// disk for a long time.
     pub fn are_rows_sound(&self, mut pause: impl FnMut()) -> bool {
         let (mut sum, mut read) = (0_u64, 0);
         self.snapshot.visit_once(Family::Cur, |key, row| {
@@ -109,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_others_go_on_while_they_are_a_majority() {
+    fn cluster_serves_while_healthy_voters_form_a_quorum() {
         let members = |voters: u64| {
             let learner = Member {
                 id: 9,

@@ -1,13 +1,13 @@
-//! The journal: what events of keys do not tell of an entry. When it was made, by whom, and what it did to leases and users.
+//! The journal records what events omit about a log entry: its time, its authors, and its lease and user changes.
 //!
 //! ```text
-//!   entry   its commands                   its row, by the revision behind it
+//!   entry   commands                       row key: revision after the entry, entry index
 //!   7       put a, put b     by ann        j 3 7   first 2, by ann
-//!   8       a lease                        j 3 8   first 4, by nobody, a lease
+//!   8       grant a lease                  j 3 8   first 4, no author, a lease
 //!   9       put a by ann, put c by bob     j 5 9   first 4, by ann, bob from 5 on
 //! ```
-//! The row of a revision is the first one that is not before it. No answer and no hash depends on these rows: members that
-//! run different releases may have different ones. They are swept with what a compaction has forgotten.
+//! A revision is described by the first row at or after it. No command result and no hash depends on these rows, so
+//! members that run different releases may have different ones. They are swept after a compaction.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,20 +24,20 @@ use crate::{
     view::View,
 };
 
-/// Revisions that are looked through at once on the way back to a time; each further step is twice as long.
+/// Revisions scanned in the first step of a backward search by time. Each further step doubles.
 const STEP_BACK: i64 = 1024;
 
-/// The row of an entry that is applied.
+/// Builds the journal row of the entry being applied.
 pub(crate) struct Entry {
     row: Journal,
-    /// The store's before the next command.
+    /// The store's revision before the next command.
     revision: i64,
-    /// What it did was done before, and has rows already.
+    /// Whether the entry replays another cluster's changes, which bring their own journal rows.
     is_done_again: bool,
 }
 
 impl Entry {
-    /// Of an entry that finds the store at a revision.
+    /// Starts the row of an entry that is applied at `revision`.
     pub(crate) fn new(batch: &CommandBatch, revision: i64) -> Self {
         Self {
             row: Journal {
@@ -50,7 +50,7 @@ impl Entry {
         }
     }
 
-    /// A command was applied, which left the store at this revision.
+    /// Records an applied command. `revision` is the store's revision after it.
     pub(crate) fn note(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
         if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
             self.row.users.push(without_key(change));
@@ -76,7 +76,7 @@ impl Entry {
         self.revision = revision;
     }
 
-    /// The row and its key, if there is anything to tell.
+    /// Returns the key and the row, or `None` if there is nothing to record.
     pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
         if !self.is_done_again {
             self.row.leases = leases.iter().map(changed).collect();
@@ -100,7 +100,7 @@ fn changed(change: &LeaseChange) -> ChangedLease {
     }
 }
 
-/// With the key that signs tokens a reader could log in as anybody.
+/// Removes the token signing key, with which a reader of the journal could impersonate any user.
 fn without_key(change: &ChangeAuth) -> ChangeAuth {
     let mut change = change.clone();
     if let Some(Change::Enable(enable)) = &mut change.change {
@@ -109,30 +109,31 @@ fn without_key(change: &ChangeAuth) -> ChangeAuth {
     change
 }
 
-/// When a revision was made, and by whom.
+/// The time and author of a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// Milliseconds since 1970 by the clock of whoever led; 0 is unknown.
+    /// Unix time in milliseconds by the leader's clock; 0 if unknown.
     pub time_ms: u64,
-    /// Nobody while authentication was off.
+    /// The user name; empty if authentication was disabled.
     pub user: Bytes,
-    /// Where the client was.
+    /// The client's address.
     pub client: Bytes,
-    /// Nobody asked: a lease had ended.
+    /// Whether a lease expiry caused the revision, rather than a client.
     pub is_expiry: bool,
 }
 
-/// The revision of a time.
+/// The result of looking up a revision by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtTime {
-    /// The last one that was made by then, and when it was.
+    /// The last revision created by that time, and its timestamp.
     Revision(i64, u64),
-    /// The first one whose time is known was made later; 0: none is known.
+    /// No known revision is that old. Contains the earliest known timestamp, or 0 if there is none.
     Before(u64),
 }
 
 impl<E: Engine> View<E> {
-    /// Who made a revision. Of one that was compacted, or that an earlier release applied, nothing is known. May read the disk.
+    /// Returns the time and author of a revision. They are unknown if the revision is compacted or was applied by a
+    /// release without a journal. May read the disk.
     pub fn origin(&self, revision: i64) -> Origin {
         let from = layout::journal(Revision { main: revision, sub: 0 });
         let row = self
@@ -153,8 +154,8 @@ impl<E: Engine> View<E> {
         })
     }
 
-    /// The last revision that was made by a time. A leader whose clock ran ahead is passed over: what came after it counts. May
-    /// read the disk, for longer the longer ago that time is.
+    /// Returns the last revision created by a given time. The search runs backward, so a former leader whose clock ran
+    /// ahead does not hide later revisions. May read the disk; older times take longer.
     pub fn at_time(&self, time_ms: u64) -> AtTime {
         let first = self.compact_revision().max(0);
         let (mut end, mut step, mut earliest) = (self.revision() + 1, STEP_BACK, 0);
@@ -184,7 +185,7 @@ impl<E: Engine> View<E> {
     }
 }
 
-/// A row of the journal.
+/// Decodes a journal row.
 pub(crate) fn read(row: &Bytes) -> Journal {
     Journal::decode(row.clone()).unwrap_or_else(|error| panic!("corrupt journal: {error}"))
 }
@@ -211,7 +212,7 @@ mod tests {
             Self(store)
         }
 
-        /// One entry.
+        /// Applies the commands as one entry.
         fn by(&mut self, time_ms: u64, commands: &[(&'static str, Op)]) {
             let commands = commands.iter().map(|(user, op)| Command {
                 op: Some(op.clone()),
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn each_revision_has_who_made_it() {
+    fn records_the_author_of_each_revision() {
         let mut store = Written::new();
         let grant = Op::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 9 });
         let expire = Op::LeaseExpire(LeaseExpire {
@@ -296,19 +297,15 @@ mod tests {
             )],
         );
         while store.0.sweep() {}
-        assert_eq!(
-            store.who(5),
-            by(30, "bob"),
-            "what the compacted revision made can be read"
-        );
+        assert_eq!(store.who(5), by(30, "bob"), "the compacted revision keeps its author");
         assert_eq!(store.rows(), 3);
     }
 
     #[test]
-    fn a_clock_that_ran_ahead_spoils_no_later_search() {
+    fn search_by_time_tolerates_clock_skew() {
         let mut store = Written::new();
         assert_eq!(store.0.view().at_time(5), AtTime::Before(0));
-        // Revisions 2 to 5000; some of them were made by a leader who was an hour ahead.
+        // Revisions 2 to 5000. Some come from a leader whose clock was 1 hour ahead.
         for revision in 2..=5_000_u64 {
             let ahead = if (100..=200).contains(&revision) { 3_600_000 } else { 0 };
             store.by(10 * revision + ahead, &[("ann", put("a", 0))]);
@@ -327,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_that_signs_tokens_is_told() {
+    fn omits_the_token_signing_key() {
         let enable = ChangeAuth {
             change: Some(Change::Enable(EnableAuth {
                 token_key: "secret".into(),

@@ -1,15 +1,14 @@
-//! Large values are written once: to a place of their own, to which the rows of their key and of their event refer.
+//! Stores large values out of line. Each is written once, as a blob that the rows of its key and its event point to.
 //!
 //! ```text
 //! val   revision, length   the value that this change set
 //! cur   key                its record, without the value
 //! ev    revision           the event, without the value
-//! meta  v revision         the place of the value that this change replaced
+//! meta  v revision         the key in `val` of the value that this change replaced
 //! ```
-//! A place is needed until the revision that replaced its value is compacted. The last of these rows says then what may go
-//! (`Store::sweep`).
+//! A blob is needed until the revision that replaced it is compacted. `Store::sweep` then finds it through the `v` row.
 //!
-//! Not here: who puts the pieces together again. Engines do, at every read (`engine::apart`).
+//! The engines put the value back into its row on every read (`engine::apart`).
 
 use crate::{
     engine::{self, Batch, Family, apart},
@@ -18,15 +17,15 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Version of the cluster from which values may be apart: every release that can run one of this version reads them.
+/// First cluster version that allows out-of-line values. Every release that supports this version can read them.
 pub(crate) const LARGE_FROM: u32 = 4;
 
-/// Where the value of so many bytes is that was set then, if it is apart.
+/// Returns the key in `val` of an out-of-line value that was written at `set`.
 pub(crate) fn place(set: Revision, value_bytes: usize) -> Bytes {
     engine::place(&layout::revision_bytes(set), value_bytes)
 }
 
-/// Adds a row of `cur` or `ev` to a batch, and in the place of a value from `large_bytes` on where that is.
+/// Adds a row of `cur` or `ev` to a batch. A value of at least `large_bytes` is replaced by a pointer to its blob.
 pub(crate) fn put(batch: &mut Batch, family: Family, key: Bytes, row: Bytes, large_bytes: usize) {
     let record = match family {
         _ if row.len() < large_bytes => None,

@@ -1,5 +1,4 @@
-//! Where every row lives. The one place that knows the bytes of keys below `cur` and `gone` (whose keys
-//! are the clients' own).
+//! The key layout of the column families `ev` and `meta`. The keys of `cur` and `gone` are the clients' own.
 //!
 //! ```text
 //! ev    main (8), sub (8)                    the event
@@ -8,19 +7,19 @@
 //!       a alarm (4) member (8)               an active alarm
 //!       l lease (8)                          its TTL
 //!       k lease (8) key                      the key is attached to the lease
-//!       g main (8) sub (8)                   the deleted key whose row in `gone` says this revision
+//!       g main (8) sub (8)                   the key whose tombstone in `gone` has this revision
 //!       v main (8) sub (8)                   the row in `val` of the large value that this change replaced
-//!       j main (8) entry (8)                 the journal of an entry, by the revision behind it: see journal.rs
-//!       f low key                            a block of fences: see count.rs
-//!       r                                    the revision as of which the fences count
-//!       n                                    the deletes that name events out of reach: see reach.rs
-//!       e                                    whether authentication is on, and what belongs to it
+//!       j main (8) entry (8)                 an entry's journal row, by the revision after it: see journal.rs
+//!       f low key                            a block of the count index: see count.rs
+//!       r                                    the revision of the stored count index
+//!       n                                    deletes that reference events outside the window: see reach.rs
+//!       e                                    whether authentication is enabled, and its settings
 //!       u name                               a user
 //!       p name                               a role
-//!       w                                    how far the cluster is that is followed: see follow.rs
+//!       w                                    the position reached in the followed cluster: see follow.rs
 //! ```
-//! Numbers are big endian. By the rows `g`, `v` and `j`, in the order of revisions, a compaction finds what to forget without
-//! reading an event that it drops or a row that it keeps.
+//! Numbers are big-endian. The `g`, `v` and `j` rows are ordered by revision, so a compaction finds obsolete rows
+//! without reading the events that it drops or the rows that it keeps.
 
 use crate::{arena::Arena, record::Revision};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -29,13 +28,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 pub const STATE: &[u8] = b"s";
 /// The membership row of `meta`.
 pub const MEMBERSHIP: &[u8] = b"m";
-/// The row of `meta` with the fences' revision.
+/// The row of `meta` with the revision of the stored count index.
 pub const FENCES_REVISION: &[u8] = b"r";
-/// The row of `meta` about deletes that name events out of reach.
+/// The row of `meta` about deletes that reference events outside the back-reference window.
 pub const FAR: &[u8] = b"n";
 /// The row of `meta` about authentication.
 pub const AUTH: &[u8] = b"e";
-/// The row of `meta` with the place up to which another cluster was followed.
+/// The row of `meta` with the position reached in the followed cluster.
 pub const FOLLOWED: &[u8] = b"w";
 /// The first byte of users' rows.
 pub const USER: u8 = b'u';
@@ -47,31 +46,31 @@ pub const ALARM: u8 = b'a';
 pub const LEASE: u8 = b'l';
 /// The first byte of rows that attach a key to a lease.
 pub const LEASE_KEY: u8 = b'k';
-/// The first byte of rows that order `gone` by revision.
+/// The first byte of rows that index tombstones by revision.
 pub const GONE_AT: u8 = b'g';
-/// The first byte of rows that order what was replaced in `val` by revision.
+/// The first byte of rows that index replaced out-of-line values by revision.
 pub const REPLACED_AT: u8 = b'v';
 /// The first byte of the journal's rows.
 pub const JOURNAL: u8 = b'j';
-/// The first byte of the fences' rows.
+/// The first byte of the count index's rows.
 pub const FENCES: u8 = b'f';
 
-/// The length of a revision as keys hold it.
+/// The length of an encoded revision.
 pub const REVISION_BYTES: usize = 16;
 
-/// The key of an event in `ev`.
+/// Returns the key of an event in `ev`.
 pub fn event_key(at: Revision) -> Bytes {
     Bytes::copy_from_slice(&revision_bytes(at))
 }
 
-/// The same, in a piece of memory with others.
+/// Returns the same key as [`event_key`], allocated in an arena.
 pub(crate) fn event_key_in(at: Revision, arena: &mut Arena) -> Bytes {
     let key = revision_bytes(at);
     arena.room(key.len()).extend_from_slice(&key);
     arena.take()
 }
 
-/// A revision as keys hold it.
+/// Encodes a revision for use in a key.
 pub fn revision_bytes(at: Revision) -> [u8; REVISION_BYTES] {
     let mut key = [0; REVISION_BYTES];
     let (main, sub) = key.split_at_mut(8);
@@ -80,12 +79,12 @@ pub fn revision_bytes(at: Revision) -> [u8; REVISION_BYTES] {
     key
 }
 
-/// The first key of a revision's events in `ev`.
+/// Returns the first key of a revision's events in `ev`.
 pub fn revision_key(main: i64) -> Bytes {
     event_key(Revision { main, sub: 0 })
 }
 
-/// Reads a key of `ev`, a value of `gone`, or the rest of a `g` row.
+/// Decodes a revision from a key of `ev`, a value of `gone`, or the key of a `g` row without its prefix.
 pub fn revision_of(key: &[u8]) -> Revision {
     assert!(
         key.len() == REVISION_BYTES,
@@ -98,60 +97,60 @@ pub fn revision_of(key: &[u8]) -> Revision {
     }
 }
 
-/// The row of `meta` that a deleted key has besides its row in `gone`.
+/// Returns the key in `meta` that indexes a tombstone by its revision.
 pub fn gone_at(at: Revision) -> Bytes {
     prefixed(GONE_AT, &[&revision_bytes(at)])
 }
 
-/// The row of `meta` that a change has if it replaced a large value.
+/// Returns the key in `meta` for a change that replaced an out-of-line value.
 pub fn replaced_at(at: Revision) -> Bytes {
     prefixed(REPLACED_AT, &[&revision_bytes(at)])
 }
 
-/// The journal of the entry that left the store at a revision; its own index is in the place of the sub-revision.
+/// Returns the key of a journal row. `at.main` is the revision after the entry, and `at.sub` is the entry's index.
 pub fn journal(at: Revision) -> Bytes {
     prefixed(JOURNAL, &[&revision_bytes(at)])
 }
 
-/// The row of a lease.
+/// Returns the key of a lease's row.
 pub fn lease(id: i64) -> Bytes {
     prefixed(LEASE, &[&id.to_be_bytes()])
 }
 
-/// What the rows of a lease's keys start with.
+/// Returns the prefix of the rows that attach keys to a lease.
 pub fn lease_keys(id: i64) -> Bytes {
     prefixed(LEASE_KEY, &[&id.to_be_bytes()])
 }
 
-/// The row that attaches a key to a lease.
+/// Returns the key of the row that attaches `key` to a lease.
 pub fn lease_key(id: i64, key: &[u8]) -> Bytes {
     prefixed(LEASE_KEY, &[&id.to_be_bytes(), key])
 }
 
-/// The bytes of a lease-key row before the key.
+/// The length of the prefix that [`lease_keys`] returns.
 pub const LEASE_KEY_PREFIX_BYTES: usize = 9;
 
-/// The row of an active alarm.
+/// Returns the key of an active alarm's row.
 pub fn alarm(alarm: i32, member: u64) -> Bytes {
     prefixed(ALARM, &[&alarm.to_be_bytes(), &member.to_be_bytes()])
 }
 
-/// The row of a user.
+/// Returns the key of a user's row.
 pub fn user(name: &[u8]) -> Bytes {
     prefixed(USER, &[name])
 }
 
-/// The row of a role.
+/// Returns the key of a role's row.
 pub fn role(name: &[u8]) -> Bytes {
     prefixed(ROLE, &[name])
 }
 
-/// The row of a block of fences.
+/// Returns the key of the count-index block that starts at `low`.
 pub fn fences(low: &[u8]) -> Bytes {
     prefixed(FENCES, &[low])
 }
 
-/// The big-endian number at an offset of a row whose length was checked.
+/// Reads the big-endian number at `offset`. Panics if the row is too short.
 pub fn number_at(row: &[u8], offset: usize) -> i64 {
     let bytes = row
         .get(offset..offset + 8)
@@ -159,7 +158,7 @@ pub fn number_at(row: &[u8], offset: usize) -> i64 {
     i64::from_be_bytes(bytes.try_into().expect("eight bytes were taken"))
 }
 
-/// The first key behind every key with this prefix.
+/// Returns the first key after all keys with this prefix.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let kept = prefix
         .iter()
@@ -185,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_behind_its_last_key() {
+    fn prefix_end_follows_all_keys_with_the_prefix() {
         assert_eq!(prefix_end(b"k\xff"), Bytes::from_static(b"l"));
         assert_eq!(prefix_end(&lease_keys(-1)), Bytes::from_static(b"l"));
         assert_eq!(prefix_end(b"ab"), Bytes::from_static(b"ac"));

@@ -1,10 +1,10 @@
-//! The state machine: what etcd calls MVCC, leases and alarms, over ordered bytes.
+//! The replicated state machine: etcd's MVCC store, leases and alarms, on top of an ordered key-value engine.
 //!
-//! Synchronous and deterministic: no async, no clock, no randomness, no thread, no log line. A [`Store`] takes
-//! log entries and gives outcomes; a [`View`] answers readers at one revision. What is below is an
-//! [`engine::Engine`], on disk or in memory.
+//! It is synchronous and deterministic, with no async code, clock, randomness, threads or logging. A [`Store`] applies
+//! log entries and returns their outcomes. A [`View`] serves reads at one revision. Both use an [`engine::Engine`], on
+//! disk or in memory. A *row* is a raw key-value pair in one of the engine's column families.
 //!
-//! Read in this order: `store`, `apply`, `writer`, then `view`, `range`, `history`; `layout` has the map of rows.
+//! Read `store`, `apply` and `writer` first, then `view`, `range` and `history`. `layout` describes the stored rows.
 
 mod appended;
 mod apply;

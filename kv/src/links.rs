@@ -1,14 +1,15 @@
-//! For each recent revision, when its key changed before: the way back through the history, without a read of it.
+//! Previous-revision pointers (links). For each recent revision they say when its key last changed, so that a
+//! historical read can follow a key's changes without reading events.
 //!
 //! ```text
 //! revision   6   7   8   9        "a" was written at 3, 6 and 9. Reading it at 5:
-//! link       3   -   1   3        9 - 3 = 6, which is too late; 6 - 3 = 3, which is the answer
+//! link       3   -   1   3        9 - 3 = 6, which is too new; 6 - 3 = 3, which is the result
 //! ```
-//! A link takes four bytes and no key, and the writer only appends. An index by key and revision would spare the way, too, and cost
-//! every write a search.
+//! A link takes 4 bytes and stores no key, and the writer only appends. An index by key and revision would also avoid
+//! the reads, but would add a search to every write.
 //!
-//! Only the first event of a revision has a link, and only to the first of another: Kubernetes changes one key at a time. No answer
-//! needs links. They begin empty after a start, and where they end a reader goes on with the events themselves (`history`, `notes`).
+//! Links connect only the first events of revisions, because Kubernetes changes one key at a time. They are only an
+//! optimization: they start empty after a restart, and where they end a reader uses the events (`history`, `notes`).
 
 #![allow(clippy::disallowed_types, reason = "a short lock that readers share with the writer")]
 
@@ -24,7 +25,8 @@ use std::{
     sync::{RwLock, RwLockWriteGuard},
 };
 
-/// Links that are followed in the time that a look-up takes. For a key that changed more often, notes are the shorter way.
+/// Number of links that can be followed in the time of one lookup. For longer chains the historical-read cache is
+/// faster.
 const LINKS_PER_LOOKUP: usize = 64;
 const NO_PANIC: &str = "nothing that holds this lock panics: a panic ends the process";
 
@@ -39,12 +41,13 @@ struct Kept {
     links: VecDeque<Option<Link>>,
 }
 
-/// So many revisions earlier, times two; plus one if the event names what it replaced, so that a compaction keeps the earlier one.
+/// The distance in revisions, times 2. The low bit is set if the event references its previous value, in which case
+/// compaction keeps the earlier event.
 #[derive(Clone, Copy, Debug)]
 struct Link(NonZeroU32);
 
 impl Links {
-    /// Adds what one batch did. The oldest links go when there is no room.
+    /// Adds the changes of one batch. Evicts the oldest links to stay within `bytes_max`.
     pub(crate) fn push(&self, changes: &[Change], bytes_max: usize) {
         let count_max = (bytes_max / size_of::<Option<Link>>()).clamp(1, i32::MAX as usize) as i64;
         let mut kept = self.write();
@@ -56,13 +59,14 @@ impl Links {
         }
     }
 
-    /// Forgets what nobody can ask for any more.
+    /// Drops the links up to a compacted revision.
     pub(crate) fn compact(&self, revision: i64) {
         self.write().forget_before(revision + 1);
     }
 
-    /// Goes back from a change after `revision`. Breaks with the event that made the record of then, or else with the first one since;
-    /// continues with a later one if the links do not lead so far.
+    /// Follows links back from a change after `revision`. Breaks with the event that wrote the record as of `revision`
+    /// if that event is referenced, and otherwise with the first change after it. Continues with the earliest change
+    /// reached if the links do not go that far.
     pub(crate) fn follow(&self, mut at: Revision, revision: i64) -> ControlFlow<Revision, Revision> {
         let kept = self.0.read().expect(NO_PANIC);
         for _ in 0..LINKS_PER_LOOKUP {
@@ -150,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_event_that_is_named_is_given_as_the_one_of_then() {
+    fn follow_returns_earlier_event_only_if_referenced() {
         let held = Record {
             create_revision: 3,
             modified: first(6),
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn later_events_of_a_revision_have_no_link_and_none_leads_to_them() {
+    fn only_first_events_of_revisions_are_linked() {
         let second = Revision { main: 6, sub: 1 };
         let changes = [
             named(6, 3),
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn links_end_at_their_bound_at_a_compaction_and_before_a_long_gap() {
+    fn links_end_at_size_limit_compaction_and_long_gaps() {
         let links = Links::default();
         let changes: Vec<_> = (2..=50).map(|main| named(main, main - 1)).collect();
         links.push(&changes, 40);
@@ -195,7 +199,7 @@ mod tests {
         links.compact(45);
         assert_eq!(links.follow(first(50), 45), Break(first(45)));
         assert_eq!(links.write().links.len(), 5);
-        // Revisions that only made new keys take no room. The last link would not fit into four bytes.
+        // Revisions that only create keys take no space. The last link does not fit in 4 bytes.
         links.push(&[named(1 << 30, 50), named(1 << 40, 1 << 30)], 40);
         assert_eq!(links.write().links.len(), 1);
         assert_eq!(links.follow(first(1 << 30), 0), Continue(first(50)));
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_does_not_keep_the_writer_waiting_for_a_key_that_changed_often() {
+    fn follow_takes_a_bounded_number_of_steps() {
         let links = Links::default();
         let changes: Vec<_> = (2..=1000).map(|main| named(main, main - 1)).collect();
         links.push(&changes, ROOMY);

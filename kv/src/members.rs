@@ -1,8 +1,8 @@
-//! Who the members are, as commands change it. The table of members is also raft's configuration: whatever is refused here
-//! is refused there, because the replica reads the table when the entry is applied.
+//! Applies membership changes. The member table is also Raft's configuration. The replica reads it after the entry is
+//! applied, so a change that is rejected here does not reach Raft either.
 //!
-//! Not here: whether a change is wise just now (who is reachable, how far a learner is). The leader judges that when it proposes
-//! one, in `replica/src/change_rules.rs`. Nobody else refuses any.
+//! Whether a change is safe right now (which members are reachable, how far a learner lags) is checked only by the
+//! leader when it proposes the change, in `replica/src/change_rules.rs`.
 
 use crate::{apply::Response, engine::Engine, layout, writer::Writer};
 use bytes::Bytes;
@@ -60,7 +60,7 @@ pub(crate) fn reconfigure<E: Engine>(writer: &mut Writer<'_, E>, request: &Recon
     Ok(Response::ChangeMembers)
 }
 
-/// Only where a member is reached: a learner stays one.
+/// Updates a member's peer URLs and nothing else: a learner stays a learner.
 pub(crate) fn update<E: Engine>(writer: &mut Writer<'_, E>, request: &UpdateMember) -> Result<Response, Error> {
     let known = &writer.registry.membership;
     member(known, request.id)?;
@@ -83,12 +83,12 @@ pub(crate) fn dismiss<E: Engine>(writer: &mut Writer<'_, E>, id: u64) -> Result<
     Ok(Response::ChangeMembers)
 }
 
-/// Clients write from now on.
+/// Stops following another cluster, which lets clients write.
 pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
     change(writer, |membership| membership.follows = false);
 }
 
-/// The table with one member, which votes; the ids of the others are gone with them.
+/// Returns the membership with `id` as the only member and voter. All other IDs are marked as removed.
 pub(crate) fn only(known: &Membership, id: u64) -> Membership {
     let mut alone = known.clone();
     alone.members.retain(|member| member.id == id);
@@ -113,7 +113,7 @@ fn check_add<'a>(known: &Membership, add: &'a AddMember) -> Result<&'a Member, E
     if added.replaces != 0 {
         member(known, added.replaces)?;
     }
-    // A new machine may have the address of the one that it replaces.
+    // A replacement may reuse the address of the member that it replaces.
     check_urls(known, &added.peer_urls, &[added.replaces])?;
     let learners = known.members.len() - known.voters().count();
     if added.is_learner && learners >= add.learners_max as usize {
@@ -145,7 +145,7 @@ fn member_mut(membership: &mut Membership, id: u64) -> Option<&mut Member> {
 fn reconfigured<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
     change(writer, |membership| {
         how(membership);
-        // It would be of another configuration, and releases that read it cannot read what follows.
+        // The stored Raft configuration is now stale. Releases that need it cannot read the new state anyway.
         membership.conf_state = Bytes::new();
     });
 }
@@ -196,7 +196,7 @@ mod tests {
         }
     }
 
-    /// A store of members 1, 2 and 3, and a way to change them.
+    /// A store with helpers for changing its members.
     struct Members(Store<MemoryEngine>);
 
     impl Members {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn members_come_and_go_by_the_rules_of_etcd() {
+    fn membership_changes_follow_etcd_rules() {
         let engine = MemoryEngine::new();
         let mut store = Store::open(engine.clone(), StoreOptions::default());
         assert!(store.is_empty() && store.membership().members.is_empty());
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(
             members.add(4, "http://m2:1", true, 2),
             Ok(()),
-            "it has the address of whom it replaces"
+            "a replacement may reuse the address"
         );
         assert!(members.0.membership().conf_state.is_empty());
         assert_eq!(members.add(5, "http://new:1", true, 0), Err(Error::TooManyLearners));
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(members.change(update(4, "http://m4:1")), Ok(()));
         assert!(
             members.0.membership().members[3].is_learner,
-            "it is reached elsewhere, and no more"
+            "an update changes only the URLs"
         );
         assert_eq!(members.change(Op::DismissMember(DismissMember { id: 2 })), Ok(()));
         assert_eq!(
@@ -306,8 +306,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a change of members is applied by itself")]
-    fn a_change_of_members_is_not_applied_with_others() {
+    #[should_panic(expected = "a membership change must be applied alone")]
+    fn membership_change_must_be_applied_alone() {
         let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
         store.bootstrap(members_of(&[1, 2]));
         let dismiss = Op::DismissMember(DismissMember { id: 1 });

@@ -1,36 +1,36 @@
-//! Seeded breaks: bugs that this field has had, switched on by name so that tests can be shown to notice them.
+//! Injected bugs: known bugs of such systems that can be enabled by name, to show that the tests detect them.
 //!
-//! Only a build with the feature `mutants` contains them, and even there they sleep until a program chooses one: a simulation
-//! for its thread, or `dipper-mutant` for its process. `dipper` never does, so one build serves all tests. Without the feature, as in
-//! every release, [`is`] is `false` at compile time.
+//! They exist only in builds with the `mutants` feature, and stay off until a simulation enables one for its thread or
+//! `dipper-mutant` for its process. `dipper` never enables one, so one build serves all tests. Without the feature, as
+//! in every release, [`is`] is `false` at compile time.
 //!
 //! | name | what breaks |
 //! |---|---|
 //! | count-after-filter | a range's count ignores keys that its revision filters leave out |
-//! | noop-delete-bumps | a delete of nothing makes a revision |
+//! | noop-delete-bumps | a delete that matches no key creates a revision |
 //! | value-compare-missing | a VALUE compare treats a missing key as one with an empty value |
 //! | reput-keeps-lease | a put without a lease keeps the old one |
 //! | compaction-off-by-one | the compacted revision itself cannot be read |
-//! | no-sync | the Raft log is written without a sync |
+//! | no-sync | the Raft log is written without fsync |
 //! | ack-before-sync | messages that promise durability leave before the log is synced |
 //! | vote-not-persisted | a vote without entries is not written |
-//! | read-without-index | a read is answered from whatever is applied |
-//! | read-context-reused | every round of read index has the same context |
+//! | read-without-index | a linearizable read skips ReadIndex |
+//! | read-context-reused | every ReadIndex round has the same context |
 //! | read-before-noop | a new leader answers reads before it has committed in its term |
-//! | serve-while-installing | reads behind a snapshot are answered before its state is there |
-//! | stale-leader-revokes | a member that leads no more ends leases by its own clock |
-//! | applied-apart | the applied index is written before what was applied |
-//! | watch-drops | events beyond the first page of a watch are forgotten |
-//! | compaction-takes-one-more | the first revision that is still needed goes, too |
+//! | serve-while-installing | reads are served before a received snapshot is installed |
+//! | stale-leader-revokes | a deposed leader expires leases by its own clock |
+//! | applied-apart | the applied index is written before the applied changes |
+//! | watch-drops | a watch drops the events after its first page |
+//! | compaction-takes-one-more | compaction also drops the oldest revision that is still needed |
 //! | compare-after-write | a nested compare sees what the outer transaction wrote |
-//! | progress-not-synced | a watch tells progress before the events up to it |
-//! | learner-votes | a member without a vote counts in majorities |
-//! | changes-overlap | a change of members is proposed before the last one is settled |
-//! | removed-are-heard | a removed member is listened to, and stands without asking first |
-//! | nested-unchecked | a user may do anything in a transaction within a transaction |
-//! | rotten-row | a bit of every hundredth row is not as it was written |
+//! | progress-not-synced | a watch reports progress before it has sent the events up to that revision |
+//! | learner-votes | a learner counts toward the quorum |
+//! | changes-overlap | a membership change is proposed while the previous one is pending |
+//! | removed-are-heard | a removed member's messages are accepted, and it campaigns without pre-vote |
+//! | nested-unchecked | permissions are not checked in nested transactions |
+//! | rotten-row | one bit is flipped in the rows of every 100th revision |
 //! | lock-cleanup-unguarded | an abandoned Lock or Campaign call deletes its key although another call uses it |
-//! | unordered-apply | the keys of an ended lease are deleted in any order |
+//! | unordered-apply | the keys of a revoked lease are deleted in a nondeterministic order |
 //! | renewals-wait-for-apply | a lease can expire while its renewal waits for apply |
 //! | unknown-members-refused | a returning member refuses the members that joined while it was down |
 //! | late-responses-dropped | a follower resends a read under a new id, and drops the late response |
@@ -43,27 +43,27 @@
 
 #[cfg(feature = "mutants")]
 thread_local! {
-    /// What a simulation chose for its thread, and a number that is different at every use.
+    /// The bug that is enabled for this thread, and the counter for [`draw`].
     static HERE: std::cell::Cell<(Option<&'static str>, u64)> = const { std::cell::Cell::new((None, 0)) };
 }
 
-/// What a process chose for all its threads.
+/// The bug that is enabled for the whole process.
 #[cfg(feature = "mutants")]
 static EVERYWHERE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
-/// From here on this process has the break called `name`.
+/// Enables the bug `name` for this process.
 #[cfg(feature = "mutants")]
 pub fn choose_for_process(name: String) {
     EVERYWHERE.set(name).expect("a process chooses once");
 }
 
-/// From here on this thread has the break called `name`.
+/// Enables the bug `name` for this thread.
 #[cfg(feature = "mutants")]
 pub fn choose(name: &'static str) {
     HERE.set((Some(name), 0));
 }
 
-/// A number that is different at every use, as the order of a hash table is; 0 without the feature.
+/// Returns a different number on every call, to simulate nondeterminism such as hash-table order.
 #[cfg(feature = "mutants")]
 pub fn draw() -> usize {
     let (name, number) = HERE.get();
@@ -71,19 +71,19 @@ pub fn draw() -> usize {
     number as usize
 }
 
-/// A number that is different at every use, as the order of a hash table is; 0 without the feature.
+/// Returns 0, because this build has no injected bugs.
 #[cfg(not(feature = "mutants"))]
 pub const fn draw() -> usize {
     0
 }
 
-/// Whether this thread or process has the break called `name`.
+/// Returns whether the bug `name` is enabled for this thread or process.
 #[cfg(feature = "mutants")]
 pub fn is(name: &str) -> bool {
     HERE.get().0.or_else(|| EVERYWHERE.get().map(String::as_str)) == Some(name)
 }
 
-/// Whether this process has the break called `name`: never, in this build.
+/// Returns false, because this build has no injected bugs.
 #[cfg(not(feature = "mutants"))]
 pub const fn is(_name: &str) -> bool {
     false

@@ -1,17 +1,17 @@
-//! What readers of the past find out, kept for those who come back to the same revision: the pages of a list.
+//! The historical-read cache. It speeds up repeated reads at one revision, such as the pages of a list.
 //!
-//! | kept | says | spares |
+//! | cached | content | avoids |
 //! |---|---|---|
-//! | notes | where the record of then is, for keys that changed since | following each of them change by change |
-//! | rests | how many keys are behind a page | counting them again for the next one |
+//! | `Notes` | for keys changed since the revision, the event with their record | following every change |
+//! | `Rest` | the number of keys after a page | counting them again for the next page |
 //!
-//! Nothing of it goes stale, and no answer needs it: the first change after a revision stays the first, and a reader that finds
-//! nothing here follows the events itself.
+//! Entries never go stale, because the first change after a revision stays the first. They are only an optimization: on
+//! a miss, the reader follows the events.
 
 #![allow(
     clippy::disallowed_types,
-    reason = "short locks that readers share; the one for a range's notes is held while they are read, which all who wait need. \
-              Notes are found by their key and never listed, so their order does not matter"
+    reason = "readers share short locks; a range's lock is held during a scan whose result all waiters need. \
+              The hash map is never iterated, so its order does not matter"
 )]
 
 use crate::{
@@ -30,38 +30,38 @@ use std::{
     },
 };
 
-/// Events that are read in order in the time that a look-up takes, which often reads a whole block for one of them.
+/// Number of events that can be scanned in the time of one lookup, which often reads a whole block for one event.
 pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
-/// Events that are read in order at once. Keys that change often change soon, so their notes are in the first few steps.
+/// Events scanned per step. Keys that change often also change soon, so the first few steps find them.
 pub(crate) const STEP_EVENTS: i64 = 1 << 10;
-/// Notes that are kept of all ranges, some 30 MB.
+/// Maximum cached keys over all ranges, about 30 MB.
 const NOTES_MAX: usize = 1 << 18;
-/// Ranges whose notes are kept, and pages that are.
+/// Maximum number of cached ranges, and of cached page counts.
 const KEPT_MAX: usize = 64;
-/// Ends of pages that are longer are not kept.
+/// Maximum combined length of the bounds of a cached page count.
 const KEY_BYTES_MAX: usize = 4 << 10;
 
-/// What all readers of a store's past share.
+/// The historical-read cache that all readers of a store share.
 #[derive(Debug, Default)]
 pub struct Notebook {
     kept: Mutex<Kept>,
-    /// These are the writer's to add.
+    /// Previous-revision pointers. Only the writer adds to them.
     pub(crate) links: Links,
 }
 
-/// The last used are the last in each.
+/// The cache entries, least recently used first.
 #[derive(Debug, Default)]
 struct Kept {
     notes: VecDeque<Arc<Notes>>,
     rests: VecDeque<Rest>,
 }
 
-/// The live keys behind a page.
+/// The number of live keys after a page.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Rest {
-    /// As of then.
+    /// The revision of the count.
     pub(crate) revision: i64,
-    /// No live key is between the page's last one and this.
+    /// Start of the counted keys. No live key lies between the page's last key and this one.
     pub(crate) from: Bytes,
     /// The end of the whole range.
     pub(crate) to: Option<Bytes>,
@@ -69,7 +69,7 @@ pub(crate) struct Rest {
 }
 
 impl Notebook {
-    /// The notes of a range at a revision, as others left them.
+    /// Returns the cache entry that covers a range at a revision, and creates it if necessary.
     pub(crate) fn notes(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Arc<Notes> {
         let mut kept = self.lock();
         let known = kept.notes.iter().position(|notes| notes.cover(revision, from, to));
@@ -84,7 +84,7 @@ impl Notebook {
         notes
     }
 
-    /// What is behind the page that ends before `from`, if somebody read it: from where, and how many keys.
+    /// Returns the start and key count of the nearest cached remainder that starts at or after `from` and ends at `to`.
     pub(crate) fn rest(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Option<(Bytes, i64)> {
         let kept = self.lock();
         let is_of = |rest: &&Rest| rest.revision == revision && rest.to.as_deref() == to && rest.from >= from;
@@ -92,7 +92,7 @@ impl Notebook {
         Some((next.from.clone(), next.keys))
     }
 
-    /// Keeps what is behind a page.
+    /// Caches the number of keys after a page.
     pub(crate) fn keep_rest(&self, rest: Rest) {
         if rest.from.len() + rest.to.as_ref().map_or(0, Bytes::len) > KEY_BYTES_MAX {
             return;
@@ -105,7 +105,7 @@ impl Notebook {
         kept.rests.push_back(rest);
     }
 
-    /// Forgets what nobody can ask for any more.
+    /// Drops the entries below a compacted revision.
     pub(crate) fn compact(&self, revision: i64) {
         self.links.compact(revision);
         let mut kept = self.lock();
@@ -120,24 +120,24 @@ impl Notebook {
     }
 }
 
-/// Where the records of a revision are, for keys of a range that changed since.
+/// The locations of a range's records at one revision, for keys that have changed since.
 #[derive(Debug)]
 pub(crate) struct Notes {
     revision: i64,
     from: Bytes,
     to: Option<Bytes>,
-    /// The event that made the record of then, else the first one since.
+    /// For each key, the event that wrote its record if that event is referenced, or else its first later change.
     places: RwLock<HashMap<Bytes, Revision>>,
-    /// How many places there are.
+    /// The length of `places`, readable without the lock.
     held: AtomicUsize,
-    /// Up to here all events were read.
+    /// The last revision whose events were scanned.
     read: AtomicI64,
-    /// Since then.
+    /// Cache misses since the last scan step.
     lookups: AtomicI64,
 }
 
 impl Notes {
-    /// None yet.
+    /// Creates an empty entry.
     pub(crate) fn new(revision: i64, from: &[u8], to: Option<&[u8]>) -> Self {
         Self {
             revision,
@@ -150,8 +150,8 @@ impl Notes {
         }
     }
 
-    /// Where to begin with a key whose last change, at `newest`, is younger than the revision: nowhere better than there, if
-    /// it has no note. Once that was so often that it took as long as to read the next step of events, that is read.
+    /// Returns the event at which to start looking for a key's record, or `None` on a miss. `newest` is the newest
+    /// revision that the reader has seen. Scans more events once the misses have cost as much as a scan step.
     pub(crate) fn place<R: Rows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
         let noted = self.noted(key);
         if noted.is_some() {
@@ -178,7 +178,7 @@ impl Notes {
         let (mut last, mut left) = (self.read.load(Ordering::Relaxed), STEP_EVENTS as usize);
         rows.measure(Family::Ev, &layout::revision_key(last + 1), None, |at, row| {
             let at = layout::revision_of(at);
-            // A revision is read whole, or again.
+            // Stop only between revisions, because the next step starts at the next revision.
             if left == 0 && at.main != last {
                 return ControlFlow::Break(());
             }
@@ -214,7 +214,7 @@ impl Notes {
     }
 }
 
-/// Rows whose readers share a notebook.
+/// Rows combined with the historical-read cache.
 pub(crate) struct Noted<'a, R> {
     pub(crate) rows: &'a R,
     pub(crate) notebook: &'a Notebook,

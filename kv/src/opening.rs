@@ -1,6 +1,5 @@
-//! Making sense of what a crash left: pieces of a write set that was never published are undone, and the
-//! fences, which count as of the last flush that the store asked for, are brought up to date with the events
-//! since (the engine flushes by itself, too).
+//! Crash recovery when a store opens. Rolls back a partially written batch, and brings the count index up to date. The
+//! stored index dates from the last flush that the store requested, but the engine also flushes automatically.
 
 use crate::{
     count::Fences,
@@ -17,19 +16,19 @@ use crate::{
 use bytes::Bytes;
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
-/// Events that are undone with one write.
+/// Maximum events rolled back per write.
 const UNDO_EVENTS: usize = 1024;
 /// Maximum bytes of those events, give or take one.
 const UNDO_BYTES: usize = 16 << 20;
 
-/// The state row.
+/// Reads the state row.
 pub(crate) fn state<R: Rows>(rows: &R) -> State {
     rows.get(Family::Meta, layout::STATE)
         .map_or(State::EMPTY, |row| State::decode(&row))
 }
 
-/// Takes back every event above the state row's revision, the latest first. A crash in between leaves fewer
-/// of them to undo.
+/// Rolls back every event above the state row's revision, newest first. After a crash during rollback, the next open
+/// continues with the remaining events.
 pub(crate) fn undo_unpublished<E: Engine>(engine: &E) {
     let snapshot = engine.snapshot();
     let published = state(&snapshot).revision;
@@ -43,7 +42,8 @@ pub(crate) fn undo_unpublished<E: Engine>(engine: &E) {
             .get(Family::Ev, &key)
             .expect("a snapshot has the rows that its scan showed");
         let event = history::event(&snapshot, at, &row);
-        let event = event.unwrap_or_else(|_| panic!("what the unpublished event at {at:?} replaced is missing"));
+        let event =
+            event.unwrap_or_else(|_| panic!("the previous value of the unpublished event at {at:?} is missing"));
         undo(&event, &mut batch);
         batch.delete(Family::Ev, key);
         (undone, bytes) = (undone + 1, bytes + event.bytes());
@@ -57,8 +57,8 @@ pub(crate) fn undo_unpublished<E: Engine>(engine: &E) {
     }
 }
 
-/// What it wrote about large values stays, and is written again with its entry. The key gets its row back with the value in it, and
-/// needs no place.
+/// Rolls back one event. Its rows for out-of-line values stay, and are overwritten when the entry is applied again. The
+/// key's previous value is restored inline, so it needs no blob.
 fn undo(event: &Event, batch: &mut Batch) {
     let lease = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.lease);
     let (was, is) = (lease(&event.prev), lease(&event.record));
@@ -82,7 +82,7 @@ fn undo(event: &Event, batch: &mut Batch) {
     }
 }
 
-/// An empty ring, and fences that count what is there.
+/// Builds the shared state: an empty event cache and an up-to-date count index.
 pub(crate) fn shared<R: Rows>(rows: &R, state: State, ring_bytes: usize) -> Arc<Shared> {
     let State {
         revision,
@@ -122,12 +122,12 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, ring_bytes: usize) -> Arc<
     checked(shared, state)
 }
 
-/// Fences from a walk over all keys.
+/// Rebuilds the count index by scanning all keys.
 fn rescanned<R: Rows>(rows: &R) -> Fences {
     Fences::new(crate::count::fence_in(Bytes::new(), rows.keys(Family::Cur, &[], None)))
 }
 
-/// The keys that came and went after a revision, by the fence that counts them.
+/// Returns the change in key count after a revision, for each gap of the count index.
 fn since<R: Rows>(rows: &R, shared: &Shared, revision: i64) -> BTreeMap<Bytes, i64> {
     let from = layout::revision_key(revision + 1);
     let mut deltas = BTreeMap::new();
@@ -146,7 +146,7 @@ fn checked(shared: Shared, state: State) -> Arc<Shared> {
     let counted = shared.read().fences.total();
     assert!(
         counted == state.keys_total,
-        "corrupt counts: {counted} keys by the fences, {} by the state",
+        "corrupt counts: {counted} keys in the count index, {} in the state row",
         state.keys_total
     );
     Arc::new(shared)

@@ -1,10 +1,10 @@
-//! One RangeRequest over rows: revision, filters, sorting, limit, count and `more`, each with etcd's quirks.
+//! Executes a RangeRequest: revision, filters, sorting, limit, count and `more`, each with etcd's quirks.
 //!
 //! | quirk | what happens |
 //! |---|---|
-//! | count | all keys in the range, whatever limit and filters say |
+//! | count | counts all keys in the range, regardless of limit and filters |
 //! | order NONE, target not KEY | the first limit + 1 *keys* are fetched, and only those are sorted |
-//! | filters | work on what was fetched: before sorting and cutting; `more` speaks of the filtered list |
+//! | filters | apply to the fetched keys, before sorting and the limit; `more` refers to the filtered list |
 //! | keys_only | only the value is omitted; the lease stays, as in etcd 3.4 to 3.6 |
 //! | revision <= 0 | the latest (inside a transaction the check comes first, see `txn`) |
 //!
@@ -40,21 +40,21 @@ pub const REPLY_BYTES_MAX: usize = 512 << 20;
 pub const UNMEASURED_BYTES_MAX: usize = 64 << 20;
 /// Overhead of a pair in an encoded response.
 pub const ANSWER_ROW_BYTES: usize = 64;
-/// Rows beyond twice the limit that are sorted before the cut is made.
+/// Number of rows beyond twice the limit that triggers sorting and truncation.
 const SORT_SLACK_ROWS: usize = 1024;
-/// The same in bytes, beyond twice the size after the last cut.
+/// Number of bytes beyond twice the size after the last truncation that also triggers it.
 const SORT_SLACK_BYTES: usize = 4 << 20;
 
-/// Which state of the rows is read.
+/// The revision at which to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum At {
-    /// As they are.
+    /// The latest revision.
     Latest,
-    /// As they were at a revision that is not compacted.
+    /// An earlier revision that is not compacted.
     Revision(i64),
 }
 
-/// Chooses the state that a request reads, by its revision.
+/// Resolves a requested revision. Fails if it is compacted or in the future.
 pub fn at(requested: i64, current: i64, compact: i64) -> Result<At, Error> {
     if requested <= 0 || requested == current {
         Ok(At::Latest)
@@ -67,7 +67,7 @@ pub fn at(requested: i64, current: i64, compact: i64) -> Result<At, Error> {
     }
 }
 
-/// The live keys of a range, in order.
+/// Returns the live keys of a range, in order.
 pub fn scan<'a, R: Rows>(
     rows: &'a R,
     from: &'a [u8],
@@ -80,7 +80,7 @@ pub fn scan<'a, R: Rows>(
     }
 }
 
-/// The record of one key.
+/// Returns the record of one key.
 pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, Forgotten> {
     match at {
         At::Latest => Ok(history::latest(rows, key)),
@@ -88,7 +88,7 @@ pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, Forg
     }
 }
 
-/// The number of live keys in `[from, to)`, by walking.
+/// Counts the live keys in `[from, to)` by scanning them.
 pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, Forgotten> {
     if at == At::Latest {
         return Ok(rows.count(Family::Cur, from, to) as i64);
@@ -96,12 +96,12 @@ pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result
     scan(rows, from, to, at).try_fold(0, |keys, live| live.map(|_| keys + 1))
 }
 
-/// Why a range has no answer.
+/// The reason why a range failed.
 #[derive(Debug)]
 pub enum Failure {
     /// It needs more memory than the caller allows.
     TooLarge,
-    /// The history is not there any more.
+    /// The history was compacted during the read.
     Forgotten,
 }
 
@@ -111,8 +111,8 @@ impl From<Forgotten> for Failure {
     }
 }
 
-/// Answers a request that was checked. `current` is the revision of the header; `count` is asked when the
-/// walk did not see every key of the range.
+/// Executes a validated request. `current` is the revision for the header. Calls `count` if the scan did not see every
+/// key of the range.
 pub fn range<R: Rows>(
     rows: &R,
     request: &RangeRequest,
@@ -160,7 +160,7 @@ pub fn range<R: Rows>(
     Ok(reply)
 }
 
-/// Answers for a single key.
+/// Fills in the response for a single key.
 pub fn fill_single(reply: &mut RangeResponse, request: &RangeRequest, record: Option<Record>) {
     let Some(record) = record else { return };
     reply.count = 1;
@@ -169,7 +169,7 @@ pub fn fill_single(reply: &mut RangeResponse, request: &RangeRequest, record: Op
     }
 }
 
-/// The key as the request wants to see it.
+/// Converts a record to a response pair. Omits the value for `keys_only`.
 pub fn answer(request: &RangeRequest, key: Bytes, record: &Record) -> KeyValue {
     let mut kv = record.to_proto(key);
     if request.keys_only {
@@ -178,7 +178,7 @@ pub fn answer(request: &RangeRequest, key: Bytes, record: &Record) -> KeyValue {
     kv
 }
 
-/// Whether a request has a filter by revision.
+/// Returns whether a request filters by revision.
 pub fn has_filter(request: &RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
@@ -186,7 +186,7 @@ pub fn has_filter(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// Whether a key with these revisions passes the request's filters.
+/// Returns whether a key with these revisions passes the request's filters.
 pub fn passes(request: &RangeRequest, create_revision: i64, mod_revision: i64) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(mod_revision, request.min_mod_revision, request.max_mod_revision)
@@ -197,7 +197,7 @@ pub fn passes(request: &RangeRequest, create_revision: i64, mod_revision: i64) -
         )
 }
 
-/// Whether the answer is what a walk over the keys meets, in its order.
+/// Returns whether the response is in ascending key order, which needs no sorting.
 pub fn is_in_order_of_keys(request: &RangeRequest) -> bool {
     order(request) == Order::Keys
 }
@@ -219,14 +219,14 @@ enum Walk {
     Stop,
 }
 
-/// How the answer is ordered, and therefore what has to be walked for it.
+/// The order of a response, which determines how much of the range is scanned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// As the keys come; the walk ends behind the limit.
+    /// Key order. The scan stops after the limit.
     Keys,
-    /// As the keys come for the fetch, then by the target.
+    /// Fetched in key order up to the limit, then sorted by the target.
     KeysThen(SortTarget),
-    /// By the target, over the whole range.
+    /// The whole range is sorted by the target.
     By(SortTarget, SortOrder),
 }
 
@@ -247,7 +247,7 @@ enum Storage {
     Shared,
     /// Copied next to each other.
     Packed(Arena),
-    /// Copied one by one, because a later cut may drop any of them.
+    /// Copied one by one, because a later truncation may drop any of them.
     Separate,
 }
 
@@ -264,17 +264,17 @@ impl Storage {
     }
 }
 
-/// What a walk keeps of the keys it sees.
+/// Collects the pairs of a response during a scan.
 struct Gathered<'a> {
     request: &'a RangeRequest,
     order: Order,
-    /// One more than the limit, to know whether there is more.
+    /// The limit plus one, to determine `more`.
     keep: Option<usize>,
     kept: Vec<Live>,
     storage: Storage,
     cost: Cost,
     bytes: usize,
-    /// The size after the last cut.
+    /// The size after the last truncation.
     cut_bytes: usize,
     bytes_max: usize,
     walked: i64,
@@ -337,7 +337,7 @@ impl<'a> Gathered<'a> {
         has_many || self.kept.len() > keep && self.bytes >= 2 * self.cut_bytes + SORT_SLACK_BYTES
     }
 
-    /// Only what may still be answered counts: what a cut will remove is no reason to refuse.
+    /// Enforces `bytes_max`. Truncates first, so that only pairs that may still be returned count.
     fn check_size(&mut self) -> Result<Walk, Failure> {
         if self.bytes > self.bytes_max
             && let (Some(keep), Order::By(..)) = (self.keep, self.order)
@@ -358,7 +358,7 @@ impl<'a> Gathered<'a> {
         self.cut_bytes = self.bytes;
     }
 
-    /// Stable, so that keys in order decide among equals (etcd leaves that open).
+    /// Sorts the pairs. The sort is stable, so ties are in key order; etcd leaves their order unspecified.
     fn sort(&mut self) {
         let (target, order) = match self.order {
             Order::Keys => return,

@@ -1,41 +1,41 @@
-//! Which events a later one may name instead of holding what it replaced.
+//! The back-reference window, which decides whether an event references its previous value or embeds a copy.
 //!
-//! An event that held the record it replaced would double what a busy key writes. One that names the event which made
-//! that record needs the other to stay, also when it is compacted. So names reach back only so far, in bytes, and each
-//! event says how far those after it will reach at most: a compaction keeps the rows that the first event behind it may
-//! ask for, and no other.
+//! Embedding the previous value would double the bytes written for a frequently updated key. A reference avoids that,
+//! but the referenced event must then survive compaction. References are therefore limited to a window of recent
+//! events, measured in bytes. Each event stores the window's start (its *floor*), and a compaction keeps the events
+//! from the floor of the first event after it.
 //!
-//! A delete that held what it replaced would write as much as it deletes, just when somebody wants room. So deletes of much,
-//! and all of them on a full disk, name what they replaced out of reach, too, unless a compaction may have dropped it. One
-//! row says how far they reach ([`Far`]); until a compaction passes the last of them it keeps what they name. The first
-//! release does not know that row, so they wait for a cluster of version [`FAR_FROM`].
+//! A delete that embeds the previous value writes as much as it deletes, just when the user wants to free space. Large
+//! deletes, and all deletes on a full disk, therefore reference events outside the window too, unless a compaction may
+//! have dropped those. One row records how far back they point ([`Far`]), and compactions keep those events until they
+//! pass the last such delete. The first release does not know this row, so it needs cluster version [`FAR_FROM`].
 
 use crate::{layout::number_at, state::State};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Deletes of one batch hold so much of what they replaced, and name the rest.
+/// Maximum bytes of previous values that the deletes of one batch embed. Further deletes use references.
 pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
 
-/// Version of the cluster from which a delete may name what lies out of reach.
+/// First cluster version in which a delete may reference an event outside the window.
 pub(crate) const FAR_FROM: u32 = 2;
 
-/// The events within reach are counted in so many pieces.
+/// Number of buckets in which the window's bytes are tracked.
 const PIECES: usize = 64;
 
-/// How far back events may name others.
+/// The window of recent events that a new event may reference.
 #[derive(Debug)]
 pub(crate) struct Reach {
     /// (first revision, bytes), in order.
     pieces: VecDeque<(i64, usize)>,
     bytes: usize,
     bytes_max: usize,
-    /// The first revision that may be named; it never goes back.
+    /// The oldest revision that may be referenced. It never decreases.
     floor: i64,
 }
 
 impl Reach {
-    /// Nothing before `start` can be named.
+    /// Creates an empty window that starts at revision `start`.
     pub(crate) fn new(start: i64, bytes_max: usize) -> Self {
         Self {
             pieces: VecDeque::new(),
@@ -45,17 +45,17 @@ impl Reach {
         }
     }
 
-    /// The first revision that may be named.
+    /// Returns the oldest revision that may be referenced.
     pub(crate) fn floor(&self) -> i64 {
         self.floor
     }
 
-    /// From now on names reach so far.
+    /// Sets the window's size, which takes effect with the next `add`.
     pub(crate) fn resize(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
     }
 
-    /// Events of so many bytes were written, of the revisions from `first` to before `next`.
+    /// Records `bytes` of events for the revisions `[first, next)`, and advances the window.
     pub(crate) fn add(&mut self, first: i64, next: i64, bytes: usize) {
         match self.pieces.back_mut() {
             Some((_, piece)) if bytes == 0 || *piece < self.bytes_max / PIECES => *piece += bytes,
@@ -63,29 +63,30 @@ impl Reach {
         }
         self.bytes += bytes;
         while self.bytes > self.bytes_max {
-            let (_, piece) = self.pieces.pop_front().expect("bytes are only held by pieces");
+            let (_, piece) = self.pieces.pop_front().expect("a window with bytes has a bucket");
             self.bytes -= piece;
             self.floor = self.pieces.front().map_or(next, |(first, _)| *first);
         }
     }
 }
 
-/// What the changes of a batch may name.
+/// The rules for which events the changes of a batch may reference.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Names {
-    /// The first revision that every event may name.
+    /// The oldest revision that any event may reference.
     pub(crate) floor: i64,
-    /// Deletes that name earlier ones.
+    /// Existing deletes that reference events below `floor`.
     pub(crate) far: Option<Far>,
-    /// Whether there may be such deletes.
+    /// Whether the cluster version allows such deletes.
     pub(crate) may_be_far: bool,
-    /// Live records as of this revision may be all that is left of their events.
+    /// Records written up to this revision may have lost their events to a compaction.
     unnamed_until: i64,
     unnamed_bytes: i64,
 }
 
 impl Names {
-    /// As of a compaction or of a start: whose event is there is not known one by one.
+    /// Creates the rules after a compaction or a restart. If the store was ever compacted, assumes that any live record
+    /// may have lost its event.
     pub(crate) fn new(floor: i64, far: Option<Far>, may_be_far: bool, state: &State) -> Self {
         let is_compacted = state.compact_revision > 0;
         Self {
@@ -97,14 +98,14 @@ impl Names {
         }
     }
 
-    /// A record made at a revision is not live any more.
+    /// Records that a record written at revision `made` was overwritten or deleted.
     pub(crate) fn replaced(&mut self, made: i64, live_bytes: i64) {
         if made <= self.unnamed_until {
             self.unnamed_bytes -= live_bytes;
         }
     }
 
-    /// What deletes of everything would hold at most.
+    /// Returns the maximum bytes that deleting all keys would have to embed.
     pub(crate) fn unnamed_bytes(&self, live_bytes: i64) -> u64 {
         let held = if self.may_be_far {
             self.unnamed_bytes
@@ -115,23 +116,23 @@ impl Names {
     }
 }
 
-/// The deletes that name events out of reach.
+/// A summary of the deletes that reference events outside the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Far {
-    /// The last of them.
+    /// The revision of the last such delete.
     last: i64,
-    /// The earliest revision that one of them names.
+    /// The oldest revision that they reference.
     named: i64,
 }
 
 impl Far {
-    /// Those of `before`, and one at `revision` that names `named`.
+    /// Extends `before` with a delete at `revision` that references revision `named`.
     pub(crate) fn with(before: Option<Self>, revision: i64, named: i64) -> Self {
         let named = before.map_or(named, |before| before.named.min(named));
         Self { last: revision, named }
     }
 
-    /// The first revision that a compaction must keep for them.
+    /// Returns the oldest revision that a compaction must keep for these deletes.
     pub(crate) fn needed(self, compacted: i64) -> Option<i64> {
         (compacted < self.last).then_some(self.named)
     }
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_reaches_back_as_far_as_its_bytes() {
+    fn window_is_bounded_in_bytes() {
         let mut reach = Reach::new(5, 1000);
         assert_eq!(reach.floor(), 5);
         reach.add(5, 7, 600);
@@ -162,11 +163,11 @@ mod tests {
         reach.add(8, 9, 1);
         assert_eq!(reach.floor(), 7);
         reach.add(9, 20, 2000);
-        assert_eq!(reach.floor(), 20, "more than there is room for");
+        assert_eq!(reach.floor(), 20, "the batch is larger than the window");
     }
 
     #[test]
-    fn small_batches_share_a_piece() {
+    fn small_batches_share_a_bucket() {
         let mut reach = Reach::new(1, 6400);
         for revision in 1..=10_000 {
             reach.add(revision, revision + 1, 1);

@@ -1,28 +1,28 @@
-//! What a change must know of the record that it replaces, in memory for keys that changed lately: numbers and no value.
-//! Most changes then read nothing.
+//! The key metadata cache. It holds the records of recently changed keys without their values, so most writes need no
+//! read. A hit or a miss never changes a result.
 //!
-//! Two generations: a key that changes is noted in the young one; when that is full it becomes the old one, and what the
-//! old one held is forgotten, all at once. Whether a key is known changes no answer, only what it costs.
+//! There are two generations. Changed keys go into the young one. When it is full, it becomes the old one and the
+//! previous old one is dropped.
 //!
-//! Generations grow while keys come back that were forgotten, as the leases of a million nodes do every ten seconds. Keys that
-//! are only loaded take no more room.
+//! The generations grow when evicted keys are written again, as when a million nodes renew their leases every 10 s.
+//! Keys that are written only once do not make them grow.
 
 use crate::record::{Record, Revision};
 use bytes::Bytes;
 use std::{hint::black_box, mem};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// What a live key costs besides its key and value: the numbers of its record and its share of an index.
+/// Quota overhead of a live key: its record's numbers and its share of an index.
 const LIVE_ROW_BYTES: i64 = 48;
-/// Bytes of a generation's keys, before it has grown.
+/// Maximum bytes of keys in a generation of the initial size.
 const KEYS_BYTES_MAX: usize = 16 << 20;
-/// Keys longer than this are not noted.
+/// Maximum length of a cached key.
 const KEY_BYTES_MAX: usize = 1 << 10;
-/// Of the number in a place, those that say which slot it is.
+/// Number of bits in a bucket that hold the slot's position. The others hold part of the hash.
 const POSITION_BITS: u32 = 21;
-/// The next generation is four times as large if more than one of so many keys in this one had been forgotten.
+/// The next generation is 4 times as large if more than 1 in this many keys of the current one had been evicted.
 const FORGOTTEN_SHARE: usize = 16;
-/// Places that are looked at for a key. Only keys that were made to have one hash need more; they are not noted.
+/// Maximum hash-table probes per key. Only keys crafted to collide need more, and they are not cached.
 const STEPS: usize = 64;
 
 /// A record without its value.
@@ -33,12 +33,12 @@ pub(crate) struct Summary {
     pub(crate) version: i64,
     pub(crate) lease: i64,
     pub(crate) value_bytes: usize,
-    /// Of its row: see [`crate::record::row_hash`].
+    /// The hash of its row: see [`crate::record::row_hash`].
     pub(crate) hash: u64,
 }
 
 impl Summary {
-    /// Of a record and its row's hash.
+    /// Summarizes a record, given its row's hash.
     pub(crate) fn new(record: &Record, hash: u64) -> Self {
         Self {
             create_revision: record.create_revision,
@@ -50,7 +50,7 @@ impl Summary {
         }
     }
 
-    /// The record, but for the value.
+    /// Returns the record with an empty value.
     pub(crate) fn into_record(self) -> Record {
         Record {
             create_revision: self.create_revision,
@@ -61,30 +61,30 @@ impl Summary {
         }
     }
 
-    /// What the pair counts against the quota.
+    /// Returns the bytes that the pair counts against the quota.
     pub(crate) fn live_bytes(&self, key: &[u8]) -> i64 {
         (key.len() + self.value_bytes) as i64 + LIVE_ROW_BYTES
     }
 }
 
-/// What is known of a key.
+/// The result of a cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Latest {
-    /// It is live.
+    /// The key exists.
     Live(Summary),
-    /// It is not.
+    /// The key does not exist.
     Absent,
-    /// Nothing.
+    /// The key is not cached.
     Unknown,
 }
 
-/// A key and its summary, in one line of a processor's cache.
+/// A key and its summary, in one CPU cache line.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Slot {
-    /// Where in the generation's `keys` it is.
+    /// The key's start and end in the generation's `keys`.
     key: (u32, u32),
-    /// Of version 0 if it is not live.
+    /// Has version 0 if the key is deleted.
     summary: Summary,
 }
 
@@ -92,22 +92,22 @@ struct Slot {
 struct Generation {
     keys: Vec<u8>,
     slots: Vec<Slot>,
-    /// Open addressing: 0 is free; else the position of a slot, counted from 1, and a part of its key's hash. Never more
-    /// than half are taken.
+    /// An open-addressing table that is at most half full. A bucket is 0 if it is free, and otherwise holds a slot's
+    /// 1-based position and part of its key's hash.
     places: Vec<u32>,
 }
 
 impl Generation {
     fn new(keys: usize) -> Self {
         Self {
-            // Pages that are not written cost nothing, and to move a hundred megabytes would hold up every write.
+            // Reserve everything now: untouched pages are free, and reallocating 100 MB would stall all writes.
             keys: Vec::with_capacity(keys * size_of::<Slot>()),
             slots: Vec::with_capacity(keys),
             places: vec![0; (2 * keys).next_power_of_two()],
         }
     }
 
-    /// The slot that a place may have for a key of this hash.
+    /// Returns the slot in a bucket if its tag matches `hash`.
     fn slot_at(&self, place: usize, hash: u64) -> Option<usize> {
         let (tag, position) = (
             self.places[place] >> POSITION_BITS,
@@ -120,7 +120,7 @@ impl Generation {
         (hash as usize).wrapping_add(step) & (self.places.len() - 1)
     }
 
-    /// Where a key is, or the place where it would be noted, if there is one.
+    /// Returns the key's slot, or else a free bucket for it if there is one.
     fn find(&self, hash: u64, key: &[u8]) -> Result<usize, Option<usize>> {
         for place in (0..STEPS).map(|step| self.place(hash, step)) {
             match self.slot_at(place, hash) {
@@ -137,7 +137,7 @@ impl Generation {
         &self.keys[start as usize..end as usize]
     }
 
-    /// Whether the key is noted now.
+    /// Inserts or updates a key. Returns false if it cannot be cached.
     fn set(&mut self, hash: u64, key: &[u8], summary: Summary) -> bool {
         match self.find(hash, key) {
             Ok(position) => self.slots[position].summary = summary,
@@ -164,24 +164,24 @@ fn tag_of(hash: u64) -> u32 {
     (hash >> (u64::BITS - u32::BITS + POSITION_BITS)) as u32
 }
 
-/// Revisions and leases of keys that changed lately.
+/// A cache of the revisions and leases of recently changed keys.
 #[derive(Debug)]
 pub(crate) struct RecentKeys {
     young: Generation,
     old: Generation,
-    /// Of a generation.
+    /// Maximum keys per generation.
     keys_max: usize,
-    /// How many times as large as the first the young one is, and may be.
+    /// The young generation's size as a multiple of the initial size.
     growth: usize,
     growth_max: usize,
-    /// Keys of the young one that had changed before, and were not known any more.
+    /// Number of keys in the young generation that already existed but were not cached.
     forgotten: usize,
-    /// Whether a key that is not noted is not live.
+    /// Whether every live key is cached, so that a miss means that the key does not exist.
     is_complete: bool,
 }
 
 impl RecentKeys {
-    /// Room for so many keys at first. Nothing is noted yet, which is all there is to know of an empty state.
+    /// Creates an empty cache with an initial capacity of `keys`. For an empty store, it is already complete.
     pub(crate) fn new(keys: usize, growth_max: usize, is_empty: bool) -> Self {
         let keys_max = (keys / 2).clamp(1, (1 << POSITION_BITS) - 1);
         Self {
@@ -195,7 +195,7 @@ impl RecentKeys {
         }
     }
 
-    /// For how many times as many keys as at first there is room.
+    /// Returns the capacity as a multiple of the initial capacity.
     pub(crate) fn growth(&self) -> usize {
         self.growth
     }
@@ -213,8 +213,8 @@ impl RecentKeys {
         }
     }
 
-    /// Brings what is noted of these keys near the processor, which waits for many of them at a time then: a look at each
-    /// leads through three places that no cache holds.
+    /// Prefetches these keys' entries into the CPU cache. Each lookup has three dependent cache misses, and handling
+    /// many keys together lets the CPU overlap them.
     pub(crate) fn warm<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) {
         let guess = |key: &Bytes| {
             let hash = xxh3_64(key);
@@ -234,13 +234,13 @@ impl RecentKeys {
         black_box(bytes.flatten().fold(0, |all, byte| all ^ byte));
     }
 
-    /// Notes what a change made of a key; `None` is a delete.
+    /// Records the new state of a key. `None` means that it was deleted.
     pub(crate) fn set(&mut self, key: &[u8], summary: Option<Summary>) {
         let (hash, summary) = (xxh3_64(key), summary.unwrap_or_default());
         let noted = self.young.slots.len();
         if !self.young.set(hash, key, summary) {
             self.is_complete = false;
-            // What the old one says of it would be wrong from now on.
+            // An entry in the old generation would otherwise be stale.
             if self.old.find(hash, key).is_ok() {
                 self.old.set(hash, key, summary);
             }
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_lately_is_known() {
+    fn caches_recently_changed_keys() {
         let mut known = RecentKeys::new(8, 1, false);
         assert_eq!(version(&known, "a"), None);
         for (key, made) in [("a", 1), ("b", 2), ("a", 3)] {
@@ -297,7 +297,7 @@ mod tests {
         }
         known.set(b"b", None);
         assert_eq!((version(&known, "a"), version(&known, "b")), (Some(3), Some(0)));
-        // The third and fourth key make the generation old, the next four forget it.
+        // The fourth key fills the generation. Four more keys evict it.
         known.set(b"c", Some(summary(1)));
         known.set(b"d", Some(summary(1)));
         known.set(b"a", Some(summary(4)));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_state_that_began_empty_everything_is_known_until_something_is_forgotten() {
+    fn cache_of_new_store_is_complete_until_first_eviction() {
         let mut known = RecentKeys::new(4, 1, true);
         assert_eq!(version(&known, "z"), Some(0));
         for key in ["a", "b", "c"] {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn room_grows_for_keys_that_come_back_and_not_for_new_ones() {
+    fn grows_for_rewritten_keys_but_not_for_new_ones() {
         for (growth_max, grown, known_keys) in [(64, 16, 100..=100), (2, 2, 16..=32)] {
             let mut known = RecentKeys::new(16, growth_max, true);
             let keys = || (0..100).map(|key| key.to_string());
@@ -340,14 +340,14 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_has_no_place_is_not_remembered_as_it_was() {
+    fn failed_insert_leaves_no_stale_entry() {
         let mut known = RecentKeys::new(1 << 10, 1, true);
         let (hash, key) = (xxh3_64(b"k"), b"k");
         known.set(key, Some(summary(1)));
         mem::swap(&mut known.young, &mut known.old);
         for step in 0..STEPS {
             let place = known.young.place(hash, step);
-            // Of another hash.
+            // Occupy the bucket with another hash.
             known.young.places[place] = 1 | (tag_of(hash) ^ 1) << POSITION_BITS;
         }
         known.set(key, Some(summary(2)));

@@ -1,15 +1,16 @@
-//! What is known of a key at one revision, what one change did to it, and the bytes of both.
+//! Records (the state of a key at one revision), events (one change to a key), and their encodings.
 //!
 //! ```text
 //! record   1, create, mod main, mod sub, version, lease, value...
-//! event    flags, key length, key, [record length, record], [replaced length, replaced], [named main, named sub],
+//! event    flags, key length, key, [record length, record], [previous length, previous], [ref main, ref sub],
 //!          [floor]
 //! ```
-//! Numbers are varints; the first byte of a record is its format. An event has the record that it made, and says what
-//! it replaced: by the name of the event that made that, or with the record itself where that event is out of reach and
-//! a compaction may have dropped it (`reach`). No later event names one below its floor.
+//! Numbers are varints, and the first byte of a record is its format. An event contains the new record and identifies
+//! the previous one. Normally it references the event that wrote the previous record. It embeds a copy if that event is
+//! outside the back-reference window (`reach`), where a compaction may drop it. No later event references one below its
+//! floor.
 //!
-//! Not here: where rows live (`layout`), what changes them (`writer`).
+//! See `layout` for where rows are stored, and `writer` for how they change.
 
 use crate::arena::Arena;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -23,9 +24,9 @@ const HOLDS_REPLACED: u8 = 2;
 const NAMES_DELETE: u8 = 4;
 const NAMES_REPLACED: u8 = 8;
 const HAS_FLOOR: u8 = 16;
-/// Room for the numbers of a record and its format, so that encoding allocates once.
+/// Maximum size of a record's format byte and numbers, so that encoding allocates once.
 const RECORD_NUMBERS_BYTES: usize = 51;
-/// What an event costs in memory beside its row: itself, and what is made to send it.
+/// Memory overhead of an event beyond its row: the struct and the message that delivers it.
 const EVENT_BYTES: usize = size_of::<Event>() + 96;
 
 /// When a change happened: the store's revision, and the position among the changes of that revision.
@@ -40,20 +41,20 @@ pub struct Revision {
 /// The latest state of a live key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// When the key came into being.
+    /// The revision that created the key.
     pub create_revision: i64,
-    /// The last change.
+    /// The revision of the last change.
     pub modified: Revision,
-    /// Changes since it came into being.
+    /// The number of puts since the key was created, including the first.
     pub version: i64,
     /// The lease it is attached to, or 0.
     pub lease: i64,
-    /// The client's bytes.
+    /// The value.
     pub value: Bytes,
 }
 
 impl Record {
-    /// The row of `cur`.
+    /// Encodes the record as a row of `cur`.
     pub fn encode(&self) -> Bytes {
         let mut row = BytesMut::with_capacity(RECORD_NUMBERS_BYTES + self.value.len());
         self.encode_into(&mut row);
@@ -78,7 +79,7 @@ impl Record {
         [self.create_revision, main, sub, self.version, self.lease]
     }
 
-    /// Reads a row; the value stays a slice of it.
+    /// Decodes a row without copying the value.
     pub fn decode(mut row: Bytes) -> Self {
         let RecordRef {
             create_revision,
@@ -97,7 +98,7 @@ impl Record {
         }
     }
 
-    /// The same with its value borrowed.
+    /// Returns the record with a borrowed value.
     pub(crate) fn borrowed(&self) -> RecordRef<'_> {
         RecordRef {
             create_revision: self.create_revision,
@@ -108,7 +109,7 @@ impl Record {
         }
     }
 
-    /// The key and its record as clients see them.
+    /// Converts the key and its record to the API's `KeyValue`.
     pub fn to_proto(&self, key: Bytes) -> mvccpb::KeyValue {
         mvccpb::KeyValue {
             key,
@@ -121,10 +122,9 @@ impl Record {
     }
 }
 
-/// A record as it is in its row.
+/// A [`Record`] that borrows its value from the encoded row.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordRef<'a> {
-    /// See [`Record`], as the others.
     pub create_revision: i64,
     pub modified: Revision,
     pub version: i64,
@@ -133,7 +133,7 @@ pub struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
-    /// Reads a row.
+    /// Decodes a row.
     pub fn read(mut row: &'a [u8]) -> Self {
         let format = row.first().copied();
         assert!(
@@ -154,13 +154,13 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// The share of one row in an order-independent sum over rows.
+/// Returns the hash that one row contributes to an order-independent sum.
 pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
-/// The row of `ev` for a change of a key (the revision is in the row's key), and the part of it that is the row of `cur`.
-/// No later event will name one below `floor`.
+/// Encodes a change as a row of `ev`, whose key holds the revision. Also returns the slice of it that is the new row of
+/// `cur`. No later event will reference one below `floor`.
 pub(crate) fn seal(
     key: &[u8],
     record: Option<&Record>,
@@ -174,7 +174,7 @@ pub(crate) fn seal(
         Before::Held(held) => (HOLDS_REPLACED, Some(held), None),
         Before::Named(then) => (NAMES_REPLACED, None, Some(then)),
     };
-    // Exactly what it takes: the ring holds tens of thousands of them.
+    // Allocate the exact size, because the event cache holds tens of thousands of rows.
     let piece = |length: usize| encoded_len_varint(length as u64) + length;
     let number = |number: i64| encoded_len_varint(number as u64);
     let size = 1
@@ -200,36 +200,36 @@ pub(crate) fn seal(
         encode_varint(revision.sub as u64, row);
     }
     encode_varint(floor as u64, row);
-    debug_assert_eq!(row.len(), size, "the size that was reckoned");
+    debug_assert_eq!(row.len(), size, "the computed size is wrong");
     let row = arena.take();
     let record = record.map(|record| row.slice(record));
     (row, record)
 }
 
-/// Whether an event is rendered with the record that it replaced.
+/// Whether an event includes the key's previous value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrevKv {
-    /// As a watch with `prev_kv` asks.
+    /// Included, for a watch with `prev_kv`.
     With,
-    /// As any other watch gets it.
+    /// Omitted.
     Without,
 }
 
-/// What an event's row says of its key before.
+/// The previous state of a key, as stored in an event's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Before<'a> {
-    /// There was none, as far as is remembered.
+    /// The key did not exist and had no tombstone.
     Nothing,
-    /// It was deleted then.
+    /// The key was deleted at this revision.
     Deleted(Revision),
-    /// This was its row of `cur`.
+    /// An embedded copy of the previous row of `cur`.
     Held(&'a [u8]),
-    /// Its row of `cur` was the one that the event of then made.
+    /// A reference to the event that wrote the previous record.
     Named(Revision),
 }
 
 impl Before<'_> {
-    /// When the key changed before.
+    /// Returns the revision of the key's previous change.
     pub(crate) fn revision(self) -> Option<Revision> {
         match self {
             Self::Nothing => None,
@@ -239,19 +239,19 @@ impl Before<'_> {
     }
 }
 
-/// An event as it is in its row. What stands behind the record is read when it is asked for: a row takes several lines
-/// of a processor's cache, and most who look want the first.
+/// An event that borrows from its encoded row. The fields after the record are decoded lazily: a row spans several CPU
+/// cache lines, and most readers need only the first.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EventRef<'a> {
     pub(crate) key: &'a [u8],
-    /// The row of `cur` that it made.
+    /// The new row of `cur`; `None` for a delete.
     pub(crate) record: Option<&'a [u8]>,
     flags: u8,
     rest: &'a [u8],
 }
 
 impl<'a> EventRef<'a> {
-    /// Reads a row.
+    /// Decodes a row.
     pub(crate) fn read(mut row: &'a [u8]) -> Self {
         let flags = row.first().copied().unwrap_or(u8::MAX);
         assert!(flags < 32, "corrupt event row: flags {flags:#x}");
@@ -266,12 +266,12 @@ impl<'a> EventRef<'a> {
         }
     }
 
-    /// What its key was before.
+    /// Returns the key's previous state.
     pub(crate) fn before(&self) -> Before<'a> {
         self.tail().0
     }
 
-    /// Neither it nor a later event names an earlier revision. `None` in rows that are older than names.
+    /// Returns the oldest revision that this or a later event may reference. `None` for rows that predate references.
     pub(crate) fn floor(&self) -> Option<i64> {
         self.tail().1
     }
@@ -289,11 +289,11 @@ impl<'a> EventRef<'a> {
             Before::Nothing
         };
         let floor = has(HAS_FLOOR).then(|| number(&mut row));
-        assert!(row.is_empty(), "corrupt event row: {} bytes behind its end", row.len());
+        assert!(row.is_empty(), "corrupt event row: {} trailing bytes", row.len());
         (before, floor)
     }
 
-    /// As [`Event::keys_delta`].
+    /// Returns the same as [`Event::keys_delta`].
     pub(crate) fn keys_delta(&self) -> i64 {
         let was_live = self.flags & (HOLDS_REPLACED | NAMES_REPLACED) != 0;
         i64::from(self.record.is_some()) - i64::from(was_live)
@@ -303,22 +303,22 @@ impl<'a> EventRef<'a> {
 /// The change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The store's revision after the request that did it.
+    /// The revision of the request that made the change.
     pub revision: i64,
     /// The position among that request's changes.
     pub sub: i64,
     /// The key.
     pub key: Bytes,
-    /// What it is now; `None` is a delete.
+    /// The new record; `None` for a delete.
     pub record: Option<Record>,
-    /// What it was before; `None` if there was none, or if that revision is compacted.
+    /// The previous record; `None` if there was none, or if its revision is compacted.
     pub prev: Option<Record>,
-    /// The delete before it, for a put that made a key anew which is not forgotten yet.
+    /// For a put that recreates a key, the revision of the delete, if its tombstone still existed.
     pub before: Option<Revision>,
 }
 
 impl Event {
-    /// When it happened.
+    /// Returns the revision and sub-revision.
     pub fn at(&self) -> Revision {
         Revision {
             main: self.revision,
@@ -326,18 +326,18 @@ impl Event {
         }
     }
 
-    /// What it holds in memory, roughly.
+    /// Returns the approximate size in memory.
     pub fn bytes(&self) -> usize {
         let value = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
         EVENT_BYTES + self.key.len() + value(&self.record) + value(&self.prev)
     }
 
-    /// +1 for a key that came into being, -1 for one that went, 0 for an overwrite.
+    /// Returns 1 for a create, -1 for a delete and 0 for an update.
     pub fn keys_delta(&self) -> i64 {
         i64::from(self.record.is_some()) - i64::from(self.prev.is_some())
     }
 
-    /// The event as a watch delivers it. A delete's `kv` has only the key and the revision.
+    /// Converts the event for a watch response. A delete's `kv` has only the key and the revision.
     pub fn to_proto(&self, prev_kv: PrevKv) -> mvccpb::Event {
         let kv = match &self.record {
             Some(record) => record.to_proto(self.key.clone()),
@@ -363,7 +363,7 @@ impl Event {
         }
     }
 
-    /// Reads a row; keys and values stay slices of it. `named` is the row of `cur` that it replaced, if it only names that.
+    /// Decodes a row without copying keys or values. `named` is the previous row of `cur`, if the event references it.
     pub(crate) fn decode(at: Revision, row: &Bytes, named: Option<Bytes>) -> Self {
         let event = EventRef::read(row);
         let (prev, before) = match event.before() {
@@ -391,7 +391,7 @@ fn revision(row: &mut impl Buf) -> Revision {
 }
 
 fn number(row: &mut impl Buf) -> i64 {
-    decode_varint(row).expect("corrupt row: a number in it does not end") as i64
+    decode_varint(row).expect("corrupt row: truncated number") as i64
 }
 
 fn put_piece(row: &mut BytesMut, piece: &[u8]) {
@@ -410,7 +410,7 @@ fn length(row: &mut impl Buf) -> usize {
     let length = number(row) as usize;
     assert!(
         length <= row.remaining(),
-        "corrupt row: a piece of {length} bytes in the {} that are left",
+        "corrupt row: a field has {length} bytes but only {} remain",
         row.remaining()
     );
     length
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_from_before_there_were_names_are_read() {
+    fn decodes_rows_that_predate_references() {
         let event = EventRef::read(b"\x03\x01k\x01r\x02pr");
         assert_eq!((event.key, event.record), (&b"k"[..], Some(&b"r"[..])));
         assert_eq!((event.before(), event.floor()), (Before::Held(b"pr"), None));

@@ -1,8 +1,8 @@
-//! What the writer keeps in memory because it is small and every command may ask for it: leases (their ids
-//! and TTLs, never their keys), alarms, the membership, users and roles.
+//! Small state that the writer keeps in memory because any command may need it: leases (IDs and TTLs, but not their
+//! keys), alarms, the membership, users and roles.
 //!
-//! Each has rows in `meta`; the hash over those of leases and alarms is kept in the state row by whoever
-//! changes one (`apply`).
+//! All of it is also stored in `meta`. Code that changes a lease or an alarm updates their hash in the state row
+//! (`apply`).
 
 use crate::{
     auth::Auth,
@@ -26,11 +26,11 @@ pub(crate) struct Registry {
     pub(crate) leases: BTreeMap<i64, i64>,
     /// (alarm, member).
     pub(crate) alarms: BTreeSet<(i32, u64)>,
-    /// Nobody is a member before the store is bootstrapped, or a snapshot takes its place.
+    /// Empty until the store is bootstrapped or replaced by a snapshot.
     pub(crate) membership: Arc<Membership>,
     pub(crate) is_bootstrapped: bool,
     pub(crate) auth: Arc<Auth>,
-    /// The last entry of an archive that was followed.
+    /// The position of the last entry replayed from the followed cluster's archive.
     pub(crate) followed: Place,
 }
 
@@ -48,7 +48,7 @@ impl Registry {
             .map(|row| Membership::decode(row).unwrap_or_else(|error| panic!("corrupt membership row: {error}")));
         let followed = rows
             .get(Family::Meta, layout::FOLLOWED)
-            .map(|row| Place::decode(row).unwrap_or_else(|error| panic!("corrupt row of what was followed: {error}")));
+            .map(|row| Place::decode(row).unwrap_or_else(|error| panic!("corrupt follow position row: {error}")));
         Self {
             leases,
             alarms,
@@ -59,7 +59,7 @@ impl Registry {
         }
     }
 
-    /// The alarms as clients see them.
+    /// Returns the active alarms in the API's format.
     pub(crate) fn alarm_members(&self) -> Vec<AlarmMember> {
         self.alarms
             .iter()
@@ -67,7 +67,7 @@ impl Registry {
             .collect()
     }
 
-    /// Whether an alarm is on, for whichever member.
+    /// Returns whether any member has this alarm.
     pub(crate) fn has_alarm(&self, alarm: AlarmType) -> bool {
         self.alarms.iter().any(|(active, _)| *active == alarm as i32)
     }

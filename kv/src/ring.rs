@@ -1,11 +1,12 @@
-//! The recent past in memory: every event from one revision on, bounded in bytes. It serves watches that
-//! tail, and tells counts at revisions a moment old from counts now.
+//! The event cache: all events from some revision on, bounded in bytes. It serves up-to-date watches, and lets a count
+//! at a recent revision be derived from the current count.
 //!
-//! Events come and go in the segments in which they were applied, so that a reader takes what it needs with
-//! one reference per segment, and holds the lock no longer than that.
+//! Events are added and evicted in segments, one per applied batch. A reader holds the lock only to clone one reference
+//! per segment.
 //!
-//! An API server wants with each event what it replaced, which for the lease of a node is ten seconds older. To read that from
-//! the engine costs more than the write did, so the ring stretches as far back as readers look, and shrinks when they stop.
+//! The Kubernetes API server watches with `prev_kv`, and the previous value of a node's lease is 10 s old. Reading it
+//! from the engine costs more than the write did. The cache therefore stretches as far back as readers look, and
+//! shrinks when they stop.
 
 use crate::record::Revision;
 use bytes::Bytes;
@@ -17,10 +18,10 @@ use std::{
     },
 };
 
-/// A stretch that nobody uses loses one revision for so many new ones.
+/// An unused stretch shrinks by one revision for this many new revisions.
 const SHRINKS_EVERY: i64 = 8;
 
-/// One change, as it is stored.
+/// One encoded event and its revision.
 #[derive(Clone, Debug)]
 pub struct Change {
     pub at: Revision,
@@ -29,7 +30,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// What it holds in memory.
+    /// Returns the size in memory.
     pub fn bytes(&self) -> usize {
         size_of::<Self>() + self.row.len()
     }
@@ -39,38 +40,39 @@ impl Change {
 #[derive(Debug)]
 pub struct Segment {
     changes: Vec<Change>,
-    /// The revision of the last one.
+    /// The revision of the last event.
     pub last: i64,
     bytes: usize,
 }
 
 impl Segment {
-    /// Its events as they are stored.
+    /// Returns all events of the segment.
     pub fn changes(&self) -> &[Change] {
         &self.changes
     }
 
-    /// Those of some revisions.
+    /// Returns the events of revisions `first` to `last`, inclusive.
     pub fn between(&self, first: i64, last: i64) -> &[Change] {
         let from_first = &self.changes[self.changes.partition_point(|change| change.at.main < first)..];
         &from_first[..from_first.partition_point(|change| change.at.main <= last)]
     }
 }
 
-/// All events from `start` on.
+/// A cache of all events from revision `start` on.
 #[derive(Debug)]
 pub struct Ring {
     segments: VecDeque<Arc<Segment>>,
     start: i64,
     bytes: usize,
     bytes_max: usize,
-    /// How many revisions back readers have looked since the last batch, and lately.
+    /// The furthest that a reader has looked back since the last batch, in revisions. `stretch` is its decaying
+    /// maximum.
     looked_back: AtomicI64,
     stretch: i64,
 }
 
 impl Ring {
-    /// A ring that knows nothing of revisions before `start`.
+    /// Creates an empty cache that begins at revision `start`.
     pub fn new(start: i64, bytes_max: usize) -> Self {
         Self {
             segments: VecDeque::new(),
@@ -82,15 +84,15 @@ impl Ring {
         }
     }
 
-    /// Adds what one batch did; the oldest batches go when there is no room, or when so many revisions have followed them. Those that
-    /// readers look back to may take `stretch_max` times the room.
+    /// Adds the events of one batch, and evicts segments that exceed the size limit or are `revisions_max` revisions
+    /// old. Segments that readers look back to stay, up to `stretch_max` times the size limit.
     pub fn push(&mut self, mut changes: Vec<Change>, revisions_max: i64, stretch_max: usize) {
         let Some(last) = changes.last().map(|change| change.at.main) else {
             return;
         };
         let shrunk = self.stretch - (last / SHRINKS_EVERY - self.last() / SHRINKS_EVERY);
         let looked_back = std::mem::take(self.looked_back.get_mut());
-        // They come a moment after the next batch, or after some.
+        // Add a margin, because readers arrive one or more batches late.
         self.stretch = shrunk.max(looked_back + looked_back / SHRINKS_EVERY);
         changes.shrink_to_fit();
         let bytes = changes.iter().map(Change::bytes).sum();
@@ -113,7 +115,7 @@ impl Ring {
         self.segments.back().map_or(self.start - 1, |segment| segment.last)
     }
 
-    /// The row of an event that a later one names, if it is here. From now on those as old will be.
+    /// Returns the row of a referenced event if it is cached. Makes the cache stretch to events of that age.
     pub fn look_back(&self, at: Revision) -> Option<Bytes> {
         self.looked_back.fetch_max(self.last() - at.main, Ordering::Relaxed);
         let changes = &self.since(at.main)?.next()?.changes;
@@ -121,13 +123,13 @@ impl Ring {
         Some(changes[position].row.clone())
     }
 
-    /// Forgets everything: what happened before `start` was more than there is room for.
+    /// Clears the cache and continues at `start`, after a batch that was too large to cache.
     pub fn restart(&mut self, start: i64) {
         *self = Self::new(start, self.bytes_max);
     }
 
-    /// The segments with the events from `revision` on (the first may begin earlier), or `None` if they are
-    /// not all here.
+    /// Returns the segments with the events from `revision` on, or `None` if some are evicted. The first segment may
+    /// begin earlier.
     pub fn since(&self, revision: i64) -> Option<impl Iterator<Item = &Arc<Segment>>> {
         let first = self.segments.partition_point(|segment| segment.last < revision);
         (revision >= self.start).then(|| self.segments.range(first..))
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_gives_whole_revisions() {
+    fn segment_returns_whole_revisions() {
         let mut ring = Ring::new(2, 64 << 10);
         ring.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
         let segments: Vec<_> = ring.since(2).expect("the last batch is kept").collect();
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_many_revisions_have_followed_goes_although_there_is_room() {
+    fn evicts_by_age_below_the_size_limit() {
         let mut ring = Ring::new(2, 64 << 10);
         for revision in 2..=5 {
             ring.push(vec![any(revision)], 2, 1);
@@ -173,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stretches_within_its_bound_as_long_as_readers_look_back() {
+    fn stretches_up_to_a_limit_while_readers_look_back() {
         for (stretch_max, is_found) in [(20, true), (5, false)] {
             let mut ring = Ring::new(100, 10 * any(0).bytes());
             for revision in 100..400 {
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_goes_and_is_missed() {
+    fn evicts_oldest_segment_and_reports_a_miss() {
         let mut ring = Ring::new(2, 3 * any(0).bytes());
         assert!(ring.since(1).is_none());
         assert!(ring.since(2).is_some_and(|segments| segments.count() == 0));

@@ -1,19 +1,18 @@
-//! What the writer and all Views share besides the engine: the ring and the fences, behind one short lock, and what
-//! Views make for each other.
+//! State that the writer and all views share besides the engine: the event cache and the count index under one lock,
+//! and the historical-read cache.
 //!
-//! The lock is held for a few comparisons or for the copying of references, never across a read of the
-//! engine. What is behind it can be ahead of a View, never behind it: the View reads its revision and takes
-//! back what happened since.
+//! The lock is held only for a few comparisons or to clone references, never across an engine read. The shared state
+//! can be newer than a view but never older, so a view corrects for the changes after its own revision.
 
 #![allow(
     clippy::disallowed_types,
-    reason = "the short lock around ring and fences that Views share with the writer"
+    reason = "a short lock on the event cache and count index, which views share with the writer"
 )]
 
 use crate::{count::Fences, integrity::Hashes, notes::Notebook, ring::Ring};
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// The recent past and the counts, as of the last publication.
+/// Recent events and key counts, as of the last published batch.
 #[derive(Debug)]
 pub struct Recent {
     /// Recent events.
@@ -24,21 +23,21 @@ pub struct Recent {
     pub revision: i64,
     /// The latest published compaction.
     pub compact_revision: i64,
-    /// Hashes of the state, to be compared with those of other members.
+    /// State hashes, for comparison with other members.
     pub hashes: Hashes,
 }
 
-/// The lock around [`Recent`], and what readers of the past share.
+/// The lock around [`Recent`], and the historical-read cache.
 #[derive(Debug)]
 pub struct Shared {
     recent: RwLock<Recent>,
     pub(crate) notebook: Notebook,
-    /// Each long answer that is not sent yet holds it, too.
+    /// Each large response in flight holds a clone, so the reference count tracks their number.
     pub(crate) answering: Arc<()>,
 }
 
 impl Shared {
-    /// Shares what the store knows when it opens.
+    /// Wraps the initial state of an opened store.
     pub fn new(recent: Recent) -> Self {
         Self {
             recent: RwLock::new(recent),
@@ -47,14 +46,14 @@ impl Shared {
         }
     }
 
-    /// For anyone.
+    /// Locks the state for reading.
     pub fn read(&self) -> RwLockReadGuard<'_, Recent> {
         self.recent
             .read()
             .expect("nothing that holds this lock panics: a panic ends the process")
     }
 
-    /// For the one writer.
+    /// Locks the state for the store's single writer.
     pub fn write(&self) -> RwLockWriteGuard<'_, Recent> {
         self.recent
             .write()

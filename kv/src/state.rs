@@ -1,10 +1,10 @@
-//! The numbers that say where the state machine is: one row, written with every batch.
+//! The state row: the applied index, revisions, totals and hashes. It is written with every batch.
 //!
-//! Because the row rides in the same atomic write as the rows it speaks of, whatever a crash leaves is
-//! consistent with it; only events *above* its revision can be there besides (a large write set is written
-//! in pieces, and the row with the last of them), and those are undone at open.
+//! It is part of the same atomic write as the rows that it describes, so it is consistent with them after a crash. The
+//! exception is a large batch, which takes several writes with the state row in the last. That can leave events *above*
+//! its revision, which are rolled back at open.
 //!
-//! Not here: membership, alarms and leases, which have rows of their own.
+//! The membership, alarms and leases have their own rows.
 
 use crate::layout::number_at;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -16,9 +16,9 @@ const ROW_BYTES: usize = 1 + 9 * 8;
 /// The last log entry whose effects are in the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Applied {
-    /// Its index; 0 before the first.
+    /// The entry's index; 0 before the first entry.
     pub index: u64,
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
 }
 
@@ -29,22 +29,22 @@ pub struct State {
     pub applied: Applied,
     /// The store's revision; 1 when nothing was ever written.
     pub revision: i64,
-    /// The revision below which history is forgotten; -1 before the first compaction.
+    /// The revision below which history is compacted; -1 before the first compaction.
     pub compact_revision: i64,
-    /// Live keys.
+    /// The number of live keys.
     pub keys_total: i64,
-    /// What the live keys count against the quota.
+    /// The bytes that the live keys count against the quota.
     pub live_bytes: i64,
     /// The sum of the hashes of all live rows.
     pub rows_hash: u64,
-    /// A chain over every event that ever happened.
+    /// A hash chain over all events since the store was created.
     pub events_hash: u64,
     /// The sum of the hashes of all rows of leases and alarms.
     pub other_hash: u64,
 }
 
 impl State {
-    /// A store that never saw a command.
+    /// The state of a new store.
     pub const EMPTY: Self = Self {
         applied: Applied { index: 0, term: 0 },
         revision: 1,
@@ -56,7 +56,7 @@ impl State {
         other_hash: 0,
     };
 
-    /// The row.
+    /// Encodes the state row.
     pub fn encode(&self) -> Bytes {
         let mut row = BytesMut::with_capacity(ROW_BYTES);
         row.put_u8(FORMAT);
@@ -71,7 +71,7 @@ impl State {
         row.freeze()
     }
 
-    /// Reads the row.
+    /// Decodes the state row.
     pub fn decode(row: &[u8]) -> Self {
         assert!(
             row.len() == ROW_BYTES && row[0] == FORMAT,
@@ -96,7 +96,7 @@ impl State {
     }
 }
 
-/// A header with only the revision: who and in which term is for the member to say.
+/// Returns a header with only the revision. The member fills in the IDs and the term.
 #[allow(clippy::unnecessary_wraps)] // the field it fills is optional
 pub fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {

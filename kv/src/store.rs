@@ -1,11 +1,11 @@
-//! The state machine as a value: entries in, outcomes out, a View for readers after every batch.
+//! The state machine. It applies log entries, returns their outcomes, and publishes a view after every batch.
 //!
 //! ```text
 //! apply(entries) -> decode -> commands (apply.rs) -> one write -> publish -> outcomes
-//!                                                                  ring, fences, View
+//!                                                                  event cache, count index, view
 //! ```
-//! Nothing here is durable before [`Store::flush`]: after a crash the engine reopens at its last flush and the
-//! entries since are applied again, with the same results. No clock, no randomness, no thread.
+//! Nothing is durable before [`Store::flush`]. After a crash the engine reopens at its last flush, and the later
+//! entries are applied again with the same results. The store uses no clock, randomness or threads.
 
 mod entry;
 mod options;
@@ -42,49 +42,49 @@ use std::sync::Arc;
 /// Maximum bytes of entries that are decoded at once, give or take one entry. Decoding can multiply the size by 40.
 const DECODED_BYTES_MAX: usize = 2 << 20;
 
-/// An entry of the log, as the state machine needs it.
+/// A Raft log entry to apply.
 #[derive(Clone, Debug, Default)]
 pub struct LogEntry {
-    /// Its index: the one after the last applied.
+    /// The entry's index, which must follow the last applied index.
     pub index: u64,
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
-    /// An encoded `CommandBatch`; empty for an entry of raft's own.
+    /// An encoded `CommandBatch`; empty for Raft's own entries.
     pub data: Bytes,
-    /// Whether the entry changes who the members are. It is applied by itself, see [`Store::apply`].
+    /// Whether the entry changes the membership. Such an entry must be applied alone, see [`Store::apply`].
     pub changes_members: bool,
 }
 
-/// What an entry did.
+/// The outcome of applying an entry.
 #[derive(Debug)]
 pub struct EntryOutcome {
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
     /// One per command, in order. The result of a command that no client awaits on this member has no key-value pairs,
     /// and for a transaction no responses to its operations.
     pub results: Vec<Result<Response, Error>>,
     /// Memory for the key-value pairs that were collected for the results.
     pub response_bytes: usize,
-    /// Leases that came and went, in order.
+    /// Leases that were granted or revoked, in order.
     pub lease_changes: Vec<LeaseChange>,
-    /// The same in numbers.
+    /// Counts of the commands and operations, for metrics.
     pub tally: Tally,
-    /// Commands that somebody traces: their positions, and the bytes that say for whom.
+    /// The position and trace context of each traced command.
     pub traces: Vec<(usize, Bytes)>,
 }
 
-/// A flush that has begun: everything applied before is durable once it has run.
+/// A prepared flush. Running it makes everything that was applied before it durable.
 #[must_use = "nothing is durable before it runs"]
 pub struct Flush<E> {
     engine: E,
-    /// The last event that a compaction has made void.
+    /// The key of the last event that a compaction made obsolete.
     reclaim: Option<Bytes>,
 }
 
 impl<E: Engine> Flush<E> {
-    /// Waits for the disk. What is durable then makes files void.
+    /// Flushes to disk and returns the files that became obsolete. Blocks until the flush is durable.
     pub fn run(self) -> Void {
         if let Some(last) = &self.reclaim {
             self.engine.set_aside(Family::Ev, last);
@@ -103,23 +103,23 @@ pub struct Store<E: Engine> {
     state: State,
     shared: Arc<Shared>,
     view: Arc<View<E>>,
-    /// For rows of events.
+    /// Memory for event rows.
     arena: Arena,
     known: RecentKeys,
     reach: Reach,
     names: Names,
-    /// Whether the engine has a place for large values.
+    /// Whether the engine is set up for out-of-line values.
     stores_apart: bool,
-    /// Whether nothing forgotten is left to sweep.
+    /// Whether all obsolete rows are swept.
     is_swept: bool,
-    /// The last row of each kind that was swept: whoever began before it would walk over all that are gone.
+    /// The last swept row of each kind. Resuming there avoids scanning over the rows that are already deleted.
     swept: [Bytes; 3],
-    /// The compaction whose files were given back.
+    /// The last compacted revision whose files were reclaimed.
     reclaimed: i64,
 }
 
 impl<E: Engine> Store<E> {
-    /// Opens what the engine holds. Panics on a row that no dipper wrote.
+    /// Opens the store in `engine`. Panics on a corrupt row.
     pub fn open(engine: E, options: StoreOptions) -> Self {
         opening::undo_unpublished(&engine);
         let snapshot = engine.snapshot();
@@ -157,12 +157,12 @@ impl<E: Engine> Store<E> {
         }
     }
 
-    /// Whether it was never bootstrapped.
+    /// Returns whether the store was never bootstrapped.
     pub fn is_empty(&self) -> bool {
         !self.registry.is_bootstrapped
     }
 
-    /// Starts a new state machine with the membership as of index 0, durably.
+    /// Initializes a new store with its membership as of index 0, and flushes it.
     pub fn bootstrap(&mut self, membership: Membership) {
         assert!(self.is_empty(), "a store is bootstrapped once");
         let mut batch = Batch::default();
@@ -179,8 +179,8 @@ impl<E: Engine> Store<E> {
         self.publish_view(self.engine.snapshot());
     }
 
-    /// Makes a member the only one, durably, and removes all others. For a cluster that has lost its majority for good: no
-    /// entry says so, and no other member may have the same state any more.
+    /// Durably removes all members except `id`, to recover a cluster that has permanently lost its quorum. This
+    /// bypasses the log, so the state no longer matches that of any other member.
     pub fn keep_only(&mut self, id: u64) {
         let membership = members::only(&self.registry.membership, id);
         let mut batch = Batch::default();
@@ -195,33 +195,34 @@ impl<E: Engine> Store<E> {
         self.publish_view(self.engine.snapshot());
     }
 
-    /// The last entry applied.
+    /// Returns the last applied entry.
     pub fn applied(&self) -> Applied {
         self.state.applied
     }
 
-    /// The members, as of the last entry applied.
+    /// Returns the membership as of the last applied entry.
     pub fn membership(&self) -> &Arc<Membership> {
         &self.registry.membership
     }
 
-    /// The last entry applied in what a crash now would leave. Reads the disk.
+    /// Returns the last applied entry that would survive a crash now. Reads the disk.
     pub fn flushed(&self) -> Applied {
         let row = self.engine.get_persisted(Family::Meta, layout::STATE);
         row.map_or_else(Applied::default, |row| State::decode(&row).applied)
     }
 
-    /// What deletes would write once more at most, because a compaction may have dropped the events that made it.
+    /// Returns the maximum bytes of previous values that deletes would have to write again, because a compaction may
+    /// have dropped their events.
     pub fn unnamed_bytes(&self) -> u64 {
         self.names.unnamed_bytes(self.state.live_bytes)
     }
 
-    /// Whether a compaction has made files void since the last flush, which gives them back.
+    /// Returns whether a compaction has made files obsolete since the last flush. The next flush reclaims them.
     pub fn has_void(&self) -> bool {
         self.state.compact_revision > self.reclaimed.max(1)
     }
 
-    /// A flush is due after so many revisions, however small they are.
+    /// Returns the number of revisions after which a flush is due, however small they are.
     pub fn buffered_revisions(&self) -> i64 {
         options::buffered_revisions(&self.state)
     }
@@ -231,7 +232,7 @@ impl<E: Engine> Store<E> {
         self.begin_flush().run().remove();
     }
 
-    /// The same in two parts: the second takes as long as the disk does, and entries may be applied meanwhile.
+    /// Prepares a flush. [`Flush::run`] does the slow disk work, and entries may be applied while it runs.
     pub fn begin_flush(&mut self) -> Flush<E> {
         let rows = self.shared.write().fences.take_rows();
         let mut batch = Batch::default();
@@ -257,8 +258,8 @@ impl<E: Engine> Store<E> {
         }
     }
 
-    /// The first revision whose events are needed after a compaction: its own, or an earlier one that those behind it may
-    /// name.
+    /// Returns the oldest revision whose events a compaction must keep: the compacted revision, or an older one that
+    /// later events may reference.
     fn first_needed(&self, compacted: i64) -> i64 {
         let behind = layout::revision_key(compacted + 1);
         let first = self.view.snapshot.scan(Family::Ev, &behind, None).next();
@@ -267,11 +268,12 @@ impl<E: Engine> Store<E> {
         floor.into_iter().chain(far).fold(compacted, i64::min)
     }
 
-    /// Applies entries, which follow on the last one applied, and publishes the View that shows them. Builds no
+    /// Applies the entries that follow the last applied one, and publishes a view with their changes. Builds no
     /// responses, see [`EntryOutcome::results`].
     ///
-    /// What a new version of the cluster allows begins with the next call: a member says first in its data directory that an
-    /// earlier release cannot read it. So a change of members, which needs one, has a call of its own.
+    /// Features of a new cluster version take effect only with the next call, so that the member can first mark its
+    /// data directory as unreadable by earlier releases. A membership change needs such a feature, so it must be the
+    /// only entry of its call.
     pub fn apply(&mut self, entries: &[LogEntry]) -> Vec<EntryOutcome> {
         self.apply_and_respond(entries, |_| None)
     }
@@ -287,7 +289,7 @@ impl<E: Engine> Store<E> {
         let version = self.membership().version;
         assert!(
             entries.len() <= 1 || entries.iter().all(|entry| !entry.changes_members),
-            "a change of members is applied by itself"
+            "a membership change must be applied alone"
         );
         self.begin_version(version);
         let mut outcomes = Vec::with_capacity(entries.len());
@@ -306,7 +308,7 @@ impl<E: Engine> Store<E> {
         }
     }
 
-    /// What the cluster's version allows begins.
+    /// Enables the storage features that a cluster version allows.
     pub(crate) fn begin_version(&mut self, version: u32) {
         self.names.may_be_far = version >= FAR_FROM;
         if version >= LARGE_FROM && !self.stores_apart {
@@ -319,17 +321,17 @@ impl<E: Engine> Store<E> {
         self.state
     }
 
-    /// The state as of the last entry applied.
+    /// Returns a view of the state as of the last applied entry.
     pub fn view(&self) -> Arc<View<E>> {
         self.view.clone()
     }
 
-    /// The same on all members that applied the same entries.
+    /// Returns a hash that is equal on all members that applied the same entries.
     pub fn state_hash(&self) -> u64 {
         hash::of_state(&self.state, &self.registry.membership)
     }
 
-    /// The engine below.
+    /// Returns the underlying engine.
     pub fn engine(&self) -> &E {
         &self.engine
     }
@@ -364,7 +366,7 @@ impl<E: Engine> Store<E> {
         });
     }
 
-    /// Changes the state, and publishes the View that shows it.
+    /// Runs `change` as one write batch, and publishes the resulting view.
     pub(crate) fn write<T>(&mut self, change: impl FnOnce(&mut Writer<'_, E>) -> (T, Vec<Agreed>)) -> T {
         let shared = self.shared.clone();
         let large_bytes = if self.stores_apart {
@@ -497,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_a_long_ring_have_each_event_once_with_what_it_replaced() {
+    fn cached_pages_return_each_event_once_with_its_previous_value() {
         let mut store = store();
         for bytes in 0..3000 {
             apply(&mut store, put("k", bytes));
@@ -506,7 +508,7 @@ mod tests {
         let (mut next, mut pages, mut replaced) = (3, 0, Vec::new());
         while next <= view.revision() {
             let page = view.events_in_memory(&range, next, usize::MAX, PrevKv::With);
-            let page = page.expect("the ring has it").expect("it is kept");
+            let page = page.expect("the events are cached").expect("not compacted");
             replaced.extend(
                 page.events
                     .into_iter()
@@ -518,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn no_view_keeps_what_was_swept() {
+    fn published_view_excludes_swept_rows() {
         let mut store = store();
         for (op, kept) in [
             (put("k", 0), 0),
@@ -532,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_value_that_the_compacted_revision_set_and_deleted_is_still_watched() {
+    fn large_value_put_and_deleted_at_compacted_revision_stays_readable() {
         let nested = |request| RequestOp {
             request: Some(Request::RequestTxn(TxnRequest {
                 success: vec![RequestOp { request: Some(request) }],
@@ -540,7 +542,7 @@ mod tests {
             })),
         };
         let (Op::Put(set), Op::DeleteRange(deleted)) = (put("k", 10_000), delete("k")) else {
-            unreachable!("they are what their names say");
+            unreachable!("the helpers return a put and a delete");
         };
         let both = TxnRequest {
             success: vec![
@@ -565,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_frees_the_large_values_that_its_own_revision_replaced() {
+    fn compaction_frees_large_values_replaced_at_its_revision() {
         let mut store = store();
         for (op, kept) in [
             (put("k", 10_000), 1),
@@ -583,7 +585,7 @@ mod tests {
             let first = view.compact_revision().max(1);
             let page = view
                 .events(&range, first, usize::MAX, PrevKv::With)
-                .expect("it is kept");
+                .expect("not compacted");
             assert!(
                 page.events
                     .iter()

@@ -1,4 +1,4 @@
-//! What commands did, in numbers: for whoever adds them up. Nothing here reads them.
+//! Counts applied commands for metrics. The state machine does not read the counts.
 
 use crate::Response;
 use proto::{
@@ -7,18 +7,18 @@ use proto::{
     node::Command,
 };
 
-/// Commands, and the operations in them, by kind.
+/// Counts of commands and their operations, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// By [`Counted`]: how many were refused, and how many were not.
+    /// The numbers of failed and of successful commands, indexed by [`Counted`].
     pub commands: [[u64; 2]; Counted::ALL.len()],
-    /// Those in transactions included, as in the next two.
+    /// Puts. Like `deletes` and `ranges`, this includes operations in transactions.
     pub puts: u64,
     pub deletes: u64,
     pub ranges: u64,
-    /// Transactions of two operations or more.
+    /// Transactions with at least two operations.
     pub txns: u64,
-    /// Leases whose time was over.
+    /// Expired leases.
     pub expired: u64,
 }
 
@@ -45,14 +45,14 @@ impl Tally {
                 Some(Inner::ResponsePut(_)) => self.puts += 1,
                 Some(Inner::ResponseDeleteRange(_)) => self.deletes += 1,
                 Some(Inner::ResponseRange(_)) => self.ranges += 1,
-                // As deep as a transaction may be.
+                // The recursion is bounded by the nesting limit of transactions.
                 Some(Inner::ResponseTxn(inner)) => self.add_operations(inner),
                 None => {}
             }
         }
     }
 
-    /// Adds what others did.
+    /// Adds the counts of `other`.
     pub fn merge(&mut self, other: &Self) {
         for (own, others) in self
             .commands

@@ -1,7 +1,7 @@
-//! The rows of one family that a batch has read or changed, found by a hash and not by comparing keys: a batch of a
-//! thousand puts would compare each key fifty times.
+//! The write-batch overlay: the rows of one column family that a batch has read or changed. It is a hash table, because
+//! an ordered map would compare each key about 50 times in a batch of 1,000 puts.
 //!
-//! The order of keys exists only for whoever asks for it, from then on to the end of the batch; few batches do.
+//! An ordered index is built at the first range read and maintained until the batch ends. Few batches need it.
 
 use bytes::Bytes;
 use std::{
@@ -12,7 +12,7 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A row that is there, or is not.
+/// A row, or `None` if it is absent or deleted.
 pub(crate) type Held = Option<Bytes>;
 
 #[derive(Debug)]
@@ -27,14 +27,14 @@ struct Slot {
 #[derive(Debug, Default)]
 pub(crate) struct Touched {
     slots: Vec<Slot>,
-    /// Open addressing: positions in `slots` counted from 1, 0 is free. Never more than half full.
+    /// An open-addressing table of 1-based positions in `slots`, at most half full. 0 marks a free bucket.
     places: Vec<u32>,
-    /// The changed slots by their keys, once somebody has asked.
+    /// The changed slots in key order, built on first use.
     ordered: OnceCell<BTreeMap<Bytes, usize>>,
 }
 
 impl Touched {
-    /// With room for so many rows.
+    /// Creates an empty overlay with capacity for `rows` rows.
     pub(crate) fn with_room(rows: usize) -> Self {
         Self {
             slots: Vec::with_capacity(rows),
@@ -43,13 +43,13 @@ impl Touched {
         }
     }
 
-    /// The row, if it was read or changed.
+    /// Returns the row if the batch has read or changed it.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Held> {
         let position = self.find(xxh3_64(key), key).ok()?;
         Some(&self.slots[position].row)
     }
 
-    /// What was read.
+    /// Caches a row that was read, unless the key is already present.
     pub(crate) fn know(&mut self, key: Bytes, row: Held) {
         self.make_room();
         let hash = xxh3_64(&key);
@@ -75,7 +75,7 @@ impl Touched {
         }
     }
 
-    /// The changed rows of `[from, to)` in order.
+    /// Returns the changed rows in `[from, to)`, in order.
     pub(crate) fn changes_in(&self, from: &[u8], to: Option<&[u8]>) -> impl Iterator<Item = (&Bytes, &Held)> {
         let is_empty = to.is_some_and(|to| to <= from);
         let changed = || self.slots.iter().enumerate().filter(|(_, slot)| slot.is_changed);
@@ -91,7 +91,7 @@ impl Touched {
         range.map(|(key, position)| (key, &self.slots[*position].row))
     }
 
-    /// All changes, by their keys: that is the order in which the engine takes them best.
+    /// Returns all changes in key order, in which the engine inserts them fastest.
     pub(crate) fn into_changes(self) -> impl Iterator<Item = (Bytes, Held)> {
         let mut changed: Vec<Slot> = self.slots.into_iter().filter(|slot| slot.is_changed).collect();
         let order = order(&changed, |slot| &slot.key);
@@ -113,7 +113,7 @@ impl Touched {
         self.slots.len() - 1
     }
 
-    /// Where a key is, or the place where it would be noted.
+    /// Returns the key's slot, or else the free bucket where it belongs.
     fn find(&self, hash: u64, key: &[u8]) -> Result<usize, usize> {
         let Some(mask) = self.places.len().checked_sub(1) else {
             return Err(0);
@@ -131,7 +131,7 @@ impl Touched {
         }
     }
 
-    /// For one more.
+    /// Grows the table if necessary to fit one more row.
     fn make_room(&mut self) {
         if self.places.len() >= 2 * (self.slots.len() + 1) {
             return;
@@ -148,7 +148,7 @@ impl Touched {
     }
 }
 
-/// The keys in order, each once.
+/// Sorts keys and removes duplicates.
 pub(crate) fn sorted(mut keys: Vec<Bytes>) -> Vec<Bytes> {
     let order = order(&keys, |key| key);
     let mut sorted: Vec<Bytes> = order
@@ -159,8 +159,8 @@ pub(crate) fn sorted(mut keys: Vec<Bytes>) -> Vec<Bytes> {
     sorted
 }
 
-/// The positions of the items in the order of their keys. What tells two keys apart is mostly in the eight bytes behind
-/// what all of them begin with: compared as numbers, without a look at the keys, which lie all over the memory.
+/// Returns the items' positions in key order. The 8 bytes after the common prefix usually decide the order, so they are
+/// compared as integers. That avoids dereferencing the keys, which are scattered in memory.
 fn order<T>(items: &[T], key_of: fn(&T) -> &Bytes) -> Vec<usize> {
     let Some(first) = items.first().map(key_of) else {
         return Vec::new();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_and_changed_is_found() {
+    fn finds_read_and_changed_rows() {
         let mut touched = Touched::default();
         assert_eq!(touched.get(b"a"), None);
         touched.know(key(1), Some("old".into()));
@@ -200,7 +200,11 @@ mod tests {
         for number in (0..1000).rev() {
             touched.set(key(number), (number % 3 > 0).then(|| key(number)));
         }
-        assert_eq!(touched.get(&key(1)), Some(&Some(key(1))), "the change counts");
+        assert_eq!(
+            touched.get(&key(1)),
+            Some(&Some(key(1))),
+            "the change replaces the row that was read"
+        );
         assert_eq!(touched.get(&key(999)), Some(&None));
         assert_eq!(touched.get(&key(1000)), None);
         let changes: Vec<_> = touched.into_changes().map(|(key, _)| key).collect();
@@ -208,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_of_changes_has_those_made_since_it_was_asked_for_first() {
+    fn ordered_index_includes_later_changes() {
         let mut touched = Touched::default();
         touched.know(key(2), Some("unchanged".into()));
         touched.set(key(3), Some("x".into()));
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_sorted_whatever_they_begin_with() {
+    fn sorts_keys_with_any_common_prefix() {
         let texts = [
             &[][..],
             &["same", "same"],

@@ -1,4 +1,4 @@
-//! A transaction: compares choose branches, operations run, all or nothing.
+//! Executes transactions atomically: the compares choose the branches, and then their operations run.
 //!
 //! | step | sees |
 //! |---|---|
@@ -6,8 +6,8 @@
 //! | 2. every operation on the path is checked | the state before the transaction |
 //! | 3. operations run in order | the earlier ones of this transaction |
 //!
-//! Step 1 is etcd's: a nested compare does not see what the outer transaction puts. Step 2 finds everything
-//! that can fail, so that step 3 cannot, and a transaction that fails has changed nothing.
+//! Step 1 follows etcd: a nested compare does not see the outer transaction's puts. Step 2 detects every possible
+//! error, so step 3 cannot fail and a failed transaction changes nothing.
 //!
 //! Step 3 reads ranges and returns previous values only within a [`Budget`]. A member that does not respond has none
 //! and reads no range. A transaction that exceeds its budget still applies in full.
@@ -38,7 +38,7 @@ use proto::{
 };
 use std::{cmp::Ordering, slice};
 
-/// Keys that a delete looks at before it deletes them, and the bytes of their values: what it holds at once.
+/// Maximum keys and bytes that a range delete holds in memory at a time.
 const DELETE_PAGE_KEYS: usize = 4096;
 const DELETE_PAGE_BYTES: usize = 4 << 20;
 /// Assumed size of a single pair when deciding whether to measure a response: the default request limit, rounded up.
@@ -47,7 +47,7 @@ const PAIR_BYTES_ASSUMED: usize = 2 << 20;
 /// The branches taken, parents before children, children in order.
 type Path = Vec<bool>;
 
-/// Applies a transaction whose form was checked.
+/// Applies a validated transaction.
 pub(crate) fn apply<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &TxnRequest,
@@ -67,7 +67,7 @@ pub(crate) fn apply<E: Engine>(
     Ok(reply)
 }
 
-/// Answers a transaction without writes at a View's revision.
+/// Executes a read-only transaction at a view's revision.
 pub(crate) fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Result<TxnResponse, Error> {
     let mut path = Path::new();
     let latest = |key: &[u8]| history::latest(&view.snapshot, key);
@@ -114,7 +114,7 @@ fn choose_now<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &mu
     choose(writer, &latest, request, path);
 }
 
-/// The latest record of a key, of which the value does not count.
+/// A function that returns the latest record of a key. It may omit the value.
 type Latest<'a> = dyn Fn(&[u8]) -> Option<Record> + 'a;
 
 fn choose<R: Rows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &mut Path) {
@@ -127,8 +127,8 @@ fn choose<R: Rows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &m
     }
 }
 
-/// Whether every key of the compare's range satisfies it. A range without keys is like a missing key, and a
-/// missing key has no value: comparing that is false, whatever the operator.
+/// Returns whether every key in the compare's range satisfies it. An empty range counts as a missing key. A value
+/// compare on a missing key is false for every operator.
 fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -> bool {
     let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let has_no_value = compare.target == CompareTarget::Value as i32 && !mutants::is("value-compare-missing");
@@ -155,8 +155,8 @@ fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -> bool {
     if is_missing { missing() } else { true }
 }
 
-/// Compares one record (a missing one counts as all zeros). A target of another kind than the union's counts
-/// as zero; an operator that is not known holds: both as in etcd.
+/// Compares one record; a missing record counts as all zeros. As in etcd, an operand of the wrong kind for the target
+/// counts as zero, and an unknown operator is true.
 fn satisfies(compare: &Compare, record: Option<&Record>) -> bool {
     let number = |value: fn(&Record) -> i64| record.map_or(0, value);
     let union = compare.target_union.as_ref();
@@ -204,7 +204,7 @@ fn wanted(union: Option<&TargetUnion>, is_kind: impl Fn(&TargetUnion) -> bool) -
     }
 }
 
-/// Refuses what cannot be done before anything of it is. The first operation that fails decides the error, as in etcd 3.7.
+/// Checks every operation on the path before any runs. The first failing one decides the error, as in etcd 3.7.
 fn check<R: Rows>(
     rows: &R,
     (revision, compact_revision): (i64, i64),
@@ -222,7 +222,7 @@ fn check<R: Rows>(
     })
 }
 
-/// Visits the operations of the branches taken, nested ones in their place.
+/// Visits the operations of the chosen branches in execution order, including nested ones.
 fn walk_path(
     request: &TxnRequest,
     path: &mut slice::Iter<'_, bool>,
@@ -309,7 +309,7 @@ fn range_of(key: &Bytes, range_end: &Bytes) -> RangeRequest {
     }
 }
 
-/// Runs a transaction's branch. Everything that can fail was looked at before.
+/// Runs a transaction's chosen branch. Everything that can fail was checked before.
 fn run<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &TxnRequest,
@@ -317,7 +317,7 @@ fn run<E: Engine>(
     budget: &mut Budget,
 ) -> Result<TxnResponse, Error> {
     let succeeded = path.next().expect("the path has a step for every transaction on it");
-    // Of nested transactions etcd leaves the header empty.
+    // etcd leaves the header of a nested transaction empty.
     let header = Some(ResponseHeader::default());
     let mut reply = TxnResponse {
         header,
@@ -346,13 +346,13 @@ fn run<E: Engine>(
     Ok(reply)
 }
 
-/// Whether a put needs what it replaces.
+/// Returns whether a put needs the previous record.
 pub(crate) fn reads_value(put: &PutRequest) -> bool {
     put.prev_kv || put.ignore_value || put.ignore_lease
 }
 
-/// Sets a key. With `ignore_value` or `ignore_lease` on a key that this same transaction deleted (which etcd
-/// lets through and dies of) nothing is left to keep.
+/// Sets a key. `ignore_value` or `ignore_lease` on a key that this transaction deleted yields an empty value or no
+/// lease. etcd accepts such a transaction and then crashes.
 pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest, budget: &mut Budget) -> PutResponse {
     let (mut value, mut lease) = (put.value.clone(), put.lease);
     let prev = reads_value(put).then(|| history::latest(&*writer, &put.key)).flatten();
@@ -391,7 +391,7 @@ pub(crate) fn apply_delete<E: Engine>(
     run_delete(writer, delete, budget)
 }
 
-/// Deletes the keys of a range: one, or a page at a time.
+/// Deletes a single key, or a range one page at a time.
 fn run_delete<E: Engine>(
     writer: &mut Writer<'_, E>,
     delete: &DeleteRangeRequest,
@@ -411,7 +411,7 @@ fn run_delete<E: Engine>(
         let (mut page, mut bytes) = (Vec::new(), 0);
         for live in history::scan_latest(&*writer, &start, end.as_deref()) {
             let Ok((key, record)) = live else {
-                unreachable!("the latest state is never forgotten")
+                unreachable!("the latest state is never compacted")
             };
             if page.len() == DELETE_PAGE_KEYS || bytes >= DELETE_PAGE_BYTES {
                 from = Some(key);
@@ -487,7 +487,7 @@ fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i
 
 fn count<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange) -> i64 {
     let around = |key: &[u8]| writer.around(key);
-    let (from, end) = view::widened(writer, range, At::Latest, around).expect("the latest state is never forgotten");
+    let (from, end) = view::widened(writer, range, At::Latest, around).expect("the latest state is never compacted");
     let walk = |from: &[u8], to: Option<&[u8]>| writer.count(crate::engine::Family::Cur, from, to) as i64;
     match writer.whole(&from, end.as_deref()) {
         None => walk(&from, end.as_deref()),

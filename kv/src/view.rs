@@ -1,10 +1,11 @@
-//! The state at one revision, for any number of readers: what the writer publishes after every batch.
+//! A read-only view of the state at one revision. The writer publishes one after every batch, and any number of readers
+//! can share it.
 //!
-//! A View is a snapshot of the engine, the numbers that belong to it, and a way to the ring and the fences,
-//! which may have moved on: whatever is taken from those is brought back to the View's revision.
+//! A view holds an engine snapshot and its state row. It also uses the shared event cache and count index, which may be
+//! newer, and corrects their results to its own revision.
 //!
-//! Methods that may read the disk say so; a caller with a deadline runs them on a thread that may block.
-//! Not here: watching (`events`), streaming (`chunks`), and anything that writes.
+//! Methods that may read the disk say so; call them on a thread that may block. See `events` for watches and `chunks`
+//! for streaming.
 
 use crate::{
     auth::{self, Auth, KeyRanges},
@@ -30,7 +31,7 @@ use proto::{
 };
 use std::sync::Arc;
 
-/// Events in memory that are looked at in the time that it takes to count a key of the past.
+/// Number of cached events that can be examined in the time it takes to count one key at an earlier revision.
 const EVENTS_PER_KEY: i64 = 32;
 
 /// The state as of one applied entry.
@@ -56,12 +57,12 @@ impl<E: Engine> Clone for View<E> {
     }
 }
 
-/// A lease as the state machine keeps it: when it ends is the leader's to know.
+/// A lease as the state machine stores it. Only the leader knows its expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRow {
-    /// Its id.
+    /// The lease ID.
     pub id: i64,
-    /// The seconds that were granted.
+    /// The granted TTL in seconds.
     pub ttl: i64,
 }
 
@@ -75,47 +76,47 @@ impl LeaseRow {
 }
 
 impl<E: Engine> View<E> {
-    /// The store's revision.
+    /// Returns the store's revision.
     pub fn revision(&self) -> i64 {
         self.state.revision
     }
 
-    /// The revision below which history is forgotten; -1 before the first compaction.
+    /// Returns the revision below which history is compacted; -1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
         self.state.compact_revision
     }
 
-    /// The last entry whose effects are visible.
+    /// Returns the last entry whose effects are visible.
     pub fn applied(&self) -> Applied {
         self.state.applied
     }
 
-    /// What the live keys count against the quota.
+    /// Returns the bytes that the live keys count against the quota.
     pub fn live_bytes(&self) -> u64 {
         self.state.live_bytes as u64
     }
 
-    /// The number of live keys.
+    /// Returns the number of live keys.
     pub fn keys_total(&self) -> u64 {
         self.state.keys_total as u64
     }
 
-    /// The members of the cluster.
+    /// Returns the cluster's membership.
     pub fn membership(&self) -> &Arc<Membership> {
         &self.membership
     }
 
-    /// Who may do what.
+    /// Returns the users, roles and permissions.
     pub fn auth(&self) -> &Arc<Auth> {
         &self.auth
     }
 
-    /// Whether all keys attached to a lease are among some. May read the disk.
+    /// Returns whether all keys attached to a lease are in `ranges`. May read the disk.
     pub fn is_attached_within(&self, lease: i64, ranges: &KeyRanges) -> bool {
         auth::is_attached_within(&self.snapshot, lease, ranges)
     }
 
-    /// Whether all keys attached to any lease are among some. May read the disk.
+    /// Returns whether all keys attached to any lease are in `ranges`. May read the disk.
     pub fn are_attached_within(&self, ranges: &KeyRanges) -> bool {
         let rows = self
             .snapshot
@@ -124,18 +125,18 @@ impl<E: Engine> View<E> {
             .all(|row| ranges.contains(&row[layout::LEASE_KEY_PREFIX_BYTES..]))
     }
 
-    /// The alarms that are on.
+    /// Returns the active alarms.
     pub fn alarms(&self) -> Vec<AlarmMember> {
         self.alarms.to_vec()
     }
 
-    /// Answers a range. May read the disk.
+    /// Executes a range request. May read the disk.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
         let at = self.admit(request)?;
         self.range_at(request, at)
     }
 
-    /// Answers a range if memory alone can: a single key, a count of everything, or an error.
+    /// Executes a range request if that needs no disk read: a cached key, a count of all keys, or an error.
     pub fn range_cached(&self, request: &RangeRequest) -> Option<Result<RangeResponse, Error>> {
         let at = match self.admit(request) {
             Ok(at) => at,
@@ -156,7 +157,7 @@ impl<E: Engine> View<E> {
         Some(Ok(reply))
     }
 
-    /// Answers a transaction that compares and reads, all at this revision. May read the disk.
+    /// Executes a read-only transaction at this view's revision. May read the disk.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
         self.refuse_if_corrupt()?;
         check::check_txn(request, usize::MAX)?;
@@ -167,7 +168,7 @@ impl<E: Engine> View<E> {
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         let at = range::at(revision, self.revision(), self.compact_revision())?;
         let sum = self.unless_forgotten(at, hash::sum_of_rows(&self.snapshot, at))?;
-        // As etcd: what was asked for, and 0 is now.
+        // As in etcd, report the requested revision, or the current one for 0.
         let hash_revision = if revision == 0 { self.revision() } else { revision };
         Ok(HashKv {
             hash: hash::folded(sum),
@@ -176,7 +177,7 @@ impl<E: Engine> View<E> {
         })
     }
 
-    /// What [`View::hash_kv`] finds at this revision, known without reading.
+    /// Returns the result of [`View::hash_kv`] for this revision from the maintained hash, without a scan.
     pub fn hash_kv_kept(&self) -> HashKv {
         HashKv {
             hash: hash::folded(self.state.rows_hash),
@@ -185,22 +186,22 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// The same on all members that applied the same entries.
+    /// Returns a hash that is equal on all members that applied the same entries.
     pub fn state_hash(&self) -> u64 {
         hash::of_state(&self.state, &self.membership)
     }
 
-    /// The ids of all leases, in order. May read the disk.
+    /// Returns the IDs of all leases, in order. May read the disk.
     pub fn leases(&self) -> Vec<i64> {
         self.lease_rows().into_iter().map(|lease| lease.id).collect()
     }
 
-    /// All leases, in the order of their ids. May read the disk.
+    /// Returns all leases, ordered by ID. May read the disk.
     pub fn lease_rows(&self) -> Vec<LeaseRow> {
         lease_rows(&self.snapshot)
     }
 
-    /// One lease. May read the disk.
+    /// Returns one lease. May read the disk.
     pub fn lease(&self, id: i64) -> Option<LeaseRow> {
         let row = self.snapshot.get(Family::Meta, &layout::lease(id))?;
         Some(LeaseRow {
@@ -209,7 +210,7 @@ impl<E: Engine> View<E> {
         })
     }
 
-    /// The keys attached to a lease, in order. May read the disk.
+    /// Returns the keys attached to a lease, in order. May read the disk.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         let prefix = layout::lease_keys(id);
         let end = layout::prefix_end(&prefix);
@@ -218,7 +219,7 @@ impl<E: Engine> View<E> {
             .collect()
     }
 
-    /// What is wrong with a request, or which state it reads.
+    /// Validates a range request and resolves its revision.
     pub(crate) fn admit(&self, request: &RangeRequest) -> Result<At, Error> {
         check::check_range(request)?;
         self.refuse_if_corrupt()?;
@@ -261,7 +262,7 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// The rows of the snapshot, for readers of the past.
+    /// Returns the snapshot's rows together with the historical-read cache.
     pub(crate) fn rows(&self) -> Noted<'_, E::Snapshot> {
         Noted {
             rows: &self.snapshot,
@@ -276,7 +277,7 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// So many keys are behind a page, from `next` on: whoever asks for the next one need not count them.
+    /// Caches the number of keys after a page, from `next` on, so that the next page need not count them.
     pub(crate) fn keep_rest(&self, request: &RangeRequest, at: At, next: Bytes, keys: i64) {
         if range::is_in_order_of_keys(request) && !range::has_filter(request) {
             let range = KeyRange::new(request.key.clone(), request.range_end.clone());
@@ -289,8 +290,8 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// The live keys of a range: whole gaps between fences, brought back to the revision that is read, and
-    /// the two ends by walking. Without the recent past at hand, everything by walking.
+    /// Counts the live keys of a range. The count index covers the complete gaps, corrected to the requested revision
+    /// with cached events, and the two ends are scanned. Without those events, the whole range is scanned.
     pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, Forgotten> {
         if range.is_empty() {
             return Ok(0);
@@ -306,7 +307,7 @@ impl<E: Engine> View<E> {
         let (from, end) = widened(&rows, range, at, around)?;
         let recent = self.shared.read();
         let whole = recent.fences.whole(&from, end.as_deref());
-        // Who would look at many more events than there are keys counts these.
+        // Scan the keys instead if that is cheaper than examining the events.
         let is_near = |whole: &Whole| recent.revision - revision <= EVENTS_PER_KEY * whole.keys;
         let whole = whole.filter(is_near);
         let since = whole.as_ref().and_then(|_| recent.ring.since(revision + 1));
@@ -327,17 +328,16 @@ impl<E: Engine> View<E> {
         Ok(keys)
     }
 
-    /// Turns a history that ended while it was read into the client's answer, or, where no compaction
-    /// explains it, into a broken promise.
+    /// Maps a missing event to `Error::Compacted`. Panics if no compaction explains it.
     pub(crate) fn unless_forgotten<T>(&self, at: At, found: Result<T, Forgotten>) -> Result<T, Error> {
         match (found, at) {
             (Ok(found), _) => Ok(found),
             (Err(Forgotten), At::Revision(revision)) if self.is_compacted_by_now(revision) => Err(Error::Compacted),
-            (Err(Forgotten), at) => panic!("an event is missing that reading {at:?} needs, and nothing compacted it"),
+            (Err(Forgotten), at) => panic!("an event needed to read at {at:?} is missing but was not compacted"),
         }
     }
 
-    /// Whether the newest compaction, of which this View may not know, is above a revision.
+    /// Returns whether a revision is compacted, including by a compaction that is newer than this view.
     pub(crate) fn is_compacted_by_now(&self, revision: i64) -> bool {
         revision < self.shared.read().compact_revision
     }
@@ -346,7 +346,7 @@ impl<E: Engine> View<E> {
         if self.is_stopped() { Err(Error::Corrupt) } else { Ok(()) }
     }
 
-    /// Answers for a key if memory alone can.
+    /// Fills in the response for a single key if that needs no disk read.
     fn fill_cached(&self, reply: &mut RangeResponse, request: &RangeRequest, at: At) -> Option<()> {
         let Cached::Hit(row) = self.snapshot.get_cached(Family::Cur, &request.key) else {
             return None;
@@ -361,17 +361,17 @@ impl<E: Engine> View<E> {
     }
 }
 
-/// All leases of some rows, in the order of their ids.
+/// Returns all leases in `rows`, ordered by ID.
 pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
     let rows = rows.scan(Family::Meta, &[layout::LEASE], Some(&[layout::LEASE + 1]));
     let mut leases: Vec<_> = rows.map(|(key, row)| LeaseRow::read(&key, &row)).collect();
-    // Rows are in the order of unsigned numbers.
+    // The rows are sorted as unsigned numbers, but IDs are signed.
     leases.sort_by_key(|lease| lease.id);
     leases
 }
 
-/// A range with the same keys at that revision whose ends are fences, where nothing is between an end and its fence:
-/// then there is nothing to walk there. That is so for all keys of a store, and for most prefixes that end it.
+/// Widens each end of a range to its count-index boundary if no key lies in between, so that the end needs no scan.
+/// This applies to a range over the whole store, and to most prefixes at the end of the key space.
 pub(crate) fn widened<R: Rows>(
     rows: &R,
     range: &KeyRange,

@@ -1,12 +1,11 @@
-//! A row of `cur` as the bytes of etcd's `KeyValue`, written straight from where the engine has it: into an answer, or into a
-//! backup.
+//! Encodes a row of `cur` as etcd's `KeyValue` directly from the engine's memory, for a response or a backup.
 
 use crate::{range, record::RecordRef};
 use bytes::{BufMut, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use proto::etcdserverpb::RangeRequest;
 
-/// RangeResponse's field of rows, and the fields of a row.
+/// Protobuf field numbers: `RangeResponse.kvs`, then the fields of `KeyValue`.
 const KVS: u32 = 2;
 const KEY: u32 = 1;
 const CREATE_REVISION: u32 = 2;
@@ -15,18 +14,18 @@ const VERSION: u32 = 4;
 const VALUE: u32 = 5;
 const LEASE: u32 = 6;
 
-/// A row as a client sees it.
+/// A `KeyValue` that borrows its key and value.
 pub(crate) struct WireRow<'a> {
     key: &'a [u8],
     pub(crate) value: &'a [u8],
-    /// Fields and what they say; 0 is not said.
+    /// The numeric fields as (field number, value). Zeros are not encoded.
     numbers: [(u32, i64); 4],
-    /// The bytes of its fields.
+    /// The encoded size of all fields.
     pub(crate) body: usize,
 }
 
 impl<'a> WireRow<'a> {
-    /// `None` if the request has a filter that the row does not pass.
+    /// Returns the pair as the request wants it, or `None` if a filter excludes it.
     pub(crate) fn of(request: &RangeRequest, key: &'a [u8], mut record: RecordRef<'a>) -> Option<Self> {
         if !range::passes(request, record.create_revision, record.modified.main) {
             return None;
@@ -37,7 +36,7 @@ impl<'a> WireRow<'a> {
         Some(Self::new(key, &record))
     }
 
-    /// All of a key and its record.
+    /// Returns the complete pair for a key and its record.
     pub(crate) fn new(key: &'a [u8], record: &RecordRef<'a>) -> Self {
         let value = record.value;
         let numbers = [
@@ -63,19 +62,19 @@ impl<'a> WireRow<'a> {
         }
     }
 
-    /// As a field of an answer.
+    /// Returns the encoded size as an element of `RangeResponse.kvs`.
     pub(crate) fn bytes(&self) -> usize {
         key_len(KVS) + encoded_len_varint(self.body as u64) + self.body
     }
 
-    /// The same.
+    /// Encodes the pair as an element of `RangeResponse.kvs`.
     pub(crate) fn encode(&self, piece: &mut BytesMut) {
         encode_key(KVS, WireType::LengthDelimited, piece);
         encode_varint(self.body as u64, piece);
         self.encode_body(piece);
     }
 
-    /// As a message.
+    /// Encodes the pair as a standalone message.
     pub(crate) fn encode_body(&self, piece: &mut impl BufMut) {
         for (field, slice) in [(KEY, self.key), (VALUE, self.value)] {
             if !slice.is_empty() {

@@ -1,19 +1,19 @@
-//! The changes of one batch on their way into the engine: every put and delete goes through here, whoever
-//! asked for it, and what a later command of the batch reads has the earlier ones in it.
+//! Collects the changes of one batch and writes them to the engine. Every put and delete goes through here, and each
+//! command sees the changes of earlier commands in the batch.
 //!
 //! ```text
-//! reads      touched (changed, or known from the ring or the prefetch)  ->  base (snapshot of the engine)
-//! put k      cur[k]; ev[revision]; val, if it is large; gone[k] goes; lease rows; counts, bytes and hashes of the state
+//! reads      overlay (changed or prefetched rows)  ->  base (snapshot of the engine)
+//! put k      writes cur[k], ev[revision], val if large, lease rows; removes gone[k]; updates totals and hashes
 //! ```
-//! Rows are written in one piece with the state row. A write set that outgrows [`PIECE_BYTES_MAX`] is written
-//! in several, and the state row with the last of them:
+//! The rows and the state row normally go into one atomic write. A batch larger than [`PIECE_BYTES_MAX`] takes several
+//! writes, with the state row in the last:
 //!
-//! | crash after | at open | |
+//! | crash after | state at open | recovery |
 //! |---|---|---|
-//! | some pieces | events above the state row's revision | undone from what they hold (`rollback`), entry applied again |
-//! | the last piece | the state row speaks of all | nothing to do |
+//! | some writes | events above the state row's revision | they are rolled back (`opening`), and applied again |
+//! | the last write | the state row covers all rows | none |
 //!
-//! Readers see nothing of it before the store publishes a View. Not here: what commands mean (`apply`, `txn`).
+//! Readers see none of this until the store publishes a view. See `apply` and `txn` for the commands themselves.
 
 mod rows;
 
@@ -36,33 +36,33 @@ use bytes::Bytes;
 use proto::etcdserverpb::AlarmType;
 use std::collections::BTreeMap;
 
-/// Rows that are written at once: what a member needs in memory for the largest write set.
+/// Maximum bytes per engine write. This bounds the memory that a large batch needs.
 pub const PIECE_BYTES_MAX: usize = 64 << 20;
 /// Maximum bytes that a batch prefetches, give or take one lookup. Commands read the remaining rows one at a time.
 const PREFETCH_BYTES_MAX: usize = 16 << 20;
 /// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
 const PREFETCH_KEYS: usize = 32;
-/// What a row costs in memory besides its key and value.
+/// Memory overhead of a row beyond its key and value.
 const ROW_BYTES: usize = 96;
 
-/// Events for the ring.
+/// Events for the event cache.
 type Recent = Vec<Change>;
 type Changes = BTreeMap<Bytes, Held>;
 
-/// A key that a command reads for sure.
+/// A key to prefetch for a command.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Wanted {
     pub(crate) key: Bytes,
-    /// Whether it needs the value, too.
+    /// Whether the command also needs the value.
     pub(crate) value: bool,
 }
 
-/// What a key was before a change.
+/// The state of a key before a change.
 struct Was {
     live: Option<Summary>,
-    /// Its row of `cur`, if the event that made it is out of reach.
+    /// The key's row of `cur`, if the new event must embed it.
     row: Option<Bytes>,
-    /// The delete of a key that is not live, if it is not forgotten yet.
+    /// The revision of the key's tombstone, if it has one.
     deleted: Option<Revision>,
 }
 
@@ -76,47 +76,47 @@ pub(crate) struct Writer<'s, E: Engine> {
     pub(crate) state: State,
     base: E::Snapshot,
     touched: [Touched; 4],
-    /// In the place of the touched rows of `ev`.
+    /// The batch's rows of `ev`, which do not use the overlay.
     events: Appended,
     changed_bytes: usize,
     piece_bytes_max: usize,
-    /// Values of so many bytes are apart from their rows.
+    /// Minimum size of an out-of-line value.
     large_bytes: usize,
-    /// Rows that ride with the state row: they are not events, so nothing could undo them.
+    /// Rows that are written only together with the state row, because no event exists from which to roll them back.
     rest: Changes,
-    /// Changes of the request at hand.
+    /// Number of changes made by the current request.
     sub: i64,
     names: Names,
-    /// What the deletes of this batch hold of what they replaced.
+    /// Bytes of previous values that this batch's deletes embed.
     held_bytes: usize,
     events_bytes: usize,
     recent: Recent,
     recent_bytes: usize,
     recent_bytes_max: usize,
-    /// Keys that came and went, by the fence that counts them.
+    /// The change in key count for each gap of the count index.
     counted: BTreeMap<Bytes, i64>,
 }
 
-/// What a batch changed, written and ready to be published.
+/// A batch that is written and ready to be published.
 pub(crate) struct Written<S> {
     pub(crate) state: State,
     pub(crate) names: Names,
     pub(crate) snapshot: S,
-    /// Of the rows of `ev`.
+    /// Bytes written to `ev`.
     pub(crate) events_bytes: usize,
-    /// `None` if it was more than the ring would hold.
+    /// The batch's events; `None` if they exceed the event cache's size.
     pub(crate) recent: Option<Recent>,
     pub(crate) counted: Counted,
 }
 
-/// What happened to the fences.
+/// A pending update to the count index.
 pub(crate) struct Counted {
     deltas: BTreeMap<Bytes, i64>,
     splits: Vec<Vec<(Bytes, i64)>>,
 }
 
 impl Counted {
-    /// Finds better fences for gaps that grew; `rows` already hold the changes.
+    /// Computes new boundaries for the gaps that grew too large. `rows` must already contain the changes.
     pub(crate) fn new<R: Rows>(shared: &Shared, rows: &R, deltas: BTreeMap<Bytes, i64>) -> Self {
         let crowded = shared.read().fences.crowded(&deltas);
         let splits = crowded
@@ -169,11 +169,11 @@ impl<'s, E: Engine> Writer<'s, E> {
         }
     }
 
-    /// Reads at once what these keys' changes will ask for, as far as it is not known.
+    /// Reads the rows that the commands will need in bulk, except where the key metadata cache is enough.
     pub(crate) fn prefetch(&mut self, mut keys: Vec<Wanted>) {
-        // A transaction mostly puts the key that it compares.
+        // A transaction usually puts the key that it compares.
         keys.dedup();
-        // Of each put a row of `cur` and one of `ev`.
+        // Each put writes one row of `cur` and one of `ev`.
         self.touched[Family::Cur as usize] = Touched::with_room(keys.len());
         self.events = Appended::with_room(keys.len());
         self.known.warm(keys.iter().map(|wanted| &wanted.key));
@@ -203,18 +203,18 @@ impl<'s, E: Engine> Writer<'s, E> {
         }
     }
 
-    /// The revision that the request at hand has made so far.
+    /// Returns the store's revision, including the current request's changes so far.
     pub(crate) fn revision(&self) -> i64 {
         self.state.revision + i64::from(self.sub > 0)
     }
 
-    /// Ends the request at hand: if it changed anything, that is a revision.
+    /// Ends the current request, and advances the revision if it changed anything.
     pub(crate) fn end_request(&mut self) {
         self.state.revision = self.revision();
         self.sub = 0;
     }
 
-    /// The latest record of a key, without its value.
+    /// Returns the latest record of a key, without its value.
     pub(crate) fn summary(&self, key: &[u8]) -> Option<Summary> {
         match self.known.get(key) {
             Latest::Live(summary) => Some(summary),
@@ -260,7 +260,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.change(at, key, None, &was);
     }
 
-    /// Whether the delete at `at` holds the record that it replaces, and does not name the event which made that.
+    /// Decides whether the delete at `at` embeds the previous record instead of referencing its event.
     fn is_held(&mut self, at: Revision, record: &Record, bytes: usize) -> bool {
         let made = record.modified.main;
         if made >= self.names.floor {
@@ -281,12 +281,12 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.rest.insert(key, row);
     }
 
-    /// The fences on both sides of a key.
+    /// Returns the count-index boundaries on both sides of a key.
     pub(crate) fn around(&self, key: &[u8]) -> (Bytes, Option<Bytes>) {
         self.shared.read().fences.around(key)
     }
 
-    /// The live keys of `[from, to)` as counted by fences: the keys of whole gaps, and where those are.
+    /// Returns the complete count-index gaps in `[from, to)` and their key count, including this batch's changes.
     pub(crate) fn whole(&self, from: &[u8], to: Option<&[u8]>) -> Option<count::Whole> {
         let mut whole = self.shared.read().fences.whole(from, to)?;
         let within = self.counted.iter().filter(|(low, _)| whole.contains(low));
@@ -294,7 +294,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         Some(whole)
     }
 
-    /// Writes what is left, with the state row.
+    /// Writes the remaining rows together with the state row.
     pub(crate) fn finish(mut self) -> Written<E::Snapshot> {
         assert!(self.sub == 0, "a batch ends with a request that has not ended");
         let mut batch = self.take_batch();
@@ -336,7 +336,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         at
     }
 
-    /// Takes a key out of the deleted ones; its delete comes back, if it was one.
+    /// Removes a key's tombstone, if there is one, and returns the revision of the delete.
     fn revive(&mut self, key: &Bytes) -> Option<Revision> {
         let before = layout::revision_of(&self.get(Family::Gone, key)?);
         self.set(Family::Gone, key.clone(), None);
@@ -409,7 +409,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         if self.recent_bytes <= self.recent_bytes_max {
             self.recent.push(change);
         } else {
-            // Not even this batch fits into the ring: holding more of it would serve nobody.
+            // This batch alone exceeds the event cache, so there is no point in keeping its events.
             self.recent = Recent::default();
         }
     }
@@ -449,7 +449,7 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 }
 
-/// With one bit flipped in the last byte, which is that of the value.
+/// Flips one bit in the row's last byte, which belongs to the value.
 fn rotten(row: &Bytes) -> Bytes {
     let mut row = row.to_vec();
     if let Some(last) = row.last_mut() {

@@ -1,27 +1,29 @@
-//! What a store may take of memory and disk to be fast.
+//! Memory and disk limits of a store.
 
 use crate::{state::State, writer::PIECE_BYTES_MAX};
 
-/// Buffers hold a revision for so many keys and revisions in the state.
+/// The number of buffered revisions is the number of keys and retained revisions divided by this.
 const BUFFERED_SHARE: i64 = 16;
-/// Fewer are not worth a file, and a watch lags by as many when its client waits for a processor.
+/// Minimum number of buffered revisions. Fewer are not worth a file, and a watch can lag this far while its client
+/// waits for a CPU.
 const BUFFERED_REVISIONS_MIN: i64 = 8 << 10;
 
-/// What a member decides about its store. Nothing here changes what a command does.
+/// Per-member tuning of the store. No option changes the result of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
-    /// Memory for recent events; twice as much while watches want what they replaced. Links take half as much again at most.
+    /// Size of the event cache, which may double while watches request previous values. Previous-revision pointers take
+    /// up to 50% more.
     pub ring_bytes: usize,
-    /// Compacted events that may be kept because later ones name them.
+    /// Size of the back-reference window: compacted events that may be kept because later events reference them.
     pub reach_bytes: usize,
-    /// Keys that need not be read before they are changed.
+    /// Capacity of the key metadata cache. A cached key need not be read before it is changed.
     pub known_keys: usize,
-    /// How many times these three may grow, where more keys than that change again and again.
+    /// Maximum factor by which the three limits above grow when more keys than `known_keys` are updated repeatedly.
     pub growth_max: usize,
-    /// Rows that are written at once; only tests choose another size.
+    /// Maximum bytes per engine write. Only tests change it.
     pub piece_bytes_max: usize,
-    /// Values of so many bytes are written once, apart from their rows. Never more than in an earlier release: what is smaller
-    /// is not looked for when it is replaced.
+    /// Minimum size of a value that is stored out of line. A release must never raise it, because replacing a smaller
+    /// value does not free its blob.
     pub large_bytes: usize,
 }
 
@@ -38,8 +40,8 @@ impl Default for StoreOptions {
     }
 }
 
-/// Revisions that wait in memory for a flush at most, and that stay there for watches: a member with little data takes little
-/// memory.
+/// Returns the maximum number of revisions that wait in memory for a flush, and that stay cached for watches. It scales
+/// with the store, so a member with little data uses little memory.
 pub(super) fn buffered_revisions(state: &State) -> i64 {
     let held = state.keys_total + state.revision - state.compact_revision;
     (held / BUFFERED_SHARE).max(BUFFERED_REVISIONS_MIN)

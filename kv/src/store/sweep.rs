@@ -1,4 +1,4 @@
-//! What a compaction leaves behind: rows that mean nothing any more, and go bit by bit.
+//! Incrementally deletes the rows that a compaction made obsolete.
 
 use super::Store;
 use crate::{
@@ -7,12 +7,12 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Forgotten rows that are swept with one batch: about as long as applying some hundred puts.
+/// Maximum obsolete rows swept per batch. That takes about as long as applying a few hundred puts.
 const SWEEP_ROWS_MAX: usize = 1024;
 
 impl<E: Engine> Store<E> {
-    /// Removes some of what changes below the compaction have deleted and replaced; false when none is left. It means nothing:
-    /// when it goes, and whether a crash brings it back, changes no answer and no hash.
+    /// Deletes some of the tombstones, replaced blobs and journal rows that a compaction made obsolete. Returns false
+    /// when none are left. Neither the timing of a sweep nor losing it in a crash changes any result or hash.
     pub fn sweep(&mut self) -> bool {
         if self.is_swept || self.state.compact_revision <= 0 {
             return false;
@@ -20,7 +20,7 @@ impl<E: Engine> Store<E> {
         let compacted = self.state.compact_revision;
         let mut batch = Batch::default();
         let mut left = SWEEP_ROWS_MAX;
-        // Of the compacted revision what it made can be read, and not what it replaced.
+        // The values that the compacted revision wrote stay readable, but those that it replaced do not.
         let kinds = [
             (Some(Family::Gone), compacted),
             (Some(Family::Val), compacted + 1),
