@@ -5,11 +5,11 @@ use bytes::Bytes;
 
 /// Events of a batch, in order.
 #[derive(Debug, Default)]
-pub(crate) struct Appended {
+pub(crate) struct BatchEvents {
     rows: Vec<(Bytes, Held)>,
 }
 
-impl Appended {
+impl BatchEvents {
     /// Creates an empty list with capacity for `rows` rows.
     pub(crate) fn with_room(rows: usize) -> Self {
         Self {
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn finds_rows_by_key_and_by_range() {
-        let mut appended = Appended::with_room(2);
+        let mut appended = BatchEvents::with_room(2);
         for key in ["b", "d", "f"] {
             appended.push(key.into(), format!("row of {key}").into());
         }

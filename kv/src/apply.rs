@@ -13,7 +13,7 @@ use crate::{
     record::row_hash,
     state::header,
     txn,
-    writer::{Wanted, Writer},
+    writer::{PrefetchKey, Writer},
 };
 use bytes::Bytes;
 use proto::{
@@ -134,26 +134,26 @@ pub(crate) fn command<E: Engine>(
 }
 
 /// Adds the keys that a command is expected to read to `keys`, for prefetching.
-pub(crate) fn wanted(command: &Command, keys: &mut Vec<Wanted>) {
+pub(crate) fn prefetch_keys(command: &Command, keys: &mut Vec<PrefetchKey>) {
     match &command.op {
-        Some(Op::Put(put)) => keys.push(wanted_by_put(put)),
-        Some(Op::DeleteRange(delete)) => keys.extend(wanted_by_delete(delete)),
+        Some(Op::Put(put)) => keys.push(prefetch_for_put(put)),
+        Some(Op::DeleteRange(delete)) => keys.extend(prefetch_for_delete(delete)),
         Some(Op::Txn(txn)) => {
             let compared = txn.compare.iter().filter(|compare| compare.range_end.is_empty());
-            keys.extend(compared.map(|compare| Wanted {
+            keys.extend(compared.map(|compare| PrefetchKey {
                 key: compare.key.clone(),
                 value: compare.target == CompareTarget::Value as i32,
             }));
             let ops = txn.success.iter().chain(&txn.failure);
             keys.extend(ops.filter_map(|op| match &op.request {
-                Some(Request::RequestPut(put)) => Some(wanted_by_put(put)),
-                Some(Request::RequestDeleteRange(delete)) => wanted_by_delete(delete),
+                Some(Request::RequestPut(put)) => Some(prefetch_for_put(put)),
+                Some(Request::RequestDeleteRange(delete)) => prefetch_for_delete(delete),
                 _ => None,
             }));
         }
         Some(Op::Follow(follow)) => {
             let events = follow.entries.iter().flat_map(|entry| &entry.events);
-            keys.extend(events.map(|event| Wanted {
+            keys.extend(events.map(|event| PrefetchKey {
                 key: event.key.clone(),
                 value: event.is_delete,
             }));
@@ -162,15 +162,15 @@ pub(crate) fn wanted(command: &Command, keys: &mut Vec<Wanted>) {
     }
 }
 
-fn wanted_by_put(put: &PutRequest) -> Wanted {
-    Wanted {
+fn prefetch_for_put(put: &PutRequest) -> PrefetchKey {
+    PrefetchKey {
         key: put.key.clone(),
         value: txn::reads_value(put),
     }
 }
 
-fn wanted_by_delete(delete: &DeleteRangeRequest) -> Option<Wanted> {
-    delete.range_end.is_empty().then(|| Wanted {
+fn prefetch_for_delete(delete: &DeleteRangeRequest) -> Option<PrefetchKey> {
+    delete.range_end.is_empty().then(|| PrefetchKey {
         key: delete.key.clone(),
         value: true,
     })
@@ -343,10 +343,10 @@ fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> Alarm
 
 pub(crate) fn set_hashed<E: Engine>(writer: &mut Writer<'_, E>, key: Bytes, row: Bytes) {
     writer.state.other_hash = writer.state.other_hash.wrapping_add(row_hash(&key, &row));
-    writer.set_rest(key, Some(row));
+    writer.set_with_state(key, Some(row));
 }
 
 pub(crate) fn remove_hashed<E: Engine>(writer: &mut Writer<'_, E>, key: Bytes, row: &[u8]) {
     writer.state.other_hash = writer.state.other_hash.wrapping_sub(row_hash(&key, row));
-    writer.set_rest(key, None);
+    writer.set_with_state(key, None);
 }

@@ -102,7 +102,7 @@ impl<E: Engine> RangeChunks<E> {
             // Count early, while the events since the revision are still cached.
             None => self
                 .view
-                .unless_forgotten(self.at, self.view.count(&self.range, self.at))?,
+                .check_compacted(self.at, self.view.count(&self.range, self.at))?,
         };
         self.count = Some(count);
         let mut reply = RangeResponse::default();
@@ -174,7 +174,7 @@ fn read_piece<E: Engine>(
     let mut bytes = 0;
     let rows = chunks.view.rows();
     for live in range::scan(&rows, from, to, chunks.at) {
-        let (key, record) = chunks.view.unless_forgotten(chunks.at, live)?;
+        let (key, record) = chunks.view.check_compacted(chunks.at, live)?;
         if piece.kvs.len() >= keys_max || (bytes >= bytes_max && !piece.kvs.is_empty()) {
             piece.next = Some(key);
             break;

@@ -14,8 +14,8 @@
 
 use crate::{
     engine::{Engine, Family, Rows},
-    history::{self, Forgotten},
-    range::{self, ANSWER_ROW_BYTES, At, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
+    history::{self, MissingEvent},
+    range::{self, At, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, UNMEASURED_BYTES_MAX},
     range_size::{self, Cost},
     record::RecordRef,
     state::header,
@@ -32,11 +32,11 @@ use std::{ops::ControlFlow, sync::Arc};
 /// Maximum bytes that the first scan encodes. Beyond this, a second scan is cheaper than the memory.
 const PIECES_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes of a tail that are encoded per step.
-const TURN_BYTES: usize = 1 << 20;
+const STEP_BYTES: usize = 1 << 20;
 /// Approximate limit on the encoded bytes of all large responses together. With hundreds in flight, each gets less.
 const ALL_BYTES_MAX: usize = 128 << 20;
 /// Minimum bytes per step. Smaller steps cost more than they save.
-const TURN_BYTES_MIN: usize = 64 << 10;
+const STEP_BYTES_MIN: usize = 64 << 10;
 
 /// A range response, as the parts of one message.
 pub struct EncodedRange<E: Engine> {
@@ -60,8 +60,8 @@ pub struct RangeTail<E: Engine> {
 impl<E: Engine> View<E> {
     /// Returns how many bytes a large response may encode now: its share of `ALL_BYTES_MAX`, up to `most`.
     fn share(&self, most: usize) -> usize {
-        let answers = Arc::strong_count(&self.shared.answering);
-        (ALL_BYTES_MAX / answers).clamp(TURN_BYTES_MIN, most)
+        let answers = Arc::strong_count(&self.shared.large_responses);
+        (ALL_BYTES_MAX / answers).clamp(STEP_BYTES_MIN, most)
     }
 
     /// Reads a range like [`View::range`], and encodes its rows. May read the disk.
@@ -84,7 +84,7 @@ impl<E: Engine> View<E> {
         let tail = match at {
             At::Latest => self.walk_latest(range, &mut walk, &mut pieces),
             At::Revision(revision) => {
-                self.unless_forgotten(at, self.walk_past(range, revision, &mut walk, &mut pieces))?;
+                self.check_compacted(at, self.walk_historical(range, revision, &mut walk, &mut pieces))?;
                 None
             }
         };
@@ -94,8 +94,8 @@ impl<E: Engine> View<E> {
         let more = walk.next.is_some();
         let count = match walk.next {
             Some(next) => {
-                let count = self.unless_forgotten(at, self.count(range, at))?;
-                self.keep_rest(request, at, next, count - walk.rows as i64);
+                let count = self.check_compacted(at, self.count(range, at))?;
+                self.cache_remainder(request, at, next, count - walk.rows as i64);
                 count
             }
             None => walk.walked,
@@ -131,18 +131,18 @@ impl<E: Engine> View<E> {
             request: request.clone(),
             from,
             bytes,
-            _counts: Arc::clone(&self.shared.answering),
+            _counts: Arc::clone(&self.shared.large_responses),
         })
     }
 
     /// Encodes all rows as they were at a revision.
-    fn walk_past(
+    fn walk_historical(
         &self,
         range: &KeyRange,
         revision: i64,
         walk: &mut Walk<'_>,
         pieces: &mut Pieces,
-    ) -> Result<(), Forgotten> {
+    ) -> Result<(), MissingEvent> {
         let (rows, end, request) = (self.rows(), range.to(), walk.request);
         let mut is_measured = false;
         for live in history::scan_at(&rows, range.from(), end.as_deref(), revision) {
@@ -214,7 +214,7 @@ impl<'a> Walk<'a> {
             return ControlFlow::Break(());
         }
         self.rows += 1;
-        self.bytes += key.len() + row.value.len() + ANSWER_ROW_BYTES;
+        self.bytes += key.len() + row.value.len() + RESPONSE_ROW_BYTES;
         if self.bytes > REPLY_BYTES_MAX {
             return ControlFlow::Break(());
         }
@@ -231,7 +231,7 @@ impl<E: Engine> RangeTail<E> {
 
     /// Returns whether so many large responses are in flight that each gets a reduced share of memory.
     pub fn is_one_of_many(&self) -> bool {
-        self.view.share(TURN_BYTES) < TURN_BYTES
+        self.view.share(STEP_BYTES) < STEP_BYTES
     }
 
     /// Encodes up to about 1 MiB of further rows. Returns an empty list at the end. May read the disk.
@@ -241,7 +241,7 @@ impl<E: Engine> RangeTail<E> {
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
         let end = range.to();
         let (request, left) = (&self.request, self.bytes);
-        let bytes_max = self.view.share(TURN_BYTES);
+        let bytes_max = self.view.share(STEP_BYTES);
         let see = |key: &[u8], row: &[u8]| {
             let Some(row) = WireRow::of(request, key, RecordRef::read(row)) else {
                 return ControlFlow::Continue(());
@@ -287,13 +287,13 @@ impl Pieces {
 
     fn add(&mut self, row: &WireRow<'_>) {
         let bytes = row.bytes();
-        self.make_room(bytes);
+        self.reserve(bytes);
         row.encode(&mut self.piece);
         self.bytes += bytes;
     }
 
     /// Ensures capacity for `bytes`. Buffers double in size, up to what HTTP/2 sends in one write.
-    fn make_room(&mut self, bytes: usize) {
+    fn reserve(&mut self, bytes: usize) {
         if self.piece.capacity() - self.piece.len() >= bytes {
             return;
         }

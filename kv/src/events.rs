@@ -37,17 +37,17 @@ pub struct Compacted {
 }
 
 /// A page being filled.
-struct Filling<'a> {
+struct PageBuilder<'a> {
     page: EventsPage,
     range: &'a KeyRange,
     bytes: usize,
     bytes_max: usize,
-    looked_at: usize,
+    scanned: usize,
     revision: i64,
 }
 
 /// A cache miss: the request needs a disk read.
-struct Missed;
+struct CacheMiss;
 
 impl<E: Engine> View<E> {
     /// Returns a page of a range's events, from a revision up to this view's. May read the disk.
@@ -58,9 +58,9 @@ impl<E: Engine> View<E> {
         bytes_max: usize,
         prev_kv: PrevKv,
     ) -> Result<EventsPage, Compacted> {
-        let filling = Filling::new(range, from_revision, bytes_max);
+        let builder = PageBuilder::new(range, from_revision, bytes_max);
         let read = |key: &[u8]| Ok(self.snapshot.get(Family::Ev, key));
-        if let Ok(page) = self.recent_events(filling, prev_kv, read) {
+        if let Ok(page) = self.recent_events(builder, prev_kv, read) {
             return page;
         }
         let from = layout::revision_key(from_revision);
@@ -71,8 +71,8 @@ impl<E: Engine> View<E> {
             at: layout::revision_of(&key),
             row,
         });
-        let filling = Filling::new(range, from_revision, bytes_max);
-        let Ok(page) = filling.fill(changes, PAGE_EVENTS_MAX, self.revision(), |change| {
+        let builder = PageBuilder::new(range, from_revision, bytes_max);
+        let Ok(page) = builder.fill(changes, PAGE_EVENTS_MAX, self.revision(), |change| {
             let read = |then| Ok::<_, Infallible>(self.snapshot.get(Family::Ev, &layout::event_key(then)));
             self.event(change, prev_kv, read, &mut incomplete)
         });
@@ -117,12 +117,12 @@ impl<E: Engine> View<E> {
         bytes_max: usize,
         prev_kv: PrevKv,
     ) -> Option<Result<EventsPage, Compacted>> {
-        let filling = Filling::new(range, from_revision, bytes_max);
+        let builder = PageBuilder::new(range, from_revision, bytes_max);
         let read = |key: &[u8]| match self.snapshot.get_cached(Family::Ev, key) {
             Cached::Hit(row) => Ok(row),
-            Cached::Miss => Err(Missed),
+            Cached::Miss => Err(CacheMiss),
         };
-        self.recent_events(filling, prev_kv, read).ok()
+        self.recent_events(builder, prev_kv, read).ok()
     }
 
     /// Calls `see` with the key and revision of each change from a revision on. Returns false if they are not all
@@ -139,36 +139,43 @@ impl<E: Engine> View<E> {
 
     fn segments(&self, from_revision: i64, count_max: usize) -> Option<Vec<Arc<Segment>>> {
         let recent = self.shared.read();
-        Some(recent.ring.since(from_revision)?.take(count_max).cloned().collect())
+        Some(
+            recent
+                .event_cache
+                .since(from_revision)?
+                .take(count_max)
+                .cloned()
+                .collect(),
+        )
     }
 
     /// Fills a page from the event cache, if it has all events. `read` loads referenced events that are not cached.
     fn recent_events(
         &self,
-        filling: Filling<'_>,
+        builder: PageBuilder<'_>,
         prev_kv: PrevKv,
-        read: impl Fn(&[u8]) -> Result<Option<Bytes>, Missed>,
-    ) -> Result<Result<EventsPage, Compacted>, Missed> {
-        let from_revision = filling.revision;
+        read: impl Fn(&[u8]) -> Result<Option<Bytes>, CacheMiss>,
+    ) -> Result<Result<EventsPage, Compacted>, CacheMiss> {
+        let from_revision = builder.revision;
         if from_revision < self.compact_revision() {
             return Ok(Err(Compacted {
                 compact_revision: self.compact_revision(),
             }));
         }
         if from_revision > self.revision() {
-            return Ok(Ok(filling.page));
+            return Ok(Ok(builder.page));
         }
-        let segments = self.segments(from_revision, PAGE_SEGMENTS_MAX).ok_or(Missed)?;
+        let segments = self.segments(from_revision, PAGE_SEGMENTS_MAX).ok_or(CacheMiss)?;
         let cut = segments.get(PAGE_SEGMENTS_MAX - 1);
         let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
         let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
         let mut incomplete = None;
         let read = |then| {
-            let kept = self.shared.read().ring.look_back(then);
+            let kept = self.shared.read().event_cache.look_back(then);
             kept.map_or_else(|| read(&layout::event_key(then)), |row| Ok(Some(row)))
         };
         let event = |change: &Change| self.event(change, prev_kv, read, &mut incomplete);
-        let page = filling.fill(changes, PAGE_EVENTS_MAX, last, event)?;
+        let page = builder.fill(changes, PAGE_EVENTS_MAX, last, event)?;
         if incomplete.is_some()
             && let Err(compacted) = self.explain(from_revision, incomplete)
         {
@@ -222,7 +229,7 @@ impl<E: Engine> View<E> {
     }
 }
 
-impl<'a> Filling<'a> {
+impl<'a> PageBuilder<'a> {
     fn new(range: &'a KeyRange, from_revision: i64, bytes_max: usize) -> Self {
         let page = EventsPage {
             events: Vec::new(),
@@ -233,7 +240,7 @@ impl<'a> Filling<'a> {
             range,
             bytes: 0,
             bytes_max,
-            looked_at: 0,
+            scanned: 0,
             revision: from_revision,
         }
     }
@@ -243,20 +250,20 @@ impl<'a> Filling<'a> {
     fn fill<M>(
         mut self,
         changes: impl Iterator<Item = impl Borrow<Change>>,
-        looked_at_max: usize,
+        scanned_max: usize,
         last: i64,
         mut event: impl FnMut(&Change) -> Result<Event, M>,
     ) -> Result<EventsPage, M> {
         for change in changes {
             let change = change.borrow();
             let revision = change.at.main;
-            let is_full = self.bytes >= self.bytes_max || self.looked_at >= looked_at_max;
+            let is_full = self.bytes >= self.bytes_max || self.scanned >= scanned_max;
             if revision != self.revision && is_full {
                 self.page.next_revision = if mutants::is("watch-drops") { last + 1 } else { revision };
                 return Ok(self.page);
             }
             self.revision = revision;
-            self.looked_at += 1;
+            self.scanned += 1;
             if self.range.contains(EventRef::read(&change.row).key) {
                 let event = event(change)?;
                 self.bytes += event.bytes();

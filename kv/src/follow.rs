@@ -65,7 +65,7 @@ pub(crate) fn apply<E: Engine>(
         if place.index > 0 {
             redo_users(writer, entry).map_err(|_| DOES_NOT_FIT)?;
             writer.registry.followed = place;
-            writer.set_rest(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
+            writer.set_with_state(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
         }
     }
     if request.ends {
@@ -119,7 +119,7 @@ pub(crate) fn redo<E: Engine>(
             users: Vec::new(),
             ..journal.clone()
         };
-        writer.set_rest(layout::journal(at), Some(journal.encode_to_vec().into()));
+        writer.set_with_state(layout::journal(at), Some(journal.encode_to_vec().into()));
     }
     Ok(())
 }

@@ -11,7 +11,7 @@
 
 use crate::{
     engine::Rows,
-    history::Forgotten,
+    history::MissingEvent,
     layout,
     range::{self, At},
     record::{Revision, row_hash},
@@ -33,7 +33,7 @@ pub struct HashKv {
 }
 
 /// Scans the live keys at a revision and sums their hashes.
-pub fn sum_of_rows<R: Rows>(rows: &R, at: At) -> Result<u64, Forgotten> {
+pub fn sum_of_rows<R: Rows>(rows: &R, at: At) -> Result<u64, MissingEvent> {
     range::scan(rows, &[], None, at).try_fold(0_u64, |sum, live| {
         let (key, record) = live?;
         Ok(sum.wrapping_add(row_hash(&key, &record.encode())))

@@ -16,7 +16,7 @@
 use crate::{
     engine::{Family, Rows},
     layout,
-    notes::Notes,
+    notes::RecordLocations,
     record::{Before, Event, EventRef, Record, Revision},
 };
 use bytes::Bytes;
@@ -32,7 +32,7 @@ pub type Live = (Bytes, Record);
 
 /// The error for a missing event: the history was compacted during the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Forgotten;
+pub struct MissingEvent;
 
 /// Returns the latest record of a key.
 pub fn latest<R: Rows>(rows: &R, key: &[u8]) -> Option<Record> {
@@ -51,7 +51,7 @@ pub(crate) fn change_before(row: &[u8]) -> Option<Revision> {
 }
 
 /// Returns the record of a key at a revision that is not compacted.
-pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, Forgotten> {
+pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, MissingEvent> {
     let (record, at) = match latest(rows, key) {
         Some(record) => {
             let modified = record.modified;
@@ -63,9 +63,9 @@ pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<
         },
     };
     let next = [key, &[0]].concat();
-    match Past::new(rows, revision, key, Some(&next)).follow(key, record, at)? {
-        Then::Known(record) => Ok(record),
-        Then::Made(then) => made(rows, then).map(|row| Some(Record::decode(row))),
+    match HistoricalRead::new(rows, revision, key, Some(&next)).follow(key, record, at)? {
+        KeyAtRevision::Known(record) => Ok(record),
+        KeyAtRevision::InEvent(then) => made(rows, then).map(|row| Some(Record::decode(row))),
     }
 }
 
@@ -74,7 +74,7 @@ pub fn scan_latest<'a, R: Rows>(
     rows: &'a R,
     from: &'a [u8],
     to: Option<&'a [u8]>,
-) -> impl Iterator<Item = Result<Live, Forgotten>> + 'a {
+) -> impl Iterator<Item = Result<Live, MissingEvent>> + 'a {
     rows.scan(Family::Cur, from, to)
         .map(|(key, row)| Ok((key, Record::decode(row))))
 }
@@ -85,10 +85,10 @@ pub fn scan_at<'a, R: Rows>(
     from: &'a [u8],
     to: Option<&'a [u8]>,
     revision: i64,
-) -> impl Iterator<Item = Result<Live, Forgotten>> + 'a {
+) -> impl Iterator<Item = Result<Live, MissingEvent>> + 'a {
     let mut live = rows.scan(Family::Cur, from, to).peekable();
     let mut gone = rows.scan(Family::Gone, from, to).peekable();
-    let mut past = Past::new(rows, revision, from, to);
+    let mut past = HistoricalRead::new(rows, revision, from, to);
     let (mut found, mut ahead) = (VecDeque::new(), 1);
     std::iter::from_fn(move || {
         while found.is_empty() {
@@ -139,14 +139,14 @@ fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes
 }
 
 /// The state of a key at the requested revision.
-enum Then {
+enum KeyAtRevision {
     Known(Option<Record>),
     /// The record is in the event at this revision, which is not read yet.
-    Made(Revision),
+    InEvent(Revision),
 }
 
 /// The state of one historical read.
-struct Past<'a, R> {
+struct HistoricalRead<'a, R> {
     rows: &'a R,
     revision: i64,
     from: &'a [u8],
@@ -154,10 +154,10 @@ struct Past<'a, R> {
     /// The newest revision seen so far.
     newest: i64,
     /// The historical-read cache of this range. Set at the first key that in-memory pointers cannot resolve.
-    notes: Option<Arc<Notes>>,
+    notes: Option<Arc<RecordLocations>>,
 }
 
-impl<'a, R: Rows> Past<'a, R> {
+impl<'a, R: Rows> HistoricalRead<'a, R> {
     /// Starts a read of keys in `[from, to)`.
     fn new(rows: &'a R, revision: i64, from: &'a [u8], to: Option<&'a [u8]>) -> Self {
         Self {
@@ -171,13 +171,13 @@ impl<'a, R: Rows> Past<'a, R> {
     }
 
     /// Resolves several keys and returns those that were live at the revision. Reads their events in revision order.
-    fn follow_all(&mut self, changes: Vec<LastChange>) -> Vec<Result<Live, Forgotten>> {
+    fn follow_all(&mut self, changes: Vec<LastChange>) -> Vec<Result<Live, MissingEvent>> {
         let mut found: Vec<_> = changes
             .into_iter()
             .map(|(key, record, at)| (self.follow(&key, record, at), key))
             .collect();
-        let place = |then: &Result<Then, Forgotten>| match then {
-            Ok(Then::Made(then)) => Some(*then),
+        let place = |then: &Result<KeyAtRevision, MissingEvent>| match then {
+            Ok(KeyAtRevision::InEvent(then)) => Some(*then),
             _ => None,
         };
         let mut places: Vec<_> = found.iter().filter_map(|(then, _)| place(then)).collect();
@@ -188,40 +188,47 @@ impl<'a, R: Rows> Past<'a, R> {
             if let Some(at) = place(then) {
                 let row = places.binary_search(&at).ok().and_then(|place| rows[place].as_ref());
                 let record = row.map(|row| Record::decode(record_of(at, row)));
-                *then = record.map(|record| Then::Known(Some(record))).ok_or(Forgotten);
+                *then = record
+                    .map(|record| KeyAtRevision::Known(Some(record)))
+                    .ok_or(MissingEvent);
             }
         }
         let live = found.into_iter().filter_map(|(then, key)| match then {
-            Ok(Then::Known(record)) => record.map(|record| Ok((key, record))),
-            Ok(Then::Made(_)) => None,
+            Ok(KeyAtRevision::Known(record)) => record.map(|record| Ok((key, record))),
+            Ok(KeyAtRevision::InEvent(_)) => None,
             Err(forgotten) => Some(Err(forgotten)),
         });
         live.collect()
     }
 
     /// Follows a key's changes back from the last one to its state at the revision.
-    fn follow(&mut self, key: &[u8], mut record: Option<Record>, mut at: Revision) -> Result<Then, Forgotten> {
+    fn follow(
+        &mut self,
+        key: &[u8],
+        mut record: Option<Record>,
+        mut at: Revision,
+    ) -> Result<KeyAtRevision, MissingEvent> {
         self.newest = self.newest.max(at.main);
         while at.main > self.revision {
             at = self.skip_back(key, at);
             if at.main <= self.revision {
-                return Ok(Then::Made(at));
+                return Ok(KeyAtRevision::InEvent(at));
             }
-            let row = self.rows.get(Family::Ev, &layout::event_key(at)).ok_or(Forgotten)?;
+            let row = self.rows.get(Family::Ev, &layout::event_key(at)).ok_or(MissingEvent)?;
             let previous = match EventRef::read(&row).before() {
-                Before::Nothing => return Ok(Then::Known(None)),
+                Before::Nothing => return Ok(KeyAtRevision::Known(None)),
                 Before::Deleted(then) => {
                     record = None;
                     then
                 }
                 Before::Held(held) => record.insert(Record::decode(row.slice_ref(held))).modified,
-                Before::Named(then) if then.main <= self.revision => return Ok(Then::Made(then)),
+                Before::Named(then) if then.main <= self.revision => return Ok(KeyAtRevision::InEvent(then)),
                 Before::Named(then) => then,
             };
             assert!(previous < at, "the event at {at:?} follows one at {previous:?}");
             at = previous;
         }
-        Ok(Then::Known(record))
+        Ok(KeyAtRevision::Known(record))
     }
 
     /// Skips back from `at` as far as the in-memory pointers and the historical-read cache allow, but not beyond the
@@ -235,7 +242,7 @@ impl<'a, R: Rows> Past<'a, R> {
         }
         let notes = self.notes.get_or_insert_with(|| match notebook {
             Some(notebook) => notebook.notes(self.revision, self.from, self.to),
-            None => Arc::new(Notes::new(self.revision, self.from, self.to)),
+            None => Arc::new(RecordLocations::new(self.revision, self.from, self.to)),
         });
         let noted = notes.place(self.rows, key, self.newest);
         noted.map_or(at, |noted| at.min(noted))
@@ -243,7 +250,7 @@ impl<'a, R: Rows> Past<'a, R> {
 }
 
 /// Decodes an event and loads its previous value.
-pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Event, Forgotten> {
+pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Event, MissingEvent> {
     let named = match EventRef::read(row).before() {
         Before::Named(then) => Some(made(rows, then)?),
         _ => None,
@@ -252,8 +259,8 @@ pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Even
 }
 
 /// Returns the encoded record that the event at `then` wrote.
-fn made<R: Rows>(rows: &R, then: Revision) -> Result<Bytes, Forgotten> {
-    let row = rows.get(Family::Ev, &layout::event_key(then)).ok_or(Forgotten)?;
+fn made<R: Rows>(rows: &R, then: Revision) -> Result<Bytes, MissingEvent> {
+    let row = rows.get(Family::Ev, &layout::event_key(then)).ok_or(MissingEvent)?;
     Ok(record_of(then, &row))
 }
 
@@ -269,7 +276,7 @@ mod tests {
     use crate::{
         arena::Arena,
         engine::{Batch, Engine, Row, memory::MemoryEngine},
-        notes::{EVENTS_PER_LOOKUP, Notebook, Noted, STEP_EVENTS},
+        notes::{CachedRows, EVENTS_PER_LOOKUP, Notebook, STEP_EVENTS},
         record::seal,
         ring::Change,
     };
@@ -277,13 +284,13 @@ mod tests {
     use xxhash_rust::xxh3::xxh3_64;
 
     /// A wrapper that counts point lookups and scanned events.
-    struct Counted<R> {
+    struct CountingRows<R> {
         rows: R,
         lookups: Cell<i64>,
         events: Cell<i64>,
     }
 
-    impl<R: Rows> Rows for Counted<R> {
+    impl<R: Rows> Rows for CountingRows<R> {
         fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
             self.lookups.set(self.lookups.get() + 1);
             self.rows.get(family, key)
@@ -296,7 +303,7 @@ mod tests {
     }
 
     /// Returns the rows after putting the numbered keys. Each value is its revision as text.
-    fn after(puts: impl Iterator<Item = (Revision, i64)>) -> Counted<impl Rows> {
+    fn after(puts: impl Iterator<Item = (Revision, i64)>) -> CountingRows<impl Rows> {
         let (engine, mut batch) = (MemoryEngine::default(), Batch::default());
         let mut latest: BTreeMap<i64, Record> = BTreeMap::new();
         for (at, number) in puts {
@@ -315,7 +322,7 @@ mod tests {
             latest.insert(number, record);
         }
         engine.write(&batch);
-        Counted {
+        CountingRows {
             rows: engine.snapshot(),
             lookups: Cell::default(),
             events: Cell::default(),
@@ -327,7 +334,7 @@ mod tests {
         const KEYS: i64 = 10;
         const CHANGES: i64 = 1_000;
         let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
-        let rows = Noted {
+        let rows = CachedRows {
             rows: &counted,
             notebook: &Notebook::default(),
         };
@@ -363,7 +370,7 @@ mod tests {
         });
         let notebook = Notebook::default();
         notebook.links.push(&changes.collect::<Vec<_>>(), 1 << 20);
-        let rows = Noted {
+        let rows = CachedRows {
             rows: &counted,
             notebook: &notebook,
         };

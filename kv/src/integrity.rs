@@ -28,9 +28,9 @@ use crate::{
 };
 
 /// Number of entries between two recorded hashes.
-const AGREED_EVERY: u64 = 256;
+const HASH_INTERVAL: u64 = 256;
 /// Maximum number of recorded hashes: about 30 s at full load.
-const AGREED_MAX: usize = 128;
+const HASHES_MAX: usize = 128;
 /// Bytes scanned between two pauses.
 const PIECE_BYTES: usize = 4 << 20;
 
@@ -43,12 +43,12 @@ pub(crate) struct Hashes(VecDeque<Agreed>);
 
 impl Hashes {
     pub(crate) fn is_due(index: u64) -> bool {
-        index.is_multiple_of(AGREED_EVERY)
+        index.is_multiple_of(HASH_INTERVAL)
     }
 
     pub(crate) fn extend(&mut self, agreed: Vec<Agreed>) {
         self.0.extend(agreed);
-        let old = self.0.len().saturating_sub(AGREED_MAX);
+        let old = self.0.len().saturating_sub(HASHES_MAX);
         self.0.drain(..old);
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct Entry {
     /// The store's revision before the next command.
     revision: i64,
     /// Whether the entry replays another cluster's changes, which bring their own journal rows.
-    is_done_again: bool,
+    is_replay: bool,
 }
 
 impl Entry {
@@ -46,7 +46,7 @@ impl Entry {
                 ..Journal::default()
             },
             revision,
-            is_done_again: false,
+            is_replay: false,
         }
     }
 
@@ -56,7 +56,7 @@ impl Entry {
             self.row.users.push(without_key(change));
         }
         if matches!(command.op, Some(Op::Follow(_))) && (result.is_ok() || revision != self.revision) {
-            (self.row.first, self.revision, self.is_done_again) = (revision + 1, revision, true);
+            (self.row.first, self.revision, self.is_replay) = (revision + 1, revision, true);
             return;
         }
         if revision == self.revision {
@@ -78,7 +78,7 @@ impl Entry {
 
     /// Returns the key and the row, or `None` if there is nothing to record.
     pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
-        if !self.is_done_again {
+        if !self.is_replay {
             self.row.leases = leases.iter().map(changed).collect();
         }
         let Journal {

@@ -146,7 +146,7 @@ pub fn role(name: &[u8]) -> Bytes {
 }
 
 /// Returns the key of the count-index block that starts at `low`.
-pub fn fences(low: &[u8]) -> Bytes {
+pub fn count_index(low: &[u8]) -> Bytes {
     prefixed(FENCES, &[low])
 }
 

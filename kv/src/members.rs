@@ -153,7 +153,7 @@ fn reconfigured<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Mem
 fn change<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
     let mut membership = (*writer.registry.membership).clone();
     how(&mut membership);
-    writer.set_rest(
+    writer.set_with_state(
         Bytes::from_static(layout::MEMBERSHIP),
         Some(membership.encode_to_vec().into()),
     );

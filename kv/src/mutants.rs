@@ -14,8 +14,8 @@
 //! | no-sync | the Raft log is written without fsync |
 //! | ack-before-sync | messages that promise durability leave before the log is synced |
 //! | vote-not-persisted | a vote without entries is not written |
-//! | read-without-index | a linearizable read skips ReadIndex |
-//! | read-context-reused | every ReadIndex round has the same context |
+//! | read-without-index | a linearizable read skips `ReadIndex` |
+//! | read-context-reused | every `ReadIndex` round has the same context |
 //! | read-before-noop | a new leader answers reads before it has committed in its term |
 //! | serve-while-installing | reads are served before a received snapshot is installed |
 //! | stale-leader-revokes | a deposed leader expires leases by its own clock |

@@ -2,8 +2,8 @@
 //!
 //! | cached | content | avoids |
 //! |---|---|---|
-//! | `Notes` | for keys changed since the revision, the event with their record | following every change |
-//! | `Rest` | the number of keys after a page | counting them again for the next page |
+//! | `RecordLocations` | for keys changed since the revision, the event with their record | following every change |
+//! | `PageRemainder` | the number of keys after a page | counting them again for the next page |
 //!
 //! Entries never go stale, because the first change after a revision stays the first. They are only an optimization: on
 //! a miss, the reader follows the events.
@@ -52,13 +52,13 @@ pub struct Notebook {
 /// The cache entries, least recently used first.
 #[derive(Debug, Default)]
 struct Kept {
-    notes: VecDeque<Arc<Notes>>,
-    rests: VecDeque<Rest>,
+    notes: VecDeque<Arc<RecordLocations>>,
+    rests: VecDeque<PageRemainder>,
 }
 
 /// The number of live keys after a page.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Rest {
+pub(crate) struct PageRemainder {
     /// The revision of the count.
     pub(crate) revision: i64,
     /// Start of the counted keys. No live key lies between the page's last key and this one.
@@ -70,11 +70,11 @@ pub(crate) struct Rest {
 
 impl Notebook {
     /// Returns the cache entry that covers a range at a revision, and creates it if necessary.
-    pub(crate) fn notes(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Arc<Notes> {
+    pub(crate) fn notes(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Arc<RecordLocations> {
         let mut kept = self.lock();
         let known = kept.notes.iter().position(|notes| notes.cover(revision, from, to));
         let notes = known.and_then(|known| kept.notes.remove(known));
-        let notes = notes.unwrap_or_else(|| Arc::new(Notes::new(revision, from, to)));
+        let notes = notes.unwrap_or_else(|| Arc::new(RecordLocations::new(revision, from, to)));
         let mut held: usize = kept.notes.iter().map(|notes| notes.held()).sum();
         while kept.notes.len() >= KEPT_MAX || held + notes.held() > NOTES_MAX {
             let Some(oldest) = kept.notes.pop_front() else { break };
@@ -87,13 +87,13 @@ impl Notebook {
     /// Returns the start and key count of the nearest cached remainder that starts at or after `from` and ends at `to`.
     pub(crate) fn rest(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Option<(Bytes, i64)> {
         let kept = self.lock();
-        let is_of = |rest: &&Rest| rest.revision == revision && rest.to.as_deref() == to && rest.from >= from;
+        let is_of = |rest: &&PageRemainder| rest.revision == revision && rest.to.as_deref() == to && rest.from >= from;
         let next = kept.rests.iter().filter(is_of).min_by(|a, b| a.from.cmp(&b.from))?;
         Some((next.from.clone(), next.keys))
     }
 
     /// Caches the number of keys after a page.
-    pub(crate) fn keep_rest(&self, rest: Rest) {
+    pub(crate) fn cache_remainder(&self, rest: PageRemainder) {
         if rest.from.len() + rest.to.as_ref().map_or(0, Bytes::len) > KEY_BYTES_MAX {
             return;
         }
@@ -122,7 +122,7 @@ impl Notebook {
 
 /// The locations of a range's records at one revision, for keys that have changed since.
 #[derive(Debug)]
-pub(crate) struct Notes {
+pub(crate) struct RecordLocations {
     revision: i64,
     from: Bytes,
     to: Option<Bytes>,
@@ -136,7 +136,7 @@ pub(crate) struct Notes {
     lookups: AtomicI64,
 }
 
-impl Notes {
+impl RecordLocations {
     /// Creates an empty entry.
     pub(crate) fn new(revision: i64, from: &[u8], to: Option<&[u8]>) -> Self {
         Self {
@@ -162,7 +162,7 @@ impl Notes {
         if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.held() == NOTES_MAX {
             return None;
         }
-        self.read_on(rows);
+        self.scan_step(rows);
         self.noted(key)
     }
 
@@ -172,7 +172,7 @@ impl Notes {
         places.get(key).copied()
     }
 
-    fn read_on<R: Rows>(&self, rows: &R) {
+    fn scan_step<R: Rows>(&self, rows: &R) {
         let places = self.places.write();
         let mut places = places.expect("nothing that holds this lock panics: a panic ends the process");
         let (mut last, mut left) = (self.read.load(Ordering::Relaxed), STEP_EVENTS as usize);
@@ -215,12 +215,12 @@ impl Notes {
 }
 
 /// Rows combined with the historical-read cache.
-pub(crate) struct Noted<'a, R> {
+pub(crate) struct CachedRows<'a, R> {
     pub(crate) rows: &'a R,
     pub(crate) notebook: &'a Notebook,
 }
 
-impl<R: Rows> Rows for Noted<'_, R> {
+impl<R: Rows> Rows for CachedRows<'_, R> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         self.rows.get(family, key)
     }

@@ -2,16 +2,16 @@
 //! stored index dates from the last flush that the store requested, but the engine also flushes automatically.
 
 use crate::{
-    count::Fences,
+    count::CountIndex,
     engine::{Batch, Engine, Family, Rows},
     history,
     integrity::Hashes,
     layout,
     record::{Event, EventRef, Record, Revision},
-    ring::Ring,
+    ring::EventCache,
     shared::{Recent, Shared},
     state::State,
-    writer::Counted,
+    writer::CountUpdate,
 };
 use bytes::Bytes;
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
@@ -89,19 +89,19 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, ring_bytes: usize) -> Arc<
         compact_revision,
         ..
     } = state;
-    let ring = Ring::new(revision + 1, ring_bytes);
+    let event_cache = EventCache::new(revision + 1, ring_bytes);
     let counted_at = rows
         .get(Family::Meta, layout::FENCES_REVISION)
         .map(|row| layout::number_at(&row, 0));
-    let fences = match counted_at {
-        Some(counted_at) if compact_revision <= counted_at + 1 => Fences::from_rows(
+    let count_index = match counted_at {
+        Some(counted_at) if compact_revision <= counted_at + 1 => CountIndex::from_rows(
             rows.scan(Family::Meta, &[layout::FENCES], Some(&[layout::FENCES + 1]))
                 .map(|(_, row)| row),
         ),
         _ => {
             let shared = Shared::new(Recent {
-                ring,
-                fences: rescanned(rows),
+                event_cache,
+                count_index: rescanned(rows),
                 revision,
                 compact_revision,
                 hashes: Hashes::default(),
@@ -110,21 +110,24 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, ring_bytes: usize) -> Arc<
         }
     };
     let shared = Shared::new(Recent {
-        ring,
-        fences,
+        event_cache,
+        count_index,
         revision,
         compact_revision,
         hashes: Hashes::default(),
     });
     let deltas = since(rows, &shared, counted_at.unwrap_or_default());
-    let counted = Counted::new(&shared, rows, deltas);
-    counted.add_to(&mut shared.write().fences);
+    let counted = CountUpdate::new(&shared, rows, deltas);
+    counted.add_to(&mut shared.write().count_index);
     checked(shared, state)
 }
 
 /// Rebuilds the count index by scanning all keys.
-fn rescanned<R: Rows>(rows: &R) -> Fences {
-    Fences::new(crate::count::fence_in(Bytes::new(), rows.keys(Family::Cur, &[], None)))
+fn rescanned<R: Rows>(rows: &R) -> CountIndex {
+    CountIndex::new(crate::count::place_boundaries(
+        Bytes::new(),
+        rows.keys(Family::Cur, &[], None),
+    ))
 }
 
 /// Returns the change in key count after a revision, for each gap of the count index.
@@ -134,8 +137,8 @@ fn since<R: Rows>(rows: &R, shared: &Shared, revision: i64) -> BTreeMap<Bytes, i
     rows.measure(Family::Ev, &from, None, |_, row| {
         let event = EventRef::read(row);
         if event.keys_delta() != 0 {
-            let fence = shared.read().fences.fence_of(event.key);
-            *deltas.entry(fence).or_default() += event.keys_delta();
+            let boundary = shared.read().count_index.boundary_of(event.key);
+            *deltas.entry(boundary).or_default() += event.keys_delta();
         }
         ControlFlow::Continue(())
     });
@@ -143,7 +146,7 @@ fn since<R: Rows>(rows: &R, shared: &Shared, revision: i64) -> BTreeMap<Bytes, i
 }
 
 fn checked(shared: Shared, state: State) -> Arc<Shared> {
-    let counted = shared.read().fences.total();
+    let counted = shared.read().count_index.total();
     assert!(
         counted == state.keys_total,
         "corrupt counts: {counted} keys in the count index, {} in the state row",

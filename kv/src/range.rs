@@ -15,7 +15,7 @@
 use crate::{
     arena::Arena,
     engine::{Family, Rows},
-    history::{self, Forgotten, Live},
+    history::{self, Live, MissingEvent},
     mutants,
     range_size::Cost,
     record::Record,
@@ -39,7 +39,7 @@ pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Maximum bytes of a range that are collected before its full size is checked. Smaller ranges are scanned only once.
 pub const UNMEASURED_BYTES_MAX: usize = 64 << 20;
 /// Overhead of a pair in an encoded response.
-pub const ANSWER_ROW_BYTES: usize = 64;
+pub const RESPONSE_ROW_BYTES: usize = 64;
 /// Number of rows beyond twice the limit that triggers sorting and truncation.
 const SORT_SLACK_ROWS: usize = 1024;
 /// Number of bytes beyond twice the size after the last truncation that also triggers it.
@@ -73,7 +73,7 @@ pub fn scan<'a, R: Rows>(
     from: &'a [u8],
     to: Option<&'a [u8]>,
     at: At,
-) -> Box<dyn Iterator<Item = Result<Live, Forgotten>> + 'a> {
+) -> Box<dyn Iterator<Item = Result<Live, MissingEvent>> + 'a> {
     match at {
         At::Latest => Box::new(history::scan_latest(rows, from, to)),
         At::Revision(revision) => Box::new(history::scan_at(rows, from, to, revision)),
@@ -81,7 +81,7 @@ pub fn scan<'a, R: Rows>(
 }
 
 /// Returns the record of one key.
-pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, Forgotten> {
+pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, MissingEvent> {
     match at {
         At::Latest => Ok(history::latest(rows, key)),
         At::Revision(revision) => history::record_at(rows, key, revision),
@@ -89,7 +89,7 @@ pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, Forg
 }
 
 /// Counts the live keys in `[from, to)` by scanning them.
-pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, Forgotten> {
+pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, MissingEvent> {
     if at == At::Latest {
         return Ok(rows.count(Family::Cur, from, to) as i64);
     }
@@ -102,12 +102,12 @@ pub enum Failure {
     /// It needs more memory than the caller allows.
     TooLarge,
     /// The history was compacted during the read.
-    Forgotten,
+    MissingEvent,
 }
 
-impl From<Forgotten> for Failure {
-    fn from(_: Forgotten) -> Self {
-        Self::Forgotten
+impl From<MissingEvent> for Failure {
+    fn from(_: MissingEvent) -> Self {
+        Self::MissingEvent
     }
 }
 
@@ -118,7 +118,7 @@ pub fn range<R: Rows>(
     request: &RangeRequest,
     at: At,
     (current, bytes_max): (i64, usize),
-    count: impl FnOnce(&KeyRange) -> Result<i64, Forgotten>,
+    count: impl FnOnce(&KeyRange) -> Result<i64, MissingEvent>,
 ) -> Result<RangeResponse, Failure> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     let mut reply = RangeResponse {
@@ -141,7 +141,7 @@ pub fn range<R: Rows>(
         reply.count = count(&range)?;
         return Ok(reply);
     }
-    let mut gathered = Gathered::new(request, at, bytes_max);
+    let mut gathered = Collector::new(request, at, bytes_max);
     let end = range.to();
     for live in scan(rows, range.from(), end.as_deref(), at) {
         let (key, record) = live?;
@@ -215,7 +215,7 @@ pub fn too_large(bytes_max: usize) -> Error {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Walk {
-    GoOn,
+    Continue,
     Stop,
 }
 
@@ -265,7 +265,7 @@ impl Storage {
 }
 
 /// Collects the pairs of a response during a scan.
-struct Gathered<'a> {
+struct Collector<'a> {
     request: &'a RangeRequest,
     order: Order,
     /// The limit plus one, to determine `more`.
@@ -281,7 +281,7 @@ struct Gathered<'a> {
     stopped: bool,
 }
 
-impl<'a> Gathered<'a> {
+impl<'a> Collector<'a> {
     fn new(request: &'a RangeRequest, at: At, bytes_max: usize) -> Self {
         let (order, keep) = (order(request), limit(request).map(|limit| limit.saturating_add(1)));
         let storage = if matches!(order, Order::By(..)) && keep.is_some() {
@@ -309,7 +309,7 @@ impl<'a> Gathered<'a> {
     fn add(&mut self, key: Bytes, mut record: Record) -> Result<Walk, Failure> {
         self.walked += 1;
         if !passes(self.request, record.create_revision, record.modified.main) {
-            return Ok(Walk::GoOn);
+            return Ok(Walk::Continue);
         }
         self.bytes += self.cost.of(&key, &record.value);
         record.value = if self.cost.counts_value {
@@ -347,7 +347,7 @@ impl<'a> Gathered<'a> {
         if self.bytes > self.bytes_max {
             return Err(Failure::TooLarge);
         }
-        Ok(Walk::GoOn)
+        Ok(Walk::Continue)
     }
 
     fn cut(&mut self, keep: usize) {

@@ -2,7 +2,7 @@
 
 use crate::{
     engine::{Family, Rows},
-    history::{self, Forgotten},
+    history::{self, MissingEvent},
     range::{self, At, Order},
     record::RecordRef,
     state::State,
@@ -46,7 +46,7 @@ impl Cost {
     /// cluster version.
     pub(crate) fn encoded(request: &RangeRequest) -> Self {
         Self {
-            overhead_bytes: range::ANSWER_ROW_BYTES,
+            overhead_bytes: range::RESPONSE_ROW_BYTES,
             counts_value: !request.keys_only,
         }
     }
@@ -71,7 +71,7 @@ pub(crate) fn exceeds<R: Rows>(
     at: At,
     cost: Cost,
     bytes_max: usize,
-) -> Result<bool, Forgotten> {
+) -> Result<bool, MissingEvent> {
     if let (Order::By(..), Some(limit)) = (range::order(request), range::limit(request)) {
         let (mut total, mut largest) = (0, 0);
         visit(rows, request, at, Values::LengthOnly, |key, record| {
@@ -96,7 +96,7 @@ pub(crate) fn measure<R: Rows>(
     at: At,
     cost: Cost,
     bytes_max: usize,
-) -> Result<usize, Forgotten> {
+) -> Result<usize, MissingEvent> {
     if request.count_only {
         return Ok(0);
     }
@@ -121,7 +121,7 @@ fn measure_best<R: Rows>(
     cost: Cost,
     bytes_max: usize,
     (target, order, keep): (SortTarget, SortOrder, usize),
-) -> Result<usize, Forgotten> {
+) -> Result<usize, MissingEvent> {
     let is_descending = order == SortOrder::Descend;
     if target != SortTarget::Value {
         let mut best = Best::new(keep);
@@ -154,7 +154,7 @@ fn measure_best<R: Rows>(
         stop_if(best.peak_bytes > bytes_max)
     })?;
     if is_forgotten.get() {
-        return Err(Forgotten);
+        return Err(MissingEvent);
     }
     Ok(best.peak_bytes)
 }
@@ -254,7 +254,7 @@ fn visit<R: Rows>(
     at: At,
     values: Values,
     mut see: impl FnMut(&[u8], RecordRef<'_>) -> ControlFlow<()>,
-) -> Result<(), Forgotten> {
+) -> Result<(), MissingEvent> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     if range.is_empty() {
         return Ok(());

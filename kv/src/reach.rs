@@ -7,8 +7,9 @@
 //!
 //! A delete that embeds the previous value writes as much as it deletes, just when the user wants to free space. Large
 //! deletes, and all deletes on a full disk, therefore reference events outside the window too, unless a compaction may
-//! have dropped those. One row records how far back they point ([`Far`]), and compactions keep those events until they
-//! pass the last such delete. The first release does not know this row, so it needs cluster version [`FAR_FROM`].
+//! have dropped those. One row records how far back they point ([`FarReferences`]), and compactions keep those events
+//! until they pass the last such delete. The first release does not know this row, so it needs cluster version
+//! [`FAR_FROM`].
 
 use crate::{layout::number_at, state::State};
 use bytes::Bytes;
@@ -25,7 +26,7 @@ const PIECES: usize = 64;
 
 /// The window of recent events that a new event may reference.
 #[derive(Debug)]
-pub(crate) struct Reach {
+pub(crate) struct ReferenceWindow {
     /// (first revision, bytes), in order.
     pieces: VecDeque<(i64, usize)>,
     bytes: usize,
@@ -34,7 +35,7 @@ pub(crate) struct Reach {
     floor: i64,
 }
 
-impl Reach {
+impl ReferenceWindow {
     /// Creates an empty window that starts at revision `start`.
     pub(crate) fn new(start: i64, bytes_max: usize) -> Self {
         Self {
@@ -72,11 +73,11 @@ impl Reach {
 
 /// The rules for which events the changes of a batch may reference.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Names {
+pub(crate) struct ReferenceRules {
     /// The oldest revision that any event may reference.
     pub(crate) floor: i64,
     /// Existing deletes that reference events below `floor`.
-    pub(crate) far: Option<Far>,
+    pub(crate) far: Option<FarReferences>,
     /// Whether the cluster version allows such deletes.
     pub(crate) may_be_far: bool,
     /// Records written up to this revision may have lost their events to a compaction.
@@ -84,10 +85,10 @@ pub(crate) struct Names {
     unnamed_bytes: i64,
 }
 
-impl Names {
+impl ReferenceRules {
     /// Creates the rules after a compaction or a restart. If the store was ever compacted, assumes that any live record
     /// may have lost its event.
-    pub(crate) fn new(floor: i64, far: Option<Far>, may_be_far: bool, state: &State) -> Self {
+    pub(crate) fn new(floor: i64, far: Option<FarReferences>, may_be_far: bool, state: &State) -> Self {
         let is_compacted = state.compact_revision > 0;
         Self {
             floor,
@@ -118,14 +119,14 @@ impl Names {
 
 /// A summary of the deletes that reference events outside the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Far {
+pub(crate) struct FarReferences {
     /// The revision of the last such delete.
     last: i64,
     /// The oldest revision that they reference.
     named: i64,
 }
 
-impl Far {
+impl FarReferences {
     /// Extends `before` with a delete at `revision` that references revision `named`.
     pub(crate) fn with(before: Option<Self>, revision: i64, named: i64) -> Self {
         let named = before.map_or(named, |before| before.named.min(named));
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn window_is_bounded_in_bytes() {
-        let mut reach = Reach::new(5, 1000);
+        let mut reach = ReferenceWindow::new(5, 1000);
         assert_eq!(reach.floor(), 5);
         reach.add(5, 7, 600);
         reach.add(7, 8, 400);
@@ -168,7 +169,7 @@ mod tests {
 
     #[test]
     fn small_batches_share_a_bucket() {
-        let mut reach = Reach::new(1, 6400);
+        let mut reach = ReferenceWindow::new(1, 6400);
         for revision in 1..=10_000 {
             reach.add(revision, revision + 1, 1);
         }

@@ -21,9 +21,9 @@ const KEY_BYTES_MAX: usize = 1 << 10;
 /// Number of bits in a bucket that hold the slot's position. The others hold part of the hash.
 const POSITION_BITS: u32 = 21;
 /// The next generation is 4 times as large if more than 1 in this many keys of the current one had been evicted.
-const FORGOTTEN_SHARE: usize = 16;
+const MISS_SHARE: usize = 16;
 /// Maximum hash-table probes per key. Only keys crafted to collide need more, and they are not cached.
-const STEPS: usize = 64;
+const PROBES_MAX: usize = 64;
 
 /// A record without its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -94,7 +94,7 @@ struct Generation {
     slots: Vec<Slot>,
     /// An open-addressing table that is at most half full. A bucket is 0 if it is free, and otherwise holds a slot's
     /// 1-based position and part of its key's hash.
-    places: Vec<u32>,
+    buckets: Vec<u32>,
 }
 
 impl Generation {
@@ -103,29 +103,29 @@ impl Generation {
             // Reserve everything now: untouched pages are free, and reallocating 100 MB would stall all writes.
             keys: Vec::with_capacity(keys * size_of::<Slot>()),
             slots: Vec::with_capacity(keys),
-            places: vec![0; (2 * keys).next_power_of_two()],
+            buckets: vec![0; (2 * keys).next_power_of_two()],
         }
     }
 
     /// Returns the slot in a bucket if its tag matches `hash`.
-    fn slot_at(&self, place: usize, hash: u64) -> Option<usize> {
+    fn slot_at(&self, bucket: usize, hash: u64) -> Option<usize> {
         let (tag, position) = (
-            self.places[place] >> POSITION_BITS,
-            self.places[place] % (1 << POSITION_BITS),
+            self.buckets[bucket] >> POSITION_BITS,
+            self.buckets[bucket] % (1 << POSITION_BITS),
         );
         (position > 0 && tag == tag_of(hash)).then(|| position as usize - 1)
     }
 
-    fn place(&self, hash: u64, step: usize) -> usize {
-        (hash as usize).wrapping_add(step) & (self.places.len() - 1)
+    fn bucket(&self, hash: u64, step: usize) -> usize {
+        (hash as usize).wrapping_add(step) & (self.buckets.len() - 1)
     }
 
     /// Returns the key's slot, or else a free bucket for it if there is one.
     fn find(&self, hash: u64, key: &[u8]) -> Result<usize, Option<usize>> {
-        for place in (0..STEPS).map(|step| self.place(hash, step)) {
-            match self.slot_at(place, hash) {
+        for bucket in (0..PROBES_MAX).map(|step| self.bucket(hash, step)) {
+            match self.slot_at(bucket, hash) {
                 Some(position) if self.key(position) == key => return Ok(position),
-                None if self.places[place] == 0 => return Err(Some(place)),
+                None if self.buckets[bucket] == 0 => return Err(Some(bucket)),
                 _ => {}
             }
         }
@@ -141,12 +141,12 @@ impl Generation {
     fn set(&mut self, hash: u64, key: &[u8], summary: Summary) -> bool {
         match self.find(hash, key) {
             Ok(position) => self.slots[position].summary = summary,
-            Err(Some(place)) if key.len() <= KEY_BYTES_MAX => {
+            Err(Some(bucket)) if key.len() <= KEY_BYTES_MAX => {
                 let start = self.keys.len() as u32;
                 self.keys.extend_from_slice(key);
                 let key = (start, self.keys.len() as u32);
                 self.slots.push(Slot { key, summary });
-                self.places[place] = self.slots.len() as u32 | tag_of(hash) << POSITION_BITS;
+                self.buckets[bucket] = self.slots.len() as u32 | tag_of(hash) << POSITION_BITS;
             }
             Err(_) => return false,
         }
@@ -156,7 +156,7 @@ impl Generation {
     fn clear(&mut self) {
         self.keys.clear();
         self.slots.clear();
-        self.places.fill(0);
+        self.buckets.fill(0);
     }
 }
 
@@ -175,7 +175,7 @@ pub(crate) struct RecentKeys {
     growth: usize,
     growth_max: usize,
     /// Number of keys in the young generation that already existed but were not cached.
-    forgotten: usize,
+    misses: usize,
     /// Whether every live key is cached, so that a miss means that the key does not exist.
     is_complete: bool,
 }
@@ -190,7 +190,7 @@ impl RecentKeys {
             keys_max,
             growth: 1,
             growth_max: growth_max.clamp(1, ((1 << POSITION_BITS) - 1) / keys_max),
-            forgotten: 0,
+            misses: 0,
             is_complete: is_empty,
         }
     }
@@ -218,7 +218,7 @@ impl RecentKeys {
     pub(crate) fn warm<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) {
         let guess = |key: &Bytes| {
             let hash = xxh3_64(key);
-            let slot_in = |generation: &Generation| generation.slot_at(generation.place(hash, 0), hash);
+            let slot_in = |generation: &Generation| generation.slot_at(generation.bucket(hash, 0), hash);
             (slot_in(&self.young), slot_in(&self.old))
         };
         let guesses: Vec<_> = keys.map(guess).collect();
@@ -246,7 +246,7 @@ impl RecentKeys {
             }
         }
         if self.young.slots.len() > noted && summary.version > 1 && self.old.find(hash, key).is_err() {
-            self.forgotten += 1;
+            self.misses += 1;
         }
         if self.young.slots.len() >= self.keys_max || self.young.keys.len() >= self.growth * KEYS_BYTES_MAX {
             self.begin_generation();
@@ -255,13 +255,13 @@ impl RecentKeys {
 
     fn begin_generation(&mut self) {
         self.is_complete &= self.old.slots.is_empty();
-        let is_too_small = mem::take(&mut self.forgotten) * FORGOTTEN_SHARE > self.young.slots.len();
+        let is_too_small = mem::take(&mut self.misses) * MISS_SHARE > self.young.slots.len();
         if is_too_small {
             let growth = (4 * self.growth).min(self.growth_max);
             (self.growth, self.keys_max) = (growth, self.keys_max / self.growth * growth);
         }
         mem::swap(&mut self.young, &mut self.old);
-        if self.young.places.len() < 2 * self.keys_max {
+        if self.young.buckets.len() < 2 * self.keys_max {
             self.young = Generation::new(self.keys_max);
         } else {
             self.young.clear();
@@ -345,10 +345,10 @@ mod tests {
         let (hash, key) = (xxh3_64(b"k"), b"k");
         known.set(key, Some(summary(1)));
         mem::swap(&mut known.young, &mut known.old);
-        for step in 0..STEPS {
-            let place = known.young.place(hash, step);
+        for step in 0..PROBES_MAX {
+            let bucket = known.young.bucket(hash, step);
             // Occupy the bucket with another hash.
-            known.young.places[place] = 1 | (tag_of(hash) ^ 1) << POSITION_BITS;
+            known.young.buckets[bucket] = 1 | (tag_of(hash) ^ 1) << POSITION_BITS;
         }
         known.set(key, Some(summary(2)));
         assert_eq!((version(&known, "k"), version(&known, "z")), (Some(2), None));

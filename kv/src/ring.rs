@@ -60,7 +60,7 @@ impl Segment {
 
 /// A cache of all events from revision `start` on.
 #[derive(Debug)]
-pub struct Ring {
+pub struct EventCache {
     segments: VecDeque<Arc<Segment>>,
     start: i64,
     bytes: usize,
@@ -71,7 +71,7 @@ pub struct Ring {
     stretch: i64,
 }
 
-impl Ring {
+impl EventCache {
     /// Creates an empty cache that begins at revision `start`.
     pub fn new(start: i64, bytes_max: usize) -> Self {
         Self {
@@ -156,9 +156,9 @@ mod tests {
 
     #[test]
     fn segment_returns_whole_revisions() {
-        let mut ring = Ring::new(2, 64 << 10);
-        ring.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
-        let segments: Vec<_> = ring.since(2).expect("the last batch is kept").collect();
+        let mut cache = EventCache::new(2, 64 << 10);
+        cache.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
+        let segments: Vec<_> = cache.since(2).expect("the last batch is kept").collect();
         let changes = segments[0].between(3, 3).iter();
         let seen: Vec<_> = changes.map(|change| (change.at.main, change.at.sub)).collect();
         assert_eq!(seen, [(3, 0), (3, 1)]);
@@ -167,40 +167,40 @@ mod tests {
 
     #[test]
     fn evicts_by_age_below_the_size_limit() {
-        let mut ring = Ring::new(2, 64 << 10);
+        let mut cache = EventCache::new(2, 64 << 10);
         for revision in 2..=5 {
-            ring.push(vec![any(revision)], 2, 1);
+            cache.push(vec![any(revision)], 2, 1);
         }
-        assert!(ring.since(3).is_none() && ring.since(4).is_some());
+        assert!(cache.since(3).is_none() && cache.since(4).is_some());
     }
 
     #[test]
     fn stretches_up_to_a_limit_while_readers_look_back() {
         for (stretch_max, is_found) in [(20, true), (5, false)] {
-            let mut ring = Ring::new(100, 10 * any(0).bytes());
+            let mut cache = EventCache::new(100, 10 * any(0).bytes());
             for revision in 100..400 {
-                ring.push(vec![any(revision)], 4, stretch_max);
-                let found = ring.look_back(any(revision - 80).at);
+                cache.push(vec![any(revision)], 4, stretch_max);
+                let found = cache.look_back(any(revision - 80).at);
                 assert_eq!(found.is_some(), is_found && revision >= 180, "{revision}");
-                assert!(ring.segments.len() <= 90.min(10 * stretch_max));
+                assert!(cache.segments.len() <= 90.min(10 * stretch_max));
             }
             for revision in 400..1200 {
-                ring.push(vec![any(revision)], 4, stretch_max);
+                cache.push(vec![any(revision)], 4, stretch_max);
             }
-            assert_eq!(ring.segments.len(), 4);
+            assert_eq!(cache.segments.len(), 4);
         }
     }
 
     #[test]
     fn evicts_oldest_segment_and_reports_a_miss() {
-        let mut ring = Ring::new(2, 3 * any(0).bytes());
-        assert!(ring.since(1).is_none());
-        assert!(ring.since(2).is_some_and(|segments| segments.count() == 0));
+        let mut cache = EventCache::new(2, 3 * any(0).bytes());
+        assert!(cache.since(1).is_none());
+        assert!(cache.since(2).is_some_and(|segments| segments.count() == 0));
         for revision in 2..=5 {
-            ring.push(vec![any(revision)], i64::MAX, 1);
+            cache.push(vec![any(revision)], i64::MAX, 1);
         }
-        assert!(ring.since(2).is_none());
-        assert_eq!(ring.since(3).expect("it is kept").count(), 3);
-        assert_eq!(ring.since(6).expect("nothing happened since").count(), 0);
+        assert!(cache.since(2).is_none());
+        assert_eq!(cache.since(3).expect("it is kept").count(), 3);
+        assert_eq!(cache.since(6).expect("nothing happened since").count(), 0);
     }
 }

@@ -9,16 +9,16 @@
     reason = "a short lock on the event cache and count index, which views share with the writer"
 )]
 
-use crate::{count::Fences, integrity::Hashes, notes::Notebook, ring::Ring};
+use crate::{count::CountIndex, integrity::Hashes, notes::Notebook, ring::EventCache};
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Recent events and key counts, as of the last published batch.
 #[derive(Debug)]
 pub struct Recent {
     /// Recent events.
-    pub ring: Ring,
+    pub event_cache: EventCache,
     /// Counts as of `revision`.
-    pub fences: Fences,
+    pub count_index: CountIndex,
     /// The latest published revision.
     pub revision: i64,
     /// The latest published compaction.
@@ -33,7 +33,7 @@ pub struct Shared {
     recent: RwLock<Recent>,
     pub(crate) notebook: Notebook,
     /// Each large response in flight holds a clone, so the reference count tracks their number.
-    pub(crate) answering: Arc<()>,
+    pub(crate) large_responses: Arc<()>,
 }
 
 impl Shared {
@@ -42,7 +42,7 @@ impl Shared {
         Self {
             recent: RwLock::new(recent),
             notebook: Notebook::default(),
-            answering: Arc::default(),
+            large_responses: Arc::default(),
         }
     }
 

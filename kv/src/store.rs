@@ -21,7 +21,7 @@ use crate::{
     integrity::{Agreed, Hashes},
     large::LARGE_FROM,
     layout, members, mutants, opening,
-    reach::{FAR_FROM, Far, Names, Reach},
+    reach::{FAR_FROM, FarReferences, ReferenceRules, ReferenceWindow},
     recent_keys::RecentKeys,
     record::{EventRef, Revision},
     registry::Registry,
@@ -106,10 +106,10 @@ pub struct Store<E: Engine> {
     /// Memory for event rows.
     arena: Arena,
     known: RecentKeys,
-    reach: Reach,
-    names: Names,
+    reach: ReferenceWindow,
+    names: ReferenceRules,
     /// Whether the engine is set up for out-of-line values.
-    stores_apart: bool,
+    allows_blobs: bool,
     /// Whether all obsolete rows are swept.
     is_swept: bool,
     /// The last swept row of each kind. Resuming there avoids scanning over the rows that are already deleted.
@@ -126,9 +126,11 @@ impl<E: Engine> Store<E> {
         let state = opening::state(&snapshot);
         let registry = Registry::open(&snapshot);
         let shared = opening::shared(&snapshot, state, options.ring_bytes);
-        let far = snapshot.get(Family::Meta, layout::FAR).map(|row| Far::decode(&row));
+        let far = snapshot
+            .get(Family::Meta, layout::FAR)
+            .map(|row| FarReferences::decode(&row));
         let may_be_far = registry.membership.version >= FAR_FROM;
-        let names = Names::new(state.revision + 1, far, may_be_far, &state);
+        let names = ReferenceRules::new(state.revision + 1, far, may_be_far, &state);
         let membership = registry.membership.clone();
         let alarms = Arc::new(registry.alarm_members());
         let view = Arc::new(View {
@@ -148,9 +150,9 @@ impl<E: Engine> Store<E> {
             view,
             arena: Arena::default(),
             known: RecentKeys::new(options.known_keys, options.growth_max, state.keys_total == 0),
-            reach: Reach::new(state.revision + 1, options.reach_bytes),
+            reach: ReferenceWindow::new(state.revision + 1, options.reach_bytes),
             names,
-            stores_apart: false,
+            allows_blobs: false,
             is_swept: false,
             swept: [layout::GONE_AT, layout::REPLACED_AT, layout::JOURNAL].map(|kind| Bytes::copy_from_slice(&[kind])),
             reclaimed: -1,
@@ -234,12 +236,12 @@ impl<E: Engine> Store<E> {
 
     /// Prepares a flush. [`Flush::run`] does the slow disk work, and entries may be applied while it runs.
     pub fn begin_flush(&mut self) -> Flush<E> {
-        let rows = self.shared.write().fences.take_rows();
+        let rows = self.shared.write().count_index.take_rows();
         let mut batch = Batch::default();
         for (low, row) in rows {
             match row {
-                Some(row) => batch.put(Family::Meta, layout::fences(&low), row),
-                None => batch.delete(Family::Meta, layout::fences(&low)),
+                Some(row) => batch.put(Family::Meta, layout::count_index(&low), row),
+                None => batch.delete(Family::Meta, layout::count_index(&low)),
             }
         }
         let revision = Bytes::copy_from_slice(&self.state.revision.to_be_bytes());
@@ -311,9 +313,9 @@ impl<E: Engine> Store<E> {
     /// Enables the storage features that a cluster version allows.
     pub(crate) fn begin_version(&mut self, version: u32) {
         self.names.may_be_far = version >= FAR_FROM;
-        if version >= LARGE_FROM && !self.stores_apart {
+        if version >= LARGE_FROM && !self.allows_blobs {
             self.engine.store_apart();
-            self.stores_apart = true;
+            self.allows_blobs = true;
         }
     }
 
@@ -347,7 +349,7 @@ impl<E: Engine> Store<E> {
         self.write(|writer| {
             let mut keys = Vec::new();
             for command in batches.iter().flat_map(|batch| &batch.commands) {
-                apply::wanted(command, &mut keys);
+                apply::prefetch_keys(command, &mut keys);
             }
             writer.prefetch(keys);
             let (mut hashes, mut is_awaited) = (Vec::new(), Vec::new());
@@ -369,7 +371,7 @@ impl<E: Engine> Store<E> {
     /// Runs `change` as one write batch, and publishes the resulting view.
     pub(crate) fn write<T>(&mut self, change: impl FnOnce(&mut Writer<'_, E>) -> (T, Vec<Agreed>)) -> T {
         let shared = self.shared.clone();
-        let large_bytes = if self.stores_apart {
+        let large_bytes = if self.allows_blobs {
             self.options.large_bytes
         } else {
             usize::MAX
@@ -395,7 +397,7 @@ impl<E: Engine> Store<E> {
                 .names
                 .far
                 .filter(|far| far.needed(self.state.compact_revision).is_some());
-            self.names = Names::new(self.reach.floor(), far, self.names.may_be_far, &self.state);
+            self.names = ReferenceRules::new(self.reach.floor(), far, self.names.may_be_far, &self.state);
             self.is_swept = false;
         }
         self.sweep();
@@ -414,16 +416,16 @@ impl<E: Engine> Store<E> {
         }
         let mut recent = self.shared.write();
         recent.hashes.extend(hashes);
-        written.counted.add_to(&mut recent.fences);
+        written.counted.add_to(&mut recent.count_index);
         let Recent {
-            ring,
+            event_cache,
             revision,
             compact_revision,
             ..
         } = &mut *recent;
         match written.recent {
-            Some(changes) => ring.push(changes, self.buffered_revisions(), 2 * self.known.growth()),
-            None => ring.restart(self.state.revision + 1),
+            Some(changes) => event_cache.push(changes, self.buffered_revisions(), 2 * self.known.growth()),
+            None => event_cache.restart(self.state.revision + 1),
         }
         (*revision, *compact_revision) = (self.state.revision, self.state.compact_revision);
         drop(recent);

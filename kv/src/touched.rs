@@ -25,20 +25,20 @@ struct Slot {
 
 /// Rows that a batch has read or changed, by key.
 #[derive(Debug, Default)]
-pub(crate) struct Touched {
+pub(crate) struct BatchOverlay {
     slots: Vec<Slot>,
     /// An open-addressing table of 1-based positions in `slots`, at most half full. 0 marks a free bucket.
-    places: Vec<u32>,
+    buckets: Vec<u32>,
     /// The changed slots in key order, built on first use.
     ordered: OnceCell<BTreeMap<Bytes, usize>>,
 }
 
-impl Touched {
+impl BatchOverlay {
     /// Creates an empty overlay with capacity for `rows` rows.
     pub(crate) fn with_room(rows: usize) -> Self {
         Self {
             slots: Vec::with_capacity(rows),
-            places: vec![0; (2 * rows).next_power_of_two()],
+            buckets: vec![0; (2 * rows).next_power_of_two()],
             ordered: OnceCell::new(),
         }
     }
@@ -50,17 +50,17 @@ impl Touched {
     }
 
     /// Caches a row that was read, unless the key is already present.
-    pub(crate) fn know(&mut self, key: Bytes, row: Held) {
-        self.make_room();
+    pub(crate) fn cache_read(&mut self, key: Bytes, row: Held) {
+        self.reserve();
         let hash = xxh3_64(&key);
-        if let Err(place) = self.find(hash, &key) {
-            self.add(place, hash, key, row, false);
+        if let Err(bucket) = self.find(hash, &key) {
+            self.add(bucket, hash, key, row, false);
         }
     }
 
     /// Changes a row.
     pub(crate) fn set(&mut self, key: Bytes, row: Held) {
-        self.make_room();
+        self.reserve();
         let hash = xxh3_64(&key);
         let position = match self.find(hash, &key) {
             Ok(position) => {
@@ -68,7 +68,7 @@ impl Touched {
                 (slot.row, slot.is_changed) = (row, true);
                 position
             }
-            Err(place) => self.add(place, hash, key, row, true),
+            Err(bucket) => self.add(bucket, hash, key, row, true),
         };
         if let Some(ordered) = self.ordered.get_mut() {
             ordered.insert(self.slots[position].key.clone(), position);
@@ -101,7 +101,7 @@ impl Touched {
         })
     }
 
-    fn add(&mut self, place: usize, hash: u64, key: Bytes, row: Held, is_changed: bool) -> usize {
+    fn add(&mut self, bucket: usize, hash: u64, key: Bytes, row: Held, is_changed: bool) -> usize {
         let slot = Slot {
             hash,
             key,
@@ -109,41 +109,41 @@ impl Touched {
             is_changed,
         };
         self.slots.push(slot);
-        self.places[place] = self.slots.len() as u32;
+        self.buckets[bucket] = self.slots.len() as u32;
         self.slots.len() - 1
     }
 
     /// Returns the key's slot, or else the free bucket where it belongs.
     fn find(&self, hash: u64, key: &[u8]) -> Result<usize, usize> {
-        let Some(mask) = self.places.len().checked_sub(1) else {
+        let Some(mask) = self.buckets.len().checked_sub(1) else {
             return Err(0);
         };
-        let mut place = hash as usize & mask;
+        let mut bucket = hash as usize & mask;
         loop {
-            let Some(position) = (self.places[place] as usize).checked_sub(1) else {
-                return Err(place);
+            let Some(position) = (self.buckets[bucket] as usize).checked_sub(1) else {
+                return Err(bucket);
             };
             let slot = &self.slots[position];
             if slot.hash == hash && slot.key == key {
                 return Ok(position);
             }
-            place = (place + 1) & mask;
+            bucket = (bucket + 1) & mask;
         }
     }
 
     /// Grows the table if necessary to fit one more row.
-    fn make_room(&mut self) {
-        if self.places.len() >= 2 * (self.slots.len() + 1) {
+    fn reserve(&mut self) {
+        if self.buckets.len() >= 2 * (self.slots.len() + 1) {
             return;
         }
-        let places = (4 * (self.slots.len() + 1)).next_power_of_two();
-        self.places = vec![0; places];
+        let buckets = (4 * (self.slots.len() + 1)).next_power_of_two();
+        self.buckets = vec![0; buckets];
         for (slot, position) in self.slots.iter().zip(1..) {
-            let mut place = slot.hash as usize & (places - 1);
-            while self.places[place] != 0 {
-                place = (place + 1) & (places - 1);
+            let mut bucket = slot.hash as usize & (buckets - 1);
+            while self.buckets[bucket] != 0 {
+                bucket = (bucket + 1) & (buckets - 1);
             }
-            self.places[place] = position;
+            self.buckets[bucket] = position;
         }
     }
 }
@@ -193,9 +193,9 @@ mod tests {
 
     #[test]
     fn finds_read_and_changed_rows() {
-        let mut touched = Touched::default();
+        let mut touched = BatchOverlay::default();
         assert_eq!(touched.get(b"a"), None);
-        touched.know(key(1), Some("old".into()));
+        touched.cache_read(key(1), Some("old".into()));
         assert_eq!(touched.get(&key(1)), Some(&Some("old".into())));
         for number in (0..1000).rev() {
             touched.set(key(number), (number % 3 > 0).then(|| key(number)));
@@ -213,10 +213,10 @@ mod tests {
 
     #[test]
     fn ordered_index_includes_later_changes() {
-        let mut touched = Touched::default();
-        touched.know(key(2), Some("unchanged".into()));
+        let mut touched = BatchOverlay::default();
+        touched.cache_read(key(2), Some("unchanged".into()));
         touched.set(key(3), Some("x".into()));
-        let in_range = |touched: &Touched, from, to: Option<u32>| {
+        let in_range = |touched: &BatchOverlay, from, to: Option<u32>| {
             let (from, to) = (key(from), to.map(key));
             let found = touched.changes_in(&from, to.as_deref());
             found.map(|(key, row)| (key.clone(), row.clone())).collect::<Vec<_>>()

@@ -15,7 +15,7 @@
 use crate::{
     budget::Budget,
     engine::{Engine, Rows},
-    history::{self, Forgotten, Live},
+    history::{self, Live, MissingEvent},
     mutants,
     range::{self, At, Failure, REPLY_BYTES_MAX},
     range_size::{self, Cost},
@@ -261,7 +261,7 @@ fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, pa
             match range_size::exceeds(writer, range, at, Cost::encoded(range), REPLY_BYTES_MAX) {
                 Ok(false) => Ok(()),
                 Ok(true) => Err(range::too_large(REPLY_BYTES_MAX)),
-                Err(Forgotten) => missing_event(at),
+                Err(MissingEvent) => missing_event(at),
             }
         }
         _ => Ok(()),
@@ -473,7 +473,7 @@ fn read<E: Engine>(
             budget.exceed();
             Ok(RangeResponse::default())
         }
-        Err(Failure::Forgotten) => missing_event(at),
+        Err(Failure::MissingEvent) => missing_event(at),
     }
 }
 
@@ -481,7 +481,7 @@ fn missing_event(at: At) -> ! {
     panic!("an event is missing that a transaction's read at {at:?} needs")
 }
 
-fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i64, Forgotten> {
+fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
     range::walk(writer, range.from(), range.to().as_deref(), at)
 }
 

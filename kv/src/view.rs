@@ -10,12 +10,12 @@
 use crate::{
     auth::{self, Auth, KeyRanges},
     check,
-    count::Whole,
+    count::WholeGaps,
     engine::{Cached, Engine, Family, Rows, Snapshot},
     hash::{self, HashKv},
-    history::Forgotten,
+    history::MissingEvent,
     layout,
-    notes::{Noted, Rest},
+    notes::{CachedRows, PageRemainder},
     range::{self, At, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
     range_size::{self, Cost},
     record::{EventRef, Record},
@@ -167,7 +167,7 @@ impl<E: Engine> View<E> {
     /// Hashes the live keys at a revision (0 is the latest) by reading them all.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         let at = range::at(revision, self.revision(), self.compact_revision())?;
-        let sum = self.unless_forgotten(at, hash::sum_of_rows(&self.snapshot, at))?;
+        let sum = self.check_compacted(at, hash::sum_of_rows(&self.snapshot, at))?;
         // As in etcd, report the requested revision, or the current one for 0.
         let hash_revision = if revision == 0 { self.revision() } else { revision };
         Ok(HashKv {
@@ -234,7 +234,7 @@ impl<E: Engine> View<E> {
                 return Ok(reply);
             }
             let exceeds = range_size::exceeds(&self.rows(), request, at, Cost::in_memory(request), REPLY_BYTES_MAX);
-            if self.unless_forgotten(at, exceeds)? {
+            if self.check_compacted(at, exceeds)? {
                 return Err(too_large());
             }
         }
@@ -253,18 +253,18 @@ impl<E: Engine> View<E> {
             Ok(reply) => {
                 if let Some(last) = reply.kvs.last().filter(|_| reply.more) {
                     let next = [&last.key[..], &[0]].concat();
-                    self.keep_rest(request, at, next.into(), reply.count - reply.kvs.len() as i64);
+                    self.cache_remainder(request, at, next.into(), reply.count - reply.kvs.len() as i64);
                 }
                 Ok(Some(reply))
             }
             Err(Failure::TooLarge) => Ok(None),
-            Err(Failure::Forgotten) => self.unless_forgotten(at, Err(Forgotten)),
+            Err(Failure::MissingEvent) => self.check_compacted(at, Err(MissingEvent)),
         }
     }
 
     /// Returns the snapshot's rows together with the historical-read cache.
-    pub(crate) fn rows(&self) -> Noted<'_, E::Snapshot> {
-        Noted {
+    pub(crate) fn rows(&self) -> CachedRows<'_, E::Snapshot> {
+        CachedRows {
             rows: &self.snapshot,
             notebook: &self.shared.notebook,
         }
@@ -278,10 +278,10 @@ impl<E: Engine> View<E> {
     }
 
     /// Caches the number of keys after a page, from `next` on, so that the next page need not count them.
-    pub(crate) fn keep_rest(&self, request: &RangeRequest, at: At, next: Bytes, keys: i64) {
+    pub(crate) fn cache_remainder(&self, request: &RangeRequest, at: At, next: Bytes, keys: i64) {
         if range::is_in_order_of_keys(request) && !range::has_filter(request) {
             let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-            self.shared.notebook.keep_rest(Rest {
+            self.shared.notebook.cache_remainder(PageRemainder {
                 revision: self.revision_at(at),
                 from: next,
                 to: range.to(),
@@ -292,25 +292,25 @@ impl<E: Engine> View<E> {
 
     /// Counts the live keys of a range. The count index covers the complete gaps, corrected to the requested revision
     /// with cached events, and the two ends are scanned. Without those events, the whole range is scanned.
-    pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, Forgotten> {
+    pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
         if range.is_empty() {
             return Ok(0);
         }
         let (revision, rows) = (self.revision_at(at), self.rows());
         let end = range.to();
         if let Some((next, keys)) = self.shared.notebook.rest(revision, range.from(), end.as_deref())
-            && is_void(&rows, range.from(), Some(&next), at)?
+            && has_no_keys(&rows, range.from(), Some(&next), at)?
         {
             return Ok(keys);
         }
-        let around = |key: &[u8]| self.shared.read().fences.around(key);
+        let around = |key: &[u8]| self.shared.read().count_index.around(key);
         let (from, end) = widened(&rows, range, at, around)?;
         let recent = self.shared.read();
-        let whole = recent.fences.whole(&from, end.as_deref());
+        let whole = recent.count_index.whole(&from, end.as_deref());
         // Scan the keys instead if that is cheaper than examining the events.
-        let is_near = |whole: &Whole| recent.revision - revision <= EVENTS_PER_KEY * whole.keys;
+        let is_near = |whole: &WholeGaps| recent.revision - revision <= EVENTS_PER_KEY * whole.keys;
         let whole = whole.filter(is_near);
-        let since = whole.as_ref().and_then(|_| recent.ring.since(revision + 1));
+        let since = whole.as_ref().and_then(|_| recent.event_cache.since(revision + 1));
         let since = since.map(|segments| segments.cloned().collect::<Vec<_>>());
         drop(recent);
         let (Some(whole), Some(since)) = (whole, since) else {
@@ -329,11 +329,11 @@ impl<E: Engine> View<E> {
     }
 
     /// Maps a missing event to `Error::Compacted`. Panics if no compaction explains it.
-    pub(crate) fn unless_forgotten<T>(&self, at: At, found: Result<T, Forgotten>) -> Result<T, Error> {
+    pub(crate) fn check_compacted<T>(&self, at: At, found: Result<T, MissingEvent>) -> Result<T, Error> {
         match (found, at) {
             (Ok(found), _) => Ok(found),
-            (Err(Forgotten), At::Revision(revision)) if self.is_compacted_by_now(revision) => Err(Error::Compacted),
-            (Err(Forgotten), at) => panic!("an event needed to read at {at:?} is missing but was not compacted"),
+            (Err(MissingEvent), At::Revision(revision)) if self.is_compacted_by_now(revision) => Err(Error::Compacted),
+            (Err(MissingEvent), at) => panic!("an event needed to read at {at:?} is missing but was not compacted"),
         }
     }
 
@@ -377,22 +377,22 @@ pub(crate) fn widened<R: Rows>(
     range: &KeyRange,
     at: At,
     around: impl Fn(&[u8]) -> (Bytes, Option<Bytes>),
-) -> Result<(Bytes, Option<Bytes>), Forgotten> {
+) -> Result<(Bytes, Option<Bytes>), MissingEvent> {
     let (mut from, mut to) = (range.from().clone(), range.to());
     let (low, _) = around(&from);
-    if low < from && is_void(rows, &low, Some(&from), at)? {
+    if low < from && has_no_keys(rows, &low, Some(&from), at)? {
         from = low;
     }
     if let Some(end) = &to {
         let (low, next) = around(end);
-        if low < *end && is_void(rows, end, next.as_deref(), at)? {
+        if low < *end && has_no_keys(rows, end, next.as_deref(), at)? {
             to = next;
         }
     }
     Ok((from, to))
 }
 
-fn is_void<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<bool, Forgotten> {
+fn has_no_keys<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<bool, MissingEvent> {
     let live = range::scan(rows, from, to, at).next().transpose()?;
     Ok(live.is_none())
 }

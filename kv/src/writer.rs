@@ -18,19 +18,19 @@
 mod rows;
 
 use crate::{
-    appended::Appended,
+    appended::BatchEvents,
     arena::Arena,
-    count::{self, Fences},
+    count::{self, CountIndex},
     engine::{Batch, Engine, Family, Rows},
     hash, large, layout, mutants,
-    reach::{Far, HELD_BYTES_MAX, Names},
+    reach::{FarReferences, HELD_BYTES_MAX, ReferenceRules},
     recent_keys::{Latest, RecentKeys, Summary},
     record::{self, Before, Record, Revision, row_hash},
     registry::Registry,
     ring::Change,
     shared::Shared,
     state::State,
-    touched::{self, Held, Touched},
+    touched::{self, BatchOverlay, Held},
 };
 use bytes::Bytes;
 use proto::etcdserverpb::AlarmType;
@@ -51,14 +51,14 @@ type Changes = BTreeMap<Bytes, Held>;
 
 /// A key to prefetch for a command.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Wanted {
+pub(crate) struct PrefetchKey {
     pub(crate) key: Bytes,
     /// Whether the command also needs the value.
     pub(crate) value: bool,
 }
 
 /// The state of a key before a change.
-struct Was {
+struct PreviousState {
     live: Option<Summary>,
     /// The key's row of `cur`, if the new event must embed it.
     row: Option<Bytes>,
@@ -75,9 +75,9 @@ pub(crate) struct Writer<'s, E: Engine> {
     known: &'s mut RecentKeys,
     pub(crate) state: State,
     base: E::Snapshot,
-    touched: [Touched; 4],
+    touched: [BatchOverlay; 4],
     /// The batch's rows of `ev`, which do not use the overlay.
-    events: Appended,
+    events: BatchEvents,
     changed_bytes: usize,
     piece_bytes_max: usize,
     /// Minimum size of an out-of-line value.
@@ -86,7 +86,7 @@ pub(crate) struct Writer<'s, E: Engine> {
     rest: Changes,
     /// Number of changes made by the current request.
     sub: i64,
-    names: Names,
+    names: ReferenceRules,
     /// Bytes of previous values that this batch's deletes embed.
     held_bytes: usize,
     events_bytes: usize,
@@ -100,36 +100,36 @@ pub(crate) struct Writer<'s, E: Engine> {
 /// A batch that is written and ready to be published.
 pub(crate) struct Written<S> {
     pub(crate) state: State,
-    pub(crate) names: Names,
+    pub(crate) names: ReferenceRules,
     pub(crate) snapshot: S,
     /// Bytes written to `ev`.
     pub(crate) events_bytes: usize,
     /// The batch's events; `None` if they exceed the event cache's size.
     pub(crate) recent: Option<Recent>,
-    pub(crate) counted: Counted,
+    pub(crate) counted: CountUpdate,
 }
 
 /// A pending update to the count index.
-pub(crate) struct Counted {
+pub(crate) struct CountUpdate {
     deltas: BTreeMap<Bytes, i64>,
     splits: Vec<Vec<(Bytes, i64)>>,
 }
 
-impl Counted {
+impl CountUpdate {
     /// Computes new boundaries for the gaps that grew too large. `rows` must already contain the changes.
     pub(crate) fn new<R: Rows>(shared: &Shared, rows: &R, deltas: BTreeMap<Bytes, i64>) -> Self {
-        let crowded = shared.read().fences.crowded(&deltas);
+        let crowded = shared.read().count_index.crowded(&deltas);
         let splits = crowded
             .into_iter()
-            .map(|(low, to)| count::fence_in(low.clone(), rows.keys(Family::Cur, &low, to.as_deref())));
+            .map(|(low, to)| count::place_boundaries(low.clone(), rows.keys(Family::Cur, &low, to.as_deref())));
         let splits = splits.collect();
         Self { deltas, splits }
     }
 
-    pub(crate) fn add_to(self, fences: &mut Fences) {
-        fences.add(&self.deltas);
+    pub(crate) fn add_to(self, count_index: &mut CountIndex) {
+        count_index.add(&self.deltas);
         for pieces in self.splits {
-            fences.split(pieces);
+            count_index.split(pieces);
         }
     }
 }
@@ -141,7 +141,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         registry: &'s mut Registry,
         (arena, known): (&'s mut Arena, &'s mut RecentKeys),
         state: State,
-        names: Names,
+        names: ReferenceRules,
         (recent_bytes_max, piece_bytes_max, large_bytes): (usize, usize, usize),
     ) -> Self {
         Self {
@@ -153,7 +153,7 @@ impl<'s, E: Engine> Writer<'s, E> {
             state,
             base: engine.snapshot(),
             touched: Default::default(),
-            events: Appended::default(),
+            events: BatchEvents::default(),
             changed_bytes: 0,
             piece_bytes_max,
             large_bytes,
@@ -170,15 +170,15 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     /// Reads the rows that the commands will need in bulk, except where the key metadata cache is enough.
-    pub(crate) fn prefetch(&mut self, mut keys: Vec<Wanted>) {
+    pub(crate) fn prefetch(&mut self, mut keys: Vec<PrefetchKey>) {
         // A transaction usually puts the key that it compares.
         keys.dedup();
         // Each put writes one row of `cur` and one of `ev`.
-        self.touched[Family::Cur as usize] = Touched::with_room(keys.len());
-        self.events = Appended::with_room(keys.len());
+        self.touched[Family::Cur as usize] = BatchOverlay::with_room(keys.len());
+        self.events = BatchEvents::with_room(keys.len());
         self.known.warm(keys.iter().map(|wanted| &wanted.key));
         let (mut cur, mut gone) = (Vec::new(), Vec::new());
-        for Wanted { key, value } in keys {
+        for PrefetchKey { key, value } in keys {
             match self.known.get(&key) {
                 Latest::Live(summary) if !value && summary.modified.main >= self.names.floor => {}
                 Latest::Live(_) | Latest::Unknown => cur.push(key),
@@ -198,7 +198,7 @@ impl<'s, E: Engine> Writer<'s, E> {
                     Some(row) => bytes += row.len(),
                     None => missing.push(key.clone()),
                 }
-                self.touched[family as usize].know(key, row);
+                self.touched[family as usize].cache_read(key, row);
             }
         }
     }
@@ -230,7 +230,7 @@ impl<'s, E: Engine> Writer<'s, E> {
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) {
         let live = self.summary(key);
         let is_far = live.is_some_and(|live| live.modified.main < self.names.floor);
-        let was = Was {
+        let was = PreviousState {
             live,
             row: is_far.then(|| self.get(Family::Cur, key).expect("a live key has a row")),
             deleted: if live.is_none() { self.revive(key) } else { None },
@@ -252,7 +252,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.set(Family::Gone, key.clone(), Some(layout::event_key(at)));
         self.set(Family::Meta, layout::gone_at(at), Some(key.clone()));
         let row = record.encode();
-        let was = Was {
+        let was = PreviousState {
             live: Some(Summary::new(record, row_hash(key, &row))),
             row: self.is_held(at, record, row.len()).then_some(row),
             deleted: None,
@@ -269,7 +269,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         let is_there = made > self.state.compact_revision;
         let is_much = self.held_bytes + bytes > HELD_BYTES_MAX || self.registry.has_alarm(AlarmType::Nospace);
         if is_there && is_much && self.names.may_be_far {
-            self.names.far = Some(Far::with(self.names.far, at.main, made));
+            self.names.far = Some(FarReferences::with(self.names.far, at.main, made));
             return false;
         }
         self.held_bytes += bytes;
@@ -277,18 +277,18 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     /// Sets a row of `meta` that is written with the state row.
-    pub(crate) fn set_rest(&mut self, key: Bytes, row: Option<Bytes>) {
+    pub(crate) fn set_with_state(&mut self, key: Bytes, row: Option<Bytes>) {
         self.rest.insert(key, row);
     }
 
     /// Returns the count-index boundaries on both sides of a key.
     pub(crate) fn around(&self, key: &[u8]) -> (Bytes, Option<Bytes>) {
-        self.shared.read().fences.around(key)
+        self.shared.read().count_index.around(key)
     }
 
     /// Returns the complete count-index gaps in `[from, to)` and their key count, including this batch's changes.
-    pub(crate) fn whole(&self, from: &[u8], to: Option<&[u8]>) -> Option<count::Whole> {
-        let mut whole = self.shared.read().fences.whole(from, to)?;
+    pub(crate) fn whole(&self, from: &[u8], to: Option<&[u8]>) -> Option<count::WholeGaps> {
+        let mut whole = self.shared.read().count_index.whole(from, to)?;
         let within = self.counted.iter().filter(|(low, _)| whole.contains(low));
         whole.keys += within.map(|(_, delta)| delta).sum::<i64>();
         Some(whole)
@@ -315,7 +315,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         batch.put(Family::Meta, Bytes::from_static(layout::STATE), self.state.encode());
         self.engine.write(&batch);
         let snapshot = self.engine.snapshot();
-        let counted = Counted::new(self.shared, &snapshot, self.counted);
+        let counted = CountUpdate::new(self.shared, &snapshot, self.counted);
         let recent = (self.recent_bytes <= self.recent_bytes_max).then_some(self.recent);
         Written {
             state: self.state,
@@ -344,7 +344,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         Some(before)
     }
 
-    fn change(&mut self, at: Revision, key: &Bytes, record: Option<&Record>, was: &Was) {
+    fn change(&mut self, at: Revision, key: &Bytes, record: Option<&Record>, was: &PreviousState) {
         let before = match (was.live, &was.row, was.deleted) {
             (Some(_), Some(row), _) => Before::Held(row),
             (Some(live), None, _) => Before::Named(live.modified),
@@ -377,8 +377,8 @@ impl<'s, E: Engine> Writer<'s, E> {
             .wrapping_add(hash(is).unwrap_or(0));
         self.state.events_hash = hash::chained(self.state.events_hash, at, key, hash(is));
         if keys != 0 {
-            let fence = self.shared.read().fences.fence_of(key);
-            *self.counted.entry(fence).or_default() += keys;
+            let boundary = self.shared.read().count_index.boundary_of(key);
+            *self.counted.entry(boundary).or_default() += keys;
         }
         self.attach(key, lease(was.live), lease(is));
         self.known.set(key, is);

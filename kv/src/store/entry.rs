@@ -67,7 +67,7 @@ pub(super) fn apply<E: Engine>(
         }
     }
     if let Some((key, row)) = journal.end(entry.index, &lease_changes) {
-        writer.set_rest(key, Some(row));
+        writer.set_with_state(key, Some(row));
     }
     writer.state.applied = Applied {
         index: entry.index,

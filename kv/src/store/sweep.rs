@@ -29,10 +29,10 @@ impl<E: Engine> Store<E> {
         for (swept, (family, end)) in self.swept.iter_mut().zip(kinds) {
             let end = [&swept[..1], &layout::revision_key(end)].concat();
             let mut last = None;
-            // Nested transactions can replace a value in the revision that set it. A watch from there still gets both events.
-            let is_forgotten = |(_, key): &Row| family != Some(Family::Val) || layout::number_at(key, 0) < compacted;
+            // Nested transactions can replace a value in the revision that set it. A watch still needs both events.
+            let is_obsolete = |(_, key): &Row| family != Some(Family::Val) || layout::number_at(key, 0) < compacted;
             let rows = self.view.snapshot.scan(Family::Meta, swept, Some(&end));
-            for (row, key) in rows.take_while(is_forgotten).take(left) {
+            for (row, key) in rows.take_while(is_obsolete).take(left) {
                 left -= 1;
                 if family == Some(Family::Val) {
                     // An earlier release may still follow the event that set the value.
@@ -51,7 +51,7 @@ impl<E: Engine> Store<E> {
         self.is_swept = left > 0;
         if !batch.is_empty() {
             self.engine.write(&batch);
-            // Their room is not free as long as a snapshot has them, and without another write the View's would stay.
+            // A snapshot pins the deleted rows, and the view would keep its old snapshot until the next write.
             self.publish_view(self.engine.snapshot());
         }
         !self.is_swept
