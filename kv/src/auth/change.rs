@@ -1,6 +1,6 @@
-//! How users, roles and authentication itself change, by etcd's rules.
+//! Applies changes to users, roles and the authentication setting, following etcd's rules.
 
-use super::{Auth, ROOT, User, first_state};
+use super::{Auth, ROOT, User, initial_state};
 use crate::{
     apply::{Response, remove_hashed, set_hashed},
     engine::Engine,
@@ -22,7 +22,7 @@ use proto::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Applies a change, and writes the rows that differ by it.
+/// Applies a change and writes the records that it modifies.
 pub(crate) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth) -> Result<Response, Error> {
     let change = request.change.as_ref();
     let change = change.expect("a change of users was written by a newer dipper: this build does not know its kind");
@@ -41,13 +41,13 @@ pub(crate) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth
     Ok(Response::ChangeAuth(header(writer.revision())))
 }
 
-/// A row's key, what it was and what it is.
+/// A record's key, old value and new value.
 type Difference = (Bytes, Option<Bytes>, Option<Bytes>);
 
-/// The row of authentication. A store whose users nobody has ever changed has none.
+/// Returns the record of the authentication state, or `None` if that state has never changed.
 pub(crate) fn state_row(state: &AuthState) -> Option<(Bytes, Bytes)> {
     let row = || (Bytes::from_static(layout::AUTH), state.encode_to_vec().into());
-    (*state != first_state()).then(row)
+    (*state != initial_state()).then(row)
 }
 
 fn differences(before: &Auth, after: &Auth) -> Vec<Difference> {
@@ -103,7 +103,7 @@ impl Auth {
         Ok(())
     }
 
-    /// A state that was restored from a backup has no key yet, and may be enabled already.
+    /// Enables authentication. A state restored from a backup may already be enabled but still lack a token key.
     fn enable(&mut self, token_key: &Bytes) -> Result<(), Error> {
         if self.is_enabled() && !self.state.token_key.is_empty() {
             return Ok(());
@@ -117,7 +117,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Changes a user's row; what they may do follows from it.
+    /// Modifies a user's record and recomputes the user's permissions.
     fn change_user(&mut self, name: &str, how: impl FnOnce(&mut AuthUser, &mut authpb::User)) -> Result<(), Error> {
         let user = self.users.get_mut(name.as_bytes()).ok_or(Error::UserNotFound)?;
         let mut row = (*user.row).clone();
@@ -125,7 +125,7 @@ impl Auth {
         how(&mut row, &mut inner);
         row.user = Some(inner);
         user.row = Arc::new(row);
-        self.find_rights(|changed| changed.user.as_ref().is_some_and(|user| user.name == name.as_bytes()));
+        self.recompute_permissions(|changed| changed.user.as_ref().is_some_and(|user| user.name == name.as_bytes()));
         Ok(())
     }
 
@@ -168,7 +168,7 @@ impl Auth {
         })
     }
 
-    /// A role that they have already is no change.
+    /// Grants a role. Granting one that the user already has does not advance the auth revision.
     fn grant_role(&mut self, request: &AuthUserGrantRoleRequest) -> Result<(), Error> {
         let user = self.users.get(request.user.as_bytes()).ok_or(Error::UserNotFound)?;
         if request.role != ROOT && !self.roles.contains_key(request.role.as_bytes()) {
@@ -208,7 +208,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Takes it from everybody who has it, too.
+    /// Deletes a role and revokes it from all users.
     fn delete_role(&mut self, name: &str) -> Result<(), Error> {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
@@ -224,7 +224,7 @@ impl Auth {
                 user.rights = Arc::default();
             }
         }
-        self.find_rights(|_| true);
+        self.recompute_permissions(|_| true);
         Ok(())
     }
 
@@ -235,7 +235,7 @@ impl Auth {
             let roles = row.user.iter().flat_map(|user| &user.roles);
             roles.into_iter().any(|role| role == name)
         };
-        self.find_rights(has_it);
+        self.recompute_permissions(has_it);
         Ok(())
     }
 
@@ -270,7 +270,7 @@ impl Auth {
     }
 }
 
-/// A password's hash as etcd's API carries it.
+/// Encodes a password hash in base64, as etcd's API carries it.
 pub fn encoded(hash: &str) -> String {
     STANDARD.encode(hash)
 }

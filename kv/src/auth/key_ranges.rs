@@ -1,22 +1,22 @@
-//! Keys that somebody may read or write: intervals that neither overlap nor touch, in order. So a range is allowed exactly
-//! if one interval holds all of it, whatever grants it was made of.
+//! The set of keys that a user may read or write, as sorted intervals that neither overlap nor touch. A range is
+//! therefore allowed exactly if one interval contains it, even if it spans several grants.
 
 use bytes::Bytes;
 use proto::KeyRange;
 
-/// A set of keys, as intervals in order.
+/// A set of keys, stored as sorted intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRanges(Vec<Interval>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Interval {
     from: Bytes,
-    /// `None`: it has no end.
+    /// Exclusive end, or `None` if unbounded.
     to: Option<Bytes>,
 }
 
 impl KeyRanges {
-    /// All keys of some ranges.
+    /// Returns the union of `ranges`.
     pub fn new(ranges: impl Iterator<Item = KeyRange>) -> Self {
         let interval = |range: KeyRange| Interval {
             from: range.from().clone(),
@@ -38,13 +38,13 @@ impl KeyRanges {
         Self(merged)
     }
 
-    /// Whether a key is among them.
+    /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.around(key)
             .is_some_and(|found| found.to.as_ref().is_none_or(|to| key < &to[..]))
     }
 
-    /// Whether every key of a range is, and the key at which it begins, even if the range is empty.
+    /// Returns whether the set contains all of `range`. It must contain the start key even if the range is empty.
     pub fn cover(&self, range: &KeyRange) -> bool {
         if !self.contains(range.from()) {
             return false;
@@ -59,14 +59,14 @@ impl KeyRanges {
         }
     }
 
-    /// What lies between them: (from, to), where no `to` is the end of all keys.
+    /// Returns the `(from, to)` intervals outside the set. A `to` of `None` is unbounded.
     pub fn gaps(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let ends = std::iter::once(Some(&[][..])).chain(self.0.iter().map(|known| known.to.as_deref()));
         let starts = self.0.iter().map(|known| Some(&known.from[..])).chain([None]);
         ends.zip(starts).filter_map(|(from, to)| Some((from?, to)))
     }
 
-    /// The last interval that begins at or before a key.
+    /// Returns the last interval that starts at or before `key`.
     fn around(&self, key: &[u8]) -> Option<&Interval> {
         let behind = self.0.partition_point(|known| known.from[..] <= *key);
         self.0.get(behind.checked_sub(1)?)
@@ -86,18 +86,21 @@ mod tests {
     }
 
     #[test]
-    fn grants_that_touch_are_one() {
+    fn adjacent_grants_are_merged() {
         let ranges = KeyRanges::new([range("c", "e"), range("a", "c"), range("x", "\0"), range("g", "")].into_iter());
         assert!(ranges.cover(&range("a", "e")) && ranges.cover(&range("b", "d")));
         assert!(!ranges.cover(&range("a", "f")) && !ranges.cover(&range("a", "\0")));
         assert!(ranges.cover(&range("g", "")) && ranges.cover(&range("g", "g\0")) && !ranges.cover(&range("g", "h")));
         assert!(ranges.cover(&range("y", "\0")) && ranges.cover(&range("y", "z")));
-        // A watch on one key that was taken for all keys behind it told what nobody had granted.
+        // A grant on one key must not allow watching all keys from that key on.
         assert!(!KeyRanges::new([range("k", "")].into_iter()).cover(&range("k", "\0")));
-        assert!(!ranges.cover(&range("f", "a")), "an empty range begins somewhere, too");
+        assert!(
+            !ranges.cover(&range("f", "a")),
+            "the start key of an empty range is checked"
+        );
     }
 
-    /// Keys of few letters, so that ranges meet.
+    /// Generates keys from a small alphabet, so that ranges often overlap.
     fn key() -> impl Strategy<Value = String> {
         "[a-d]{1,2}"
     }
@@ -113,7 +116,7 @@ mod tests {
             let granted: Vec<_> = granted.iter().map(|(from, to)| range(from, to)).collect();
             let ranges = KeyRanges::new(granted.iter().cloned());
             let asked = range(&asked.0, &asked.1);
-            // Every border, and the key right behind it.
+            // Every possible boundary, and its immediate successor.
             let letters = ["a", "b", "c", "d"];
             let mut keys: Vec<String> = letters.iter().flat_map(|a| {
                 std::iter::once((*a).to_owned()).chain(letters.iter().map(move |b| format!("{a}{b}")))

@@ -1,12 +1,12 @@
-//! Who may do what: users, their roles, and the keys that those may read and write. All of it is in memory, because every
-//! request asks, and of one state: what a View shows is judged by the users and roles of that View.
+//! Authorization: users, roles and their key permissions. Everything is held in memory because every request is
+//! checked. A read from a `View` is authorized by the users and roles of that same `View`.
 //!
 //! ```text
-//!   before a command is proposed   may(principal, op, leases unseen)      so that the log does not fill with refusals
-//!   when it is applied             may(principal, op, leases looked at)   because the state may have moved
+//!   before a command is proposed   may(principal, op), ignoring leases    keeps denied commands out of the log
+//!   when it is applied             may(principal, op), checking leases    the state may have changed since
 //!   before a View is read          may_read(principal, range)
 //! ```
-//! Not here: how they change (`change`), and how somebody proves who they are (the member's, with the key that is kept here).
+//! `change` applies changes to users and roles. The server authenticates clients, using the token key stored here.
 
 mod change;
 mod key_ranges;
@@ -31,26 +31,26 @@ use proto::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The user and the role that may do everything.
+/// Name of the user and the role that have all permissions.
 pub const ROOT: &str = "root";
 
-/// Who asks for something.
+/// The identity behind a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Principal {
-    /// The user's name; empty for somebody without one.
+    /// The user name; empty for an anonymous request.
     pub name: Bytes,
-    /// The revision of users and roles as of which they are known.
+    /// The auth revision at which the user was authenticated.
     pub revision: u64,
 }
 
 impl Principal {
-    /// A member that does what it does by itself.
+    /// The identity of operations that a member starts itself.
     pub const MEMBER: Self = Self {
         name: Bytes::from_static(ROOT.as_bytes()),
         revision: u64::MAX,
     };
 
-    /// The same on a stream that is open: another password takes nothing from what was begun with the old one.
+    /// Returns the principal for an open stream, which stays authorized after a password change.
     #[must_use]
     pub fn whatever_password(self) -> Self {
         Self {
@@ -59,7 +59,7 @@ impl Principal {
         }
     }
 
-    /// Who asks for a command.
+    /// Returns the principal that issued `command`.
     pub fn of(command: &Command) -> Self {
         Self {
             name: command.user.clone(),
@@ -68,7 +68,7 @@ impl Principal {
     }
 }
 
-/// Users, roles and what they may do.
+/// Users, roles and their permissions.
 #[derive(Clone, Debug)]
 pub struct Auth {
     state: AuthState,
@@ -76,25 +76,25 @@ pub struct Auth {
     roles: BTreeMap<Bytes, Arc<Role>>,
 }
 
-/// A user, and what all of their roles together allow.
+/// A user and the combined permissions of the user's roles.
 #[derive(Clone, Debug)]
 pub struct User {
     row: Arc<AuthUser>,
-    rights: Arc<Rights>,
+    rights: Arc<Permissions>,
 }
 
 #[derive(Debug, Default)]
-struct Rights {
+struct Permissions {
     is_root: bool,
     read: KeyRanges,
     write: KeyRanges,
 }
 
-/// Whether all keys that are attached to a lease are among some.
+/// A callback that returns whether all keys attached to a lease lie within the given ranges.
 pub type Attached<'a> = dyn Fn(i64, &KeyRanges) -> bool + 'a;
 
-/// Of a store whose users nobody has ever changed.
-fn first_state() -> AuthState {
+/// Returns the state of a store whose auth settings have never changed.
+fn initial_state() -> AuthState {
     AuthState {
         revision: 1,
         ..AuthState::default()
@@ -104,7 +104,7 @@ fn first_state() -> AuthState {
 impl Default for Auth {
     fn default() -> Self {
         Self {
-            state: first_state(),
+            state: initial_state(),
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
         }
@@ -132,41 +132,41 @@ impl Auth {
             (name, User { row, rights })
         });
         auth.users = users.collect();
-        auth.find_rights(|_| true);
+        auth.recompute_permissions(|_| true);
         auth
     }
 
-    /// Whether anybody has to say who they are.
+    /// Returns whether clients must authenticate.
     pub fn is_enabled(&self) -> bool {
         self.state.is_enabled
     }
 
-    /// Counts the changes of users and roles, from 1.
+    /// Returns the auth revision, which starts at 1 and counts changes to users and roles.
     pub fn revision(&self) -> u64 {
         self.state.revision
     }
 
-    /// What all members sign tokens with.
+    /// Returns the key that all members sign tokens with.
     pub fn token_key(&self) -> &Bytes {
         &self.state.token_key
     }
 
-    /// The user with this name.
+    /// Returns the user with this name.
     pub fn user(&self, name: &[u8]) -> Option<&User> {
         self.users.get(name)
     }
 
-    /// The names of all users, in order.
+    /// Returns all user names, sorted.
     pub fn users(&self) -> impl Iterator<Item = &Bytes> {
         self.users.keys()
     }
 
-    /// The names of all roles, in order.
+    /// Returns all role names, sorted.
     pub fn roles(&self) -> impl Iterator<Item = &Bytes> {
         self.roles.keys()
     }
 
-    /// The name of each user, and the message that etcd keeps of them.
+    /// Returns each user's name and record, encoded as etcd stores it.
     pub(crate) fn users_encoded(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         let users = self.users.iter();
         users.map(|(name, user)| {
@@ -177,13 +177,13 @@ impl Auth {
         })
     }
 
-    /// The same of roles.
+    /// Returns each role's name and record, encoded as etcd stores it.
     pub(crate) fn roles_encoded(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         let roles = self.roles.iter();
         roles.map(|(name, role)| (name.to_vec(), role.encode_to_vec()))
     }
 
-    /// What a role allows.
+    /// Returns the permissions of a role.
     pub fn permissions(&self, role: &str) -> Result<Vec<Permission>, Error> {
         let found = self.roles.get(role.as_bytes()).ok_or(Error::RoleNotFound)?;
         if role == ROOT {
@@ -196,7 +196,7 @@ impl Auth {
         Ok(found.key_permission.clone())
     }
 
-    /// Whether somebody may have a command done. Of a lease only `attached` knows the keys.
+    /// Checks that `principal` may execute `op`. `attached` checks the keys of any lease involved.
     pub fn may(&self, principal: &Principal, op: &Op, attached: &Attached<'_>) -> Result<(), Error> {
         let askers = op.row().askers;
         if !self.is_enabled() || askers == Askers::Members {
@@ -206,42 +206,46 @@ impl Auth {
         let may = match askers {
             Askers::Users | Askers::Members => true,
             Askers::Root => user.is_root(),
-            Askers::KeyHolders => user.is_root() || user.holds_keys_of(op, attached),
+            Askers::KeyHolders => user.is_root() || user.may_access_keys_of(op, attached),
         };
         allowed(may)
     }
 
-    /// Whether somebody may read a range of keys, or watch it.
+    /// Checks that `principal` may read or watch `range`.
     pub fn may_read(&self, principal: &Principal, range: &KeyRange) -> Result<(), Error> {
-        self.judge(principal, |user| user.may_read(range))
+        self.authorize(principal, |user| user.may_read(range))
     }
 
-    /// Whether somebody may do all of a transaction.
+    /// Checks that `principal` may execute every operation of `txn`, ignoring leases.
     pub fn may_txn(&self, principal: &Principal, txn: &TxnRequest) -> Result<(), Error> {
-        self.judge(principal, |user| user.may_txn(txn, &|_, _| true))
+        self.authorize(principal, |user| user.may_txn(txn, &|_, _| true))
     }
 
-    /// Whether somebody is known at all.
+    /// Checks that `principal` is a known user whose credentials are current.
     pub fn may_ask(&self, principal: &Principal) -> Result<(), Error> {
-        self.judge(principal, |_| true)
+        self.authorize(principal, |_| true)
     }
 
-    /// Whether somebody may do what only root may.
+    /// Checks that `principal` has the root role.
     pub fn may_administer(&self, principal: &Principal) -> Result<(), Error> {
-        self.judge(principal, |_| false)
+        self.authorize(principal, |_| false)
     }
 
-    /// The keys that somebody may read, if there are others.
+    /// Returns the keys that `principal` may read, or `None` if unrestricted.
     pub fn readable(&self, principal: &Principal) -> Result<Option<KeyRanges>, Error> {
         self.keys(principal, |rights| &rights.read)
     }
 
-    /// The keys that somebody may write, if there are others.
+    /// Returns the keys that `principal` may write, or `None` if unrestricted.
     pub fn writable(&self, principal: &Principal) -> Result<Option<KeyRanges>, Error> {
         self.keys(principal, |rights| &rights.write)
     }
 
-    fn keys(&self, principal: &Principal, which: impl Fn(&Rights) -> &KeyRanges) -> Result<Option<KeyRanges>, Error> {
+    fn keys(
+        &self,
+        principal: &Principal,
+        which: impl Fn(&Permissions) -> &KeyRanges,
+    ) -> Result<Option<KeyRanges>, Error> {
         if !self.is_enabled() {
             return Ok(None);
         }
@@ -249,7 +253,7 @@ impl Auth {
         Ok((!user.is_root()).then(|| which(&user.rights).clone()))
     }
 
-    fn judge(&self, principal: &Principal, may: impl FnOnce(&User) -> bool) -> Result<(), Error> {
+    fn authorize(&self, principal: &Principal, may: impl FnOnce(&User) -> bool) -> Result<(), Error> {
         if !self.is_enabled() {
             return Ok(());
         }
@@ -261,7 +265,7 @@ impl Auth {
         if principal.name.is_empty() {
             return Err(Error::UserEmpty);
         }
-        // Nobody by that name: deleted meanwhile, or a certificate names them and nobody has added them.
+        // The user may have been deleted since login, or come from a certificate and never have been added.
         let user = self.users.get(&principal.name).ok_or(Error::PermissionDenied)?;
         if user.row.changed_at > principal.revision {
             return Err(Error::AuthOldRevision);
@@ -269,14 +273,14 @@ impl Auth {
         Ok(user)
     }
 
-    /// What users may do, of which somebody says that it may have changed. Users with the same roles share it.
-    fn find_rights(&mut self, has_changed: impl Fn(&AuthUser) -> bool) {
-        let mut found: BTreeMap<Vec<String>, Arc<Rights>> = BTreeMap::new();
+    /// Recomputes the permissions of the users that `has_changed` selects. Users with the same roles share the result.
+    fn recompute_permissions(&mut self, has_changed: impl Fn(&AuthUser) -> bool) {
+        let mut found: BTreeMap<Vec<String>, Arc<Permissions>> = BTreeMap::new();
         for user in self.users.values_mut().filter(|user| has_changed(&user.row)) {
             let roles = user.roles();
             let known = found.get(roles).cloned();
             user.rights = known.unwrap_or_else(|| {
-                let rights = Arc::new(Rights::of(roles, &self.roles));
+                let rights = Arc::new(Permissions::of(roles, &self.roles));
                 found.insert(roles.to_vec(), Arc::clone(&rights));
                 rights
             });
@@ -292,7 +296,7 @@ fn decoded<M: Message + Default>(row: Bytes) -> M {
     M::decode(row).unwrap_or_else(|error| panic!("corrupt row of a user, a role or their state: {error}"))
 }
 
-impl Rights {
+impl Permissions {
     fn of(names: &[String], roles: &BTreeMap<Bytes, Arc<Role>>) -> Self {
         let granted = |wanted: [Type; 2]| {
             let roles = names.iter().filter_map(|name| roles.get(name.as_bytes()));
@@ -311,30 +315,30 @@ impl Rights {
 }
 
 impl User {
-    /// The names of their roles, in order.
+    /// Returns the user's role names, sorted.
     pub fn roles(&self) -> &[String] {
         self.row.user.as_ref().map_or(&[], |user| &user.roles)
     }
 
-    /// The revision of users and roles at which they got their password.
+    /// Returns the auth revision at which the password was last set.
     pub fn changed_at(&self) -> u64 {
         self.row.changed_at
     }
 
-    /// Their password as bcrypt hashed it, if they may come with one.
+    /// Returns the bcrypt hash of the password, or `None` if the user cannot log in with a password.
     pub fn password(&self) -> Option<&Bytes> {
         let user = self.row.user.as_ref()?;
         let has_none = user.options.is_some_and(|options| options.no_password);
         (!has_none).then_some(&user.password)
     }
 
-    /// Whether they may do everything.
+    /// Returns whether the user has the root role.
     pub fn is_root(&self) -> bool {
         self.rights.is_root
     }
 
-    /// Whether they have a right to each key that a command touches. A kind without a line here is refused.
-    fn holds_keys_of(&self, op: &Op, attached: &Attached<'_>) -> bool {
+    /// Returns whether the user has permission for every key that `op` touches. Unlisted operations are denied.
+    fn may_access_keys_of(&self, op: &Op, attached: &Attached<'_>) -> bool {
         match op {
             Op::Put(put) => self.may_put(put, attached),
             Op::DeleteRange(delete) => self.may_delete(delete),
@@ -348,7 +352,7 @@ impl User {
         self.rights.read.cover(range)
     }
 
-    /// Who gives a key to a lease can let the lease end, with all of its keys.
+    /// Checks a put. Using a lease needs write permission for all of its keys, because the user could let it expire.
     fn may_put(&self, put: &PutRequest, attached: &Attached<'_>) -> bool {
         self.rights.write.contains(&put.key)
             && (!put.prev_kv || self.rights.read.contains(&put.key))
@@ -360,7 +364,7 @@ impl User {
         self.rights.write.cover(&range) && (!delete.prev_kv || self.may_read(&range))
     }
 
-    /// Both branches, and whatever is nested in them, taken or not.
+    /// Checks the comparisons and both branches, including nested transactions, whichever branch would run.
     fn may_txn(&self, txn: &TxnRequest, attached: &Attached<'_>) -> bool {
         let may_op = |op: &RequestOp| match &op.request {
             Some(Request::RequestRange(range)) => {
@@ -378,7 +382,7 @@ impl User {
     }
 }
 
-/// [`Attached`], as the rows have it: one look into each gap between the ranges, however many keys the lease has.
+/// Implements [`Attached`] on stored records, with one seek per gap in `ranges` however many keys the lease has.
 pub(crate) fn is_attached_within<R: Rows>(rows: &R, lease: i64, ranges: &KeyRanges) -> bool {
     let end = layout::prefix_end(&layout::lease_keys(lease));
     ranges.gaps().all(|(from, to)| {

@@ -1,4 +1,4 @@
-//! Users and roles through the store, as clients change and use them.
+//! Tests users, roles and permissions by applying commands to a store.
 
 use super::*;
 use crate::{LogEntry, MemoryEngine, Store, StoreOptions, record::row_hash};
@@ -13,13 +13,13 @@ use proto::{
     node::{ChangeAuth, CommandBatch, EnableAuth, Membership, change_auth::Change},
 };
 
-/// A store, and who asks it for everything.
-struct Asked {
+/// A store and the principal that issues the next commands.
+struct Fixture {
     store: Store<MemoryEngine>,
     by: Principal,
 }
 
-impl Asked {
+impl Fixture {
     fn new() -> Self {
         let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
         store.bootstrap(Membership::default());
@@ -34,7 +34,7 @@ impl Asked {
         self
     }
 
-    fn ask(&mut self, op: Op) -> Result<(), Error> {
+    fn execute(&mut self, op: Op) -> Result<(), Error> {
         let command = Command {
             op: Some(op),
             user: self.by.name.clone(),
@@ -56,7 +56,7 @@ impl Asked {
     }
 
     fn change(&mut self, change: Change) -> Result<(), Error> {
-        self.ask(Op::ChangeAuth(ChangeAuth { change: Some(change) }))
+        self.execute(Op::ChangeAuth(ChangeAuth { change: Some(change) }))
     }
 
     fn add_user(&mut self, name: &str) -> Result<(), Error> {
@@ -101,20 +101,20 @@ impl Asked {
         self.store.view().auth().revision()
     }
 
-    /// Root; `app`, who reads a..m and writes a..c and the key w; and `nobody`, who has no role.
+    /// Creates the users `root`, `app` (reads a..m, writes a..c and the key w) and `nobody` (no role).
     fn with_users() -> Self {
-        let mut asked = Self::new();
+        let mut fixture = Self::new();
         for user in [ROOT, "app", "nobody"] {
-            asked.add_user(user).unwrap();
+            fixture.add_user(user).unwrap();
         }
-        asked.add_role("app").unwrap();
-        asked.grant("app", Type::Read, "a", "m").unwrap();
-        asked.grant("app", Type::Write, "a", "c").unwrap();
-        asked.grant("app", Type::Write, "w", "").unwrap();
-        asked.grant_role("app", "app").unwrap();
-        asked.grant_role(ROOT, ROOT).unwrap();
-        asked.enable().unwrap();
-        asked
+        fixture.add_role("app").unwrap();
+        fixture.grant("app", Type::Read, "a", "m").unwrap();
+        fixture.grant("app", Type::Write, "a", "c").unwrap();
+        fixture.grant("app", Type::Write, "w", "").unwrap();
+        fixture.grant_role("app", "app").unwrap();
+        fixture.grant_role(ROOT, ROOT).unwrap();
+        fixture.enable().unwrap();
+        fixture
     }
 }
 
@@ -137,33 +137,33 @@ fn txn(txn: TxnRequest) -> Op {
 }
 
 #[test]
-fn users_and_roles_change_by_the_rules_of_etcd() {
-    let mut asked = Asked::new();
-    assert_eq!(asked.revision(), 1);
-    assert_eq!(asked.enable(), Err(Error::RootUserNotExist));
-    assert_eq!(asked.add_user(""), Err(Error::UserEmpty));
-    assert_eq!(asked.add_user(ROOT), Ok(()));
-    assert_eq!(asked.add_user(ROOT), Err(Error::UserAlreadyExist));
-    assert_eq!(asked.enable(), Err(Error::RootRoleNotExist));
-    assert_eq!(asked.grant_role("a", ROOT), Err(Error::UserNotFound));
-    assert_eq!(asked.grant_role(ROOT, "r"), Err(Error::RoleNotFound));
-    assert_eq!(asked.revoke_role(ROOT, ROOT), Err(Error::RoleNotGranted));
-    assert_eq!(asked.grant_role(ROOT, ROOT), Ok(()), "the role root is always there");
-    let before = asked.revision();
-    assert_eq!((asked.grant_role(ROOT, ROOT), asked.revision()), (Ok(()), before));
-    assert_eq!((asked.enable(), asked.enable()), (Ok(()), Err(Error::UserEmpty)));
-    assert_eq!(asked.revision(), before);
+fn user_and_role_changes_follow_etcd_rules() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.revision(), 1);
+    assert_eq!(fixture.enable(), Err(Error::RootUserNotExist));
+    assert_eq!(fixture.add_user(""), Err(Error::UserEmpty));
+    assert_eq!(fixture.add_user(ROOT), Ok(()));
+    assert_eq!(fixture.add_user(ROOT), Err(Error::UserAlreadyExist));
+    assert_eq!(fixture.enable(), Err(Error::RootRoleNotExist));
+    assert_eq!(fixture.grant_role("a", ROOT), Err(Error::UserNotFound));
+    assert_eq!(fixture.grant_role(ROOT, "r"), Err(Error::RoleNotFound));
+    assert_eq!(fixture.revoke_role(ROOT, ROOT), Err(Error::RoleNotGranted));
+    assert_eq!(fixture.grant_role(ROOT, ROOT), Ok(()), "the role root always exists");
+    let before = fixture.revision();
+    assert_eq!((fixture.grant_role(ROOT, ROOT), fixture.revision()), (Ok(()), before));
+    assert_eq!((fixture.enable(), fixture.enable()), (Ok(()), Err(Error::UserEmpty)));
+    assert_eq!(fixture.revision(), before);
 
-    asked.by(ROOT);
-    assert_eq!(asked.add_role(""), Err(Error::RoleEmpty));
+    fixture.by(ROOT);
+    assert_eq!(fixture.add_role(""), Err(Error::RoleEmpty));
     assert_eq!(
-        (asked.add_role("r"), asked.add_role("r")),
+        (fixture.add_role("r"), fixture.add_role("r")),
         (Ok(()), Err(Error::RoleAlreadyExist))
     );
-    assert_eq!(asked.grant("s", Type::Read, "a", ""), Err(Error::RoleNotFound));
+    assert_eq!(fixture.grant("s", Type::Read, "a", ""), Err(Error::RoleNotFound));
     for (key, end) in [("", ""), ("b", "a"), ("b", "b")] {
         assert_eq!(
-            asked.grant("r", Type::Read, key, end),
+            fixture.grant("r", Type::Read, key, end),
             Err(Error::InvalidAuthMgmt),
             "{key} {end}"
         );
@@ -173,18 +173,18 @@ fn users_and_roles_change_by_the_rules_of_etcd() {
         perm: None,
     };
     assert_eq!(
-        asked.change(Change::GrantPermission(nothing)),
+        fixture.change(Change::GrantPermission(nothing)),
         Err(Error::PermissionNotGiven)
     );
-    asked.grant("r", Type::Read, "b", "").unwrap();
-    asked.grant("r", Type::Write, "b", "").unwrap();
-    asked.grant("r", Type::Read, "a", "\0").unwrap();
-    let permissions = asked.store.view().auth().permissions("r").unwrap();
+    fixture.grant("r", Type::Read, "b", "").unwrap();
+    fixture.grant("r", Type::Write, "b", "").unwrap();
+    fixture.grant("r", Type::Read, "a", "\0").unwrap();
+    let permissions = fixture.store.view().auth().permissions("r").unwrap();
     let shown: Vec<_> = permissions.iter().map(|it| (&it.key[..], it.perm_type())).collect();
     assert_eq!(
         shown,
         [(&b"a"[..], Type::Read), (b"b", Type::Write)],
-        "the latest of a range counts"
+        "the latest grant for a range wins"
     );
     let revoke = |end: &str| {
         Change::RevokePermission(AuthRoleRevokePermissionRequest {
@@ -193,64 +193,64 @@ fn users_and_roles_change_by_the_rules_of_etcd() {
             range_end: end.to_owned().into(),
         })
     };
-    assert_eq!(asked.change(revoke("c")), Err(Error::PermissionNotGranted));
-    assert_eq!(asked.change(revoke("")), Ok(()));
+    assert_eq!(fixture.change(revoke("c")), Err(Error::PermissionNotGranted));
+    assert_eq!(fixture.change(revoke("")), Ok(()));
 
     for change in [
         Change::DeleteUser(AuthUserDeleteRequest { name: ROOT.into() }),
         Change::DeleteRole(AuthRoleDeleteRequest { role: ROOT.into() }),
     ] {
-        assert_eq!(asked.change(change), Err(Error::InvalidAuthMgmt));
+        assert_eq!(fixture.change(change), Err(Error::InvalidAuthMgmt));
     }
-    assert_eq!(asked.revoke_role(ROOT, ROOT), Err(Error::InvalidAuthMgmt));
-    asked.add_user("u").unwrap();
-    asked.grant_role("u", "r").unwrap();
+    assert_eq!(fixture.revoke_role(ROOT, ROOT), Err(Error::InvalidAuthMgmt));
+    fixture.add_user("u").unwrap();
+    fixture.grant_role("u", "r").unwrap();
     let delete = Change::DeleteRole(AuthRoleDeleteRequest { role: "r".into() });
     assert_eq!(
-        (asked.change(delete.clone()), asked.change(delete)),
+        (fixture.change(delete.clone()), fixture.change(delete)),
         (Ok(()), Err(Error::RoleNotFound))
     );
-    assert!(asked.store.view().auth().user(b"u").unwrap().roles().is_empty());
+    assert!(fixture.store.view().auth().user(b"u").unwrap().roles().is_empty());
 
-    // What a crash leaves is what was flushed.
-    asked.store.flush();
-    let reopened = Store::open(asked.store.engine().crash(), StoreOptions::default());
+    // Only flushed state survives a crash.
+    fixture.store.flush();
+    let reopened = Store::open(fixture.store.engine().crash(), StoreOptions::default());
     assert_eq!(
         format!("{:?}", reopened.view().auth()),
-        format!("{:?}", asked.store.view().auth())
+        format!("{:?}", fixture.store.view().auth())
     );
-    assert_eq!(reopened.state_hash(), asked.store.state_hash());
+    assert_eq!(reopened.state_hash(), fixture.store.state_hash());
     assert_eq!(reopened.view().auth().token_key(), "key");
 
-    assert_eq!(asked.change(Change::Disable(AuthDisableRequest {})), Ok(()));
-    asked.by("");
-    assert_eq!(asked.ask(Op::Put(put("x"))), Ok(()));
+    assert_eq!(fixture.change(Change::Disable(AuthDisableRequest {})), Ok(()));
+    fixture.by("");
+    assert_eq!(fixture.execute(Op::Put(put("x"))), Ok(()));
 }
 
 #[test]
-fn what_is_taken_back_leaves_no_trace_in_the_hash() {
-    let mut asked = Asked::new();
-    asked.add_user("a").unwrap();
-    let hash = |asked: &Asked| asked.store.view().state.other_hash;
-    asked.add_user("b").unwrap();
-    asked
+fn deleted_users_and_roles_leave_no_trace_in_the_hash() {
+    let mut fixture = Fixture::new();
+    fixture.add_user("a").unwrap();
+    let hash = |fixture: &Fixture| fixture.store.view().state.other_hash;
+    fixture.add_user("b").unwrap();
+    fixture
         .change(Change::DeleteUser(AuthUserDeleteRequest { name: "b".into() }))
         .unwrap();
-    let mut other = Asked::new();
+    let mut other = Fixture::new();
     other.add_role("r").unwrap();
     other
         .change(Change::DeleteRole(AuthRoleDeleteRequest { role: "r".into() }))
         .unwrap();
-    assert_ne!(hash(&asked), hash(&other), "the user a");
-    let row = |asked: &Asked| asked.store.view().auth().users["a".as_bytes()].row.clone();
-    let known = row_hash(&layout::user(b"a"), &row(&asked).encode_to_vec());
-    let state = |asked: &Asked| row_hash(layout::AUTH, &asked.store.view().auth().state.encode_to_vec());
-    assert_eq!(hash(&asked), known.wrapping_add(state(&asked)));
+    assert_ne!(hash(&fixture), hash(&other), "the user a");
+    let row = |fixture: &Fixture| fixture.store.view().auth().users["a".as_bytes()].row.clone();
+    let known = row_hash(&layout::user(b"a"), &row(&fixture).encode_to_vec());
+    let state = |fixture: &Fixture| row_hash(layout::AUTH, &fixture.store.view().auth().state.encode_to_vec());
+    assert_eq!(hash(&fixture), known.wrapping_add(state(&fixture)));
     assert_eq!(hash(&other), state(&other));
 }
 
 #[test]
-fn every_operation_needs_its_own_right() {
+fn every_operation_checks_its_permissions() {
     let with_lease = |key: &str, lease| PutRequest { lease, ..put(key) };
     let with_prev = |key: &str| PutRequest {
         prev_kv: true,
@@ -284,10 +284,10 @@ fn every_operation_needs_its_own_right() {
         (Op::Put(put("b")), true),
         (Op::Put(put("c")), false),
         (Op::Put(with_prev("b")), true),
-        // They may write it, and not see what it was.
+        // `app` may write this key but not read its previous value.
         (Op::Put(put("w")), true),
         (Op::Put(with_prev("w")), false),
-        // To the lease 1 keys are attached that they may not write: they could end them all.
+        // Lease 1 has a key that `app` may not write, and revoking the lease would delete it.
         (Op::Put(with_lease("b", 1)), false),
         (Op::Put(with_lease("b", 2)), true),
         (Op::DeleteRange(delete("a", "c", true)), true),
@@ -309,52 +309,52 @@ fn every_operation_needs_its_own_right() {
         (Op::LeaseRevoke(LeaseRevokeRequest { id: 2 }), true),
         (Op::Compact(compact), false),
     ];
-    let mut asked = Asked::with_users();
+    let mut fixture = Fixture::with_users();
     for id in [1, 2] {
-        asked
+        fixture
             .by("nobody")
-            .ask(Op::LeaseGrant(LeaseGrantRequest { ttl: 60, id }))
+            .execute(Op::LeaseGrant(LeaseGrantRequest { ttl: 60, id }))
             .unwrap();
     }
-    asked.by(ROOT).ask(Op::Put(with_lease("x", 1))).unwrap();
+    fixture.by(ROOT).execute(Op::Put(with_lease("x", 1))).unwrap();
     for (op, may) in cases {
-        let result = asked.by("app").ask(op.clone());
+        let result = fixture.by("app").execute(op.clone());
         assert_eq!(result == Err(Error::PermissionDenied), !may, "{op:?}: {result:?}");
-        assert_eq!(asked.by("").ask(op.clone()), Err(Error::UserEmpty), "{op:?}");
+        assert_eq!(fixture.by("").execute(op.clone()), Err(Error::UserEmpty), "{op:?}");
         if !matches!(op, Op::LeaseRevoke(LeaseRevokeRequest { id: 2 })) {
-            let result = asked.by("nobody").ask(op.clone());
+            let result = fixture.by("nobody").execute(op.clone());
             assert_eq!(result, Err(Error::PermissionDenied), "{op:?}");
         }
-        assert_eq!(asked.by("gone").ask(op), Err(Error::PermissionDenied));
+        assert_eq!(fixture.by("gone").execute(op), Err(Error::PermissionDenied));
     }
 }
 
 #[test]
-fn who_has_got_another_password_is_asked_again() {
-    let mut asked = Asked::with_users();
-    asked.by("app").ask(Op::Put(put("b"))).unwrap();
-    let before = asked.by.clone();
+fn password_change_invalidates_older_credentials() {
+    let mut fixture = Fixture::with_users();
+    fixture.by("app").execute(Op::Put(put("b"))).unwrap();
+    let before = fixture.by.clone();
     let change = AuthUserChangePasswordRequest {
         name: "app".into(),
         hashed_password: String::new(),
         ..AuthUserChangePasswordRequest::default()
     };
     assert_eq!(
-        asked.change(Change::ChangePassword(change.clone())),
+        fixture.change(Change::ChangePassword(change.clone())),
         Err(Error::PermissionDenied)
     );
-    asked.by(ROOT).change(Change::ChangePassword(change)).unwrap();
-    asked.by = before;
-    assert_eq!(asked.ask(Op::Put(put("b"))), Err(Error::AuthOldRevision));
-    asked.by("app").ask(Op::Put(put("b"))).unwrap();
+    fixture.by(ROOT).change(Change::ChangePassword(change)).unwrap();
+    fixture.by = before;
+    assert_eq!(fixture.execute(Op::Put(put("b"))), Err(Error::AuthOldRevision));
+    fixture.by("app").execute(Op::Put(put("b"))).unwrap();
 
     let without = AuthUserAddRequest {
         name: "certified".into(),
         options: Some(UserAddOptions { no_password: true }),
         ..AuthUserAddRequest::default()
     };
-    asked.by(ROOT).change(Change::AddUser(without)).unwrap();
-    let view = asked.store.view();
+    fixture.by(ROOT).change(Change::AddUser(without)).unwrap();
+    let view = fixture.store.view();
     assert_eq!(view.auth().user(b"certified").unwrap().password(), None);
     assert_eq!(view.auth().user(b"app").unwrap().password(), Some(&Bytes::new()));
 }
