@@ -1,11 +1,11 @@
-//! What entries changed, for an archive, and the same done again to a state that was restored from a snapshot before them.
+//! Extracts the changes of log entries for an archive, and replays them onto a state restored from an earlier snapshot.
 //!
 //! ```text
-//!   journal   first 4, ann, a lease    first 6, bob       one row for each entry that changed something
+//!   journal   first 4, ann, a lease    first 6, bob       one record for each entry that changed something
 //!   events    4: a     5: b, c         6: a is deleted    the keys that its revisions changed
 //! ```
-//! Each row begins with the revision behind the one before it. Where one does not, history is missing: it was compacted, or an
-//! earlier release applied it.
+//! Each journal record starts at the revision after the previous record's last. If one does not, history is missing: it
+//! was compacted, or applied by an earlier release.
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,12 +21,12 @@ use crate::{
     writer::Writer,
 };
 
-/// What followed a place is not known any more.
+/// Error: the changes after the requested position are no longer available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap;
 
 impl<E: Engine> View<E> {
-    /// How far it is.
+    /// Returns the revision and applied index of this view.
     pub fn place(&self) -> Place {
         Place {
             revision: self.revision(),
@@ -34,7 +34,7 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// Whether an entry of an archive is one of this history.
+    /// Returns whether an archived entry belongs to this store's history.
     pub fn has_entry(&self, entry: &ArchivedEntry) -> bool {
         let Some(Place { revision, index }) = entry.place else {
             return false;
@@ -47,7 +47,7 @@ impl<E: Engine> View<E> {
         row.is_some_and(|row| Some(journal::read(&row)) == entry.journal)
     }
 
-    /// What entries behind a place have changed, up to this View or until there are so many bytes of it. May read the disk.
+    /// Returns the changes of the entries after `place`, up to this view or about `bytes_max` bytes. May read the disk.
     pub fn changes_behind(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
         let behind = layout::journal(Revision {
             main: place.revision,
@@ -83,7 +83,8 @@ impl<E: Engine> View<E> {
             revision = at.main;
             entries.push(entry);
         }
-        // Compactions take events from all snapshots, and rows of entries that made no revision.
+        // Compaction removes events even from open snapshots, and also the journal records of entries without a
+        // revision.
         if (is_whole && revision != self.revision()) || self.is_compacted_by_now(place.revision) {
             return Err(Gap);
         }
@@ -106,7 +107,7 @@ fn change(at: Revision, row: &Bytes) -> ArchivedEvent {
 }
 
 impl<E: Engine> Store<E> {
-    /// Does again what entries did, up to a revision. They follow on what was done before; what does not is damage.
+    /// Replays archived entries up to `last_revision`. An entry that does not continue the state is reported as damage.
     pub fn replay(&mut self, entries: &[ArchivedEntry], last_revision: i64) -> Result<(), FileError> {
         self.begin_version(self.membership().version);
         self.write(|writer| {
@@ -120,8 +121,9 @@ impl<E: Engine> Store<E> {
 }
 
 impl<E: Engine> Store<E> {
-    /// Ends the making of a state: it is that of a new cluster, whose members follow from a hash of what is in it. Whoever opens
-    /// the engine next finds it. `place` is how far the archive went, for a cluster that follows it from there on.
+    /// Completes a restore by making the state that of a new cluster, and flushes it for the next open. `members`
+    /// derives the membership from the state's hash. `place` is the archive position from which a following cluster
+    /// continues.
     pub fn found(mut self, bump_revision: i64, place: Place, members: impl FnOnce(u64) -> Membership) -> Imported {
         let mut state = self.state();
         state.revision += bump_revision;
@@ -155,7 +157,7 @@ impl<E: Engine> Store<E> {
 
 fn damaged(revision: i64) -> FileError {
     FileError::Damaged(format!(
-        "the archive is damaged: what made revision {revision} does not follow on the state before it"
+        "the archive is damaged: the entry for revision {revision} does not apply to the preceding state"
     ))
 }
 

@@ -1,5 +1,6 @@
-//! Writes a View as a file of etcd: a first walk over the keys finds their order and the size of the file, then the file is
-//! written from its first byte to its last. Both read the same snapshot, past the cache of blocks, and no write waits for them.
+//! Exports a `View` as an etcd snapshot file. A first pass over the keys computes their order and the file size; a
+//! second pass writes the file sequentially. Both read the same engine snapshot, bypass the block cache and block no
+//! write.
 
 use std::{
     io::{self, Write},
@@ -31,37 +32,37 @@ use crate::{
     wire_row::WireRow,
 };
 
-/// Rows that are looked up at once, in the order of their keys.
+/// Maximum number of records in one batched lookup, which is done in key order.
 const LOOKUP_ROWS: usize = 4096;
 const LOOKUP_BYTES: usize = 8 << 20;
 
-/// Is told how much was read or written since the last time. It may take its time, or end all by an error.
+/// A callback that receives the bytes read or written since its last call. It may sleep to throttle, or fail to abort.
 pub type Pace<'a> = &'a mut dyn FnMut(usize) -> io::Result<()>;
 
-/// A state whose file's size is known.
+/// A prepared export whose file size is known.
 pub struct Export<E: Engine> {
     view: Arc<View<E>>,
     changes: Sorted,
     keys: Content,
     leases: Content,
-    small: Vec<Small>,
+    small: Vec<SmallBucket>,
 }
 
-/// A bucket whose rows are in memory anyway.
-struct Small {
+/// A bucket that is small enough to be held in memory.
+struct SmallBucket {
     name: &'static str,
     rows: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl<E: Engine> Export<E> {
-    /// Looks through the keys of the latest View. `directory` is for what does not fit into memory.
+    /// Scans the keys of the latest view. Sort runs that do not fit in memory spill to `directory`.
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
             let mut changes = Sorter::new(directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
-            // A compaction takes them from all snapshots. It leaves those of a later revision.
+            // A later compaction removes those deletes even from an open snapshot. Retry with a newer view.
             if view.is_compacted_by_now(view.revision()) {
                 continue;
             }
@@ -81,22 +82,22 @@ impl<E: Engine> Export<E> {
         }
     }
 
-    /// The size of the file.
+    /// Returns the size of the file.
     pub fn file_bytes(&self) -> u64 {
         Writer::<io::Sink>::file_bytes(&self.contents())
     }
 
-    /// How far the state is that it holds.
+    /// Returns the revision and applied index of the exported state.
     pub fn place(&self) -> Place {
         self.view.place()
     }
 
-    /// The revision that it holds.
+    /// Returns the exported revision.
     pub fn revision(&self) -> i64 {
         self.view.revision()
     }
 
-    /// Live keys.
+    /// Returns the number of live keys.
     pub fn keys(&self) -> u64 {
         self.view.keys_total()
     }
@@ -115,7 +116,7 @@ impl<E: Engine> Export<E> {
     /// Writes the file.
     pub fn write(mut self, out: impl Write, pace: Pace<'_>) -> io::Result<()> {
         let mut writer = Writer::new(out, &self.contents())?;
-        // By name, as the names of etcd's buckets are.
+        // bbolt requires buckets in name order.
         let (before, behind): (Vec<_>, Vec<_>) = self.small.drain(..).partition(|bucket| bucket.name < KEY);
         for bucket in before {
             write_small(&mut writer, bucket)?;
@@ -138,7 +139,7 @@ impl<E: Engine> Export<E> {
     }
 }
 
-/// The deletes of the last revision.
+/// Collects the deletes of the last revision.
 fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) -> io::Result<()> {
     let revision = view.revision();
     let (from, to) = (layout::revision_key(revision), layout::revision_key(revision + 1));
@@ -153,7 +154,7 @@ fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) 
     Ok(())
 }
 
-/// The last changes of all live keys.
+/// Collects the latest change of every live key.
 fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pace: Pace<'_>) -> io::Result<()> {
     let (mut read, mut result) = (0, Ok(()));
     view.snapshot.visit_once(Family::Cur, |key, row| {
@@ -203,7 +204,8 @@ fn write_changes<E: Engine, W: Write>(
             continue;
         }
         let row = rows.next().and_then(|(_, row)| row);
-        let row = row.unwrap_or_else(|| panic!("a second look into a snapshot misses the key {:?}", change.key));
+        let row =
+            row.unwrap_or_else(|| panic!("the second pass over a snapshot did not find the key {:?}", change.key));
         let record = RecordRef::read(&row);
         bucket.put_with(key, |value| WireRow::new(&change.key, &record).encode_body(value))?;
         bytes += change.key.len() + row.len();
@@ -219,7 +221,7 @@ fn deleted(key: Bytes) -> KeyValue {
 }
 
 fn encode(message: &impl Message, row: &mut Vec<u8>) {
-    message.encode(row).expect("the buffer grows as it must");
+    message.encode(row).expect("a Vec grows as needed");
 }
 
 fn for_leases<E: Engine>(
@@ -241,7 +243,7 @@ fn for_leases<E: Engine>(
     Ok(())
 }
 
-fn write_small<W: Write>(writer: &mut Writer<W>, small: Small) -> io::Result<()> {
+fn write_small<W: Write>(writer: &mut Writer<W>, small: SmallBucket) -> io::Result<()> {
     let mut bucket = writer.bucket(small.name);
     for (key, value) in small.rows {
         bucket.put(&key, &value)?;
@@ -249,8 +251,8 @@ fn write_small<W: Write>(writer: &mut Writer<W>, small: Small) -> io::Result<()>
     bucket.end()
 }
 
-/// All buckets but those of keys and leases, by name.
-fn small<E: Engine>(view: &View<E>) -> Vec<Small> {
+/// Returns all buckets except `key` and `lease`, sorted by name.
+fn small<E: Engine>(view: &View<E>) -> Vec<SmallBucket> {
     let number = |number: u64| number.to_be_bytes().to_vec();
     let (auth, membership) = (view.auth(), view.membership());
     let alarms = view
@@ -275,7 +277,7 @@ fn small<E: Engine>(view: &View<E>) -> Vec<Small> {
         (AUTH, state),
         (AUTH_ROLES, auth.roles_encoded().collect()),
         (AUTH_USERS, auth.users_encoded().collect()),
-        // Its version is for the members of the restored cluster to agree on: they may run an older etcd.
+        // Left empty: the restored members may run an older etcd, so they negotiate the cluster version.
         (CLUSTER, Vec::new()),
         (MEMBERS, members.collect()),
         (MEMBERS_REMOVED, removed.collect()),
@@ -283,7 +285,7 @@ fn small<E: Engine>(view: &View<E>) -> Vec<Small> {
     ];
     let sorted = |(name, mut rows): (_, Vec<_>)| {
         rows.sort_unstable();
-        Small { name, rows }
+        SmallBucket { name, rows }
     };
     buckets.into_iter().map(sorted).collect()
 }
@@ -302,7 +304,7 @@ fn meta<E: Engine>(view: &View<E>) -> Vec<(Vec<u8>, Vec<u8>)> {
         (b"storageVersion".to_vec(), ETCD_CLUSTER_VERSION.into()),
         (b"term".to_vec(), applied.term.to_be_bytes().to_vec()),
     ];
-    // A store that nobody has written to has nothing to forget.
+    // A store that was never written to has no history to mark as compacted.
     if view.revision() > 1 {
         let at = Revision {
             main: view.revision(),
@@ -318,7 +320,7 @@ fn id(id: u64) -> Vec<u8> {
     format!("{id:x}").into_bytes()
 }
 
-/// As etcd writes a member down.
+/// Encodes a member as JSON in etcd's format.
 fn describe(member: &Member) -> Vec<u8> {
     let mut text = json!({ "id": member.id, "peerURLs": member.peer_urls });
     if member.is_learner {

@@ -1,4 +1,4 @@
-//! The hash of all changes in a file, as etcd's own tool finds it: whether two files, or a file and an etcd, have the same history.
+//! Hashes the history in a snapshot file as `etcdutl hashkv` does, for comparison with another file or a running etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +10,19 @@ use crate::{bolt::Reader, engine::FileError, record::Revision};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryHash {
-    /// CRC-32C of the changes that count.
+    /// CRC-32C of the included changes.
     pub hash: u32,
-    /// The last revision that does.
+    /// The last revision included.
     pub revision: i64,
-    /// The revision up to which the file forgets what happened; -1 if it does not.
+    /// The file's compaction revision, or -1 if it was never compacted.
     pub compact_revision: i64,
 }
 
 impl HistoryHash {
-    /// Reads a file twice. Without a revision all changes count.
+    /// Computes the hash up to `revision`, or of all changes if it is `None`. Reads the file twice.
     pub fn read(file: &Reader, revision: Option<i64>, mut progress: impl FnMut(usize)) -> Result<Self, FileError> {
         let compacted = import::compacted(file)?;
-        // An etcd begins at revision 1.
+        // etcd's revisions start at 1.
         let (mut last, mut latest) = (compacted.max(1), BTreeMap::<u64, (Revision, bool)>::new());
         for row in file.rows(KEY.as_bytes()) {
             let (key, value) = row?;
@@ -42,7 +42,8 @@ impl HistoryHash {
         if revision > last {
             return Err(refused("is a future revision"));
         }
-        // Of what is compacted, an etcd may still have more than another one: only what was valid in the end counts.
+        // Members may differ in how many compacted records they still hold. Of those, only each key's latest live one
+        // counts.
         let valid = latest.into_values().filter(|(_, is_delete)| !is_delete);
         let valid: BTreeSet<_> = valid.map(|(at, _)| (at.main, at.sub)).collect();
         let mut hash = crc32c::crc32c(KEY.as_bytes());

@@ -1,7 +1,7 @@
-//! Makes a state of a file of etcd, or of one that Dipper wrote. It begins where the file ends: with the latest record of each
-//! key, compacted at its own revision, whatever history the file has.
+//! Imports a snapshot file written by etcd or Dipper. The result holds the latest record of each key and is compacted
+//! at the file's last revision, whatever history the file contains.
 //!
-//! Rows are written as they come, later ones over earlier ones; a last walk over what is left sums them up.
+//! Records are written in file order, so later ones overwrite earlier ones. A final scan computes totals and hashes.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -30,27 +30,27 @@ use crate::{
     state::State,
 };
 
-/// Rows that are written at once.
+/// Size at which a write batch is written.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// What is asked for beside the file.
+/// Options of an import.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Import {
-    /// By how much the revision is raised, so that nobody who has seen later ones thinks that they have seen more.
+    /// Amount added to the revision, so that it does not go backwards for clients that saw later revisions.
     pub bump_revision: i64,
 }
 
-/// What was made.
+/// The result of an import.
 #[derive(Clone, Copy, Debug)]
 pub struct Imported {
     /// The store's revision.
     pub revision: i64,
-    /// Live keys.
+    /// Number of live keys.
     pub keys: i64,
 }
 
 impl Import {
-    /// Fills an engine that holds nothing. `members` makes the cluster that the state is for from a hash of what is in it.
+    /// Imports `file` into an empty engine. `members` derives the new cluster's membership from the state's hash.
     pub fn run<E: Engine>(
         self,
         engine: &E,
@@ -58,7 +58,7 @@ impl Import {
         members: impl FnOnce(u64) -> Membership,
         mut progress: impl FnMut(usize),
     ) -> Result<Imported, FileError> {
-        let mut filling = Filling {
+        let mut loader = Loader {
             engine,
             batch: Batch::default(),
             bytes: 0,
@@ -68,25 +68,25 @@ impl Import {
         for row in file.rows(KEY.as_bytes()) {
             let (key, value) = row?;
             progress(key.len() + value.len());
-            filling.change(&key, value)?;
+            loader.change(&key, value)?;
         }
-        filling.end_changes(self.bump_revision);
+        loader.end_changes(self.bump_revision);
         let mut state = State {
-            revision: filling.revision,
-            compact_revision: if filling.revision > 1 { filling.revision } else { -1 },
+            revision: loader.revision,
+            compact_revision: if loader.revision > 1 { loader.revision } else { -1 },
             ..State::EMPTY
         };
         for (key, row) in other_rows(file)? {
             state.other_hash = state.other_hash.wrapping_add(row_hash(&key, &row));
-            filling.put(Family::Meta, key, row);
+            loader.put(Family::Meta, key, row);
         }
-        filling.write();
-        sum_up(&mut filling, &mut state);
+        loader.write();
+        compute_totals(&mut loader, &mut state);
         let membership = members(hash::of_state(&state, &Membership::default()));
         let row = membership.encode_to_vec().into();
-        filling.put(Family::Meta, Bytes::from_static(layout::MEMBERSHIP), row);
-        filling.put(Family::Meta, Bytes::from_static(layout::STATE), state.encode());
-        filling.write();
+        loader.put(Family::Meta, Bytes::from_static(layout::MEMBERSHIP), row);
+        loader.put(Family::Meta, Bytes::from_static(layout::STATE), state.encode());
+        loader.write();
         engine.flush();
         Ok(Imported {
             revision: state.revision,
@@ -95,16 +95,16 @@ impl Import {
     }
 }
 
-struct Filling<'a, E> {
+struct Loader<'a, E> {
     engine: &'a E,
     batch: Batch,
     bytes: usize,
-    /// The changes of the revision that is read.
+    /// The changes of the revision currently being read.
     last: Vec<(Revision, Bytes, Option<Record>)>,
     revision: i64,
 }
 
-impl<E: Engine> Filling<'_, E> {
+impl<E: Engine> Loader<'_, E> {
     fn put(&mut self, family: Family, key: Bytes, row: Bytes) {
         self.bytes += key.len() + row.len();
         self.batch.put(family, key, row);
@@ -125,7 +125,7 @@ impl<E: Engine> Filling<'_, E> {
             self.revision = self.revision.max(at.main);
         }
         let kv: KeyValue = decoded(value, "a key's row")?;
-        // What etcd's own restore writes to raise the revision has no key.
+        // etcd's restore bumps the revision by writing a record with an empty key.
         if kv.key.is_empty() {
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl<E: Engine> Filling<'_, E> {
         Ok(())
     }
 
-    /// Keeps the changes of the last revision as events: a watch may begin with it.
+    /// Stores the changes of the last revision as events, because a watch may start at that revision.
     fn end_changes(&mut self, bump_revision: i64) {
         let last = std::mem::take(&mut self.last);
         self.revision = self.revision.max(1) + bump_revision;
@@ -169,7 +169,7 @@ pub(super) fn decoded<M: Message + Default>(row: Bytes, what: &str) -> Result<M,
     M::decode(row).map_err(|_| damaged(what))
 }
 
-/// The revision up to which the file forgets what happened; it may be later than its last row.
+/// Returns the file's compaction revision, which may be later than its last record.
 pub(super) fn compacted(file: &Reader) -> Result<i64, FileError> {
     let mut compacted = 0;
     for row in file.rows(META.as_bytes()) {
@@ -181,7 +181,7 @@ pub(super) fn compacted(file: &Reader) -> Result<i64, FileError> {
     Ok(compacted)
 }
 
-/// The rows of leases, alarms, users and roles.
+/// Returns the records of leases, alarms, users and roles.
 fn other_rows(file: &Reader) -> Result<Vec<(Bytes, Bytes)>, FileError> {
     let rows = |bucket: &str| file.rows(bucket.as_bytes());
     let mut found = Vec::new();
@@ -223,9 +223,9 @@ fn other_rows(file: &Reader) -> Result<Vec<(Bytes, Bytes)>, FileError> {
     Ok(found)
 }
 
-/// Looks at all keys once, for what the state says of them and for those that belong to leases.
-fn sum_up<E: Engine>(filling: &mut Filling<'_, E>, state: &mut State) {
-    let snapshot = filling.engine.snapshot();
+/// Scans all keys once to compute the totals and hash in `state` and to index keys by lease.
+fn compute_totals<E: Engine>(loader: &mut Loader<'_, E>, state: &mut State) {
+    let snapshot = loader.engine.snapshot();
     let leases = crate::view::lease_rows(&snapshot);
     let leases: BTreeMap<i64, i64> = leases.into_iter().map(|lease| (lease.id, lease.ttl)).collect();
     snapshot.visit_once(Family::Cur, |key, row| {
@@ -234,9 +234,9 @@ fn sum_up<E: Engine>(filling: &mut Filling<'_, E>, state: &mut State) {
         state.keys_total += 1;
         state.live_bytes += Summary::new(&record, hash).live_bytes(key);
         state.rows_hash = state.rows_hash.wrapping_add(hash);
-        // etcd has keys whose lease ended, if it was stopped in between. They stay, as there.
+        // An etcd that was stopped during a revoke can hold keys whose lease is gone. Keep them, as etcd does.
         if leases.contains_key(&record.lease) {
-            filling.put(Family::Meta, layout::lease_key(record.lease, key), Bytes::new());
+            loader.put(Family::Meta, layout::lease_key(record.lease, key), Bytes::new());
         }
         ControlFlow::Continue(())
     });

@@ -1,4 +1,4 @@
-//! The state as a file of etcd, and a state made of one: backups, and the way here from etcd and back.
+//! Exports and imports the state in etcd's snapshot format, for backups and for migration from and to etcd.
 //!
 //! ```text
 //!   bucket            key                              value
@@ -6,18 +6,18 @@
 //!   auth              authEnabled, authRevision        1 or 0, a number
 //!   authRoles         the role's name                  authpb.Role
 //!   authUsers         the user's name                  authpb.User
-//!   cluster           nothing: its members agree on its version anew
-//!   key               main (8) _ sub (8) [t]           KeyValue: one change of a key; t: its delete
+//!   cluster           empty: the restored members negotiate the cluster version
+//!   key               main (8) _ sub (8) [t]           KeyValue: one change of a key; t marks a delete
 //!   lease             id (8)                           leasepb.Lease
 //!   members           the id, as text                  JSON
-//!   members_removed   the same                         removed
+//!   members_removed   the id, as text                      removed
 //!   meta              finishedCompactRev, ..           main (8) _ sub (8), ..
 //! ```
-//! Numbers are big endian. Only the latest record of each key is written, so the file says that it is compacted at its own
-//! revision: whoever watches from an earlier one hears that, and misses nothing. The changes of that very revision are there,
-//! deletes included, because a watch may begin with it.
+//! Numbers are big-endian. Only the latest record of each key is written, so the file is marked as compacted at its own
+//! revision: a watch from an earlier revision gets a compaction error instead of silently missing events. All changes
+//! of that last revision are included, deletes too, because a watch may start there.
 //!
-//! The key that signs tokens is left out: with it whoever reads a backup could log in as anybody.
+//! The token signing key is omitted, because it would let any reader of a backup log in as any user.
 
 mod changes;
 mod export;
@@ -52,12 +52,12 @@ const AUTH_REVISION: &str = "authRevision";
 const FINISHED_COMPACT: &str = "finishedCompactRev";
 const SCHEDULED_COMPACT: &str = "scheduledCompactRev";
 
-/// What the key of a delete ends with.
+/// Suffix that marks a key in the `key` bucket as a delete.
 const TOMBSTONE: u8 = b't';
-/// The bytes of a key of the bucket `key`; one more if it is of a delete.
+/// Length of a key in the `key` bucket. A delete has 1 more byte.
 const CHANGE_KEY_BYTES: usize = 17;
 
-/// The key of a change in the bucket `key`.
+/// Encodes a revision as a key of the `key` bucket. Returns a buffer and the length used.
 fn change_key(at: Revision, is_delete: bool) -> ([u8; CHANGE_KEY_BYTES + 1], usize) {
     let numbers = layout::revision_bytes(at);
     let mut key = [TOMBSTONE; CHANGE_KEY_BYTES + 1];
@@ -67,7 +67,7 @@ fn change_key(at: Revision, is_delete: bool) -> ([u8; CHANGE_KEY_BYTES + 1], usi
     (key, CHANGE_KEY_BYTES + usize::from(is_delete))
 }
 
-/// Reads such a key, and whether it is of a delete.
+/// Decodes a key of the `key` bucket into its revision and whether it marks a delete.
 fn change_of(key: &[u8]) -> Option<(Revision, bool)> {
     let (numbers, rest) = key.split_at_checked(CHANGE_KEY_BYTES)?;
     let number = |from: usize| {

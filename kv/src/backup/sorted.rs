@@ -1,5 +1,5 @@
-//! The live keys in the order of their last changes, without holding them all: they are sorted in runs, which are merged. Only
-//! keys are written to the disk, for values would need as much room there as the state has.
+//! External merge sort of the live keys by modification revision. Only keys spill to disk, because values would need as
+//! much space as the state itself.
 
 use std::{
     cmp::Reverse,
@@ -17,24 +17,24 @@ use crate::{
     record::Revision,
 };
 
-/// Of one run, in memory.
+/// Maximum size of the in-memory run.
 const RUN_BYTES: usize = 32 << 20;
-/// What is read at once of each run on the disk.
+/// I/O buffer size for each run on disk.
 const READ_BYTES: usize = 64 << 10;
-/// Main and sub revision, whether it is a delete, the bytes of the row and of the key.
+/// Size of a change's header: main and sub revision, delete flag, record length and key length.
 const HEAD_BYTES: usize = 16 + 1 + 4 + 4;
 
-/// A key, and when it changed last.
+/// A key and the revision of its latest change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub at: Revision,
     pub is_delete: bool,
-    /// Of the key's row in `cur`.
+    /// Size of the key's record in `cur`.
     pub row_bytes: u32,
     pub key: Bytes,
 }
 
-/// Takes changes in any order.
+/// Collects changes in any order for sorting.
 pub struct Sorter {
     directory: PathBuf,
     run_bytes: usize,
@@ -44,7 +44,7 @@ pub struct Sorter {
 }
 
 impl Sorter {
-    /// `directory` is for runs that do not fit into memory; their files have no names.
+    /// Creates a sorter that spills runs to unnamed temporary files in `directory`.
     pub fn new(directory: &Path) -> Self {
         Self::with_runs_of(RUN_BYTES, directory)
     }
@@ -93,10 +93,10 @@ impl Sorter {
         Ok(())
     }
 
-    /// All of them, in order.
+    /// Returns all changes in revision order.
     pub fn finish(mut self) -> io::Result<Sorted> {
         self.sort();
-        let mut runs = vec![Run::Here {
+        let mut runs = vec![Run::InMemory {
             bytes: self.run.into(),
             starts: self.starts.into_iter(),
         }];
@@ -115,14 +115,14 @@ fn key_bytes(change: &[u8]) -> usize {
 }
 
 enum Run {
-    Here { bytes: Bytes, starts: vec::IntoIter<u32> },
+    InMemory { bytes: Bytes, starts: vec::IntoIter<u32> },
     OnDisk(BufReader<File>),
 }
 
 impl Run {
     fn next(&mut self) -> io::Result<Option<Change>> {
         let (head, key) = match self {
-            Self::Here { bytes, starts } => {
+            Self::InMemory { bytes, starts } => {
                 let Some(start) = starts.next() else { return Ok(None) };
                 let start = start as usize;
                 let key = start + HEAD_BYTES;
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_on_the_disk_are_merged_with_the_last() {
+    fn spilled_runs_merge_with_the_in_memory_run() {
         let directory = tempfile::tempdir().expect("a directory");
         for count in [0, 1, 1000] {
             let mut sorter = Sorter::with_runs_of(2000, directory.path());
@@ -207,7 +207,7 @@ mod tests {
                 row_bytes: number as u32,
                 key: Bytes::from(vec![b'k'; (number % 50) as usize]),
             };
-            // 7 and 1000 have no common divisor.
+            // 7 and 1000 are coprime, so this adds every change once, out of order.
             for number in 0..count {
                 let Change {
                     at,
@@ -217,7 +217,7 @@ mod tests {
                 } = change(number * 7 % count);
                 sorter
                     .add(at, is_delete, row_bytes as usize, &key)
-                    .expect("there is room");
+                    .expect("the write succeeds");
             }
             assert!(count < 1000 || sorter.full.len() > 10);
             let mut sorted = sorter.finish().expect("the runs can be read");

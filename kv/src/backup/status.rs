@@ -1,4 +1,4 @@
-//! What is in a file: the same that etcd's own tool finds. All of it is read on the way.
+//! Computes the same summary as `etcdutl snapshot status`, reading the whole file.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,18 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{KEY, META, import};
 use crate::{bolt::Reader, engine::FileError};
 
-/// What a snapshot holds.
+/// Summary of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// CRC-32C of all names of buckets, keys and values.
+    /// CRC-32C of all bucket names, keys and values.
     pub hash: u32,
     /// The last revision that changed something; 0 if none did.
     pub revision: i64,
-    /// Live keys.
+    /// Number of live keys.
     pub total_keys: usize,
-    /// The bytes of the file, without the checksum behind it.
+    /// Size of the file, excluding the trailing checksum.
     pub total_size: u64,
-    /// The version of etcd whose format it is; empty before 3.6.
+    /// The etcd storage version; empty before 3.6.
     pub version: String,
 }
 
@@ -31,7 +31,7 @@ impl Status {
             total_size: file.bytes(),
             ..Self::default()
         };
-        // Their hashes: keys may be long, and two of a billion with the same one are a count that is off by one.
+        // Holds hashes because keys may be long. A rare collision only makes the count too low by 1.
         let mut live = BTreeSet::new();
         for bucket in file.buckets() {
             let mut add = |bytes: &[u8]| status.hash = crc32c::crc32c_append(status.hash, bytes);
@@ -61,7 +61,7 @@ impl Status {
     }
 }
 
-/// Reads a whole file that Dipper has written, which has each live key once: how many there are.
+/// Counts the live keys by reading a whole file. It must be written by Dipper, which stores each live key once.
 pub fn live_rows(file: &Reader) -> Result<u64, FileError> {
     let mut live = 0;
     for bucket in file.buckets() {

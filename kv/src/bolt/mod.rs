@@ -1,19 +1,19 @@
-//! Files of bbolt, the database below etcd: what a backup is.
+//! Reads and writes the file format of bbolt, etcd's storage engine. Backups use this format.
 //!
 //! ```text
-//!   page 0, 1   meta        where the root is, and how many pages there are; the one with the later transaction counts
+//!   page 0, 1   meta        the root page and the page count; the one with the later transaction is current
 //!   ..          leaves and branches of each bucket, in the order in which they were written
-//!   last page   root        a leaf: the name of each bucket, and its topmost page
+//!   last page   root        a leaf with the name and root page of each bucket
 //!
-//!   a page      id (8) flags (2) count (2) further pages (4), elements, then keys and values
-//!   a leaf's    flags (4) offset (4) key length (4) value length (4)
-//!   a branch's  offset (4) key length (4) page (8)
+//!   page            id (8) flags (2) count (2) overflow pages (4), elements, then keys and values
+//!   leaf element    flags (4) offset (4) key length (4) value length (4)
+//!   branch element  offset (4) key length (4) page (8)
 //! ```
-//! Numbers are little endian; an offset counts from its element. Pages that nobody refers to are free: no list of them is
-//! written, as etcd does not write one either.
+//! Numbers are little-endian, and an offset is relative to its element. Unreferenced pages are free. Like etcd, the
+//! writer stores no freelist.
 //!
-//! The only port of bbolt to Rust maps files into memory and writes them in place; a backup is a stream. Not here: what etcd
-//! keeps in which bucket (`backup`).
+//! The only Rust port of bbolt memory-maps files and writes them in place, whereas a backup must be streamed. See
+//! `backup` for the contents of etcd's buckets.
 
 mod reader;
 #[cfg(test)]
@@ -25,28 +25,28 @@ pub use self::{
     writer::{Bucket, Content, Writer},
 };
 
-/// The size of a page that is written. A file that is read says its own.
+/// Page size of written files. The reader takes the page size from the file.
 const PAGE_BYTES: usize = 4096;
-/// What a page begins with, and the size of each element behind that.
+/// Sizes of a page header and of each element that follows it.
 const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
-/// The content of a meta page, its checksum included.
+/// Size of a meta page's content, including its checksum.
 const META_BYTES: usize = 64;
 
 const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
-/// The flag of a leaf's element that is a bucket.
+/// Flag that marks a leaf element as a bucket.
 const IS_BUCKET: u32 = 0x01;
-/// What the value of such an element has before a page that is within it: the topmost page, or 0, and a sequence.
+/// Size of a bucket's header: its root page (0 if an inline page follows) and a sequence number.
 const BUCKET_BYTES: usize = 16;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
-/// In the place of the list of free pages: there is none.
+/// Freelist page ID that means no freelist is stored.
 const NO_FREELIST: u64 = u64::MAX;
 
-/// FNV-1a of 64 bits, the checksum of a meta page.
+/// Computes 64-bit FNV-1a, the checksum of a meta page.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)

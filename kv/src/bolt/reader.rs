@@ -1,4 +1,4 @@
-//! Reads a file, and trusts none of it: a damaged one gives an error that says where, in a time that its size bounds.
+//! Reads an untrusted bbolt file. Corruption yields an error that locates it, in time bounded by the file size.
 
 use std::{
     fs::File,
@@ -14,19 +14,19 @@ use super::{
 };
 use crate::engine::FileError;
 
-/// bbolt has pages as large as those of the machine that it runs on.
+/// Accepted page sizes, as powers of 2. bbolt uses the page size of its host.
 const PAGE_BYTES_LOG2: std::ops::RangeInclusive<u32> = 9..=16;
-/// Higher than any tree of pages that a disk can hold.
+/// Maximum tree depth, greater than that of any valid file.
 const DEPTH_MAX: usize = 64;
 
-/// An open file.
+/// An open bbolt file.
 #[derive(Debug)]
 pub struct Reader {
     file: File,
     path: PathBuf,
     page_bytes: u64,
     pages: u64,
-    /// The name of each bucket, and its element's value.
+    /// The name and element value of each bucket.
     buckets: Vec<(Bytes, Bytes)>,
 }
 
@@ -39,7 +39,7 @@ struct Meta {
 }
 
 impl Reader {
-    /// Opens a file, of which the first `bytes` are bbolt's.
+    /// Opens a file whose first `bytes` bytes are a bbolt database.
     pub fn open(path: &Path, bytes: u64) -> Result<Self, FileError> {
         let file = File::open(path).map_err(|error| FileError::refused(path, "opening it", &error))?;
         let mut reader = Self {
@@ -54,7 +54,7 @@ impl Reader {
         reader.pages = meta.pages;
         if meta.pages.checked_mul(reader.page_bytes).is_none_or(|end| end > bytes) {
             let text = format!(
-                "it is cut off: {bytes} bytes are there of {} pages of {} bytes",
+                "the file is truncated: found {bytes} bytes, expected {} pages of {} bytes",
                 meta.pages, meta.page_bytes
             );
             return Err(reader.damaged(&text));
@@ -67,24 +67,24 @@ impl Reader {
         Ok(reader)
     }
 
-    /// The bytes of all its pages.
+    /// Returns the total size of all pages.
     pub fn bytes(&self) -> u64 {
         self.pages * self.page_bytes
     }
 
-    /// The names of its buckets, in order.
+    /// Returns the bucket names, sorted.
     pub fn buckets(&self) -> impl Iterator<Item = &Bytes> {
         self.buckets.iter().map(|(name, _)| name)
     }
 
-    /// The rows of a bucket, in order; none if there is no such bucket.
+    /// Returns the records of a bucket in key order. A missing bucket is treated as empty.
     pub fn rows(&self, bucket: &[u8]) -> Rows<'_> {
         let found = self.buckets.iter().find(|(name, _)| name == bucket);
         let start = match found {
-            None => Start::Nowhere,
-            Some((_, value)) if value.len() < BUCKET_BYTES => Start::Within(Bytes::new()),
+            None => Start::Missing,
+            Some((_, value)) if value.len() < BUCKET_BYTES => Start::Inline(Bytes::new()),
             Some((_, value)) => match value.clone().get_u64_le() {
-                0 => Start::Within(value.slice(BUCKET_BYTES..)),
+                0 => Start::Inline(value.slice(BUCKET_BYTES..)),
                 page => Start::Page(page),
             },
         };
@@ -110,12 +110,12 @@ impl Reader {
         let mut bytes = vec![0; length];
         match self.file.read_exact_at(&mut bytes, at) {
             Ok(()) => Ok(bytes.into()),
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged("it ends too early")),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged("unexpected end of file")),
             Err(error) => Err(FileError::refused(&self.path, "reading it", &error)),
         }
     }
 
-    /// The newer of the two that are whole. One may be torn: bbolt writes them in turn.
+    /// Returns the newer valid meta page. bbolt writes the two alternately, so one may be torn.
     fn meta(&self) -> Result<Meta, FileError> {
         let first = self.meta_at(0)?;
         let sizes = match first {
@@ -130,7 +130,7 @@ impl Reader {
                 found = Some(second);
             }
         }
-        found.ok_or_else(|| self.damaged("it is no snapshot: neither of its first two pages is one of bbolt's"))
+        found.ok_or_else(|| self.damaged("not a snapshot: it has no valid bbolt meta page"))
     }
 
     fn meta_at(&self, at: u64) -> Result<Option<Meta>, FileError> {
@@ -154,8 +154,8 @@ impl Reader {
             page.get_u64_le(),
         );
         let is_size = page_bytes.is_power_of_two() && PAGE_BYTES_LOG2.contains(&page_bytes.ilog2());
-        let is_whole = magic == MAGIC && version == VERSION && page.get_u64_le() == sum && is_size;
-        Ok(is_whole.then_some(Meta {
+        let is_valid = magic == MAGIC && version == VERSION && page.get_u64_le() == sum && is_size;
+        Ok(is_valid.then_some(Meta {
             page_bytes,
             root,
             pages,
@@ -166,32 +166,32 @@ impl Reader {
     fn node(&self, id: u64) -> Result<Node, FileError> {
         let damaged = |what: &str| self.damaged(&format!("page {id} is damaged: {what}"));
         if id >= self.pages {
-            return Err(damaged("it is behind the end"));
+            return Err(damaged("it lies beyond the end of the file"));
         }
         let start = id * self.page_bytes;
         let first = self.read(start, self.page_bytes as usize)?;
         let mut header = first.clone();
-        let (own, flags, count, further) = (
+        let (own, flags, count, overflow) = (
             header.get_u64_le(),
             header.get_u16_le(),
             header.get_u16_le(),
             header.get_u32_le(),
         );
         let end = (id + 1)
-            .checked_add(u64::from(further))
+            .checked_add(u64::from(overflow))
             .filter(|end| *end <= self.pages);
         let Some(end) = end else {
-            return Err(damaged("it goes on behind the end"));
+            return Err(damaged("it extends beyond the end of the file"));
         };
         if own != id || flags & META != 0 {
-            return Err(damaged("it says that it is another one"));
+            return Err(damaged("its header has the wrong ID or type"));
         }
         let bytes = ((end - id) * self.page_bytes) as usize;
         let elements_end = HEADER_BYTES + usize::from(count) * ELEMENT_BYTES;
         if elements_end > bytes {
-            return Err(damaged("it has more elements than room"));
+            return Err(damaged("its element count is too large"));
         }
-        // What its elements need is read, not what it claims.
+        // Read only as much as the elements need, not the size that the header claims.
         let node = |page| Node::new(page, flags, count);
         let first = if elements_end <= first.len() {
             first
@@ -200,9 +200,9 @@ impl Reader {
         };
         let needed = node(first.clone())
             .data_end()
-            .ok_or_else(|| damaged("it is of no kind"))?;
+            .ok_or_else(|| damaged("it is neither a leaf nor a branch"))?;
         if needed > bytes {
-            return Err(damaged("an element is longer than it"));
+            return Err(damaged("an element extends beyond the page"));
         }
         let page = if needed <= first.len() {
             first
@@ -213,15 +213,15 @@ impl Reader {
     }
 }
 
-/// Where the rows of a bucket are.
+/// Location of a bucket's root node.
 enum Start {
-    Nowhere,
+    Missing,
     Page(u64),
-    /// A small bucket's only page is the end of its element's value.
-    Within(Bytes),
+    /// An inline bucket, whose only page is stored at the end of its element's value.
+    Inline(Bytes),
 }
 
-/// A page, with those that continue it.
+/// A page and its overflow pages.
 struct Node {
     page: Bytes,
     flags: u16,
@@ -233,7 +233,7 @@ struct Element {
     flags: u32,
     key: std::ops::Range<usize>,
     value_end: usize,
-    /// Of a branch.
+    /// The child page, for a branch element.
     page: u64,
 }
 
@@ -247,7 +247,7 @@ impl Node {
         }
     }
 
-    /// `None` if the page has no such element, or is of no kind that has any.
+    /// Returns an element, or `None` if it lies outside the page or the page is neither a leaf nor a branch.
     fn element(&self, index: usize) -> Option<Element> {
         let start = HEADER_BYTES + index * ELEMENT_BYTES;
         let mut element = self.page.get(start..start + ELEMENT_BYTES)?;
@@ -268,7 +268,7 @@ impl Node {
         })
     }
 
-    /// The end of its last byte that is needed.
+    /// Returns the offset at which the elements' data ends, or `None` if the node is malformed.
     fn data_end(&self) -> Option<usize> {
         if ![LEAF, BRANCH].contains(&self.flags) {
             return None;
@@ -278,16 +278,16 @@ impl Node {
     }
 }
 
-/// The rows of a bucket, in order. An error is the last of them.
+/// An iterator over a bucket's records in key order. It ends after the first error.
 pub struct Rows<'a> {
     reader: &'a Reader,
     start: Option<Start>,
-    /// From the topmost to the one that is read.
+    /// The path from the root to the current node.
     nodes: Vec<Node>,
-    /// Of the elements that are wanted; others are a mistake.
+    /// The flags that every leaf element must have.
     flags: u32,
     last_key: Option<Bytes>,
-    /// A tree that comes back to a page has no end.
+    /// Number of pages that may still be visited, which stops a cycle in a corrupt tree.
     pages_left: u64,
 }
 
@@ -295,21 +295,21 @@ impl Rows<'_> {
     fn go_to(&mut self, page: u64) -> Result<(), FileError> {
         let left = self.pages_left.checked_sub(1);
         let left = left.filter(|_| self.nodes.len() < DEPTH_MAX);
-        self.pages_left = left.ok_or_else(|| self.reader.damaged("its pages refer to each other in a circle"))?;
+        self.pages_left = left.ok_or_else(|| self.reader.damaged("its page references form a cycle"))?;
         self.nodes.push(self.reader.node(page)?);
         Ok(())
     }
 
     fn begin(&mut self, start: Start) -> Result<(), FileError> {
         match start {
-            Start::Nowhere => Ok(()),
+            Start::Missing => Ok(()),
             Start::Page(page) => self.go_to(page),
-            Start::Within(page) => {
+            Start::Inline(page) => {
                 let head = page.get(8..HEADER_BYTES);
                 let node = head.map(|mut head| Node::new(page.clone(), head.get_u16_le(), head.get_u16_le()));
-                let is_whole = |node: &Node| node.flags == LEAF && node.data_end().is_some_and(|end| end <= page.len());
-                let node = node.filter(is_whole);
-                let node = node.ok_or_else(|| self.reader.damaged("a bucket within a page is damaged"))?;
+                let is_valid = |node: &Node| node.flags == LEAF && node.data_end().is_some_and(|end| end <= page.len());
+                let node = node.filter(is_valid);
+                let node = node.ok_or_else(|| self.reader.damaged("an inline bucket is damaged"))?;
                 self.nodes.push(node);
                 Ok(())
             }
@@ -325,7 +325,9 @@ impl Rows<'_> {
                 self.nodes.pop();
                 continue;
             }
-            let element = node.element(node.next).expect("it was looked at when it was read");
+            let element = node
+                .element(node.next)
+                .expect("elements are validated when their node is read");
             node.next += 1;
             if node.flags == BRANCH {
                 self.go_to(element.page)?;
@@ -335,9 +337,9 @@ impl Rows<'_> {
                 node.page.slice(element.key.clone()),
                 node.page.slice(element.key.end..element.value_end),
             );
-            let is_behind = self.last_key.as_ref().is_none_or(|last| *last < key);
-            if !is_behind || element.flags != self.flags {
-                return Err(self.reader.damaged("its rows are out of order"));
+            let is_ascending = self.last_key.as_ref().is_none_or(|last| *last < key);
+            if !is_ascending || element.flags != self.flags {
+                return Err(self.reader.damaged("its records are out of order"));
             }
             self.last_key = Some(key.clone());
             return Ok(Some((key, value)));

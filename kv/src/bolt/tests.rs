@@ -1,4 +1,4 @@
-//! Files of random buckets are read as they were written, and damaged ones are refused in time.
+//! Tests that random buckets round-trip and that corrupt files cause neither a panic nor a hang.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -22,22 +22,22 @@ fn write(path: &Path, buckets: &Buckets) {
         })
         .collect();
     let mut bytes = Vec::new();
-    let mut writer = Writer::new(&mut bytes, &contents).expect("memory takes all");
+    let mut writer = Writer::new(&mut bytes, &contents).expect("writing to a Vec succeeds");
     for (name, rows) in NAMES.into_iter().zip(buckets) {
         let mut bucket = writer.bucket(name);
         for (key, value) in rows {
-            bucket.put(key, value).expect("memory takes all");
+            bucket.put(key, value).expect("writing to a Vec succeeds");
         }
-        bucket.end().expect("memory takes all");
+        bucket.end().expect("writing to a Vec succeeds");
     }
-    writer.finish().expect("memory takes all");
+    writer.finish().expect("writing to a Vec succeeds");
     assert_eq!(bytes.len() as u64, Writer::<Vec<u8>>::file_bytes(&contents));
-    fs::write(path, bytes).expect("there is room");
+    fs::write(path, bytes).expect("the write succeeds");
 }
 
-/// All rows, or an error.
+/// Reads all records of all buckets.
 fn read(path: &Path) -> Result<Buckets, String> {
-    let bytes = fs::metadata(path).expect("it was written").len();
+    let bytes = fs::metadata(path).expect("the file exists").len();
     let text = |error: crate::engine::FileError| error.to_string();
     let reader = Reader::open(path, bytes).map_err(text)?;
     let names = reader.buckets().map(|name| name.to_vec()).collect::<Vec<_>>();
@@ -71,7 +71,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
     #[test]
-    fn files_are_read_as_they_were_written(buckets in proptest::collection::vec(bucket(), 3)) {
+    fn files_round_trip(buckets in proptest::collection::vec(bucket(), 3)) {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("db");
         write(&path, &buckets);
@@ -79,9 +79,9 @@ proptest! {
     }
 }
 
-/// Branches of branches, which 3,000 rows do not need.
+/// Covers several levels of branches, which the 3,000 records of the test above do not reach.
 #[test]
-fn a_tree_has_as_many_levels_as_it_needs() {
+fn deep_trees_round_trip() {
     let long = |number: u32| [&number.to_be_bytes()[..], &vec![b'k'; 30_000]].concat();
     let buckets = vec![
         (0..300_000_u32)
@@ -100,7 +100,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
     #[test]
-    fn damage_is_an_error_or_other_rows(
+    fn corrupt_files_never_panic_the_reader(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         end in any::<prop::sample::Index>(),
         is_cut in prop::bool::weighted(0.1),
@@ -111,12 +111,12 @@ proptest! {
                 let path = directory.path().join("db");
                 let rows = |rows: u32| (0..rows).map(|row| (row.to_be_bytes().to_vec(), vec![0; 40])).collect();
                 write(&path, &vec![rows(3000), rows(0), rows(3)]);
-                fs::read(path).expect("it was written")
+                fs::read(path).expect("the file exists")
             };
         }
         let mut bytes = WHOLE.with(Clone::clone);
         for (at, byte) in changes {
-            // Where what a reader follows is: most of the rest are values.
+            // Corrupt the start of a page, which holds the structure. The rest is mostly values.
             let page = at.index(bytes.len() / PAGE_BYTES) * PAGE_BYTES;
             bytes[page + usize::from(byte) % 96] ^= byte.max(1);
         }
@@ -125,7 +125,7 @@ proptest! {
         }
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("db");
-        fs::write(&path, bytes).expect("there is room");
+        fs::write(&path, bytes).expect("the write succeeds");
         if let Err(error) = read(&path) {
             prop_assert!(error.contains("db: "), "{error}");
         }

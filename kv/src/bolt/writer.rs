@@ -1,8 +1,8 @@
-//! Writes a file from its first byte to its last, though its first page says where its last one is: the caller says before
-//! how much each bucket will hold, and what that takes at most is the size of the file. Pages that are not needed stay free.
+//! Writes a bbolt file sequentially, although its first page points to its last. The caller declares the size of each
+//! bucket in advance, and the file gets the worst-case number of pages. Unused pages stay free.
 //!
-//! A node is closed when it holds [`NODE_BYTES`], which may be many pages: the few bytes that are lost at the end of each, and
-//! the branches that are kept in memory until their last leaf is written, are then little beside the rows.
+//! A node is closed once it holds [`NODE_BYTES`], which spans many pages. This keeps two overheads small: the padding
+//! after each node, and the branch nodes held in memory until their last leaf is written.
 
 use std::io::{self, Write};
 
@@ -14,7 +14,7 @@ use super::{
 const NODE_BYTES: usize = 64 << 10;
 const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-/// What a bucket will hold at most.
+/// An upper bound on the contents of a bucket.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Content {
     bytes: u64,
@@ -22,13 +22,13 @@ pub struct Content {
 }
 
 impl Content {
-    /// One more row.
+    /// Accounts for one more record.
     pub fn add(&mut self, key_bytes: usize, value_bytes: usize) {
         self.bytes += (ELEMENT_BYTES + key_bytes + value_bytes) as u64;
         self.key_bytes_max = self.key_bytes_max.max(key_bytes as u64);
     }
 
-    /// The pages that it takes at most: every node but the last of its level is full, and loses less than a page.
+    /// Returns the worst-case page count: each node but the last of its level is full and wastes less than a page.
     fn pages_max(self) -> u64 {
         let (header, page, node) = (HEADER_BYTES as u64, PAGE_BYTES as u64, NODE_BYTES as u64);
         let level = |bytes: u64, nodes: u64| (bytes + nodes * header) / page + nodes;
@@ -43,7 +43,7 @@ impl Content {
     }
 }
 
-/// Writes a file of bbolt from its first byte to its last.
+/// A sequential writer of a bbolt file.
 pub struct Writer<W> {
     out: W,
     next_page: u64,
@@ -52,7 +52,7 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// What a file with these buckets will take.
+    /// Returns the size of a file with these buckets.
     pub fn file_bytes(contents: &[Content]) -> u64 {
         Self::pages(contents) * PAGE_BYTES as u64
     }
@@ -61,7 +61,7 @@ impl<W: Write> Writer<W> {
         2 + contents.iter().map(|content| content.pages_max()).sum::<u64>() + 1
     }
 
-    /// Begins a file that will have buckets with these contents.
+    /// Starts a file whose buckets will have these contents.
     pub fn new(mut out: W, contents: &[Content]) -> io::Result<Self> {
         let pages = Self::pages(contents);
         for id in 0..2 {
@@ -75,7 +75,7 @@ impl<W: Write> Writer<W> {
         })
     }
 
-    /// The next bucket, by the order of names.
+    /// Starts the next bucket. Buckets must be written in name order.
     pub fn bucket(&mut self, name: &'static str) -> Bucket<'_, W> {
         Bucket {
             writer: self,
@@ -85,7 +85,7 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Writes what is left of the file.
+    /// Writes the padding and the root page, and flushes the output.
     pub fn finish(mut self) -> io::Result<()> {
         assert!(
             self.next_page < self.pages,
@@ -106,7 +106,7 @@ impl<W: Write> Writer<W> {
         self.out.flush()
     }
 
-    /// Returns the id of its first page.
+    /// Writes a node and returns the ID of its first page.
     fn write(&mut self, node: &Node) -> io::Result<u64> {
         let id = self.next_page;
         let bytes = HEADER_BYTES + node.bytes();
@@ -147,7 +147,7 @@ fn meta_page(id: u64, pages: u64) -> Vec<u8> {
     for number in [MAGIC, VERSION, PAGE_BYTES as u32, 0] {
         page.extend(number.to_le_bytes());
     }
-    // The root and its sequence, the free pages, the end, and the transaction.
+    // Root page, root sequence, freelist page, page count and transaction ID.
     for number in [pages - 1, 0, NO_FREELIST, pages, id] {
         page.extend(number.to_le_bytes());
     }
@@ -158,7 +158,7 @@ fn meta_page(id: u64, pages: u64) -> Vec<u8> {
     page
 }
 
-/// A page, or several in a row, to be.
+/// A node under construction, which will occupy one or more consecutive pages.
 struct Node {
     flags: u16,
     elements: Vec<Element>,
@@ -186,7 +186,7 @@ impl Node {
     }
 
     fn is_full(&self) -> bool {
-        // A branch of one would be no step towards the root.
+        // A branch needs at least 2 children, or the tree would never narrow to a root.
         self.bytes() >= NODE_BYTES && (self.flags == LEAF || self.elements.len() > 1)
     }
 
@@ -223,12 +223,12 @@ pub struct Bucket<'a, W> {
 }
 
 impl<W: Write> Bucket<'_, W> {
-    /// Adds a row, whose key is behind that of the last one.
+    /// Adds a record. Keys must be strictly increasing.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.put_with(key, |row| row.extend_from_slice(value))
     }
 
-    /// The same with a value that is written in its place.
+    /// Like [`Self::put`], but `value` appends the value directly to the node's buffer.
     pub fn put_with(&mut self, key: &[u8], value: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         assert!(key > &self.last_key[..], "the keys of {} are in order", self.name);
         self.last_key.clear();
@@ -240,7 +240,7 @@ impl<W: Write> Bucket<'_, W> {
         Ok(())
     }
 
-    /// Writes the open node of a level and tells the one above.
+    /// Writes the open node of `level` and adds it to its parent.
     fn close(&mut self, level: usize) -> io::Result<()> {
         let (key, page) = self.write(level)?;
         if self.levels.len() == level + 1 {
@@ -260,7 +260,7 @@ impl<W: Write> Bucket<'_, W> {
         Ok((key, page))
     }
 
-    /// Writes what is open, from the leaves to the topmost node, and names that in the root.
+    /// Writes all open nodes, leaves first, and adds the bucket to the root page.
     pub fn end(mut self) -> io::Result<()> {
         let mut level = 0;
         while level + 1 < self.levels.len() {
