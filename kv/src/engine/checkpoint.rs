@@ -1,5 +1,5 @@
-//! What of a state is on disk: in its own files, and in a checkpoint of them for a member that lags. Entries are applied
-//! while both are written, so the disk itself says which one was the last.
+//! Reads the applied index of the flushed state and of checkpoints for lagging members. Entries keep being applied
+//! during a flush or checkpoint, so only the written files can tell which entry they include last.
 
 use std::path::Path;
 
@@ -13,19 +13,19 @@ use crate::{
     state::{Applied, State},
 };
 
-/// The last entry applied in what a crash now would leave. Reads the disk.
+/// Returns the last applied entry that would survive a crash now. Reads the disk.
 pub fn flushed<E: Engine>(engine: &E) -> Applied {
     applied(engine.get_persisted(Family::Meta, layout::STATE))
 }
 
-/// Puts a checkpoint into a new `directory`; returns the last entry applied in it, and the members as of that entry.
+/// Creates a checkpoint in a new `directory`. Returns its last applied entry and the membership as of that entry.
 pub fn checkpoint<E: Engine>(engine: &E, directory: &Path) -> Result<(Applied, Membership), String> {
     engine.checkpoint(directory)?;
     let row = engine.get_in_checkpoint(directory, Family::Meta, layout::STATE)?;
     Ok((applied(row), members(engine, directory)?))
 }
 
-/// The members in the checkpoint in `directory`, which another member may have sent.
+/// Reads the membership from the checkpoint in `directory`, which may come from another member.
 pub fn members<E: Engine>(engine: &E, directory: &Path) -> Result<Membership, String> {
     let row = engine.get_in_checkpoint(directory, Family::Meta, layout::MEMBERSHIP)?;
     let membership = Membership::decode(row.unwrap_or_default());

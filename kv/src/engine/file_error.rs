@@ -1,26 +1,27 @@
-//! Why files of a member cannot be used. Only proven damage is a reason to give them up, and RocksDB's own kinds of errors
-//! do not tell: it calls a file that it may not read corrupt, and one that is gone an I/O error.
+//! Classifies file errors as damage or as an operating system failure. Only proven damage justifies discarding a
+//! member's files. RocksDB's error kinds are unreliable here: an unreadable file is "corruption", a missing one an I/O
+//! error.
 //!
 //! ```text
-//!   RocksDB says                                             it is
+//!   RocksDB's message                                        classification
 //!   Corruption: block checksum mismatch ...                  damaged
-//!   IO error: No such file or directory: ... 000012.sst      damaged: RocksDB looks for nothing that it has not written
+//!   IO error: No such file or directory: ... 000012.sst      damaged: RocksDB opens only files that it wrote
 //!   Corruption: ... IO error: ... Too many open files        refused
 //!   IO error: No space left on device: ...                   refused
 //! ```
 
 use std::{fmt, io, path::Path};
 
-/// Why a file cannot be used. The text names it, and what was found or refused.
+/// The reason why a file cannot be used. The text names the file and the problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileError {
-    /// Something that was written is gone, or is not as it was written.
+    /// Data that was written is missing or corrupt.
     Damaged(String),
-    /// The operating system refuses something. Nothing is known to be lost.
+    /// The operating system failed an operation. No data is known to be lost.
     Refused(String),
 }
 
-/// What the operating system says, and what helps.
+/// Operating system error messages and their remedies.
 const REFUSALS: &[(&str, &str)] = &[
     ("No space left on device", "Free some space on its disk"),
     ("Disk quota exceeded", "Free some space on its disk"),
@@ -33,7 +34,7 @@ const REFUSALS: &[(&str, &str)] = &[
         "Operation not permitted",
         "Give the file to the user that runs the member",
     ),
-    ("Read-only file system", "Look why its disk can only be read (dmesg)"),
+    ("Read-only file system", "Find out why its disk is read-only (dmesg)"),
     ("Input/output error", "Check its disk (dmesg)"),
     ("Is a directory", "Put back the file whose place the directory takes"),
     ("Not a directory", "Put back the directory whose place the file takes"),
@@ -41,23 +42,23 @@ const REFUSALS: &[(&str, &str)] = &[
 ];
 
 impl FileError {
-    /// Judges RocksDB's words.
-    pub fn of_rocksdb(words: &str) -> Self {
-        let is_gone = words.contains("No such file or directory");
-        let is_refused = words.contains("IO error: ") && !is_gone;
-        if is_refused || REFUSALS.iter().any(|(refusal, _)| words.contains(refusal)) {
-            Self::Refused(words.to_owned())
+    /// Classifies a RocksDB error message.
+    pub fn of_rocksdb(message: &str) -> Self {
+        let is_gone = message.contains("No such file or directory");
+        let is_refused = message.contains("IO error: ") && !is_gone;
+        if is_refused || REFUSALS.iter().any(|(refusal, _)| message.contains(refusal)) {
+            Self::Refused(message.to_owned())
         } else {
-            Self::Damaged(words.to_owned())
+            Self::Damaged(message.to_owned())
         }
     }
 
-    /// The operating system's refusal of a file of ours.
+    /// Wraps an I/O error that occurred while `doing` something with `path`.
     pub fn refused(path: &Path, doing: &str, error: &io::Error) -> Self {
         Self::Refused(format!("{}: {doing}: {error}", path.display()))
     }
 
-    /// The same with a text made of this one's.
+    /// Transforms the message and keeps the classification.
     #[must_use]
     pub fn map(self, text: impl FnOnce(String) -> String) -> Self {
         match self {
@@ -66,11 +67,11 @@ impl FileError {
         }
     }
 
-    /// What to do about a refusal.
+    /// Returns advice to the operator for a [`Self::Refused`] error.
     pub fn remedy(&self) -> String {
         let text = self.to_string();
         let known = REFUSALS.iter().find(|(refusal, _)| text.contains(refusal));
-        let remedy = known.map_or("Mend that", |(_, remedy)| remedy);
+        let remedy = known.map_or("Fix the cause", |(_, remedy)| remedy);
         format!("{remedy}, then start the member again; its files are needed, leave them as they are")
     }
 }
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_damage_is_called_so() {
+    fn rocksdb_errors_are_classified() {
         let damaged = [
             "Background IO error Corruption: block checksum mismatch: stored = 1, computed = 2 in /d/000012.sst",
             "Corruption: block checksum mismatch: stored = 1, computed = 2 in /d/000012.sst offset 0 size 9",
@@ -97,8 +98,8 @@ mod tests {
              such file or directory",
             "Invalid argument: /d/CURRENT: does not exist (create_if_missing is false)",
         ];
-        for words in damaged {
-            assert_eq!(FileError::of_rocksdb(words), FileError::Damaged(words.to_owned()));
+        for message in damaged {
+            assert_eq!(FileError::of_rocksdb(message), FileError::Damaged(message.to_owned()));
         }
         let refused = [
             "IO error: No space left on device: While appending to file: /d/000007.sst: No space left on device",
@@ -106,8 +107,8 @@ mod tests {
             "IO error: While open a file for random read: /d/000012.sst: Too many open files",
             "IO error: While pread offset 0 len 53: /d/000012.sst: Input/output error",
         ];
-        for words in refused {
-            assert_eq!(FileError::of_rocksdb(words), FileError::Refused(words.to_owned()));
+        for message in refused {
+            assert_eq!(FileError::of_rocksdb(message), FileError::Refused(message.to_owned()));
         }
         let full = FileError::of_rocksdb(refused[0]).remedy();
         assert!(full.starts_with("Free some space on its disk, then start"), "{full}");

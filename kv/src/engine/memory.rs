@@ -1,17 +1,17 @@
-//! An engine in memory, for the simulator and the tests: deterministic, and honest about crashes.
+//! A deterministic in-memory engine for the simulator and tests. A simulated crash loses unflushed writes.
 //!
-//! Every row keeps the versions that a live snapshot or the last flush can still see:
+//! Every record keeps the versions that a live snapshot or the last flush can still see:
 //!
 //! ```text
 //! sequence          1        2        3 (now)
 //! row "a"           x   ->   y   ->   z        flushed = 1, one snapshot at 2: all three are kept
 //! ```
-//! `crash` gives the engine that a restart would find: everything as of the last flush, nothing later.
-//! Not here: speed, or a bound on memory. The lock exists because the handle is shared with snapshots.
+//! `crash` returns the engine as of the last flush, as a restart would find it. Speed and bounded memory are not goals.
+//! The lock is needed because snapshots share the tables.
 
 #![allow(
     clippy::disallowed_types,
-    reason = "one tree behind handles, so that a simulator can crash and reopen it"
+    reason = "handles share the tables, so that the simulator can crash and reopen them"
 )]
 
 use super::{Batch, Cached, Engine, Family, Op, Row, Rows, Snapshot, Void, apart::whole};
@@ -22,8 +22,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-/// Rows that a scan copies out per turn, so that it does not hold the lock while its caller works. Most callers stop after a
-/// few, so pages begin small and double.
+/// Size of a scan's first page. Scans copy records in pages so that the lock is not held while the caller works. Most
+/// callers stop early, so pages start small and double.
 const FIRST_PAGE_ROWS: usize = 2;
 const PAGE_ROWS_MAX: usize = 128;
 
@@ -34,17 +34,17 @@ struct Tables {
     rows: [BTreeMap<Bytes, Versions>; Family::KNOWN.len()],
     sequence: u64,
     flushed: u64,
-    /// Snapshots that live, by the sequence they see.
+    /// Number of live snapshots at each sequence number.
     seen: BTreeMap<u64, usize>,
 }
 
-/// A handle on an engine in memory; clones share it.
+/// A handle to an in-memory engine. Clones share the data.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryEngine {
     tables: Arc<Mutex<Tables>>,
 }
 
-/// All rows as of one sequence number.
+/// All records as of one sequence number.
 #[derive(Debug)]
 pub struct MemorySnapshot {
     tables: Arc<Mutex<Tables>>,
@@ -52,13 +52,12 @@ pub struct MemorySnapshot {
 }
 
 impl MemoryEngine {
-    /// An empty engine.
+    /// Creates an empty engine.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The engine that a restart after a crash at this moment would open: the last flush. The old handle
-    /// stays as it is.
+    /// Returns the engine that a restart after a crash would open: the state of the last flush. `self` is unchanged.
     #[must_use]
     pub fn crash(&self) -> Self {
         let old = lock(&self.tables);
@@ -125,7 +124,7 @@ impl Engine for MemoryEngine {
     fn set_aside(&self, _: Family, _: &[u8]) {}
 
     fn reclaim(&self, family: Family, last: &[u8]) -> Void {
-        // All that may go does: whoever still needs one of them is found out.
+        // Drop every record that may be dropped, to expose any reader that still depends on one.
         lock(&self.tables).rows[family as usize].retain(|key, _| key.as_ref() > last);
         Void::new(Vec::new())
     }
@@ -209,7 +208,7 @@ impl Tables {
     }
 
     fn set(&mut self, family: Family, key: &Bytes, value: Option<Bytes>) {
-        // Versions that neither the flush nor a snapshot can see any more go when their row is written.
+        // A write prunes the record's versions that neither the last flush nor a snapshot can see.
         let oldest = self
             .seen
             .keys()
@@ -232,7 +231,7 @@ impl Tables {
         }
     }
 
-    /// At most so many rows from `from` on, and where to go on.
+    /// Returns up to `most` records starting at `from`, and the key to resume at.
     fn page(
         &self,
         family: Family,

@@ -1,11 +1,10 @@
-//! What the state machine asks of the thing below it: ordered bytes in a few families, atomic writes,
-//! consistent snapshots, and a durability that is asked for, not implied.
+//! The storage interface of the state machine: ordered byte maps (column families), atomic write batches, consistent
+//! snapshots and explicit flushes.
 //!
-//! Deliberately not here: meaning. An engine knows neither keys nor revisions. There are two: `rocks` for
-//! members and `memory` for the simulator; `tests/engines.rs` is the contract that both keep.
+//! An engine knows nothing about user keys or revisions. `rocks` is the engine of a real member, and `memory` that of
+//! the simulator. `tests/store/engines.rs` tests both against the same contract.
 //!
-//! A disk error is never an answer: reading or writing either works or panics, so that no signature
-//! below carries an error that a caller could forget.
+//! Reads and writes panic on a disk error instead of returning it, so a caller cannot ignore one.
 
 mod apart;
 mod checkpoint;
@@ -28,7 +27,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// One of the ordered maps of an engine.
+/// A column family: one of the engine's ordered maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// Live key -> its latest record, overwritten in place.
@@ -39,17 +38,17 @@ pub enum Family {
     Gone,
     /// Everything else.
     Meta,
-    /// Parts of rows of `cur` and `ev` that are stored apart. An instance has it from [`Engine::store_apart`] on.
+    /// Out-of-line values of records in `cur` and `ev`. Created by [`Engine::store_apart`].
     Val,
 }
 
 impl Family {
-    /// Those that every instance has, in the order of their discriminants.
+    /// The column families that every instance has, in discriminant order.
     pub const ALL: [Self; 4] = [Self::Cur, Self::Ev, Self::Gone, Self::Meta];
-    /// All of them.
+    /// All column families, including the optional `val`.
     pub(crate) const KNOWN: [Self; 5] = [Self::Cur, Self::Ev, Self::Gone, Self::Meta, Self::Val];
 
-    /// The name on disk.
+    /// Returns the name used on disk.
     pub fn name(self) -> &'static str {
         match self {
             Self::Cur => "cur",
@@ -64,9 +63,9 @@ impl Family {
 /// One change of a [`Batch`].
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Sets a row.
+    /// Sets a record.
     Put(Family, Bytes, Bytes),
-    /// Removes a row, if it is there.
+    /// Removes a record if it exists.
     Delete(Family, Bytes),
 }
 
@@ -77,51 +76,51 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// With room for so many changes.
+    /// Creates a batch with capacity for `changes` operations.
     pub(crate) fn with_room(changes: usize) -> Self {
         let ops = Vec::with_capacity(changes);
         Self { ops }
     }
 
-    /// Sets a row.
+    /// Sets a record.
     pub fn put(&mut self, family: Family, key: Bytes, value: Bytes) {
         self.ops.push(Op::Put(family, key, value));
     }
 
-    /// Removes a row, if it is there.
+    /// Removes a record if it exists.
     pub fn delete(&mut self, family: Family, key: Bytes) {
         self.ops.push(Op::Delete(family, key));
     }
 
-    /// The changes in order.
+    /// Returns the operations in order.
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
 
-    /// Whether there is nothing to write.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 }
 
-/// A row as a scan yields it.
+/// A key and its record, as yielded by a scan.
 pub type Row = (Bytes, Bytes);
 
-/// Ordered rows that can be read: a snapshot, or a snapshot under changes that are not written yet.
+/// Read access to ordered records: a snapshot, possibly overlaid with unwritten changes.
 pub trait Rows {
-    /// The row, if it is there.
+    /// Returns the record of `key`.
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
-    /// The rows of these keys, which are in order.
+    /// Returns the records of `keys`, which must be sorted.
     fn get_all(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         keys.iter().map(|key| self.get(family, key)).collect()
     }
 
-    /// Every row with `from <= key < to` in order; without `to`, every row from `from` on. Rows may share
-    /// memory: whoever keeps one of them for long copies it.
+    /// Returns the records with `from <= key < to` in order. A `to` of `None` is unbounded. Records may share a buffer,
+    /// so copy any that you keep for long.
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a;
 
-    /// Shows every row that a scan would yield, without a copy of it, until `see` has seen enough.
+    /// Like [`Rows::scan`], but passes each record to `see` without copying it, until `see` breaks.
     fn visit(
         &self,
         family: Family,
@@ -136,7 +135,7 @@ pub trait Rows {
         }
     }
 
-    /// The same for somebody who needs no values: of large ones only the length may be right.
+    /// Like [`Rows::visit`], but an out-of-line value may have only the correct length, not its content.
     fn measure(
         &self,
         family: Family,
@@ -147,72 +146,72 @@ pub trait Rows {
         self.visit(family, from, to, see);
     }
 
-    /// The keys of the rows that a scan would yield.
+    /// Returns the keys that a scan would yield.
     fn keys<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Bytes> + 'a {
         self.scan(family, from, to).map(|(key, _)| key)
     }
 
-    /// How many there are.
+    /// Returns the number of records that a scan would yield.
     fn count(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> usize {
         self.keys(family, from, to).count()
     }
 
-    /// What readers of the past share, if they do: a View's, not an engine's.
+    /// Returns the shared historical-read cache. Only a `View` has one.
     fn notebook(&self) -> Option<&Notebook> {
         None
     }
 }
 
-/// What a read that must not touch the disk found.
+/// The result of a read that must not touch the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cached {
-    /// The answer was in memory.
+    /// The result was available in memory.
     Hit(Option<Bytes>),
-    /// Only the disk knows.
+    /// The read needs the disk.
     Miss,
 }
 
-/// All families as they were when it was taken.
+/// A consistent point-in-time view of all column families.
 pub trait Snapshot: Rows + Clone + Send + Sync + 'static {
-    /// The row, if memory alone can tell.
+    /// Looks up a record without reading the disk.
     fn get_cached(&self, family: Family, key: &[u8]) -> Cached;
 
-    /// As [`Rows::get_all`], for somebody who reads much and none of it again: what others read stays in memory.
+    /// Like [`Rows::get_all`], but does not fill the cache, so that a bulk read evicts nothing.
     fn get_once(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         self.get_all(family, keys)
     }
 
-    /// Shows every row, for the same.
+    /// Visits every record without filling the cache.
     fn visit_once(&self, family: Family, see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
         self.visit(family, &[], None, see);
     }
 }
 
-/// Files that nobody needs any more, but that still hold their disk space. It is given back in steps: to remove a file
-/// of 16 MiB keeps the disk from the log's syncs for 10 ms, and hundreds of them for seconds.
+/// Obsolete files that still occupy disk space. They are removed in small steps, because unlinking a 16 MiB file delays
+/// WAL fsyncs by 10 ms, and unlinking hundreds delays them by seconds.
 ///
-/// What is not removed of an engine's is there again at the next [`Engine::reclaim`].
+/// Engine files that are not removed are returned again by the next [`Engine::reclaim`].
 #[derive(Debug)]
-#[must_use = "disk space is given back by its steps"]
+#[must_use = "disk space is freed only by `step` or `remove`"]
 pub struct Void {
-    /// The last one goes first; a directory stands before its files.
+    /// Removed from last to first, so a directory is listed before its files.
     files: Vec<PathBuf>,
-    /// Steps that may wait for somebody who still reads a file: an old snapshot, or a copy of the state on its way.
-    patience: u32,
+    /// Remaining steps that may be spent waiting for a file's reader: an old snapshot or a checkpoint being sent.
+    wait_steps: u32,
 }
 
 impl Void {
-    /// What a step takes off a file.
+    /// Number of bytes that one step truncates from a file.
     const STEP_BYTES: u64 = 1 << 20;
-    const PATIENCE: u32 = 2_000;
+    const WAIT_STEPS_MAX: u32 = 2_000;
 
-    /// These.
+    /// Takes over `files` for removal.
     pub fn new(files: Vec<PathBuf>) -> Self {
-        let patience = Self::PATIENCE;
-        Self { files, patience }
+        let wait_steps = Self::WAIT_STEPS_MAX;
+        Self { files, wait_steps }
     }
 
-    /// A directory with all that is in it. Its files may have other names elsewhere.
+    /// Takes over a directory and its contents for removal. Its files may have hard links elsewhere.
     pub fn directory(path: &Path) -> io::Result<Self> {
         let mut files = vec![path.to_owned()];
         for entry in fs::read_dir(path)? {
@@ -223,15 +222,15 @@ impl Void {
                 files.push(entry.path());
             }
         }
-        Ok(Self { files, patience: 0 })
+        Ok(Self { files, wait_steps: 0 })
     }
 
-    /// Whether all are removed.
+    /// Returns whether no files are left.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty()
     }
 
-    /// Gives back a little. What cannot be removed is left, for the next reclaim to try again.
+    /// Truncates or removes one file. A file that cannot be removed is left for the next reclaim.
     pub fn step(&mut self) {
         let Some(path) = self.files.last() else { return };
         let Ok(found) = fs::metadata(path) else {
@@ -243,10 +242,10 @@ impl Void {
             self.files.pop();
             return;
         }
-        // Whoever reads it has a name of their own for it, and must find all of it.
+        // A reader holds its own hard link to the file, so a file with several links must not be truncated.
         let is_read = found.nlink() > 1;
-        if is_read && self.patience > 0 {
-            self.patience -= 1;
+        if is_read && self.wait_steps > 0 {
+            self.wait_steps -= 1;
             return;
         }
         let rest = found.len().saturating_sub(Self::STEP_BYTES);
@@ -257,7 +256,7 @@ impl Void {
         }
     }
 
-    /// Gives back all of it at once.
+    /// Removes all files immediately.
     pub fn remove(self) {
         for path in self.files.iter().rev() {
             drop(fs::remove_file(path).or_else(|_| fs::remove_dir(path)));
@@ -269,50 +268,50 @@ fn shorten(path: &Path, length: u64) -> io::Result<()> {
     OpenOptions::new().write(true).open(path)?.set_len(length)
 }
 
-/// Ordered bytes, on disk or in memory; clones are handles to the same.
+/// An ordered key-value store, on disk or in memory. Clones are handles to the same store.
 pub trait Engine: Clone + Send + Sync + 'static {
-    /// Its snapshots.
+    /// The engine's snapshot type.
     type Snapshot: Snapshot;
 
-    /// All families as they are now; cheap.
+    /// Takes a snapshot of all column families. This is cheap.
     fn snapshot(&self) -> Self::Snapshot;
 
-    /// The latest row.
+    /// Returns the latest record of `key`.
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
-    /// The latest rows, in the order of the keys asked for, which are in order.
+    /// Returns the latest records of `keys`, which must be sorted.
     fn multi_get(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>>;
 
-    /// Makes place for parts of rows that are stored apart, if there is none: the first release cannot open an instance that
-    /// has one.
+    /// Creates the column family for out-of-line values if it is missing. The first release cannot open an instance
+    /// that has it.
     fn store_apart(&self) {}
 
     /// Makes the changes visible together. Not durable before the next [`Engine::flush`].
     fn write(&self, batch: &Batch);
 
-    /// Makes everything written so far durable, as one atomic cut.
+    /// Makes all previous writes durable, atomically across column families.
     fn flush(&self);
 
-    /// The row as a crash at this moment would leave it.
+    /// Returns the record that would survive a crash now.
     fn get_persisted(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
-    /// Prepares [`Engine::reclaim`], before the flush that it follows: what takes time is done then.
+    /// Does the slow part of [`Engine::reclaim`] in advance. Call it before the flush that precedes the reclaim.
     fn set_aside(&self, family: Family, last: &[u8]);
 
-    /// May forget rows up to and with `last`, from all snapshots, too: in whole files, and without a look at what they
-    /// hold. What is flushed must say that nobody needs them.
+    /// May drop the records up to and including `last`, even from open snapshots. Only whole files are dropped, without
+    /// being read. The flushed state must already show that these records are no longer needed.
     fn reclaim(&self, family: Family, last: &[u8]) -> Void;
 
-    /// Puts a copy of everything written so far into a new `directory`, in time independent of the size.
+    /// Creates a checkpoint of all previous writes in a new `directory`, in time independent of the data size.
     fn checkpoint(&self, directory: &Path) -> Result<(), String>;
 
-    /// A row of the copy that [`Engine::checkpoint`] has put into `directory`.
+    /// Reads a record from the checkpoint that [`Engine::checkpoint`] created in `directory`.
     fn get_in_checkpoint(&self, _directory: &Path, family: Family, key: &[u8]) -> Result<Option<Bytes>, String> {
-        // True of an engine that is written by one thread, which waits for the copy.
+        // Correct only if the engine's single writer thread waits for the checkpoint.
         Ok(self.get_persisted(family, key))
     }
 
-    /// Bytes held on disk (in memory, for an engine that has no disk).
+    /// Returns the size on disk, or in memory for an engine without a disk.
     fn disk_bytes(&self) -> u64;
 }
 
@@ -327,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn space_is_given_back_in_steps() {
+    fn files_are_truncated_in_steps() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = file(directory.path(), "a");
         let mut void = Void::new(vec![directory.path().join("gone"), path.clone()]);
@@ -340,40 +339,40 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_goes_after_its_files() {
+    fn a_directory_is_removed_after_its_files() {
         let parent = tempfile::tempdir().expect("a directory");
         let directory = parent.path().join("old");
         fs::create_dir(&directory).expect("a new directory");
         let kept = parent.path().join("kept");
-        fs::hard_link(file(&directory, "a"), &kept).expect("a second name");
+        fs::hard_link(file(&directory, "a"), &kept).expect("a hard link");
         fs::create_dir(directory.join("within")).expect("a new directory");
         file(&directory.join("within"), "b");
-        let mut void = Void::directory(&directory).expect("it is there");
+        let mut void = Void::directory(&directory).expect("the path exists");
         while !void.is_empty() {
             void.step();
         }
         assert!(!directory.exists());
         assert_eq!(
-            fs::metadata(kept).expect("it is of others, too").len(),
+            fs::metadata(kept).expect("the other hard link remains").len(),
             2 * Void::STEP_BYTES + 1
         );
     }
 
     #[test]
-    fn what_somebody_reads_stays_whole_for_him() {
+    fn hard_linked_files_are_not_truncated() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = file(directory.path(), "a");
         let read = directory.path().join("read");
-        fs::hard_link(&path, &read).expect("a second name");
+        fs::hard_link(&path, &read).expect("a hard link");
         let mut void = Void::new(vec![path.clone()]);
-        for _ in 0..Void::PATIENCE {
+        for _ in 0..Void::WAIT_STEPS_MAX {
             void.step();
         }
-        assert!(path.exists(), "they may be done soon");
+        assert!(path.exists(), "removal waits for the reader");
         void.step();
         assert!(void.is_empty() && !path.exists());
         assert_eq!(
-            fs::metadata(read).expect("it is theirs").len(),
+            fs::metadata(read).expect("the reader's hard link remains").len(),
             2 * Void::STEP_BYTES + 1
         );
     }

@@ -1,16 +1,14 @@
-//! The engine of a member: one RocksDB instance, up to five column families, no write-ahead log.
+//! The production engine: one RocksDB instance with up to 5 column families and no WAL.
 //!
-//! The Raft log is the only log. Every write here skips RocksDB's own, and `atomic_flush` makes what reaches
-//! the disk a consistent cut over all families: a crash reopens at some flushed batch, never between two
-//! halves of one, and the Raft log is applied again from there.
+//! The Raft log is the only log. Writes skip RocksDB's WAL, and `atomic_flush` keeps the column families consistent on
+//! disk. After a crash the engine reopens at a batch boundary, and the Raft log is replayed from there.
 //!
-//! A failed read, write or flush panics with RocksDB's words (which name the file): a disk error is never an
-//! answer, and a write is never tried again. Only here, in the whole crate, is RocksDB named.
+//! A failed read, write or flush panics with RocksDB's message, which names the file. A write is never retried. No
+//! other module in this crate uses RocksDB directly.
 //!
-//! Chosen per family, with measurements in the design: `cur` answers point reads (bloom filters, also in the
-//! memtable), `ev` is written and read in order (large blocks, no filters), `gone` is mostly asked for keys
-//! that it does not have (bloom filters), `meta` is small. What `val` holds is large: it lies in files of its own, which no
-//! compaction of keys moves.
+//! Options are tuned per column family. `cur` serves point reads (bloom filters, also in the memtable). `ev` is written
+//! and read sequentially (large blocks, no filters). Most lookups in `gone` miss (bloom filters). `meta` is small.
+//! `val` keeps its large values in blob files, which compactions of keys do not rewrite.
 
 mod snapshot;
 mod values;
@@ -26,41 +24,40 @@ use rocksdb::{
 };
 use std::{fs, io, path::Path, sync::Arc};
 
-/// An instance that gets another family while it is in use.
+/// Multi-threaded mode allows adding a column family while the instance is in use.
 type DB = DBWithThreadMode<MultiThreaded>;
 
-/// When all memtables together hold as much as so many, RocksDB flushes by itself.
+/// RocksDB flushes automatically when all memtables together reach this many times `memtable_bytes`.
 const MEMTABLES_MAX: i32 = 4;
-/// The size, in table files, of the first level that is not written by flushes.
+/// Target size of the base level, in SST files.
 const LEVEL_FILES: u64 = 4;
-/// The most that one compaction reads, in table files: it needs as much room on the disk until it is done.
+/// Maximum input of one compaction, in SST files. A compaction temporarily needs that much free disk space.
 pub const COMPACTION_FILES_MAX: u64 = 12;
-/// The directory, beside RocksDB's files, of those that it has given up.
-const VOID: &str = "void";
-/// A file of the last level this old is rewritten if it holds what nobody can see any more; a smaller one sooner, since what
-/// it holds is missed on a small disk.
-const SETTLED_SECONDS: u64 = 300;
-/// What one step of a check of checksums reads.
-const VERIFIED_AT_ONCE_BYTES: usize = 8 << 20;
-/// What its list of files grows by. A start makes a new one, also on a full disk.
+/// Subdirectory that holds hard links to obsolete files.
+const OBSOLETE_DIRECTORY: &str = "void";
+/// Age at which a bottommost file is rewritten if it holds obsolete versions. Scaled down with the file size, because
+/// the space matters more on a small disk.
+const BOTTOMMOST_DELAY_SECONDS: u64 = 300;
+/// Number of bytes that one step of checksum verification reads.
+const VERIFY_STEP_BYTES: usize = 8 << 20;
+/// Preallocation step of the MANIFEST. Small, because every start creates a new one, even on a full disk.
 pub const MANIFEST_STEP_BYTES: usize = 64 << 10;
-/// Of a checkpoint only a row is read.
+/// Open-file limit for a checkpoint, from which only one record is read.
 const CHECKPOINT_OPEN_FILES_MAX: i32 = 20;
-/// RocksDB's own text log: a few small files, then the oldest goes.
+/// Rotation limits of RocksDB's info log.
 const TEXT_LOG_BYTES: usize = 4 << 20;
 const TEXT_LOG_FILES: usize = 4;
 
-/// What a member decides about its engine.
+/// Tuning options of the engine.
 #[derive(Clone, Debug)]
 pub struct RocksOptions {
-    /// Memory for blocks of files, their indexes and their filters.
+    /// Size of the cache for data, index and filter blocks.
     pub block_cache_bytes: usize,
-    /// A memtable's size: two of them per family can exist while one is flushed.
+    /// Size of one memtable. A column family has more than one during a flush.
     pub memtable_bytes: usize,
-    /// A table file's size: small enough that a compaction is short, large enough that 100 GB are not too many files to
-    /// hold open.
+    /// Target SST file size: small enough to keep compactions short, large enough to keep the files of 100 GB open.
     pub file_bytes: u64,
-    /// How many table files may be open; `None` is as many as there are.
+    /// Maximum number of open SST files, or `None` for no limit.
     pub open_files_max: Option<i32>,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
@@ -78,11 +75,11 @@ impl Default for RocksOptions {
     }
 }
 
-/// How far a check of all checksums has come; it begins with the default.
+/// Progress of checksum verification. The default value is the start.
 #[derive(Clone, Debug, Default)]
 pub struct Verified {
     families: usize,
-    /// Of the next family, the first key that is not checked.
+    /// The first unverified key in the current column family.
     key: Vec<u8>,
 }
 
@@ -90,16 +87,16 @@ pub struct Verified {
 #[derive(Clone)]
 pub struct RocksEngine {
     db: Arc<DB>,
-    /// How `val` is made.
+    /// Options for creating the `val` column family.
     apart: Arc<Options>,
 }
 
 impl RocksEngine {
-    /// Opens the instance in `path`, or makes it where there is none.
+    /// Opens the instance in `path`, creating it if there is none.
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self, FileError> {
         let is_new = is_new(path)?;
         let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
-        // Why an instance cannot be opened says the open itself.
+        // Ignore errors here: opening the instance reports them.
         let found = DB::list_cf(&Options::default(), path).unwrap_or_default();
         let is_there = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
         let families = Family::KNOWN.into_iter().filter(is_there);
@@ -124,16 +121,16 @@ impl RocksEngine {
         })
     }
 
-    /// Removes the files that the instance in `path`, which is not open, had given up.
+    /// Removes the obsolete files of the instance in `path`, which must not be open.
     pub fn remove_void(path: &Path) -> io::Result<()> {
-        match fs::remove_dir_all(path.join(VOID)) {
+        match fs::remove_dir_all(path.join(OBSOLETE_DIRECTORY)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Reads the blocks that hold rows, past the cache, and names the first damaged file. One call reads for some
-    /// milliseconds: whoever goes on at once takes a processor and the disk from clients.
+    /// Verifies the next data blocks, bypassing the cache, and fails with the first corrupt file. A call takes a few
+    /// milliseconds. Pause between calls to leave CPU and disk bandwidth for clients.
     pub fn verify_checksums(&self, from: &Verified) -> Result<Option<Verified>, FileError> {
         let Some((family, _)) = columns(&self.db).nth(from.families) else {
             return Ok(None);
@@ -145,7 +142,7 @@ impl RocksEngine {
         rows.seek(&from.key);
         let mut bytes = 0;
         while let Some((key, value)) = rows.item() {
-            if bytes >= VERIFIED_AT_ONCE_BYTES {
+            if bytes >= VERIFY_STEP_BYTES {
                 return Ok(Some(Verified {
                     families: from.families,
                     key: key.to_vec(),
@@ -225,19 +222,20 @@ impl Engine for RocksEngine {
         )
     }
 
-    /// RocksDB removes a file as soon as nobody reads it, however many there are. A second name keeps what they hold.
+    /// Hard-links the files, so that they can be freed gradually. RocksDB would unlink them all as soon as they are
+    /// unused.
     fn set_aside(&self, family: Family, last: &[u8]) {
-        let void = self.db.path().join(VOID);
+        let void = self.db.path().join(OBSOLETE_DIRECTORY);
         fs::create_dir_all(&void).unwrap_or_else(|error| panic!("cannot make {}: {error}", void.display()));
         let files = self.db.live_files();
         let files = files.unwrap_or_else(|error| panic!("listing the files of {} failed: {error}", family.name()));
-        // Those of level 0 it keeps.
+        // RocksDB does not drop level-0 files.
         let own = files
             .iter()
             .filter(|file| file.column_family_name == family.name() && file.level > 0);
         for file in own.filter(|file| file.end_key.as_deref().is_some_and(|end| end <= last)) {
             let name = file.name.trim_start_matches('/');
-            // It may have one already. Without one, which few file systems cannot give, the file goes at once.
+            // The link may already exist. On a file system without hard links, the file is simply deleted immediately.
             drop(fs::hard_link(self.db.path().join(name), void.join(name)));
         }
     }
@@ -247,7 +245,7 @@ impl Engine for RocksEngine {
         self.db
             .delete_file_in_range_cf(&column(&self.db, family), &[][..], last)
             .unwrap_or_else(|error| panic!("dropping files of {} failed: {error}", family.name()));
-        let void = self.db.path().join(VOID);
+        let void = self.db.path().join(OBSOLETE_DIRECTORY);
         let left = fs::read_dir(&void).unwrap_or_else(|error| panic!("cannot read {}: {error}", void.display()));
         Void::new(left.filter_map(Result::ok).map(|file| file.path()).collect())
     }
@@ -260,7 +258,7 @@ impl Engine for RocksEngine {
 
     fn get_in_checkpoint(&self, directory: &Path, family: Family, key: &[u8]) -> Result<Option<Bytes>, String> {
         let mut options = Options::default();
-        // A footer or two, of as many files as there may be.
+        // By default RocksDB would open every file to read its footer.
         options.set_max_open_files(CHECKPOINT_OPEN_FILES_MAX);
         options.set_skip_stats_update_on_db_open(true);
         let families = [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, family.name()];
@@ -282,7 +280,7 @@ impl Engine for RocksEngine {
     }
 }
 
-/// What a change takes in a `WriteBatch`: its two slices, and their lengths, kind and family.
+/// Returns an operation's size in a `WriteBatch`: key, value, their lengths, the tag and the column family ID.
 fn op_bytes(op: &Op) -> usize {
     const NUMBERS_BYTES: usize = 12;
     let slices = match op {
@@ -300,7 +298,7 @@ fn copied(family: Family, row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Erro
     found(family, row).map(|row| Bytes::copy_from_slice(&row))
 }
 
-/// The families that an instance has, in the order of their discriminants.
+/// Returns the instance's column families in discriminant order.
 fn columns(db: &DB) -> impl Iterator<Item = (Family, Arc<BoundColumnFamily<'_>>)> {
     let column = |family: Family| Some((family, db.cf_handle(family.name())?));
     Family::KNOWN.into_iter().filter_map(column)
@@ -308,11 +306,11 @@ fn columns(db: &DB) -> impl Iterator<Item = (Family, Arc<BoundColumnFamily<'_>>)
 
 fn column(db: &DB, family: Family) -> Arc<BoundColumnFamily<'_>> {
     db.cf_handle(family.name())
-        .expect("all families that rows speak of are there")
+        .expect("every referenced column family exists")
 }
 
-/// Whether an instance is to be made. RocksDB would also make one where only `CURRENT` is lost, and thereby
-/// forget all data: a directory that ever held data is opened or refused.
+/// Returns whether a new instance must be created. RocksDB would also create one if only `CURRENT` is missing, losing
+/// all data, so a directory that has ever held data is either opened or rejected.
 fn is_new(path: &Path) -> Result<bool, FileError> {
     let refused = |error: io::Error| FileError::refused(path, "listing it", &error);
     let entries = match fs::read_dir(path) {
@@ -343,7 +341,7 @@ fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
     instance.create_missing_column_families(is_new);
     instance.set_atomic_flush(true);
     instance.set_paranoid_checks(true);
-    // Without a bound all tables are opened with the instance: a damaged footer is found then, not at some later read.
+    // Without a limit, all SST files are opened at startup, so a corrupt footer is found then and not by a later read.
     instance.set_max_open_files(options.open_files_max.unwrap_or(-1));
     instance.set_max_background_jobs(options.background_jobs);
     instance.set_db_write_buffer_size(MEMTABLES_MAX as usize * options.memtable_bytes);
@@ -361,25 +359,25 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_format_version(6);
-    let mut options = unnamed_options(family, chosen.file_bytes);
+    let mut options = string_options(family, chosen.file_bytes);
     options.set_write_buffer_size(chosen.memtable_bytes);
-    // Writes go on while some are flushed.
+    // Allows writes to continue while memtables are flushed.
     options.set_max_write_buffer_number(MEMTABLES_MAX);
     options.set_target_file_size_base(chosen.file_bytes);
     options.set_max_bytes_for_level_base(LEVEL_FILES * chosen.file_bytes);
     options.set_max_compaction_bytes(COMPACTION_FILES_MAX * chosen.file_bytes);
-    // Most of what is young is soon merged or dropped: only what sinks is worth compressing.
+    // Data in the upper levels is soon merged or dropped, so only the lower levels are worth compressing.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
     match family {
         Family::Cur => {
-            filtered(&mut table, &mut options);
+            enable_filters(&mut table, &mut options);
             table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
         }
-        Family::Gone => filtered(&mut table, &mut options),
+        Family::Gone => enable_filters(&mut table, &mut options),
         Family::Ev => table.set_block_size(32 << 10),
         Family::Val => {
-            // What is flushed soon goes from the log before that is flushed, too.
+            // A smaller memtable is flushed sooner, so the Raft log can drop these large entries sooner.
             options.set_write_buffer_size(chosen.memtable_bytes / 2);
             options.set_enable_blob_files(true);
             options.set_blob_cache(cache);
@@ -388,8 +386,8 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
         }
         Family::Meta => {}
     }
-    // Many deletes in a row are walked by every scan until a compaction drops them. In `val` a single one holds the room of a
-    // large value.
+    // Every scan must skip runs of tombstones until a compaction drops them. In `val`, even one tombstone keeps the
+    // space of a large value in use.
     match family {
         Family::Ev => {}
         Family::Val => options.add_compact_on_deletion_collector_factory(1, 1, 0.0),
@@ -399,23 +397,24 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
     options
 }
 
-/// The crate has no name for these.
+/// Returns the options for which the `rocksdb` crate has no setters.
 ///
-/// RocksDB rewrites each file of the last level as soon as no snapshot needs what the file holds twice. Here every View
-/// is a snapshot, so that is every file, and all of `ev` was written once more for nothing: it holds nothing twice. The
-/// other families may, if a reader had an old View while they were compacted; they get their time to be merged on.
+/// RocksDB rewrites a bottommost file as soon as no snapshot needs its old versions. Every `View` is a snapshot, so
+/// every file qualifies. `ev` never holds two versions of a key, so its rewrite is disabled. The other column families
+/// can, if an old `View` was open during a compaction. Their rewrite is delayed, so that a normal compaction can come
+/// first.
 ///
-/// Keys that are looked up or written together are in order: in a memtable the way to one begins where the last one was
-/// (writes remember that place by a prefix, and all keys share the empty one).
+/// Keys that are read or written together are sorted, so each memtable search starts from the previous position. Insert
+/// hints are kept per prefix, and all keys share the empty prefix.
 ///
-/// `cur` is rewritten every few seconds under load. Its old blocks would stay in the cache until it is full of them, which
-/// is an eighth of a member's memory, and each of its pages costs a fault: they go with their file. All are looked for (10000),
-/// however few are found: what rarely read files leave behind adds up to hundreds of megabytes in an hour.
-fn unnamed_options(family: Family, file_bytes: u64) -> Options {
+/// Under load, `cur` is rewritten every few seconds. Its stale blocks would fill the cache (1/8 of a member's memory)
+/// at a page fault per page, so they are evicted with their file. 10000 makes RocksDB look for every block however few
+/// it finds: otherwise, rarely read files leave hundreds of MB behind per hour.
+fn string_options(family: Family, file_bytes: u64) -> Options {
     let seconds = if family == Family::Ev {
         u64::from(u32::MAX)
     } else {
-        SETTLED_SECONDS * file_bytes / RocksOptions::default().file_bytes
+        BOTTOMMOST_DELAY_SECONDS * file_bytes / RocksOptions::default().file_bytes
     };
     let named = [
         &format!("bottommost_file_compaction_delay={seconds}"),
@@ -428,12 +427,12 @@ fn unnamed_options(family: Family, file_bytes: u64) -> Options {
         .expect("the options are RocksDB's")
 }
 
-/// Most reads of these families by apply ask for keys that are not there.
+/// Enables bloom filters, because most of apply's lookups in these column families miss.
 ///
-/// Filters and indexes stay in the cache, and count as part of it: ten bits a key, and a key for each block. Without that a
-/// look-up among millions of keys takes two more turns through the cache, or through the disk. Blocks of this size keep the
-/// indexes small.
-fn filtered(table: &mut BlockBasedOptions, options: &mut Options) {
+/// Filters (10 bits per key) and indexes (1 key per block) are pinned in the cache and count towards its size.
+/// Otherwise a lookup among millions of keys needs 2 more cache or disk reads. The 16 KiB blocks keep the indexes
+/// small.
+fn enable_filters(table: &mut BlockBasedOptions, options: &mut Options) {
     table.set_bloom_filter(10.0, false);
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table.set_block_size(16 << 10);
@@ -446,7 +445,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_of_a_file_that_was_rarely_read_leave_the_cache_with_it() {
+    fn deleting_a_rarely_read_file_evicts_its_blocks() {
         const BLOCK_BYTES: u64 = 16 << 10;
         let directory = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
@@ -462,7 +461,7 @@ mod tests {
             engine.flush();
         };
         write_file();
-        // RocksDB looks for them from the start of the file.
+        // RocksDB searches for blocks to evict from the start of the file, so cache only the last ones.
         for key in 1_400..1_500_u32 {
             assert!(engine.db.get_cf(&cur, key.to_be_bytes()).unwrap().is_some());
         }

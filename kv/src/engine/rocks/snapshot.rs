@@ -1,4 +1,4 @@
-//! Reading an instance as it was at one moment.
+//! Point-in-time reads from a RocksDB instance.
 
 use std::{collections::VecDeque, iter, mem, ops::ControlFlow, sync::Arc};
 
@@ -14,14 +14,14 @@ use crate::{
     },
 };
 
-/// Keys that are looked up at once: each may keep a block in memory until all are copied.
+/// Maximum number of keys per batched lookup. Each key may pin a block until the whole batch is copied.
 const LOOKUP_KEYS: usize = 128;
-/// Parts of rows that a scan looks up together end here, about.
-const AHEAD_BYTES: usize = 1 << 20;
-/// What is asked of the disk at once by who reads it all.
+/// Target size of the out-of-line values that a scan prefetches in one batch.
+const PREFETCH_BYTES: usize = 1 << 20;
+/// Readahead size for full scans.
 const READAHEAD_BYTES: usize = 2 << 20;
 
-/// Whether what a read finds on the disk is worth the room that it takes from others in the cache.
+/// Whether the blocks of a read are likely to be read again, and so are worth caching.
 #[derive(Clone, Copy, PartialEq)]
 enum Reuse {
     Likely,
@@ -36,16 +36,16 @@ impl Reuse {
     }
 }
 
-/// All families as of one moment, keeping the instance open as long as it lives.
+/// A snapshot of all column families. It keeps the instance open.
 #[derive(Clone)]
 pub struct RocksSnapshot {
     owned: Arc<OwnedSnapshot>,
 }
 
-/// Fields are dropped in their order: the snapshot and the families before the instance that they belong to.
+/// Field order matters: the snapshot and the column family handles must be dropped before the instance.
 struct OwnedSnapshot {
     snapshot: SnapshotWithThreadMode<'static, DB>,
-    /// Found once: a read takes as long as a few look-ups of their names.
+    /// Cached handles, because a few lookups by name cost as much as a read.
     columns: Vec<Arc<BoundColumnFamily<'static>>>,
     db: Arc<DB>,
 }
@@ -53,7 +53,7 @@ struct OwnedSnapshot {
 impl OwnedSnapshot {
     fn column(&self, family: Family) -> &Arc<BoundColumnFamily<'static>> {
         let column = self.columns.get(family as usize);
-        column.expect("all families that rows speak of are there")
+        column.expect("every referenced column family exists")
     }
 }
 
@@ -119,7 +119,7 @@ impl Rows for RocksSnapshot {
         mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) {
         let mut options = ReadOptions::default();
-        // Events are looked through once. Their blocks would take fresh memory in the cache, or the place of blocks with keys.
+        // Events are scanned only once. Caching their blocks would allocate memory or evict blocks of keys.
         options.fill_cache(family != Family::Ev);
         let (mut stored, mut room) = (self.stored(family, from, to, options), Vec::new());
         while let Some((key, row)) = stored.next() {
@@ -172,7 +172,7 @@ impl RocksSnapshot {
             .collect()
     }
 
-    /// The same of keys of which many follow on each other: a step to the next row costs a fifth of a look-up.
+    /// Like `look_up`, for keys that are mostly adjacent: advancing an iterator costs about 20% of a lookup.
     fn look_up_neighbours(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         debug_assert!(keys.is_sorted());
         let snapshot = &self.owned.snapshot;
@@ -192,7 +192,7 @@ impl RocksSnapshot {
         keys.iter().map(row_of).collect()
     }
 
-    /// What `take` makes of each row.
+    /// Scans a range and maps each reassembled record with `take`.
     fn walk<'a, T>(
         &'a self,
         family: Family,
@@ -216,7 +216,7 @@ impl RocksSnapshot {
                 let first = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(row));
                 ahead = self.read_ahead(first, &mut stored, ahead_max, reuse);
                 let bytes: usize = ahead.iter().map(|(_, row)| row.len()).sum();
-                ahead_max = if bytes < AHEAD_BYTES {
+                ahead_max = if bytes < PREFETCH_BYTES {
                     (2 * ahead_max).min(LOOKUP_KEYS)
                 } else {
                     (ahead_max / 2).max(1)
@@ -228,8 +228,8 @@ impl RocksSnapshot {
         .fuse()
     }
 
-    /// Some rows, the first of which lacks a part: all that they lack is looked up at once.
-    fn read_ahead(&self, first: Row, stored: &mut Stored<'_>, rows_max: usize, reuse: Reuse) -> VecDeque<Row> {
+    /// Reads up to `rows_max` records, starting with `first`, and fetches their out-of-line values in one batch.
+    fn read_ahead(&self, first: Row, stored: &mut RawCursor<'_>, rows_max: usize, reuse: Reuse) -> VecDeque<Row> {
         let mut rows = VecDeque::from([first]);
         while rows.len() < rows_max
             && let Some((key, row)) = stored.next()
@@ -260,14 +260,14 @@ impl RocksSnapshot {
         from: &'a [u8],
         to: Option<&'a [u8]>,
         mut options: ReadOptions,
-    ) -> Stored<'a> {
+    ) -> RawCursor<'a> {
         let snapshot = &self.owned.snapshot;
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
         }
-        // An upper bound below the start is not an error to RocksDB, but it promises nothing for it either.
+        // RocksDB accepts an upper bound below the start, but leaves the result undefined.
         let is_empty = to.is_some_and(|to| to <= from);
-        Stored {
+        RawCursor {
             family,
             rows: snapshot.raw_iterator_cf_opt(self.owned.column(family), options),
             from: Some(from).filter(|_| !is_empty),
@@ -276,16 +276,16 @@ impl RocksSnapshot {
     }
 }
 
-/// Rows as they are stored, one after the other.
-struct Stored<'a> {
+/// A cursor over records as they are stored, without fetching out-of-line values.
+struct RawCursor<'a> {
     family: Family,
     rows: DBRawIteratorWithThreadMode<'a, DB>,
-    /// Where to begin, before the first.
+    /// The key to seek to on the first call.
     from: Option<&'a [u8]>,
     is_over: bool,
 }
 
-impl Stored<'_> {
+impl RawCursor<'_> {
     fn next(&mut self) -> Option<(&[u8], &[u8])> {
         if self.is_over {
             return None;
@@ -313,7 +313,7 @@ impl Snapshot for RocksSnapshot {
         match snapshot.get_pinned_cf_opt(self.owned.column(family), key, options) {
             Err(error) if error.kind() == rocksdb::ErrorKind::Incomplete => Cached::Miss,
             found => match copied(family, found) {
-                // Where the rest is takes a second look, and a part that is stored apart is seldom in memory.
+                // An out-of-line value needs a second lookup and is rarely cached.
                 Some(row) if is_apart(family, &row) => Cached::Miss,
                 row => Cached::Hit(row),
             },

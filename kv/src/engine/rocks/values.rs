@@ -1,37 +1,38 @@
-//! The room of large values that are gone.
+//! Garbage collection of blob files, which hold the out-of-line values.
 //!
-//! A file goes with the last value in it. Where others live on in it, they must be written once more to free the rest. RocksDB
-//! can do that in every compaction, whatever it frees: after a hundred deletes among a gigabyte of values it wrote half of them
-//! again. So it may do so only while a good part of all is gone, which bounds what is written for each byte that comes free.
+//! A blob file is deleted with its last live value. To free a partly live file, its live values must be rewritten.
+//! RocksDB can do that in every compaction, however little it frees: 100 deletes in 1 GB of values caused half of them
+//! to be rewritten. Collection is therefore enabled only while the garbage ratio is high, which bounds the write
+//! amplification.
 
 use super::{COMPACTION_FILES_MAX, Family, RocksEngine};
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
-/// The oldest files are rewritten, and at most so many at once: beside what else is compacted then, they need no more room than
-/// a member has for that.
-const REWRITTEN_AT_ONCE: u64 = COMPACTION_FILES_MAX / 2;
-const ALLOWED: &str = "enable_blob_garbage_collection";
-const OLDEST: &str = "blob_garbage_collection_age_cutoff";
+/// Maximum number of blob files, oldest first, that one call rewrites. Together with concurrent compactions they must
+/// fit in the disk space reserved for compaction.
+const REWRITE_FILES_MAX: u64 = COMPACTION_FILES_MAX / 2;
+const GC_ENABLED: &str = "enable_blob_garbage_collection";
+const GC_AGE_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
 
 impl RocksEngine {
-    /// Rewrites some files of large values, if this part of all their bytes is gone, of 1. To be called now and then, from a
-    /// thread that may block.
-    pub fn rewrite_values(&self, gone_min: f64) {
+    /// Rewrites some blob files if at least `garbage_ratio_min` (0 to 1) of their bytes is garbage. Call it
+    /// periodically from a thread that may block.
+    pub fn rewrite_values(&self, garbage_ratio_min: f64) {
         let Some(values) = self.db.cf_handle(Family::Val.name()) else {
             return;
         };
         let property = |name: &str| self.db.property_int_value_cf(&values, name).ok().flatten().unwrap_or(0);
         let gone = property("rocksdb.live-blob-file-garbage-size") as f64;
-        if gone == 0.0 || gone < gone_min * property("rocksdb.live-blob-file-size") as f64 {
+        if gone == 0.0 || gone < garbage_ratio_min * property("rocksdb.live-blob-file-size") as f64 {
             return;
         }
-        // RocksDB wants them as a part of all files, and rounds down.
+        // RocksDB takes the number of files as a fraction of all files, and rounds down.
         let files = property("rocksdb.num-blob-files").max(1) as f64;
-        let oldest = ((REWRITTEN_AT_ONCE as f64 + 0.5) / files).min(1.0).to_string();
-        // Its options are also written to a file, for which there may be no room: the next call tries again.
+        let oldest = ((REWRITE_FILES_MAX as f64 + 0.5) / files).min(1.0).to_string();
+        // Setting options writes a file, which fails on a full disk. The next call retries.
         if self
             .db
-            .set_options_cf(&values, &[(ALLOWED, "true"), (OLDEST, &oldest)])
+            .set_options_cf(&values, &[(GC_ENABLED, "true"), (GC_AGE_CUTOFF, &oldest)])
             .is_ok()
         {
             let mut options = CompactOptions::default();
@@ -40,7 +41,7 @@ impl RocksEngine {
             self.db
                 .compact_range_cf_opt(&values, None::<&[u8]>, None::<&[u8]>, &options);
         }
-        drop(self.db.set_options_cf(&values, &[(ALLOWED, "false")]));
+        drop(self.db.set_options_cf(&values, &[(GC_ENABLED, "false")]));
     }
 }
 
@@ -60,13 +61,13 @@ mod tests {
     const IN_EACH: u8 = 10;
     const VALUE_BYTES: usize = 10_000;
 
-    /// Bytes that no compression makes smaller.
+    /// Returns incompressible bytes.
     fn noise(file: u8, value: u8) -> Bytes {
         let word = |word: usize| xxh3_64_with_seed(&[file, value], word as u64).to_le_bytes();
         (0..VALUE_BYTES / 8).flat_map(word).collect()
     }
 
-    /// Values in files of their own.
+    /// Returns an engine with `FILES` blob files.
     fn filled(path: &Path) -> RocksEngine {
         let engine = RocksEngine::open(path, &RocksOptions::default()).expect("a new directory");
         engine.store_apart();
@@ -95,19 +96,19 @@ mod tests {
 
     fn settle(engine: &RocksEngine) {
         let waited = engine.db.wait_for_compact(&WaitForCompactOptions::default());
-        waited.expect("nothing closes it");
+        waited.expect("the engine is open");
     }
 
     fn files(path: &Path) -> BTreeSet<String> {
         let names = fs::read_dir(path)
-            .expect("it is there")
-            .map(|file| file.expect("it is read").file_name());
+            .expect("the path exists")
+            .map(|file| file.expect("the read succeeds").file_name());
         let names = names.map(|name| name.to_string_lossy().into_owned());
         names.filter(|name| name.ends_with(".blob")).collect()
     }
 
     #[test]
-    fn a_few_that_are_gone_cost_no_rewriting() {
+    fn little_garbage_causes_no_rewrite() {
         let directory = tempfile::tempdir().expect("a directory");
         let engine = filled(directory.path());
         let before = files(directory.path());
@@ -123,11 +124,11 @@ mod tests {
     }
 
     #[test]
-    fn the_room_of_many_that_are_gone_comes_back() {
+    fn much_garbage_is_reclaimed() {
         let directory = tempfile::tempdir().expect("a directory");
         let engine = filled(directory.path());
         let bytes = engine.disk_bytes();
-        // The oldest files are whole.
+        // The oldest files have no garbage.
         delete(&engine, |file, value| file >= FILES / 2 && value % 3 != 0);
         (0..FILES).for_each(|_| engine.rewrite_values(0.1));
         let left = engine.disk_bytes();
