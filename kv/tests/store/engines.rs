@@ -1,9 +1,6 @@
-//! What an engine promises, on both engines.
+//! Tests the `Engine` contract on both implementations.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "RocksDB has threads of its own, which a test waits for"
-)]
+#![allow(clippy::disallowed_methods, reason = "tests wait for RocksDB's background threads")]
 
 use bytes::Bytes;
 use kv::{
@@ -35,7 +32,7 @@ fn open(path: &Path) -> Result<RocksEngine, FileError> {
     )
 }
 
-/// `reopen` gives the engine as a restart after a crash finds it.
+/// Checks the contract. `reopen` returns the engine as a restart after a crash would find it.
 fn conformance<E: Engine>(engine: E, reopen: impl FnOnce(E) -> E) {
     assert_eq!(engine.get(Family::Cur, b"a"), None);
     let empty = engine.snapshot();
@@ -46,7 +43,7 @@ fn conformance<E: Engine>(engine: E, reopen: impl FnOnce(E) -> E) {
     }
     engine.write(&batch);
     assert_eq!(engine.get(Family::Cur, b"a"), Some("1".into()));
-    assert_eq!(engine.get(Family::Ev, b"a"), None, "families are apart");
+    assert_eq!(engine.get(Family::Ev, b"a"), None, "column families are separate");
     let keys = ["a", "bb", "d"].map(Bytes::from);
     assert_eq!(
         engine.multi_get(Family::Cur, &keys),
@@ -124,12 +121,12 @@ fn the_engine_on_disk_conforms() {
     let directory = tempfile::tempdir().unwrap();
     let (live, copy) = (directory.path().join("live"), directory.path().join("copy"));
     conformance(open(&live).unwrap(), |engine| {
-        // Closing would flush: what a crash leaves is the files as they are.
+        // Closing would flush, so simulate a crash by copying the files of the open instance.
         fs::create_dir(&copy).unwrap();
         for entry in fs::read_dir(&live).unwrap() {
             let entry = entry.unwrap();
             match fs::copy(entry.path(), copy.join(entry.file_name())) {
-                // RocksDB removes what it needs no more, by and by.
+                // RocksDB deletes obsolete files in the background.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 copied => drop(copied.unwrap()),
             }
@@ -191,20 +188,20 @@ fn reclaim<E: Engine>(engine: &E) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
-fn reclaiming_keeps_what_is_behind() {
+fn reclaim_keeps_later_keys() {
     let directory = tempfile::tempdir().unwrap();
     let engine = open(&directory.path().join("kv")).unwrap();
     let all = ["a", "b", "c"].map(|key| row(key, "1"));
-    assert_eq!(reclaim(&engine), all, "the file goes on behind it");
+    assert_eq!(reclaim(&engine), all, "the file also holds later keys");
     assert_eq!(reclaim(&MemoryEngine::new()), all[2..]);
 }
 
 #[test]
-fn a_file_that_is_given_up_holds_its_space_until_its_step() {
+fn obsolete_files_stay_on_disk_until_removed() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("kv");
     let engine = open(&path).unwrap();
-    // Files of the youngest level are not given up. RocksDB moves them down in its own time.
+    // Level-0 files are not dropped, so retry until RocksDB has moved them down.
     let files = || fs::read_dir(path.join("void")).unwrap().count();
     let mut given_up = 0;
     for number in 10..99 {
@@ -224,17 +221,17 @@ fn a_file_that_is_given_up_holds_its_space_until_its_step() {
     engine.write(&batch);
     engine.flush();
     assert!(given_up > 0);
-    // What was left is found again.
+    // The next reclaim returns the leftover files again.
     engine.reclaim(Family::Ev, b"11").remove();
     assert_eq!(files(), 0);
     assert_eq!(engine.get(Family::Ev, b"10"), None);
     drop(engine);
-    let engine = open(&path).expect("it opens without them");
+    let engine = open(&path).expect("the engine opens without the obsolete files");
     assert_eq!(engine.get(Family::Ev, b"a"), Some("behind".into()));
 }
 
 #[test]
-fn a_lost_current_file_is_refused_and_not_made_anew() {
+fn missing_current_file_is_reported_as_damage() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("kv");
     let engine = open(&path).unwrap();
@@ -251,7 +248,7 @@ fn a_lost_current_file_is_refused_and_not_made_anew() {
     assert!(what.contains("CURRENT is missing"), "{what}");
 }
 
-/// All steps of a scrub, and how many there were.
+/// Runs a full scrub and returns its number of steps.
 fn scrub(engine: &RocksEngine) -> Result<usize, FileError> {
     let (mut next, mut steps) = (Some(Verified::default()), 0);
     while let Some(from) = next {
@@ -276,7 +273,7 @@ fn a_flipped_bit_is_found_by_the_scrub_or_at_open() {
     }
     engine.write(&batch);
     engine.flush();
-    // 10 MB in one family: one step more than the families and the end.
+    // One step per column family, one final step, and one extra for the 10 MB in `cur`.
     assert_eq!(scrub(&engine).unwrap(), Family::ALL.len() + 2);
     drop(engine);
     let is_table = |entry: &fs::DirEntry| entry.path().extension().is_some_and(|extension| extension == "sst");

@@ -1,5 +1,5 @@
-//! Large values are stored once. Deletes of much, and on a full disk, write little: they name what they replaced instead of
-//! holding it, and a compaction keeps that for as long as somebody may ask for it.
+//! Tests that large values are stored once and that large deletes write little, which matters on a full disk. Delete
+//! events reference the previous value instead of copying it, and compaction keeps that value while it is readable.
 
 use bytes::Bytes;
 use kv::{
@@ -14,7 +14,7 @@ use proto::{
 
 const KEYS: usize = 40;
 const VALUE_BYTES: usize = 256 << 10;
-/// Of all values, this much may be written once more by a delete of them.
+/// Maximum number of value bytes that deleting all keys may copy into events.
 const HELD_BYTES_MAX: usize = 5 << 20;
 
 struct Full {
@@ -86,7 +86,7 @@ impl Full {
             .sum()
     }
 
-    /// How many keys there were, with their values.
+    /// Returns the number of keys at `revision`, checking the length of each value.
     fn keys_at(&self, revision: i64) -> usize {
         let range = RangeRequest {
             key: vec![0].into(),
@@ -109,7 +109,7 @@ fn options() -> StoreOptions {
 }
 
 #[test]
-fn a_delete_of_much_writes_little_and_forgets_nothing() {
+fn large_delete_writes_little_and_keeps_history() {
     let mut full = Full::new();
     let (before, revision) = (full.event_bytes(), full.store.view().revision());
     full.restart();
@@ -117,7 +117,7 @@ fn a_delete_of_much_writes_little_and_forgets_nothing() {
     let written = full.event_bytes() - before;
     assert!(written <= HELD_BYTES_MAX, "{written} bytes for the delete of {before}");
     assert_eq!((full.keys_at(revision), full.keys_at(0)), (KEYS, 0));
-    // What the deletes name stays until the compaction has passed them, also after a restart.
+    // Values that the deletes reference stay until compaction passes the deletes, even across a restart.
     full.compact(revision);
     full.restart();
     full.store.flush();
@@ -131,7 +131,7 @@ fn a_delete_of_much_writes_little_and_forgets_nothing() {
 }
 
 #[test]
-fn a_large_value_is_stored_once_until_nobody_can_ask_for_it() {
+fn large_values_are_stored_once_and_freed_by_compaction() {
     let mut full = Full::new();
     let stored = full.store.engine().disk_bytes() as usize;
     let values = KEYS * VALUE_BYTES;
@@ -144,7 +144,7 @@ fn a_large_value_is_stored_once_until_nobody_can_ask_for_it() {
     full.put_all();
     full.compact(old);
     assert_eq!((places(&full), full.keys_at(old)), (2 * KEYS, KEYS));
-    // What the last of the puts replaced goes with the others: a watch from the compacted revision on is not told it.
+    // The value that the last put replaced is freed too: an event at the compaction revision has no `prev_kv`.
     let last = full.store.view().revision();
     full.compact(last);
     assert_eq!((places(&full), full.keys_at(last)), (KEYS, KEYS));

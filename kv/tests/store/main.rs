@@ -1,4 +1,4 @@
-//! The store by its interface. One program, because each links RocksDB again.
+//! Integration tests of the store. They form one binary because linking RocksDB is slow.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod bounded;

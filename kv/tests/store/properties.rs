@@ -1,6 +1,7 @@
-//! Random commands against a naive model: responses, the past, counts, events, hashes, crashes.
+//! Property tests that compare the store with a naive model: responses, historical reads, counts, events, hashes,
+//! crashes.
 
-#![allow(clippy::disallowed_types, reason = "a test may look at a state while it is in use")]
+#![allow(clippy::disallowed_types, reason = "a test may inspect state that is in use")]
 
 mod model;
 
@@ -27,7 +28,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Revisions in requests are given as a distance from the model's latest, so that they hit.
+/// A generated command. Revisions are relative to the model's latest, so that most of them are valid.
 #[derive(Clone, Debug)]
 enum Step {
     Put(PutRequest),
@@ -185,7 +186,7 @@ fn command(step: &Step, model: &Model) -> Command {
     Command::from(op)
 }
 
-/// What the model answers, in the store's words.
+/// Applies `step` to the model and returns the response that the store must give.
 fn expected(step: &Step, model: &mut Model) -> Result<Response, Error> {
     Ok(match step {
         Step::Put(put) => Response::Put(model.put(put)?),
@@ -218,7 +219,7 @@ fn expected(step: &Step, model: &mut Model) -> Result<Response, Error> {
 
 type Results = Vec<Result<Response, Error>>;
 
-/// Entries of one or more commands, with the responses that they must give.
+/// Groups `steps` into log entries. Returns the entries, their expected responses and the final model.
 fn script(steps: &[Step], sizes: &[usize]) -> (Vec<LogEntry>, Vec<Results>, Model) {
     let mut model = Model::new();
     let (mut entries, mut answers) = (vec![], vec![]);
@@ -362,7 +363,7 @@ fn assert_events<E: Engine>(store: &Store<E>, model: &Model, ranges: &[RangeRequ
     }
 }
 
-/// Keeps what a crash after each single write would leave, were that write flushed.
+/// An engine that flushes after every write and records the state that a crash would leave.
 #[derive(Clone)]
 struct Recorder {
     inner: MemoryEngine,
@@ -419,7 +420,7 @@ fn options(ring_bytes: usize, reach_bytes: usize, piece_bytes_max: usize, large_
     StoreOptions {
         ring_bytes,
         reach_bytes,
-        // Few enough that some are forgotten.
+        // Small enough to cause evictions.
         known_keys: 4,
         growth_max: 2,
         piece_bytes_max,
@@ -427,23 +428,23 @@ fn options(ring_bytes: usize, reach_bytes: usize, piece_bytes_max: usize, large_
     }
 }
 
-/// The same cases in every run; `PROPTEST_RNG_SEED` chooses others.
+/// Returns a configuration with a fixed seed, so every run tests the same cases. `PROPTEST_RNG_SEED` picks others.
 fn seeded(cases: u32) -> ProptestConfig {
     ProptestConfig {
         cases,
         failure_persistence: None,
-        // It has a value that one revision sets and deletes, and a compaction at that revision.
+        // This seed generates a value that one revision sets and deletes, and a compaction at that revision.
         rng_seed: proptest::test_runner::RngSeed::Fixed(109),
         ..ProptestConfig::default()
     }
 }
 
-/// Nothing can be named, a few events, all of them.
+/// Generates back-reference windows that cover no events, a few, or all.
 fn reach() -> impl Strategy<Value = usize> {
     select(vec![0, 150, 1 << 20])
 }
 
-/// All values are apart from their rows, some, or none.
+/// Generates thresholds that store all, some or no values out of line.
 fn large() -> impl Strategy<Value = usize> {
     select(vec![0, 2, usize::MAX])
 }
@@ -452,7 +453,7 @@ proptest! {
     #![proptest_config(seeded(300))]
 
     #[test]
-    fn commands_answer_like_the_model(
+    fn responses_match_the_model(
         steps in vec(step(), 1..60),
         sizes in vec(1..5_usize, 1..4),
         per_apply in 1..4_usize,
@@ -488,7 +489,7 @@ proptest! {
     }
 
     #[test]
-    fn a_crash_at_any_write_is_made_good_by_replay(
+    fn replay_recovers_from_a_crash_at_any_write(
         steps in vec(step(), 1..25),
         sizes in vec(1..4_usize, 1..3),
         flush_every in 1..9_usize,
@@ -516,7 +517,7 @@ proptest! {
     }
 
     #[test]
-    fn an_old_view_stays_what_it_was(steps in vec(step(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large()) {
+    fn old_views_are_immutable(steps in vec(step(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large()) {
         let half = steps.len() / 2;
         let (_, _, model) = script(&steps[..half], &[1]);
         let (entries, _, _) = script(&steps, &[1]);
@@ -534,7 +535,7 @@ proptest! {
     }
 
     #[test]
-    fn a_backup_is_the_state_and_goes_on_from_it(
+    fn restored_backup_matches_the_model_and_accepts_writes(
         steps in vec(step(), 0..40),
         later in vec(step(), 0..20),
         bump in select(vec![0_usize, 0, 5]),
@@ -557,7 +558,7 @@ proptest! {
         let status = Status::read(&file, |_| {}).unwrap();
         prop_assert_eq!(status.total_keys, model.latest().len());
         let made = Import { bump_revision: bump as i64 }.run(&engine, &file, members, |_| {}).unwrap();
-        model.begin_anew(bump);
+        model.restore_from_backup(bump);
         prop_assert_eq!((made.revision, made.keys), (model.revision(), model.latest().len() as i64));
         let mut restored = start(engine.crash(), options(1000, 1000, 1000, 2));
         assert_reads(&restored, &model, &ranges);
@@ -571,7 +572,7 @@ proptest! {
     }
 }
 
-/// Applies entries and writes a backup of what they made.
+/// Applies entries and writes a backup of the resulting state.
 fn save<E: Engine>(engine: E, entries: &[LogEntry], to: &Path) {
     let mut store = start(engine, options(1000, 1000, 1000, 2));
     store.apply(entries);
@@ -593,7 +594,7 @@ proptest! {
     #![proptest_config(seeded(300))]
 
     #[test]
-    fn a_following_state_becomes_the_same_whatever_is_sent_twice(
+    fn following_store_converges_despite_duplicates(
         steps in vec(step(), 1..60),
         sizes in vec(1..5_usize, 1..4),
         again in 0..4_usize,
@@ -612,7 +613,7 @@ proptest! {
             let Ok(changes) = source.view().changes_behind(&place, usize::MAX) else { break };
             let known = sent.len();
             sent.extend(changes);
-            // The second request is an earlier one that comes late.
+            // The second request simulates a delayed duplicate.
             let requests = [&sent[known.saturating_sub(again)..], &sent[..known / 2]];
             let commands = requests.map(|entries| Op::Follow(Follow { entries: entries.to_vec(), ends: false }).into());
             let batch = CommandBatch { version: COMMAND_VERSION, commands: commands.to_vec(), time_ms: 1 };
@@ -630,7 +631,7 @@ proptest! {
     }
 
     #[test]
-    fn a_state_is_made_again_from_a_backup_and_what_followed(
+    fn backup_and_archived_changes_restore_the_state(
         steps in vec(step(), 1..60),
         sizes in vec(1..5_usize, 1..4),
         cut in 0..20_usize,
@@ -693,7 +694,7 @@ proptest! {
     #![proptest_config(seeded(20))]
 
     #[test]
-    fn the_disk_answers_like_the_model(steps in vec(step(), 1..80), ranges in vec(range(), 30), piece in select(vec![100, 1 << 20]), reach in reach(), large in large()) {
+    fn rocksdb_responses_match_the_model(steps in vec(step(), 1..80), ranges in vec(range(), 30), piece in select(vec![100, 1 << 20]), reach in reach(), large in large()) {
         let directory = tempfile::tempdir().unwrap();
         let open = || RocksEngine::open(&directory.path().join("kv"), &RocksOptions { block_cache_bytes: 8 << 20, background_jobs: 1, ..RocksOptions::default() });
         let (entries, answers, model) = script(&steps, &[2]);
@@ -718,9 +719,9 @@ proptest! {
     }
 }
 
-/// A reader with an old View is told so when a compaction took what it reads, whether or not the files went.
+/// A read from an old view returns correct data or `Compacted`, whether or not the compacted files are gone yet.
 #[test]
-fn a_view_behind_a_compaction_answers_or_says_compacted() {
+fn old_view_returns_data_or_compacted_after_compaction() {
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(&directory.path().join("kv"), &RocksOptions::default()).unwrap();
     let mut store = start(engine, options(0, 0, 1 << 20, 1));
@@ -771,15 +772,15 @@ fn a_view_behind_a_compaction_answers_or_says_compacted() {
     );
 }
 
-/// Events in memory only name what they replaced; where that has left the memory, they are no answer for whoever wants it.
+/// Cached events only reference their previous value. If it is not in memory, a read with `prev_kv` needs the disk.
 #[test]
-fn what_recent_events_replaced_may_be_on_the_disk() {
+fn prev_kv_of_a_cached_event_may_need_the_disk() {
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(&directory.path().join("kv"), &RocksOptions::default()).unwrap();
     let mut store = start(
         engine,
         StoreOptions {
-            // For one event.
+            // Fits only one event.
             ring_bytes: 100,
             ..StoreOptions::default()
         },
@@ -831,7 +832,7 @@ fn numbered(number: u64) -> Bytes {
     format!("{number:06}").into()
 }
 
-/// Many keys, so that fences are set, split and merged; counts are compared with a plain set.
+/// Uses enough keys to create, split and merge count-index boundaries, and compares counts with a plain set.
 #[test]
 fn counts_of_many_keys_are_exact() {
     let engine = MemoryEngine::new();
@@ -930,10 +931,10 @@ fn paging_counts_all_and_stops_at_the_limit() {
 }
 
 #[test]
-fn a_long_answer_is_encoded_in_pieces() {
+fn large_response_is_encoded_in_chunks() {
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
-    // Some are stored apart.
+    // Stores some of the values out of line.
     let options = StoreOptions {
         large_bytes: 1_000,
         ..StoreOptions::default()
@@ -958,7 +959,7 @@ fn a_long_answer_is_encoded_in_pieces() {
     assert!(encoded.pieces.len() > 5, "{} pieces", encoded.pieces.len());
     assert!(
         encoded.tail.as_ref().unwrap().bytes() > 1 << 20,
-        "more than a turn of it is left"
+        "the tail needs more than one call to encode"
     );
     assert_eq!(decoded(encoded), view.range(&all).unwrap());
     for limit in [1, 1_500, 3_000, 3_500, 3_999, 4_000] {
@@ -972,16 +973,13 @@ fn a_long_answer_is_encoded_in_pieces() {
     }
 }
 
-/// As a client reads it.
+/// Decodes the response as a client would.
 fn decoded<E: Engine>(encoded: kv::EncodedRange<E>) -> proto::etcdserverpb::RangeResponse {
     assert!(
         encoded.rest.kvs.is_empty() || encoded.pieces.is_empty(),
         "rows are either all encoded or all collected"
     );
-    assert!(
-        encoded.pieces.iter().all(|piece| !piece.is_empty()),
-        "a frame of nothing"
-    );
+    assert!(encoded.pieces.iter().all(|piece| !piece.is_empty()), "empty frame");
     let mut message = encoded.rest.encode_to_vec();
     message.extend(encoded.pieces.into_iter().flatten());
     if let Some(mut tail) = encoded.tail {
@@ -996,7 +994,7 @@ fn decoded<E: Engine>(encoded: kv::EncodedRange<E>) -> proto::etcdserverpb::Rang
 }
 
 #[test]
-fn lease_changes_are_told_and_alarms_refuse() {
+fn lease_changes_are_reported_and_alarms_reject_requests() {
     use proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
     let alarm = |action: AlarmAction, alarm: AlarmType| {
         Op::Alarm(AlarmRequest {

@@ -1,4 +1,4 @@
-//! A naive store: every revision is a whole map. It shares no code with `kv` but the check of a request's form.
+//! A naive model of the store that keeps a full map per revision. It shares only request validation with `kv`.
 
 use bytes::Bytes;
 use proto::{
@@ -26,7 +26,7 @@ pub fn header(revision: i64) -> Option<ResponseHeader> {
 #[derive(Clone)]
 pub struct Model {
     pub revisions: Vec<Keys>,
-    /// (revision, event with what it replaced).
+    /// Each event, including its previous value, with its revision.
     pub events: Vec<(i64, Event)>,
     pub compact: i64,
     pub leases: BTreeSet<i64>,
@@ -47,8 +47,8 @@ impl Model {
         }
     }
 
-    /// As a backup of it is restored: without history, and with revisions that nothing was written in.
-    pub fn begin_anew(&mut self, revisions: usize) {
+    /// Simulates a restore from backup: bumps the revision by `revisions` and compacts all history.
+    pub fn restore_from_backup(&mut self, revisions: usize) {
         self.revisions.extend(vec![self.latest().clone(); revisions]);
         self.compact = if self.revision() > 1 { self.revision() } else { -1 };
     }
@@ -202,7 +202,7 @@ impl Model {
         (succeeded, if succeeded { &txn.success } else { &txn.failure })
     }
 
-    /// As etcd 3.7: the first operation on the path that fails.
+    /// Returns the error of the first failing operation in the chosen branches, as etcd 3.7 does.
     fn check(&self, txn: &TxnRequest, before: &Keys) -> Result<(), Error> {
         let mut path = vec![];
         Self::path(txn, before, &mut path);
