@@ -1,17 +1,17 @@
-//! Why something could not be written to an archive, or read from it.
+//! Errors from reading or writing an archive.
 
 use std::fmt;
 
-/// See [`std::fmt::Display`] for its words.
+/// An archive error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The directory or the bucket does not do what it is asked for.
+    /// An operation on the directory or bucket failed.
     Storage(String),
-    /// What was read is not what was written.
+    /// An object is corrupt.
     Damaged(String),
-    /// Another member has written since: read on from the end.
+    /// Another member has appended in the meantime. Find the end again and continue from there.
     Overtaken,
-    /// What is wanted is not in the archive.
+    /// The requested data is not in the archive.
     Missing(String),
 }
 

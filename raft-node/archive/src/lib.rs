@@ -1,16 +1,16 @@
-//! An archive: every change of a cluster, in a directory or a bucket, and snapshots between them. A cluster can be made again
-//! from it as of any second.
+//! An archive for point-in-time restore: every change of a cluster, plus periodic snapshots, in a directory or a
+//! bucket.
 //!
 //! ```text
-//!   <cluster id>/changes/00000000000000000017              what some entries changed, in the order of the log
-//!   <cluster id>/snapshots/00000000000000000015-...db      a state in etcd's format; what followed is in 15, 16, ...
+//!   <cluster id>/changes/00000000000000000017              the changes of some entries, in log order
+//!   <cluster id>/snapshots/00000000000000000015-...db      a snapshot in etcd's format, continued by 15, 16, ...
 //! ```
-//! An object is written once and never changed: of two members that take each other for dead, one finds the next number taken,
-//! and goes on behind it. Both would have written the same, because entries are the same on all members. Each object names the
-//! one before it by its checksum. A number that is left out is a gap: what happened there was forgotten before it could be
-//! written.
+//! Objects are immutable. If two members both act as leader, one finds the next number taken and continues after it.
+//! Both would have archived the same changes, because entries are identical on all members. Each object holds the
+//! checksum of its predecessor. A skipped number marks a gap: those changes were compacted before they could be
+//! archived.
 //!
-//! Not here: what a change is (`kv::backup`), and when something is written (the member's).
+//! `kv::backup` defines the changes, and the server decides when to write them.
 
 mod error;
 mod line;

@@ -1,4 +1,4 @@
-//! The end of a cluster's line of changes, where the next ones go.
+//! Appends to a cluster's sequence of change objects.
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
@@ -7,7 +7,7 @@ use proto::node::{ArchivedEntry, Piece, Place};
 
 use crate::{Archive, Error, names};
 
-/// Where a member writes.
+/// A writer positioned at the end of a cluster's change objects.
 #[derive(Debug)]
 pub struct Line {
     archive: Archive,
@@ -16,13 +16,13 @@ pub struct Line {
     /// The checksum of the last object.
     before: Bytes,
     place: Option<Place>,
-    /// What was written last, as it was found.
+    /// The last archived entry at the time of `find`.
     last: Option<ArchivedEntry>,
     has_snapshot: bool,
 }
 
 impl Line {
-    /// Finds the end of what is there.
+    /// Returns a writer positioned after the cluster's last object.
     pub async fn find(archive: &Archive, cluster: u64) -> Result<Self, Error> {
         let snapshots = archive.snapshots(cluster).await?;
         let mut line = Self {
@@ -47,27 +47,27 @@ impl Line {
         Ok(line)
     }
 
-    /// The last entry that was there when the end was found.
+    /// Returns the last entry that was archived when [`Self::find`] ran.
     pub fn last(&self) -> Option<&ArchivedEntry> {
         self.last.as_ref()
     }
 
-    /// Whether there was a snapshot then.
+    /// Returns whether the archive had a snapshot when [`Self::find`] ran.
     pub fn has_snapshot(&self) -> bool {
         self.has_snapshot
     }
 
-    /// Everything up to there is written; `None` at the beginning.
+    /// Returns the position up to which changes are archived, or `None` for an empty archive.
     pub fn place(&self) -> Option<Place> {
         self.place
     }
 
-    /// The number of the next object.
+    /// Returns the number of the next object.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// Writes what followed; how many bytes that are.
+    /// Writes `entries` as the next object and returns its size in bytes.
     pub async fn append(&mut self, entries: Vec<ArchivedEntry>) -> Result<usize, Error> {
         let piece = Piece {
             number: self.next,
@@ -77,7 +77,7 @@ impl Line {
         };
         let (bytes, sum) = sealed(&piece);
         let path = names::piece(self.cluster, self.next);
-        // It may be this member's own, of which it has not heard that it arrived.
+        // An existing object may be this member's own earlier write, whose response was lost.
         if !self.archive.create(&path, bytes.clone()).await? && self.archive.read(&path).await? != bytes {
             return Err(Error::Overtaken);
         }
@@ -85,7 +85,7 @@ impl Line {
         Ok(bytes.len())
     }
 
-    /// What followed is not known any more: goes on behind another place, and leaves out a number where something is missing.
+    /// Restarts after `place` because earlier changes are unavailable. Skips a number to mark the gap, if there is one.
     pub fn begin_anew(&mut self, place: Place) {
         self.next += u64::from(self.place.is_some());
         (self.before, self.place) = (Bytes::new(), Some(place));
@@ -99,7 +99,7 @@ fn sealed(piece: &Piece) -> (Bytes, Bytes) {
     (bytes.into(), Bytes::copy_from_slice(sum.as_ref()))
 }
 
-/// An object, and its checksum.
+/// Verifies and decodes an object. Returns it with its checksum, or `None` if it is corrupt.
 pub(crate) fn opened(mut bytes: Bytes) -> Option<(Piece, Bytes)> {
     let sum = bytes.split_off(bytes.len().checked_sub(SHA256_OUTPUT_LEN)?);
     let is_whole = digest(&SHA256, &bytes).as_ref() == sum;
@@ -107,7 +107,7 @@ pub(crate) fn opened(mut bytes: Bytes) -> Option<(Piece, Bytes)> {
     Some((piece, sum))
 }
 
-/// How far an object goes.
+/// Returns the position at which an object ends.
 pub(crate) fn end(piece: &Piece) -> Option<Place> {
     piece.entries.last().map_or(piece.from, |entry| entry.place)
 }

@@ -1,14 +1,14 @@
-//! The names of objects. They sort as their numbers do.
+//! Object names. Numbers are zero-padded, so that names sort numerically.
 
 use object_store::path::Path;
 use proto::node::Place;
 
-/// The changes of a cluster.
+/// Returns the prefix of a cluster's change objects.
 pub fn changes(cluster: u64) -> Path {
     Path::from(format!("{cluster:016x}/changes"))
 }
 
-/// One object of them.
+/// Returns the path of one change object.
 pub fn piece(cluster: u64, number: u64) -> Path {
     Path::from(format!("{cluster:016x}/changes/{number:020}"))
 }
@@ -17,17 +17,17 @@ pub fn snapshots(cluster: u64) -> Path {
     Path::from(format!("{cluster:016x}/snapshots"))
 }
 
-/// A snapshot: what followed it is in the objects from `number` on.
+/// The fields of a snapshot's name. The changes after the snapshot are in the objects from `number` on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotName {
     pub number: u64,
     pub place: Place,
-    /// When it was begun.
+    /// Start time of the snapshot, in Unix milliseconds.
     pub time_ms: u64,
 }
 
 impl SnapshotName {
-    /// `random` tells it from another one that was begun at the same moment.
+    /// Returns the snapshot's path. `random` distinguishes snapshots that started at the same time.
     pub fn path(&self, cluster: u64, random: u32) -> Path {
         let Self { number, place, time_ms } = self;
         let Place { revision, index } = place;
@@ -50,12 +50,12 @@ impl SnapshotName {
     }
 }
 
-/// The number of an object of changes.
+/// Parses the number of a change object.
 pub fn number(path: &Path) -> Option<u64> {
     path.filename()?.parse().ok()
 }
 
-/// The id in the name of a cluster's directory.
+/// Parses the cluster ID from a directory name.
 pub fn cluster(name: &str) -> Option<u64> {
     (name.len() == 16).then(|| u64::from_str_radix(name, 16).ok())?
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_say_what_they_were_made_of() {
+    fn names_round_trip() {
         let name = SnapshotName {
             number: 7,
             place: Place {

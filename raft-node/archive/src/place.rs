@@ -1,4 +1,4 @@
-//! Where an archive is: a directory, or a bucket of S3, Google or Azure.
+//! Access to an archive's storage: a directory, or an S3, Google Cloud Storage or Azure bucket.
 
 use std::{env, fs::DirBuilder, os::unix::fs::DirBuilderExt as _, sync::Arc};
 
@@ -12,10 +12,11 @@ use url::Url;
 
 use crate::Error;
 
-/// What variables of these names say belongs to the storage. Others have names that a bucket would understand, too.
+/// Prefixes of the environment variables passed to the storage client, which would also accept unrelated, unprefixed
+/// ones.
 const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 
-/// An archive, whether or not something is in it.
+/// A handle to an archive, which may be empty.
 #[derive(Clone, Debug)]
 pub struct Archive {
     pub(crate) store: Arc<dyn ObjectStore>,
@@ -23,7 +24,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// The one in a directory, or at a URL such as `s3://bucket/prefix`. Nothing is asked yet.
+    /// Opens the archive in a directory or at a URL such as `s3://bucket/prefix`. Sends no request yet.
     pub fn at(place: &str) -> Result<Self, Error> {
         let store: Arc<dyn ObjectStore> = match place.split_once("://") {
             None => Arc::new(local(place)?),
@@ -42,12 +43,12 @@ impl Archive {
         })
     }
 
-    /// As it was named.
+    /// Returns the location as it was given.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Writes an object that was not there; false if it was.
+    /// Creates an object. Returns false if it already exists.
     pub(crate) async fn create(&self, path: &Path, bytes: Bytes) -> Result<bool, Error> {
         let written = self
             .store
@@ -73,7 +74,7 @@ impl Archive {
         }
     }
 
-    /// The objects whose paths begin so, and come behind another one, in the order of their names.
+    /// Lists the objects under `prefix`, sorted by name, starting after `behind` if given.
     pub(crate) async fn list(&self, prefix: &Path, behind: Option<&Path>) -> Result<Vec<ObjectMeta>, Error> {
         let listed = match behind {
             Some(behind) => self.store.list_with_offset(Some(prefix), behind),
@@ -87,7 +88,7 @@ impl Archive {
         Ok(listed)
     }
 
-    /// The names at the first level.
+    /// Lists the top-level directory names.
     pub(crate) async fn directories(&self) -> Result<Vec<String>, Error> {
         let listed = self.store.list_with_delimiter(None).await;
         let listed = listed.map_err(|error| self.failed("list", &Path::default(), &error))?;
@@ -112,7 +113,7 @@ impl Archive {
 
 fn local(path: &str) -> Result<LocalFileSystem, Error> {
     let refused = |error: &dyn std::fmt::Display| Error::Storage(format!("cannot use the directory {path}: {error}"));
-    // What is in it is as secret as the data.
+    // The archive is as sensitive as the data directory.
     let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(|error| refused(&error))?;
     let store = LocalFileSystem::new_with_prefix(path).map_err(|error| refused(&error))?;

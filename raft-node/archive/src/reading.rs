@@ -1,11 +1,11 @@
-//! Reading an archive: which clusters it has, and what changed behind a snapshot, up to the moment that is wanted.
+//! Reads an archive: its clusters, and the changes from a snapshot up to a restore target.
 //!
 //! ```text
-//!   wanted: 12:00      11:58  11:59 | 13:01 13:02  11:59:50 | 12:01  12:02      the times of entries, by the clocks of leaders
-//!                      taken          held back    taken, so is what was held   nothing more can be from before 12:00
+//!   target: 12:00      11:58  11:59 | 13:01 13:02  11:59:50 | 12:01  12:02      entry times, by the leaders' clocks
+//!                      included       held back    includes the held entries    no later entry can precede 12:00
 //! ```
-//! A leader whose clock ran ahead has given its entries later times than they had. They are taken if one from before the wanted
-//! time follows; the storage has a clock of its own, which says when that cannot be any more.
+//! A leader whose clock ran ahead gave its entries timestamps that are too late. Such entries are included if an entry
+//! from before the target follows them. The storage's own clock shows when no such entry can follow any more.
 
 use std::mem;
 
@@ -15,24 +15,24 @@ use proto::node::{ArchivedEntry, Piece, Place};
 
 use crate::{Archive, Error, Snapshot, line, names};
 
-/// Objects that are read at once.
-const READ_AT_ONCE: usize = 8;
-/// What is written that much later than a time has nothing from before it.
+/// Number of objects that are read concurrently.
+const CONCURRENT_READS: usize = 8;
+/// An object stored this long after the target time is assumed to hold no entries from before it.
 const LATE_MS: u64 = 60_000;
 
-/// Up to where a state is wanted.
+/// The target of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
-    /// All that is there.
+    /// The end of the archive.
     End,
-    /// In milliseconds since 1970.
+    /// A time, in Unix milliseconds.
     Time(u64),
     /// A revision.
     Revision(i64),
 }
 
 impl Until {
-    fn is_behind(self, snapshot: &Snapshot) -> bool {
+    fn includes(self, snapshot: &Snapshot) -> bool {
         match self {
             Self::End => true,
             Self::Time(time_ms) => snapshot.time_ms() <= time_ms,
@@ -41,28 +41,28 @@ impl Until {
     }
 }
 
-/// What changed behind a snapshot.
+/// A reader of the changes after a snapshot.
 pub struct Changes {
     pieces: BoxStream<'static, Result<(Piece, u64), Error>>,
     until: Until,
     place: Place,
-    /// Whether an object was read.
+    /// Whether an object that reaches the snapshot's position has been read.
     has_begun: bool,
-    /// When the last entry was made that was read.
+    /// Timestamp of the last entry read.
     last_ms: u64,
-    /// Entries with later times than the one that is wanted.
+    /// Entries held back because their timestamps are after the target.
     held: Vec<ArchivedEntry>,
     is_over: bool,
 }
 
 impl Archive {
-    /// The ids of the clusters that have written here.
+    /// Returns the IDs of the clusters in the archive.
     pub async fn clusters(&self) -> Result<Vec<u64>, Error> {
         let names = self.directories().await?;
         Ok(names.iter().filter_map(|name| names::cluster(name)).collect())
     }
 
-    /// The numbers of the changes from one on, and when they were written by the clock of the storage.
+    /// Lists the change objects numbered `from` or higher, as their number and write time by the storage's clock.
     pub async fn numbers(&self, cluster: u64, from: u64) -> Result<Vec<(u64, u64)>, Error> {
         let behind = from.checked_sub(1).map(|number| names::piece(cluster, number));
         let listed = self.list(&names::changes(cluster), behind.as_ref()).await?;
@@ -73,24 +73,27 @@ impl Archive {
         Ok(listed.into_iter().filter_map(number).collect())
     }
 
-    /// One object of changes, and its checksum.
+    /// Reads one change object and returns it with its checksum.
     pub async fn piece(&self, cluster: u64, number: u64) -> Result<(Piece, Bytes), Error> {
         let path = names::piece(cluster, number);
         let opened = line::opened(self.read(&path).await?).filter(|(piece, _)| piece.number == number);
-        opened.ok_or_else(|| Error::Damaged(format!("{path} in {} has another checksum", self.name())))
+        opened.ok_or_else(|| Error::Damaged(format!("{path} in {} has a checksum mismatch", self.name())))
     }
 
-    /// The snapshot from which a state is made.
+    /// Returns the latest snapshot at or before `until`.
     pub async fn snapshot_before(&self, cluster: u64, until: Until) -> Result<Snapshot, Error> {
         let mut snapshots = self.snapshots(cluster).await?;
-        let last = snapshots.iter().rposition(|snapshot| until.is_behind(snapshot));
+        let last = snapshots.iter().rposition(|snapshot| until.includes(snapshot));
         last.map(|last| snapshots.swap_remove(last)).ok_or_else(|| {
-            let text = format!("the archive {} begins later", self.name());
+            let text = format!(
+                "the archive {} starts after the requested time or revision",
+                self.name()
+            );
             Error::Missing(text)
         })
     }
 
-    /// What changed behind a snapshot.
+    /// Returns a reader of the changes after the snapshot `behind`, up to `until`.
     pub async fn changes(&self, cluster: u64, behind: &Snapshot, until: Until) -> Result<Changes, Error> {
         let numbers = self.numbers(cluster, behind.name.number).await?;
         let archive = self.clone();
@@ -99,7 +102,7 @@ impl Archive {
             async move { Ok((archive.piece(cluster, number).await?.0, written_ms)) }
         };
         Ok(Changes {
-            pieces: stream::iter(numbers).map(read).buffered(READ_AT_ONCE).boxed(),
+            pieces: stream::iter(numbers).map(read).buffered(CONCURRENT_READS).boxed(),
             until,
             place: behind.place(),
             has_begun: false,
@@ -111,12 +114,12 @@ impl Archive {
 }
 
 impl Changes {
-    /// Everything up to there was told.
+    /// Returns the position of the last entry returned.
     pub fn place(&self) -> Place {
         self.place
     }
 
-    /// The next entries that belong to the state; `None` when it is complete.
+    /// Returns the next entries to replay, or `None` once the target is reached.
     pub async fn next(&mut self) -> Result<Option<Vec<ArchivedEntry>>, Error> {
         while !self.is_over {
             let Some((piece, written_ms)) = self.pieces.try_next().await? else {
@@ -147,14 +150,14 @@ impl Changes {
         };
         if !is_next {
             return match self.until {
-                // What is missing was made later.
+                // The gap lies after the target time.
                 Until::Time(time_ms) if time_ms <= self.last_ms => {
                     self.is_over = true;
                     Ok(Vec::new())
                 }
                 _ => Err(Error::Missing(format!(
-                    "the archive has a gap behind revision {}: what followed was forgotten before it could be written. \
-                     Choose a time or a revision before it, or behind the next snapshot",
+                    "the archive has a gap after revision {}: changes were compacted before they were archived. \
+                     Choose a time or a revision before the gap, or after the next snapshot",
                     read_to.revision
                 ))),
             };
@@ -172,7 +175,7 @@ impl Changes {
             Until::Time(time_ms) => {
                 let is_by_then = |entry: &ArchivedEntry| {
                     let journal = entry.journal.as_ref();
-                    // 0 is an earlier release's, which did not write it down.
+                    // Earlier releases recorded no time, which reads as 0.
                     journal.is_some_and(|journal| (1..=time_ms).contains(&journal.time_ms))
                 };
                 let count = wanted.iter().rposition(is_by_then).map_or(0, |last| last + 1);

@@ -1,4 +1,4 @@
-//! Snapshots in an archive: how one is written, read back, and chosen; and what goes when it is old.
+//! Uploads, lists and downloads an archive's snapshots, and enforces the retention period.
 
 use std::{io::Write, time::Duration};
 
@@ -16,13 +16,13 @@ use crate::{
     names::{self, SnapshotName},
 };
 
-/// Parts are as large at least; S3 takes 10,000 of them.
+/// Minimum part size of a multipart upload. S3 allows at most 10,000 parts.
 const PART_BYTES_MIN: u64 = 8 << 20;
 const PARTS: u64 = 9_000;
-/// Parts that are on their way at once.
-const PARTS_AT_ONCE: usize = 2;
+/// Maximum number of parts that are uploaded concurrently.
+const CONCURRENT_PARTS: usize = 2;
 
-/// A whole one.
+/// A complete snapshot in an archive.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub(crate) name: SnapshotName,
@@ -33,23 +33,23 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// How far it is.
+    /// Returns the snapshot's revision and log index.
     pub fn place(&self) -> Place {
         self.name.place
     }
 
-    /// When it was begun, in milliseconds since 1970.
+    /// Returns the snapshot's start time, in Unix milliseconds.
     pub fn time_ms(&self) -> u64 {
         self.name.time_ms
     }
 
-    /// Its size.
+    /// Returns the snapshot's size.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 }
 
-/// One that is being written. It is not there before its end.
+/// A snapshot upload in progress. The snapshot is not visible until the upload finishes.
 pub struct Upload {
     archive: Archive,
     path: Path,
@@ -57,21 +57,21 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Adds some bytes; waits while much is on its way.
+    /// Appends `bytes`, waiting while too many parts are in flight.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
-        let room = self.parts.wait_for_capacity(PARTS_AT_ONCE).await;
+        let room = self.parts.wait_for_capacity(CONCURRENT_PARTS).await;
         room.map_err(|error| self.archive.failed("write", &self.path, &error))?;
         self.parts.put(bytes);
         Ok(())
     }
 
-    /// Takes back what was written.
+    /// Aborts the upload.
     pub async fn give_up(self) {
-        // Whatever stays belongs to no object, and buckets forget it if they are told to.
+        // Leftover parts belong to no object, and a bucket lifecycle rule can remove them.
         drop(self.parts.abort().await);
     }
 
-    /// Gives it its name, and reads all of it again.
+    /// Completes the upload, then reads the snapshot back to verify its checksum.
     pub async fn finish(self) -> Result<(), Error> {
         let Self { archive, path, parts } = self;
         let written = parts.finish().await;
@@ -81,7 +81,7 @@ impl Upload {
 }
 
 impl Archive {
-    /// Begins a snapshot of so many bytes of a state at `place`, behind which the object `number` comes.
+    /// Starts uploading a snapshot of size `bytes`, taken at `place` and continued by change object `number`.
     pub async fn begin_snapshot(
         &self,
         cluster: u64,
@@ -102,7 +102,7 @@ impl Archive {
         })
     }
 
-    /// The snapshots of a cluster, the latest last.
+    /// Lists a cluster's snapshots, oldest first.
     pub async fn snapshots(&self, cluster: u64) -> Result<Vec<Snapshot>, Error> {
         let listed = self.list(&names::snapshots(cluster), None).await?;
         let known = listed.into_iter().filter_map(|object| {
@@ -116,7 +116,7 @@ impl Archive {
         Ok(known.collect())
     }
 
-    /// Copies a snapshot to a file, and tells how many bytes have come.
+    /// Downloads a snapshot into `to` and reports received bytes to `progress`.
     pub async fn download(
         &self,
         snapshot: &Snapshot,
@@ -126,7 +126,7 @@ impl Archive {
         self.copy(&snapshot.path, to, progress).await
     }
 
-    /// Fails if the checksum at its end is another one.
+    /// Copies an object into `to` and verifies its trailing checksum.
     async fn copy(&self, path: &Path, to: &mut impl Write, mut progress: impl FnMut(usize)) -> Result<(), Error> {
         let failed = |error: &object_store::Error| self.failed("read", path, error);
         let mut pieces = self
@@ -149,13 +149,13 @@ impl Archive {
             Ok(())
         } else {
             Err(Error::Damaged(format!(
-                "{path} in {} has another checksum",
+                "{path} in {} has a checksum mismatch",
                 self.name()
             )))
         }
     }
 
-    /// Removes what nobody needs to make a state again that is no older than `age`.
+    /// Deletes the objects that are not needed to restore any point within the last `age`.
     ///
     /// A snapshot counts as old only if the members' clocks and the storage's clock agree, so one wrong clock deletes
     /// nothing early. The storage's current time is taken from the latest snapshot: call this after writing one.
@@ -167,7 +167,7 @@ impl Archive {
             let by_storage_ms = storage_now_ms.saturating_sub(snapshot.stored_ms);
             Duration::from_millis(by_members_ms.min(by_storage_ms)) >= age
         };
-        // The last one that is as old: from there the oldest state that is wanted is made.
+        // Keep the newest expired snapshot: it is the base for the oldest restorable state.
         let Some(first) = snapshots.iter().rposition(has_expired) else {
             return Ok(());
         };

@@ -1,26 +1,26 @@
-//! What can be restored: from when to when, without what is missing.
+//! Lists the time ranges that can be restored from an archive.
 
 use proto::node::Place;
 
 use crate::{Archive, Error, line};
 
-/// As of any moment of it a cluster can be made again.
+/// A time range without gaps. A cluster can be restored to any point in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// When it begins and when the last change in it was made, in milliseconds since 1970.
+    /// Start of the range, in Unix milliseconds.
     pub from_ms: u64,
-    /// See `from_ms`.
+    /// Time of the last change in the range, in Unix milliseconds.
     pub to_ms: u64,
-    /// The same as revisions.
+    /// First revision that can be restored.
     pub from_revision: i64,
-    /// See `from_revision`.
+    /// Last revision that can be restored.
     pub to_revision: i64,
-    /// How many snapshots are in it.
+    /// Number of snapshots in the range.
     pub snapshots: usize,
 }
 
 impl Archive {
-    /// What there is of a cluster, the oldest first.
+    /// Returns a cluster's restorable ranges, oldest first.
     pub async fn spans(&self, cluster: u64) -> Result<Vec<Span>, Error> {
         let numbers = self.numbers(cluster, 0).await?;
         let numbers: Vec<u64> = numbers.into_iter().map(|(number, _)| number).collect();
@@ -35,7 +35,7 @@ impl Archive {
                 span.snapshots += 1;
                 continue;
             }
-            // Changes go on behind it as long as no number is left out.
+            // The range extends as long as the object numbers are consecutive.
             let behind = numbers.iter().copied().skip_while(|number| *number < from);
             let unbroken = behind.zip(from..).take_while(|(number, expected)| number == expected);
             let last = unbroken.last().map(|(number, _)| number);

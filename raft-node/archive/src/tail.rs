@@ -1,14 +1,14 @@
-//! Reading an archive while it is written, for a cluster that follows it. The next object is asked for by its number: a list of a
-//! month's objects takes too long to be made every second.
+//! Tails an archive for a cluster that follows it. The next object is polled by number, because listing a month of
+//! objects is too slow to do every second.
 
 use proto::node::{ArchivedEntry, Place};
 
 use crate::{Archive, Error, names};
 
-/// After so many looks that found nothing the objects are listed: a gap leaves out numbers.
-const LIST_EVERY_LOOKS: u32 = 100;
+/// Number of empty polls after which the objects are listed, to detect a gap in the numbers.
+const LIST_EVERY_POLLS: u32 = 100;
 
-/// The entries behind a place, as they are written.
+/// A reader that returns new entries as they are archived.
 #[derive(Debug)]
 pub struct Tail {
     archive: Archive,
@@ -16,22 +16,23 @@ pub struct Tail {
     place: Place,
     /// The number of the next object, once one is known.
     number: Option<u64>,
-    looks: u32,
+    empty_polls: u32,
 }
 
 impl Tail {
-    /// Begins behind the last entry that a state has.
+    /// Creates a reader that starts after `place`, the last entry that the follower has applied.
     pub fn behind(archive: Archive, cluster: u64, place: Place) -> Self {
         Self {
             archive,
             cluster,
             place,
             number: None,
-            looks: 0,
+            empty_polls: 0,
         }
     }
 
-    /// The new entries of the next object; none if there is no such object yet. It may be called again after [`Error::Storage`].
+    /// Returns the new entries of the next object, or none if it does not exist yet. May be retried after
+    /// [`Error::Storage`].
     pub async fn next(&mut self) -> Result<Vec<ArchivedEntry>, Error> {
         let Some(number) = self.next_number().await? else {
             return Ok(Vec::new());
@@ -43,14 +44,14 @@ impl Tail {
         let is_next = first.is_none_or(|journal| journal.first == self.place.revision + 1);
         if piece.from.unwrap_or_default().index > self.place.index || !is_next {
             return Err(Error::Missing(format!(
-                "the archive {} does not go on behind revision {}: it has a gap there, its retention has passed, or it is that \
-                 of another cluster. Restore the destination anew",
+                "the archive {} does not continue after revision {}: it has a gap there, its retention has passed, \
+                 or it belongs to another cluster. Restore the destination again",
                 self.archive.name(),
                 self.place.revision
             )));
         }
         self.place = entries.last().and_then(|entry| entry.place).unwrap_or(self.place);
-        (self.number, self.looks) = (Some(number + 1), 0);
+        (self.number, self.empty_polls) = (Some(number + 1), 0);
         Ok(entries)
     }
 
@@ -61,15 +62,15 @@ impl Tail {
         if self.archive.has(&names::piece(self.cluster, number)).await? {
             return Ok(Some(number));
         }
-        self.looks = (self.looks + 1) % LIST_EVERY_LOOKS;
-        if self.looks > 0 {
+        self.empty_polls = (self.empty_polls + 1) % LIST_EVERY_POLLS;
+        if self.empty_polls > 0 {
             return Ok(None);
         }
         let later = self.archive.numbers(self.cluster, number).await?;
         Ok(later.first().map(|(number, _)| *number))
     }
 
-    /// The last object that begins by the place, or else the first one.
+    /// Finds the last object that starts at or before `self.place`, or else the first object, by binary search.
     async fn first_number(&self) -> Result<Option<u64>, Error> {
         let numbers = self.archive.numbers(self.cluster, 0).await?;
         let mut rest = &numbers[..];

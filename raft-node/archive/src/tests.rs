@@ -1,4 +1,4 @@
-//! An archive in a directory, as members write it who do not always know of each other.
+//! Tests an archive in a local directory, including writers that are unaware of each other.
 
 use std::{
     fs::{self, File},
@@ -16,7 +16,7 @@ const HOUR: u64 = 3_600_000;
 
 fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.expect("it is later").as_millis() as u64
+    since.expect("the clock is after 1970").as_millis() as u64
 }
 
 fn place(number: u64) -> Place {
@@ -26,7 +26,7 @@ fn place(number: u64) -> Place {
     }
 }
 
-/// An entry that made the revision of its number.
+/// Returns an entry whose index and revision are both `number`.
 fn entry(number: u64, time_ms: u64) -> ArchivedEntry {
     ArchivedEntry {
         place: Some(place(number)),
@@ -39,20 +39,20 @@ fn entry(number: u64, time_ms: u64) -> ArchivedEntry {
     }
 }
 
-struct Kept {
+struct Fixture {
     archive: Archive,
     directory: tempfile::TempDir,
 }
 
-impl Kept {
+impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let archive = Archive::at(&directory.path().display().to_string()).expect("it can be used");
+        let archive = Archive::at(&directory.path().display().to_string()).expect("the archive opens");
         Self { archive, directory }
     }
 
     async fn line(&self) -> Line {
-        Line::find(&self.archive, CLUSTER).await.expect("it can be read")
+        Line::find(&self.archive, CLUSTER).await.expect("the read succeeds")
     }
 
     async fn snapshot(&self, line: &Line, number: u64, time_ms: u64) {
@@ -60,28 +60,30 @@ impl Kept {
         let begun = self
             .archive
             .begin_snapshot(CLUSTER, (line.next(), place(number), time_ms), 100_032);
-        let mut upload = begun.await.expect("there is room");
-        upload.write(body.clone()).await.expect("there is room");
+        let mut upload = begun.await.expect("the write succeeds");
+        upload.write(body.clone()).await.expect("the write succeeds");
         let sum = Bytes::copy_from_slice(digest(&SHA256, &body).as_ref());
-        upload.write(sum).await.expect("there is room");
-        upload.finish().await.expect("it is what was written");
+        upload.write(sum).await.expect("the write succeeds");
+        upload.finish().await.expect("the checksum matches");
     }
 
     /// Sets the times at which the storage says that the snapshots were written, oldest snapshot first.
     fn set_storage_times(&self, times_ms: &[u64]) {
         let directory = self.directory.path().join(format!("{CLUSTER:016x}/snapshots"));
-        let entries = fs::read_dir(directory).expect("it can be listed");
-        let mut paths: Vec<_> = entries.map(|entry| entry.expect("it can be listed").path()).collect();
+        let entries = fs::read_dir(directory).expect("the listing succeeds");
+        let mut paths: Vec<_> = entries
+            .map(|entry| entry.expect("the listing succeeds").path())
+            .collect();
         paths.sort();
         assert_eq!(paths.len(), times_ms.len());
         for (path, ms) in paths.iter().zip(times_ms) {
-            let file = File::open(path).expect("it can be opened");
+            let file = File::open(path).expect("the file opens");
             let time = UNIX_EPOCH + Duration::from_millis(*ms);
-            file.set_modified(time).expect("it is ours");
+            file.set_modified(time).expect("the test owns the file");
         }
     }
 
-    /// The numbers of the entries behind the snapshot from which a state is made.
+    /// Returns the indexes of the entries that a restore to `until` replays after its snapshot.
     async fn wanted(&self, until: Until) -> Result<Vec<u64>, Error> {
         let snapshot = self.archive.snapshot_before(CLUSTER, until).await?;
         let mut changes = self.archive.changes(CLUSTER, &snapshot, until).await?;
@@ -94,43 +96,52 @@ impl Kept {
 }
 
 #[tokio::test]
-async fn a_paused_writer_that_wakes_does_not_fork_the_line() {
-    let kept = Kept::new();
-    let mut first = kept.line().await;
+async fn stale_writer_cannot_fork_the_archive() {
+    let fixture = Fixture::new();
+    let mut first = fixture.line().await;
     assert_eq!(first.place(), None);
     first.begin_anew(place(10));
-    first.append(vec![entry(11, 1), entry(12, 2)]).await.expect("the first");
-    let (mut paused, mut second) = (kept.line().await, kept.line().await);
-    second.append(vec![entry(13, 3)]).await.expect("it leads now");
+    first
+        .append(vec![entry(11, 1), entry(12, 2)])
+        .await
+        .expect("the first append succeeds");
+    let (mut paused, mut second) = (fixture.line().await, fixture.line().await);
+    second.append(vec![entry(13, 3)]).await.expect("the new leader appends");
     assert_eq!(
         paused.append(vec![entry(13, 3), entry(14, 4)]).await,
         Err(Error::Overtaken)
     );
-    // The same once more is only an answer that got lost.
+    // Appending identical content again is treated as a retry after a lost response.
     assert!(paused.append(vec![entry(13, 3)]).await.is_ok());
-    assert_eq!(kept.line().await.place(), Some(place(13)));
-    assert_eq!(kept.line().await.last(), Some(&entry(13, 3)));
+    assert_eq!(fixture.line().await.place(), Some(place(13)));
+    assert_eq!(fixture.line().await.last(), Some(&entry(13, 3)));
 }
 
 #[tokio::test]
-async fn a_state_is_made_from_what_was_there_at_that_time() {
-    let kept = Kept::new();
-    let mut line = kept.line().await;
+async fn restore_selects_entries_up_to_the_target() {
+    let fixture = Fixture::new();
+    let mut line = fixture.line().await;
     let begin = now_ms();
     line.begin_anew(place(1));
-    line.append(vec![entry(2, begin + 2)]).await.expect("there is room");
-    // Begun before entry 3, and whole when 4 was written.
-    let then = kept.line().await;
-    line.append(vec![entry(3, begin + 3)]).await.expect("there is room");
-    line.append(vec![entry(4, begin + 4)]).await.expect("there is room");
-    kept.snapshot(&then, 3, begin + 3).await;
-    // The clock of the next leader is an hour ahead, and then put right.
+    line.append(vec![entry(2, begin + 2)])
+        .await
+        .expect("the write succeeds");
+    // The snapshot starts before entry 3 is archived and completes after entry 4.
+    let then = fixture.line().await;
+    line.append(vec![entry(3, begin + 3)])
+        .await
+        .expect("the write succeeds");
+    line.append(vec![entry(4, begin + 4)])
+        .await
+        .expect("the write succeeds");
+    fixture.snapshot(&then, 3, begin + 3).await;
+    // The next leader's clock is 1 hour ahead, and is then corrected.
     line.append(vec![entry(5, begin + HOUR), entry(6, begin + HOUR + 1)])
         .await
-        .expect("there is room");
+        .expect("the write succeeds");
     line.append(vec![entry(7, begin + 7), entry(8, begin + 8)])
         .await
-        .expect("there is room");
+        .expect("the write succeeds");
     for (until, expected) in [
         (Until::End, vec![4, 5, 6, 7, 8]),
         (Until::Time(begin + 3), vec![]),
@@ -139,61 +150,65 @@ async fn a_state_is_made_from_what_was_there_at_that_time() {
         (Until::Time(begin + 2 * HOUR), vec![4, 5, 6, 7, 8]),
         (Until::Revision(6), vec![4, 5, 6]),
     ] {
-        assert_eq!(kept.wanted(until).await, Ok(expected), "{until:?}");
+        assert_eq!(fixture.wanted(until).await, Ok(expected), "{until:?}");
     }
-    let too_early = kept.wanted(Until::Time(begin + 2)).await;
+    let too_early = fixture.wanted(Until::Time(begin + 2)).await;
     assert!(matches!(too_early, Err(Error::Missing(_))), "{too_early:?}");
-    let too_late = kept.wanted(Until::Revision(9)).await;
+    let too_late = fixture.wanted(Until::Revision(9)).await;
     assert!(matches!(too_late, Err(Error::Missing(_))), "{too_late:?}");
 }
 
 #[tokio::test]
-async fn a_gap_is_named_and_what_is_old_goes() {
-    let kept = Kept::new();
+async fn gaps_are_reported_and_expired_objects_are_deleted() {
+    let fixture = Fixture::new();
     let begin = now_ms() - 10 * HOUR;
-    let mut line = kept.line().await;
+    let mut line = fixture.line().await;
     line.begin_anew(place(1));
-    kept.snapshot(&line, 1, begin).await;
-    line.append(vec![entry(2, begin + HOUR)]).await.expect("there is room");
+    fixture.snapshot(&line, 1, begin).await;
+    line.append(vec![entry(2, begin + HOUR)])
+        .await
+        .expect("the write succeeds");
     line.begin_anew(place(50));
     line.append(vec![entry(51, begin + 3 * HOUR)])
         .await
-        .expect("there is room");
-    let lost = kept.wanted(Until::Time(begin + 4 * HOUR)).await;
+        .expect("the write succeeds");
+    let lost = fixture.wanted(Until::Time(begin + 4 * HOUR)).await;
     assert!(
-        matches!(&lost, Err(Error::Missing(text)) if text.contains("gap behind revision 2")),
+        matches!(&lost, Err(Error::Missing(text)) if text.contains("gap after revision 2")),
         "{lost:?}"
     );
-    kept.snapshot(&line, 51, begin + 4 * HOUR).await;
+    fixture.snapshot(&line, 51, begin + 4 * HOUR).await;
     line.append(vec![entry(52, begin + 5 * HOUR)])
         .await
-        .expect("there is room");
-    let spans = kept.archive.spans(CLUSTER).await.expect("it can be read");
+        .expect("the write succeeds");
+    let spans = fixture.archive.spans(CLUSTER).await.expect("the read succeeds");
     let shown: Vec<_> = spans
         .iter()
         .map(|span| (span.from_revision, span.to_revision))
         .collect();
     assert_eq!(shown, [(1, 2), (51, 52)]);
-    assert_eq!(kept.archive.clusters().await, Ok(vec![CLUSTER]));
+    assert_eq!(fixture.archive.clusters().await, Ok(vec![CLUSTER]));
 
-    kept.snapshot(&line, 52, now_ms()).await;
-    kept.set_storage_times(&[begin, begin + 4 * HOUR, now_ms()]);
+    fixture.snapshot(&line, 52, now_ms()).await;
+    fixture.set_storage_times(&[begin, begin + 4 * HOUR, now_ms()]);
     let age = |hours: u64| Duration::from_millis(hours * HOUR);
-    kept.archive
+    fixture
+        .archive
         .forget(CLUSTER, now_ms(), age(7))
         .await
-        .expect("it can be removed");
+        .expect("the cleanup succeeds");
     assert_eq!(
-        kept.wanted(Until::Time(begin + HOUR)).await,
+        fixture.wanted(Until::Time(begin + HOUR)).await,
         Ok(vec![2]),
-        "it is wanted still"
+        "still within the retention period"
     );
-    kept.archive
+    fixture
+        .archive
         .forget(CLUSTER, now_ms(), age(5))
         .await
-        .expect("it can be removed");
-    assert!(kept.wanted(Until::Time(begin + HOUR)).await.is_err());
-    assert_eq!(kept.wanted(Until::Time(begin + 5 * HOUR)).await, Ok(vec![52]));
+        .expect("the cleanup succeeds");
+    assert!(fixture.wanted(Until::Time(begin + HOUR)).await.is_err());
+    assert_eq!(fixture.wanted(Until::Time(begin + 5 * HOUR)).await, Ok(vec![52]));
 }
 
 #[tokio::test]
@@ -215,55 +230,62 @@ async fn one_wrong_clock_does_not_shorten_the_retention() {
         ("the storage is ahead", right, wrong(4, now + YEAR)),
         ("the storage was behind", right, wrong(3, now - YEAR)),
     ] {
-        let kept = Kept::new();
-        let mut line = kept.line().await;
+        let fixture = Fixture::new();
+        let mut line = fixture.line().await;
         line.begin_anew(place(0));
         for (number, time_ms) in (1..).zip(by_members) {
-            line.append(vec![entry(number, time_ms)]).await.expect("there is room");
-            kept.snapshot(&line, number, time_ms).await;
+            line.append(vec![entry(number, time_ms)])
+                .await
+                .expect("the write succeeds");
+            fixture.snapshot(&line, number, time_ms).await;
         }
-        kept.set_storage_times(&by_storage);
-        let forgotten = kept.archive.forget(CLUSTER, by_members[4], Duration::from_hours(10));
-        forgotten.await.expect("it can be removed");
-        let left = kept.archive.snapshots(CLUSTER).await.expect("it can be read");
+        fixture.set_storage_times(&by_storage);
+        let forgotten = fixture.archive.forget(CLUSTER, by_members[4], Duration::from_hours(10));
+        forgotten.await.expect("the cleanup succeeds");
+        let left = fixture.archive.snapshots(CLUSTER).await.expect("the read succeeds");
         let left: Vec<_> = left.iter().map(|snapshot| snapshot.place().index).collect();
         assert_eq!(left, [2, 3, 4, 5], "{case}");
     }
 }
 
 #[tokio::test]
-async fn damage_is_found() {
-    let kept = Kept::new();
-    let mut line = kept.line().await;
+async fn corrupt_objects_are_detected() {
+    let fixture = Fixture::new();
+    let mut line = fixture.line().await;
     line.begin_anew(place(1));
-    kept.snapshot(&line, 1, 5).await;
-    line.append(vec![entry(2, 6)]).await.expect("there is room");
+    fixture.snapshot(&line, 1, 5).await;
+    line.append(vec![entry(2, 6)]).await.expect("the write succeeds");
     let damage = |path: std::path::PathBuf| {
-        let mut bytes = std::fs::read(&path).expect("it is there");
+        let mut bytes = std::fs::read(&path).expect("the path exists");
         bytes[10] ^= 1;
-        std::fs::write(&path, bytes).expect("there is room");
+        std::fs::write(&path, bytes).expect("the write succeeds");
     };
-    let directory = kept.directory.path().join(format!("{CLUSTER:016x}"));
+    let directory = fixture.directory.path().join(format!("{CLUSTER:016x}"));
     damage(directory.join("changes/00000000000000000001"));
-    assert!(matches!(kept.wanted(Until::End).await, Err(Error::Damaged(_))));
+    assert!(matches!(fixture.wanted(Until::End).await, Err(Error::Damaged(_))));
     let snapshot = std::fs::read_dir(directory.join("snapshots"))
-        .expect("it is there")
+        .expect("the path exists")
         .next();
-    damage(snapshot.expect("there is one").expect("it can be read").path());
-    let found = kept.archive.snapshots(CLUSTER).await.expect("it can be read").remove(0);
-    let copied = kept.archive.download(&found, &mut std::io::sink(), |_| {}).await;
+    damage(snapshot.expect("a snapshot exists").expect("the read succeeds").path());
+    let found = fixture
+        .archive
+        .snapshots(CLUSTER)
+        .await
+        .expect("the read succeeds")
+        .remove(0);
+    let copied = fixture.archive.download(&found, &mut std::io::sink(), |_| {}).await;
     assert!(matches!(copied, Err(Error::Damaged(_))), "{copied:?}");
 }
 
 #[tokio::test]
-async fn a_tail_goes_on_from_any_place_and_stops_at_a_gap() {
-    let kept = Kept::new();
-    let mut line = kept.line().await;
+async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
+    let fixture = Fixture::new();
+    let mut line = fixture.line().await;
     line.begin_anew(place(1));
     for first in [2, 4, 6, 8] {
         line.append(vec![entry(first, 1), entry(first + 1, 1)])
             .await
-            .expect("there is room");
+            .expect("the write succeeds");
     }
     let read = async |tail: &mut Tail| {
         let mut found = Vec::new();
@@ -272,7 +294,7 @@ async fn a_tail_goes_on_from_any_place_and_stops_at_a_gap() {
         }
         Ok::<_, Error>(found)
     };
-    let behind = |place| Tail::behind(kept.archive.clone(), CLUSTER, place);
+    let behind = |place| Tail::behind(fixture.archive.clone(), CLUSTER, place);
     for from in 1..=9 {
         assert_eq!(read(&mut behind(place(from))).await, Ok((from + 1..=9).collect()));
     }
@@ -281,9 +303,9 @@ async fn a_tail_goes_on_from_any_place_and_stops_at_a_gap() {
 
     let mut tail = behind(place(9));
     assert_eq!(read(&mut tail).await, Ok(vec![]));
-    line.append(vec![entry(10, 1)]).await.expect("there is room");
+    line.append(vec![entry(10, 1)]).await.expect("the write succeeds");
     assert_eq!(read(&mut tail).await, Ok(vec![10]));
     line.begin_anew(place(50));
-    line.append(vec![entry(51, 1)]).await.expect("there is room");
+    line.append(vec![entry(51, 1)]).await.expect("the write succeeds");
     assert!(matches!(read(&mut tail).await, Err(Error::Missing(_))));
 }
