@@ -1,54 +1,54 @@
-//! What is replicated: one row for each command.
+//! The table of replicated commands and their properties.
 //!
-//! A new command is a row here, an operation in `node/command.proto` and a line in `kv/src/apply.rs`. What apply reads from a
-//! row (`subject`, `growth`, `askers`) is part of the data format, as is a field of an old command: all members must come to
-//! the same answer, so it changes with a version of the cluster only.
+//! A new command needs a row here, an operation in `node/command.proto` and a match arm in `kv/src/apply.rs`. The
+//! properties that apply reads (`subject`, `growth`, `askers`) and the fields of existing commands are part of the data
+//! format. All members must compute the same result, so these change only with a new cluster version.
 
 use crate::node::{Command, command::Op};
 
-/// A row of the table.
+/// The properties of one kind of command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandRow {
-    /// The first version of a cluster in which it may be proposed: a member that does not know it ends.
+    /// The first cluster version in which the command may be proposed. A member exits on an unknown command.
     pub since: u32,
-    /// Who may have it done while authentication is on.
+    /// The permission required while authentication is enabled.
     pub askers: Askers,
-    /// What it is about.
+    /// The part of the state that the command affects.
     pub subject: Subject,
-    /// What it adds to the state.
+    /// The data that the command adds to the state.
     pub growth: Growth,
-    /// How metrics count it.
+    /// The command's label in metrics.
     pub counted: Counted,
-    /// Its span in traces.
+    /// The command's span name in traces.
     pub span: &'static str,
 }
 
-/// Who may have a command done.
+/// The principals that may issue a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Askers {
-    /// Members, by themselves.
+    /// Only members, internally.
     Members,
     /// Every user.
     Users,
-    /// Users with a right to each key that it touches.
+    /// Users with permission for every key that the command touches.
     KeyHolders,
-    /// The user root, and who has its role.
+    /// Users with the root role.
     Root,
 }
 
-/// What a command is about.
+/// The part of the state that a command affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// Keys and leases: refused while the state may be wrong.
+    /// Keys and leases. Rejected while the state may be corrupt.
     Keys,
     /// Members, users and alarms: served at any time.
     Cluster,
 }
 
-/// What a command adds to the state. A full store refuses those that add something.
+/// The data that a command adds to the state. A full store rejects commands that add any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Growth {
-    /// Nothing, or next to it.
+    /// Nothing, or a negligible amount.
     Nothing,
     /// The keys and values that it puts.
     Puts,
@@ -56,10 +56,10 @@ pub enum Growth {
     Lease,
 }
 
-/// The kinds of commands that metrics tell apart.
+/// The kinds of commands that metrics distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
-    /// See [`Self::name`], as for the others.
+    /// A put.
     Put,
     /// A delete.
     DeleteRange,
@@ -69,23 +69,23 @@ pub enum Counted {
     Compaction,
     /// A new lease.
     LeaseGrant,
-    /// A lease that a client ends.
+    /// A lease revocation by a client.
     LeaseRevoke,
-    /// An alarm that is raised or ended.
+    /// An alarm activation or deactivation.
     Alarm,
-    /// What members do by themselves, and changes of members and users.
+    /// Internal commands, and changes to members and users.
     Other,
 }
 
 impl CommandRow {
-    /// Whether clients change keys or leases with it.
+    /// Returns whether this is a client command that changes keys or leases.
     pub fn is_write_of_clients(&self) -> bool {
         self.subject == Subject::Keys && matches!(self.askers, Askers::Users | Askers::KeyHolders)
     }
 }
 
 impl Counted {
-    /// All of them, in their order.
+    /// All variants, in declaration order.
     pub const ALL: [Self; 8] = [
         Self::Put,
         Self::DeleteRange,
@@ -97,7 +97,7 @@ impl Counted {
         Self::Other,
     ];
 
-    /// What etcd's metrics call it.
+    /// Returns the label value that etcd's metrics use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Put => "Put",
@@ -115,7 +115,7 @@ impl Counted {
 macro_rules! commands {
     ($($op:ident $since:literal $askers:ident $subject:ident $growth:ident $counted:ident $span:literal;)*) => {
         impl Op {
-            /// The row of this command.
+            /// Returns the properties of this command.
             pub fn row(&self) -> CommandRow {
                 match self {
                     $(Self::$op(_) => CommandRow {
@@ -129,7 +129,7 @@ macro_rules! commands {
                 }
             }
 
-            /// An empty command of each kind, for tests that look at every row.
+            /// Returns an empty command of each kind, for tests that cover the whole table.
             pub fn one_of_each() -> Vec<Self> {
                 vec![$(Self::$op(Default::default())),*]
             }
@@ -156,13 +156,14 @@ commands! {
     Follow         5      Root        Keys     Puts     Other        "follow";
 }
 
-/// What whoever applies a batch of these commands must know: no more than they need.
+/// Returns the lowest batch version that covers all of `commands`.
 pub fn batch_version(commands: &[Command]) -> u32 {
     let needed = |command: &Command| command.op.as_ref().map_or(1, |op| op.row().since);
     commands.iter().map(needed).max().unwrap_or(1)
 }
 
-/// Whether all members of a cluster of this version know a command. Whoever raises the version has asked them.
+/// Returns whether all members at `cluster_version` support `command`. `RaiseVersion` always qualifies, because the
+/// leader checks every member before proposing it.
 pub fn is_known_to_all(command: &Command, cluster_version: u32) -> bool {
     match &command.op {
         Some(Op::RaiseVersion(_)) => true,
@@ -177,7 +178,7 @@ mod tests {
     use crate::{AUTH_FROM, COMMAND_VERSION, MEMBERS_CHANGE_FROM};
 
     #[test]
-    fn only_what_is_new_needs_a_newer_reader() {
+    fn batch_version_is_that_of_the_newest_command() {
         let all = Op::one_of_each().into_iter().map(Command::from);
         let all: Vec<Command> = all.collect();
         let of = |wanted: &[&str]| -> Vec<Command> {
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_waits_for_the_version_that_knows_it() {
+    fn commands_require_their_cluster_version() {
         for op in Op::one_of_each() {
             let (since, raises) = (op.row().since, matches!(op, Op::RaiseVersion(_)));
             let command = Command::from(op);
@@ -207,7 +208,7 @@ mod tests {
         }
         assert!(
             !is_known_to_all(&Command::default(), COMMAND_VERSION),
-            "of a later release"
+            "a command from a later release"
         );
     }
 }

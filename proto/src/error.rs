@@ -1,9 +1,9 @@
-//! Everything a client can be told, once: gRPC code and exact text. Clients match on both, so a row is
-//! never reworded. The same value travels from the state machine to the wire; nothing else makes a text.
+//! Every error that a client can receive, with its gRPC code and exact text. Clients match on both, so never reword
+//! one. The same value travels from the state machine to the wire, and no other layer creates error texts.
 
 use std::fmt;
 
-/// gRPC's status codes, those that the table uses. (tonic's type is not used: `kv` must not see tonic.)
+/// The gRPC status codes in use. This is not tonic's type, because `kv` must not depend on tonic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     Canceled = 1,
@@ -23,29 +23,29 @@ pub enum Code {
 
 macro_rules! error_table {
     ($($name:ident $code:ident $text:literal),* $(,)?) => {
-        /// An answer that is not a success. Deterministic: part of the result of applying a command.
+        /// An error response. It must be deterministic, because it is part of the result of applying a command.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Error {
             $(#[doc = $text] $name,)*
-            /// A request that this build does not serve, with a sentence that says so.
+            /// The request is not supported by this build.
             Unimplemented(&'static str),
-            /// A request beyond a bound that etcd does not have, with the sentence that names the bound.
+            /// The request exceeds a limit that etcd does not have. The text names the limit.
             InvalidArgument(&'static str),
             /// The cluster is not in the state that the request needs, and nothing was done.
             FailedPrecondition(&'static str),
-            /// What etcd says in words that have no row in its table.
+            /// An etcd error message that is not in etcd's error table.
             Unknown(&'static str),
-            /// What passes by itself, in words that no client has a rule for: etcd's Go client goes by the code alone then.
+            /// A transient failure. Clients do not match on the text, so etcd's Go client decides by the code alone.
             Unavailable(&'static str),
-            /// A reply or a request beyond a bound of gRPC's own, with the sentence that names the bound.
+            /// A request or response exceeds a gRPC limit. The text names the limit.
             ResourceExhausted(String),
         }
 
         impl Error {
-            /// Every row of etcd's table, for tests that provoke or count them.
+            /// Every error in etcd's table, for tests that provoke or count them.
             pub const TABLE: &'static [Error] = &[$(Error::$name),*];
 
-            /// The name etcd's Go code gives the row, without its `ErrGRPC`.
+            /// Returns the error's name in etcd's Go code, without the `ErrGRPC` prefix.
             pub fn name(&self) -> &'static str {
                 match self {
                     $(Error::$name => stringify!($name),)*
@@ -58,7 +58,7 @@ macro_rules! error_table {
                 }
             }
 
-            /// The gRPC status code.
+            /// Returns the gRPC status code.
             pub fn code(&self) -> Code {
                 match self {
                     $(Error::$name => Code::$code,)*
@@ -71,7 +71,7 @@ macro_rules! error_table {
                 }
             }
 
-            /// The text, as etcd spells it.
+            /// Returns the message, exactly as etcd spells it.
             pub fn text(&self) -> &str {
                 match self {
                     $(Error::$name => $text,)*

@@ -1,15 +1,15 @@
-//! How deep transactions may be nested, so that every member can decode what one member has admitted.
+//! Limits the nesting of transactions, so that every member can decode any transaction that one member accepted.
 //!
-//! prost decodes at most 100 messages within each other; without that limit a client could overflow the stack. A
-//! transaction takes two levels for each transaction in it, and lies deeper in some messages than in others:
+//! prost decodes at most 100 nested messages, which keeps a client from overflowing the stack. Each nested transaction
+//! takes 2 levels, and the enclosing messages take some more:
 //!
 //! ```text
 //!   KV.Txn                                      TxnRequest ...                                50 transactions fit
 //!   log entry                CommandBatch > Command > TxnRequest ...                          49
 //!   forwarded   PeerFrame > PeerRequest > Forward > Command > TxnRequest ...                  48
 //! ```
-//! [`ReplicatedTxn`] counts from the transaction on, wherever it lies, so entries of any admitted depth can be read.
-//! Releases up to 0.1 count from the outermost message. [`TXN_DEPTH_MAX`] is what they can read, too.
+//! [`ReplicatedTxn`] restarts the count at the transaction, so any accepted depth decodes in every context. Releases up
+//! to 0.1 count from the outermost message, and [`TXN_DEPTH_MAX`] is low enough for them too.
 
 use std::{ops::Deref, sync::OnceLock};
 
@@ -24,7 +24,7 @@ use crate::{
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
 };
 
-/// Transactions within each other, the outermost included, that a client may send.
+/// Maximum nesting depth of a client's transaction, including the outermost one.
 pub const TXN_DEPTH_MAX: usize = 48;
 
 const TOO_DEEP: Error = Error::InvalidArgument("etcdserver: transactions are nested more than 48 deep in txn request");
@@ -33,12 +33,12 @@ const TOO_DEEP: Error = Error::InvalidArgument("etcdserver: transactions are nes
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedTxn {
     request: TxnRequest,
-    /// Its encoded length, which every queue and every message around it asks for.
+    /// The cached encoded length, which every queue and enclosing message needs.
     bytes: OnceLock<usize>,
 }
 
 impl ReplicatedTxn {
-    /// Refuses a transaction that some member could not decode.
+    /// Wraps `request`, or fails if it is nested too deeply for some member to decode.
     pub fn new(request: TxnRequest) -> Result<Self, Error> {
         if is_deeper_than(&request, TXN_DEPTH_MAX) {
             Err(TOO_DEEP)
@@ -80,7 +80,7 @@ impl Message for ReplicatedTxn {
         _: DecodeContext,
     ) -> Result<(), DecodeError> {
         self.bytes.take();
-        // Most have one of each, and a vector would begin with room for four.
+        // Most transactions have one element per list, and `Vec` would allocate 4.
         let request = &mut self.request;
         match tag {
             1 if request.compare.is_empty() => request.compare.reserve_exact(1),
@@ -100,11 +100,11 @@ impl Message for ReplicatedTxn {
     }
 }
 
-/// Decodes a client's transaction. `Ok(Err(_))` is the answer to one that is nested too deep for the decoder.
+/// Decodes a client's transaction. Returns `Ok(Err(_))` if it is nested too deeply for the decoder.
 pub fn decode_txn(message: Bytes) -> Result<Result<TxnRequest, Error>, DecodeError> {
     match ReplicatedTxn::decode(message) {
         Ok(txn) => Ok(Ok(txn.request)),
-        // prost has no other way to tell.
+        // prost exposes this error only as text.
         Err(error) if error.to_string().ends_with("recursion limit reached") => Ok(Err(TOO_DEEP)),
         Err(error) => Err(error),
     }
@@ -164,13 +164,13 @@ mod tests {
         }
     }
 
-    /// How many messages lie within each other.
+    /// Returns the total number of nested messages.
     fn levels(txn_at: usize, depth: usize) -> usize {
         txn_at + 2 * depth
     }
 
     #[test]
-    fn every_depth_that_a_client_can_send_is_read_back_from_the_log_and_from_peers() {
+    fn every_decodable_depth_round_trips_through_log_and_peers() {
         for depth in 1..=50 {
             let txn = nested(depth);
             assert_eq!(decode_txn(txn.encode_to_vec().into()), Ok(Ok(txn.clone())), "{depth}");
@@ -190,18 +190,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_admitted_the_first_release_can_read_too() {
+    fn accepted_depths_are_decodable_by_the_first_release() {
         for depth in 1..=TXN_DEPTH_MAX {
             assert!(ReplicatedTxn::new(nested(depth)).is_ok(), "{depth}");
         }
         assert_eq!(ReplicatedTxn::new(nested(TXN_DEPTH_MAX + 1)), Err(TOO_DEEP));
         assert!(TOO_DEEP.text().contains(&format!(" {TXN_DEPTH_MAX} ")));
-        // It decodes a forwarded transaction four messages deep, with prost's limit of 100.
+        // The first release decodes a forwarded transaction 4 messages deep, with prost's limit of 100.
         assert!(levels(4, TXN_DEPTH_MAX) <= 100 && levels(4, TXN_DEPTH_MAX + 1) > 100);
     }
 
     #[test]
-    fn a_replicated_transaction_is_on_the_wire_what_it_was() {
+    fn replicated_txn_encodes_like_txn_request() {
         let txn = nested(3);
         let mut replicated = ReplicatedTxn::unchecked(txn.clone());
         assert_eq!(replicated.encode_to_vec(), txn.encode_to_vec());
