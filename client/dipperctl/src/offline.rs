@@ -1,5 +1,5 @@
-//! What etcdutl does with files, and dipperctl does not do elsewhere: the hash of a snapshot's history. `defrag --data-dir` and
-//! `migrate` have nothing to do. `snapshot save --data-dir` is here too.
+//! Commands that work on files, as etcdutl's do: `hashkv` and `snapshot save --data-dir`. `defrag --data-dir` and
+//! `migrate` exist for compatibility and change nothing.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub struct HashKv {
-    /// A snapshot, or the database of an etcd
+    /// A snapshot file or an etcd database file
     args: Vec<PathBuf>,
     /// Maximum revision to hash [default: the latest]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
@@ -58,7 +58,7 @@ impl HashKv {
 
 /// Saves a snapshot from the data directory of a stopped member and prints what it contains.
 pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Result<(), Failure> {
-    refuse_others(data_dir, "etcdutl snapshot restore --skip-hash-check member/snap/db")?;
+    check_data_dir(data_dir, "etcdutl snapshot restore --skip-hash-check member/snap/db")?;
     let (mut current, mut shown) = (None, ProgressBar::hidden());
     let saved = save_offline(data_dir, wal_dir, path, &mut |step, done, total| {
         if current.replace(step) != Some(step) {
@@ -121,51 +121,51 @@ fn step_bar(step: OfflineStep, total: u64) -> ProgressBar {
     bar
 }
 
-/// What an etcd of another version would need.
+/// Arguments of `migrate`, which in etcd converts a data directory for another version.
 #[derive(Debug, Args)]
 pub struct Migrate {
-    /// Path to the data directory of a member that does not run
+    /// Path to the data directory of a stopped member
     #[arg(long)]
     data_dir: PathBuf,
-    /// The version that is to go on with it, such as 3.7
+    /// Target etcd version, such as 3.7
     #[arg(long)]
     target_version: String,
-    /// Accepted for etcdutl's sake: nothing is overridden
+    /// Ignored; accepted for compatibility with etcdutl
     #[arg(long)]
     force: bool,
 }
 
 impl Migrate {
     pub fn run(&self) -> Result<(), Failure> {
-        refuse_others(&self.data_dir, "etcdutl migrate")?;
+        check_data_dir(&self.data_dir, "etcdutl migrate")?;
         let Self { target_version, .. } = self;
         if target_version == API_VERSION {
             return print_line("storage version up-to-date");
         }
         let text = format!(
-            "{}: no etcd reads the files of Dipper. To go on with etcd {target_version}, save a backup while the member runs, and \
-             restore that with etcdutl: `dipperctl snapshot save FILE`",
+            "{}: etcd cannot read Dipper's data directory. To move to etcd {target_version}, save a snapshot and \
+             restore it with etcdutl: `dipperctl snapshot save FILE`",
             self.data_dir.display()
         );
         Err(Failure::new(Exit::Error, text))
     }
 }
 
-/// As etcdutl, whose users expect that it goes well.
+/// Succeeds without doing anything, because scripts written for `etcdutl defrag` expect success.
 pub fn defragment(data_dir: &Path) -> Result<(), Failure> {
-    refuse_others(data_dir, "etcdutl defrag")?;
-    print_line("Nothing to defragment: Dipper gives back the space of deleted keys by itself")
+    check_data_dir(data_dir, "etcdutl defrag")?;
+    print_line("Nothing to defragment: Dipper reclaims the space of deleted keys automatically")
 }
 
-fn refuse_others(data_dir: &Path, theirs: &str) -> Result<(), Failure> {
+fn check_data_dir(data_dir: &Path, etcd_command: &str) -> Result<(), Failure> {
     let refused = |why: &str| Failure::new(Exit::Error, format!("{}: {why}", data_dir.display()));
     if data_dir.join("member/snap/db").exists() {
         return Err(refused(&format!(
-            "this is the directory of an etcd, for whose files there is `{theirs}`"
+            "this is an etcd data directory; use `{etcd_command}`"
         )));
     }
     if !data_dir.join("FORMAT").exists() {
-        return Err(refused("this is no data directory of a member"));
+        return Err(refused("this is not a Dipper data directory"));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `snapshot save`, as etcdctl has it; `snapshot status` and `snapshot restore`, as etcdutl has them, and from an archive, too.
+//! The `snapshot` commands: etcdctl's `save`, etcdutl's `status` and `restore`, and listing and restoring archives.
 
 use std::{
     io::{self, Write},
@@ -36,26 +36,26 @@ const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub enum Snapshot {
-    /// Saves the state of a cluster to a file
+    /// Save a snapshot of the cluster to a file
     Save(Save),
-    /// Reads a snapshot and tells what is in it
+    /// Show the hash, revision, key count and size of a snapshot
     Status(FileArgument),
-    /// Makes the data directory of a new cluster's member out of a snapshot of Dipper or etcd
+    /// Create the data directory of a new cluster's member from a Dipper or etcd snapshot
     Restore(Box<Restore>),
-    /// Shows as of when the clusters can be restored that write to a directory or a bucket (`dipper --backup-to`)
+    /// List the time ranges that can be restored from an archive (`dipper --backup-to`)
     List(List),
 }
 
 #[derive(Debug, Args)]
 pub struct List {
-    /// What --backup-to names
+    /// The archive's directory or bucket URL, as given to --backup-to
     #[arg(long)]
     from: String,
 }
 
 #[derive(Debug, Args)]
 pub struct Save {
-    /// Where to
+    /// The file to write
     args: Vec<PathBuf>,
     /// Read the data directory of a stopped member instead of contacting the cluster
     #[arg(long)]
@@ -67,15 +67,15 @@ pub struct Save {
 
 #[derive(Debug, Args)]
 pub struct FileArgument {
-    /// The snapshot
+    /// The snapshot file
     args: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The snapshot
+    /// The snapshot file
     args: Vec<PathBuf>,
-    /// Instead: what --backup-to names, such as s3://bucket/prefix
+    /// Restore from an archive (--backup-to) instead of a file, such as s3://bucket/prefix
     #[arg(long)]
     from: Option<String>,
     /// With --from: as of this time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
@@ -84,13 +84,13 @@ pub struct Restore {
     /// With --from: as of this revision
     #[arg(long, requires = "from", conflicts_with = "at")]
     revision: Option<i64>,
-    /// With --from: the id of the cluster, if there are several
+    /// With --from: the cluster ID, if the archive holds several clusters
     #[arg(long, requires = "from")]
     cluster: Option<String>,
     /// Path to the output data directory [default: NAME.dipper]
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Path to the directory of the log, if the member is to have one
+    /// Path to a separate WAL directory, if the member will use one
     #[arg(long)]
     wal_dir: Option<PathBuf>,
     /// Human-readable name for this member
@@ -114,10 +114,10 @@ pub struct Restore {
     /// Mark the latest revision after restore as compacted (required if --bump-revision > 0, disallowed otherwise)
     #[arg(long)]
     mark_compacted: bool,
-    /// Make a cluster that follows the one that the snapshot is of, and takes no writes until `dipperctl move` ends that
+    /// Create a cluster that follows the snapshot's source and rejects writes until `dipperctl move` ends the following
     #[arg(long, conflicts_with_all = ["revision", "bump_revision"])]
     follow: bool,
-    /// Accepted for etcdutl's sake: nothing is mapped
+    /// Ignored; accepted for compatibility with etcdutl
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
 }
@@ -127,7 +127,7 @@ impl Snapshot {
         matches!(self, Self::Save(Save { data_dir: None, .. }))
     }
 
-    /// What needs a cluster.
+    /// Runs a subcommand that needs a cluster.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Save(save) => save.run(global).await,
@@ -135,7 +135,7 @@ impl Snapshot {
         }
     }
 
-    /// What needs none, and no runtime around it.
+    /// Runs a subcommand that needs no cluster. Must be called outside a Tokio runtime.
     pub fn run_alone(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Status(status) => status.run(global),
@@ -157,11 +157,11 @@ pub fn one(args: &[PathBuf], command: &str) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Drawn on a terminal only.
+/// Returns a progress bar, which is drawn only on a terminal.
 pub fn bar(bytes: u64, doing: &'static str) -> ProgressBar {
     let style =
         ProgressStyle::with_template("{msg} [{bar:30}] {bytes} of {total_bytes}, {binary_bytes_per_sec}, {eta} left");
-    let style = style.expect("the template is right").progress_chars("=> ");
+    let style = style.expect("the template is valid").progress_chars("=> ");
     ProgressBar::new(bytes).with_style(style).with_message(doing)
 }
 
@@ -193,7 +193,7 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let bar = bar(0, "saving");
     let (mut sum, mut last) = (Context::new(&SHA256), Bytes::new());
     while let Some(piece) = snapshot.next().await {
-        // The checksum comes last, and by itself.
+        // The last message holds only the checksum, so each message is hashed when the next one arrives.
         sum.update(&last);
         last = piece.map_err(interrupted)?;
         file.write_all(&last).map_err(failed)?;
@@ -202,7 +202,7 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     }
     bar.finish_and_clear();
     if last.len() != SHA256_OUTPUT_LEN || sum.finish().as_ref() != last {
-        let text = "the snapshot did not arrive as it was sent: its checksum is another one. Save it again";
+        let text = "the snapshot was corrupted in transit (checksum mismatch). Save it again";
         return Err(Failure::new(Exit::Interrupted, text));
     }
     file.keep().map_err(failed)?;
@@ -315,8 +315,8 @@ impl Restore {
             follows: self.follow,
         };
         let (restored, made) = match &self.from {
-            Some(place) => self.of_archive(place, until, &member)?,
-            None => (self.of_file(&member)?, String::new()),
+            Some(place) => self.restore_archive(place, until, &member)?,
+            None => (self.restore_file(&member)?, String::new()),
         };
         for member in &members {
             let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
@@ -354,7 +354,7 @@ impl Restore {
         }
     }
 
-    fn of_file(&self, member: &NewMember<'_>) -> Result<Imported, Failure> {
+    fn restore_file(&self, member: &NewMember<'_>) -> Result<Imported, Failure> {
         let path = one(&self.args, "snapshot restore")?;
         let file = SnapshotFile::find(&path).map_err(|error| unreadable(&error))?;
         if !self.skip_hash_check {
@@ -369,8 +369,13 @@ impl Restore {
         Ok(restored?)
     }
 
-    /// From a snapshot that is there, and what followed it. Also says when the last change was made.
-    fn of_archive(&self, place: &str, until: Until, member: &NewMember<'_>) -> Result<(Imported, String), Failure> {
+    /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
+    fn restore_archive(
+        &self,
+        place: &str,
+        until: Until,
+        member: &NewMember<'_>,
+    ) -> Result<(Imported, String), Failure> {
         let reader = Reader::open(place, self.cluster.as_deref())?;
         let (snapshot, copy) = reader.fetch(until, member.data_dir)?;
         let file = SnapshotFile::find(copy.part()).map_err(|error| unreadable(&error))?;
@@ -388,7 +393,7 @@ impl Restore {
         Ok((restored?, format!(" of {}", moment::shown(made))))
     }
 
-    /// The members of the new cluster. These flags are read as a start reads them.
+    /// Returns the members of the new cluster, parsing the flags as the server does.
     fn members(&self) -> Result<Vec<InitialMember>, StartError> {
         let name = initial_cluster::check_name(&self.name)?;
         let origin = "--initial-advertise-peer-urls";

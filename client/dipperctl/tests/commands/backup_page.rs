@@ -1,5 +1,5 @@
-//! Every command of docs/backup.md and docs/move.md is run as it stands there, on "hosts" with the addresses of docs/deploy.md: a
-//! network namespace has them all. Only paths, and what systemd does, are the test's.
+//! Runs every command of docs/backup.md and docs/move.md as written. One network namespace holds the addresses of all
+//! hosts in docs/deploy.md. Only paths and systemd are replaced.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const MOVE: &str = include_str!("../../../../docs/move.md");
 const DEPLOY: &str = include_str!("../../../../docs/deploy.md");
 
-/// What stands for the hosts: `on 2 COMMAND` runs a line there.
+/// Shell prelude that emulates the hosts. `$HOST` selects the host that a command runs on.
 const HOSTS: &str = r#"
 set -eu
 ip link set lo up
@@ -40,7 +40,7 @@ holds() { [ "$(dipperctl --endpoints "$ENDPOINTS" get "$1" --print-value-only)" 
 ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
 "#;
 
-/// The text between a heading and the next one.
+/// Returns the text between `heading` and the next heading.
 fn section<'a>(page: &'a str, heading: &str) -> &'a str {
     let (_, rest) = page
         .split_once(&format!("# {heading}\n"))
@@ -48,7 +48,7 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
     rest.split("\n#").next().unwrap()
 }
 
-/// The commands of a section, with paths below the test's directory.
+/// Returns the commands of a section, with paths moved into the test's directory.
 fn commands(heading: &str) -> Vec<String> {
     commands_in(BACKUP, heading)
 }
@@ -57,18 +57,18 @@ fn commands_in(page: &str, heading: &str) -> Vec<String> {
     let lines = section(page, heading)
         .lines()
         .filter_map(|line| line.strip_prefix("$ "));
-    let lines: Vec<String> = lines.map(placed).collect();
+    let lines: Vec<String> = lines.map(with_test_paths).collect();
     assert!(!lines.is_empty(), "no command in {heading}");
     lines
 }
 
-fn placed(line: &str) -> String {
+fn with_test_paths(line: &str) -> String {
     line.replace("/var/lib/", "$ROOT/m$HOST/")
         .replace("/etc/default/dipper", "$ROOT/m$HOST.env")
         .replace("/var/backups/", "$ROOT/backups/")
 }
 
-/// The block of variables in a section.
+/// Returns the block of environment variables in a section.
 fn variables(page: &str, heading: &str) -> String {
     let text = section(page, heading);
     text.split("```sh\n")
@@ -80,7 +80,7 @@ fn variables(page: &str, heading: &str) -> String {
         .to_owned()
 }
 
-/// The file of a host, made from that of the first as the page says.
+/// Returns a host's environment file, derived from the first host's as the page describes.
 fn environment(root: &Path, host: usize) -> String {
     let own = |line: &str| match line.split_once('=').unwrap() {
         ("ETCD_INITIAL_CLUSTER", _) if host > 3 => {
@@ -118,8 +118,8 @@ fn tools(root: &Path) -> PathBuf {
     tools
 }
 
-/// Lines that are run on one host before the next one, but the first and the last, which stop and start members: all hosts do that
-/// together.
+/// Returns a script that runs the first line (stop) on all hosts, then the middle lines host by host, then the last
+/// line (start) on all hosts.
 fn on_all(lines: &[String]) -> String {
     let [first, middle @ .., last] = lines else {
         panic!("a restore has more lines")
@@ -133,7 +133,7 @@ fn on_all(lines: &[String]) -> String {
     )
 }
 
-/// The archive is in a directory, and what it has after the five seconds that are promised is restored to a member of its own.
+/// Returns a script that archives to a directory, waits the documented 5 s, and restores to a separate member.
 fn every_second() -> String {
     let heading = "Every second of it";
     let in_directory = |text: String| {
@@ -151,9 +151,9 @@ fn every_second() -> String {
 }
 
 #[test]
-fn every_command_of_the_page_about_backups_works() {
+fn backup_page_commands_work() {
     let restore = on_all(&commands("Restore a cluster"));
-    let by_itself = placed(&variables(BACKUP, "By itself")).replace("6h", "10s");
+    let by_itself = with_test_paths(&variables(BACKUP, "By itself")).replace("6h", "10s");
     let script = [
         HOSTS,
         "HOST=1\nall systemctl start\nserves\ndipperctl --endpoints $ENDPOINTS put a before\n",
@@ -166,7 +166,7 @@ fn every_command_of_the_page_about_backups_works() {
         "\nsystemctl start\nserves\n",
         &restore,
         "holds a offline\n",
-        // From here on the old directories are in the way.
+        // The old directories would conflict with the next restore.
         "rm -r m?/dipper-old\n",
         &format!("HOST=1\ncat >>m1.env <<END\n{by_itself}\nEND\nsystemctl stop\nsystemctl start\nserves\n"),
         "for try in $(seq 300); do ls backups/dipper/*.db 2>/dev/null && break; sleep 0.1; done\nls backups/dipper/*.db\n",
@@ -175,7 +175,7 @@ fn every_command_of_the_page_about_backups_works() {
         "dipperctl put a later\ndipperctl snapshot save backup.db\nall systemctl stop\n",
         &format!("for HOST in 1 2 3; do\n{}\ndone\n", commands("Move back to etcd").join("\n")),
         "sed -i 's,/dipper$,/etcd,' m?.env\nSERVER=etcd\nall systemctl start\nserves\nholds a later\n",
-        // Another day: etcdctl refuses a variable beside its flag.
+        // etcdctl rejects an environment variable that duplicates a flag, so unset it.
         "dipperctl put a etcd\nrm backup.db\nunset ETCDCTL_ENDPOINTS\n",
         &commands("Move from etcd").join("\n"),
         "\nall systemctl stop\nsed -i 's,/etcd$,/dipper,' m?.env\nSERVER=dipper\nall systemctl start\n",
@@ -187,7 +187,7 @@ fn every_command_of_the_page_about_backups_works() {
 }
 
 #[test]
-fn every_command_of_the_page_about_moves_works() {
+fn move_page_commands_work() {
     let lines = |heading| {
         commands_in(MOVE, heading)
             .join("\n")

@@ -1,4 +1,4 @@
-//! What dipperctl finds in files, beside etcd's own tool.
+//! Tests dipperctl's commands that work on files, comparing with etcdutl where possible.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ fn run(program: &Path, arguments: &[&str]) -> Output {
 }
 
 #[tokio::test]
-async fn the_hash_of_a_history_is_that_of_etcdutl() {
+async fn hashkv_matches_etcdutl() {
     let etcdutl = peers::etcd_37().with_file_name("etcdutl");
     let etcd = Cluster::start(1).await;
     let client = etcd.client().await;
@@ -45,7 +45,7 @@ async fn the_hash_of_a_history_is_that_of_etcdutl() {
         for key in 0..20 {
             client.put(format!("k{key}"), format!("{round}")).send().await.unwrap();
         }
-        // Some come back in the next round, and the last ones do not.
+        // The next round recreates these keys, except after the last round.
         client.delete("k1").prefix().send().await.unwrap();
     }
     let whole = save("whole");
@@ -59,7 +59,7 @@ async fn the_hash_of_a_history_is_that_of_etcdutl() {
     for file in [&empty, &whole].into_iter().chain(&compacted) {
         for revision in ["0", "2", "25", "43", "44", &last.to_string(), "1000"] {
             for format in ["simple", "json", "fields"] {
-                // It compacts what it opens.
+                // etcdutl compacts the file that it opens, so give it a copy.
                 let copy = directory.path().join("copy");
                 fs::copy(file, &copy).unwrap();
                 let arguments = |file| ["hashkv", file, "--rev", revision, "-w", format];
@@ -78,7 +78,7 @@ async fn the_hash_of_a_history_is_that_of_etcdutl() {
 }
 
 #[test]
-fn a_directory_has_nothing_to_defragment() {
+fn offline_defrag_and_migrate_only_check_their_arguments() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();
     let defragment = || run(Path::new(DIPPERCTL), &["defrag", "--data-dir", path]).status.code();
@@ -206,7 +206,7 @@ async fn an_offline_snapshot_reads_every_released_format() {
             let (create, modified, version, lease) = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
             format!("  {key}={value} create {create} mod {modified} version {version} lease {lease}")
         });
-        // The answers begin with the keys at the latest revision.
+        // The `.answers` file starts with the keys at the latest revision.
         let answers = fs::read_to_string(fixture.with_extension("answers")).unwrap();
         let expected = answers.lines().skip(1).take_while(|line| line.starts_with(' '));
         assert_eq!(
