@@ -1,23 +1,23 @@
-//! The file MARK: how far the log was certainly synced, kept apart from the log it vouches for.
+//! The `MARK` file, which records outside RocksDB how far the log is known to be durable.
 //!
-//! RocksDB cannot tell a torn tail, which a power failure may leave and nobody was promised, from a damaged synced
-//! record, which somebody was. MARK can: what lies up to it must be there, what lies behind it may be torn.
+//! RocksDB cannot tell a torn tail, which a power failure may leave and which was never acknowledged, from a corrupt
+//! record that was synced and acknowledged. MARK can: entries up to it must exist, and later ones may be torn.
 //!
 //! ```text
 //!   event                              MARK                                   crash in between leaves
 //!   group synced                       raised later, by `mark()`              MARK below the log: the rest may be torn
-//!   group changes term or vote         raised after the log's sync and        MARK below the log; the vote has not
-//!                                      before `write` returns                 left the member, so nobody counts on it
+//!   group changes term or vote         raised after the log's fsync and       MARK below the log; the vote was not
+//!                                      before `write` returns                 sent yet, so no peer relies on it
 //!   group overwrites at or below MARK  lowered before the log is written      MARK below the log: still the old suffix
 //! ```
 //!
-//! So at every instant the log on disk contains MARK's entry, and a log that does not is damaged.
+//! So the log on disk always contains MARK's entry, and a log that lacks it is corrupt.
 //!
-//! The file is two slots of one disk block each, written in turn with a sequence number, each with a checksum. A
-//! torn write can only hit the slot being written, and the other one still holds the MARK before, which was true
-//! until that write was complete. Rejected: a temporary file and rename, which costs two syncs and two journal
-//! commits in every vote, where an overwrite of allocated blocks costs one. The price: one damaged slot looks like a
-//! torn one and the MARK before it counts. Two things must then be damaged at once to lose a vote unseen.
+//! The file has two slots of one disk block each, written alternately, each with a sequence number and a checksum. A
+//! torn write can only hit the slot being written. The other slot holds the previous MARK, which is valid until that
+//! write completes. A temporary file and a rename would cost two fsyncs and two journal commits per vote, whereas
+//! overwriting allocated blocks costs one. The drawback is that a corrupt slot looks torn, so the previous MARK is
+//! used. Losing a vote undetected then takes two simultaneous corruptions.
 
 use super::row::Link;
 use super::{EntryId, HardState};
@@ -29,17 +29,17 @@ use std::path::{Path, PathBuf};
 
 /// The file's name in the log's directory.
 pub const MARK_FILE: &str = "MARK";
-/// Under this name it is created; a leftover of a first start that was cut short.
+/// Temporary name during creation. An interrupted first start may leave it behind.
 const MARK_FILE_NEW: &str = "MARK.new";
 
-/// One slot: as large as the block that a disk writes at once.
+/// Size of a slot: one disk block.
 const SLOT_BYTES: usize = 4096;
 const SLOT_COUNT: usize = 2;
 const MAGIC: u64 = u64::from_le_bytes(*b"DIPMARK1");
 const NUMBER_COUNT: usize = 7;
 const CRC_AT: usize = NUMBER_COUNT * 8;
 
-/// What MARK says: this entry and this vote were synced.
+/// The contents of MARK: an entry and a vote that are known to be durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     /// The last entry known to be synced.
@@ -88,7 +88,7 @@ impl Mark {
         slot
     }
 
-    /// The sequence number and MARK of a slot, if its checksum is right.
+    /// Returns the sequence number and contents of a slot if its checksum is valid.
     fn decode(slot: &[u8]) -> Option<(u64, Mark)> {
         let stored = u32::from_le_bytes(slot.get(CRC_AT..CRC_AT + 4)?.try_into().ok()?);
         if crc32fast::hash(&slot[..CRC_AT]) != stored {
@@ -119,7 +119,7 @@ pub struct MarkFile {
 }
 
 impl MarkFile {
-    /// Opens the directory's MARK; None if there is none.
+    /// Opens the MARK in `directory`, or returns `None` if there is none.
     pub fn open(directory: &Path) -> Result<Option<MarkFile>, FileError> {
         let path = directory.join(MARK_FILE);
         let refused = |error: std::io::Error| FileError::refused(&path, "opening it", &error);
@@ -147,8 +147,8 @@ impl MarkFile {
         }))
     }
 
-    /// Opens the MARK of a log, or begins one if nothing else is there: MARK is the first file of every log, so a
-    /// directory with other files and without it has lost it.
+    /// Opens a log's MARK, or creates it in an empty directory. MARK is always a log's first file, so if only other
+    /// files exist, it has been lost.
     pub fn open_or_create(directory: &Path) -> Result<MarkFile, FileError> {
         let refused = |error: std::io::Error| FileError::refused(directory, "making or listing it", &error);
         if !directory.try_exists().map_err(refused)? {
@@ -171,7 +171,7 @@ impl MarkFile {
         MarkFile::create(directory)
     }
 
-    /// Creates a MARK that promises nothing; it must come before anything else in the directory.
+    /// Creates an empty MARK. It must be the first file in the directory.
     fn create(directory: &Path) -> Result<MarkFile, FileError> {
         let path = directory.join(MARK_FILE);
         let new = directory.join(MARK_FILE_NEW);
@@ -194,12 +194,12 @@ impl MarkFile {
         })
     }
 
-    /// What the file says.
+    /// Returns the current contents of the file.
     pub fn written(&self) -> Mark {
         self.written
     }
 
-    /// Makes the file say `mark`, synced; does nothing if it says so already.
+    /// Writes and fsyncs `mark`, unless the file already holds it.
     pub fn write(&mut self, mark: Mark) {
         if mark == self.written {
             return;

@@ -1,17 +1,17 @@
-//! The log on a simulated disk: a write and its sync are two steps, and a crash may come between them.
+//! The log on a simulated disk. A write and its fsync are separate steps, and a crash may happen between them.
 //!
 //! ```text
 //!   write_unsynced(g1)  write_unsynced(g2)  crash(1)   ->  the log holds g1, g2 never happened
 //!   write_unsynced(g1)  sync()  crash(0)               ->  the log holds g1
 //! ```
 //!
-//! A group survives whole or not at all and only with those before it, as RocksDB's batches do. There is no clock,
-//! no randomness and no file: the same calls give the same log. It is deliberately not a model of damage, which is
-//! tested on real files, and not fast: a simulated log is short.
+//! Like RocksDB's batches, groups survive atomically and in order. There is no clock, randomness or file, so the same
+//! calls give the same log. Corruption is not modelled, because it is tested on real files. Speed does not matter,
+//! because simulated logs are short.
 
 #![allow(
     clippy::disallowed_types,
-    reason = "one log behind handles, so that a simulator can crash and reopen it"
+    reason = "the writer and its readers share one log, so that a simulator can crash and reopen it"
 )]
 
 use super::{EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered};
@@ -20,12 +20,12 @@ use raft::eraftpb::{Entry, HardState};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A log on a simulated disk, as its writer.
+/// The writer of a log on a simulated disk.
 #[derive(Default)]
 pub struct MemoryLog {
-    /// What every reader sees: the durable state and the groups that are not yet synced.
+    /// The state that readers see: the durable state plus the unsynced groups.
     current: MemoryReader,
-    /// What a crash leaves at least.
+    /// The state that is guaranteed to survive a crash.
     durable: State,
     unsynced: VecDeque<Vec<LogWrite>>,
     recovered: Recovered,
@@ -45,7 +45,7 @@ struct State {
 }
 
 impl MemoryLog {
-    /// A new, empty log.
+    /// Creates an empty log.
     pub fn new() -> MemoryLog {
         MemoryLog::default()
     }
@@ -63,12 +63,12 @@ impl MemoryLog {
         }
     }
 
-    /// How many groups are written but not synced.
+    /// Returns the number of groups that are written but not synced.
     pub fn unsynced_groups(&self) -> usize {
         self.unsynced.len()
     }
 
-    /// The machine dies: the first `keep` unsynced groups had reached the disk, the others had not.
+    /// Simulates a power failure that only the first `keep` unsynced groups survive.
     pub fn crash(&mut self, keep: usize) {
         for group in self.unsynced.drain(..).take(keep) {
             self.durable.write(&group);
@@ -77,7 +77,7 @@ impl MemoryLog {
         self.recovered = self.durable.recovered();
     }
 
-    /// Changes that are always synced, and with them all that was written before.
+    /// Applies a change durably, which also syncs all earlier writes.
     fn change(&mut self, change: impl Fn(&mut State)) {
         self.sync();
         change(&mut self.current.state());
@@ -101,7 +101,7 @@ impl Log for MemoryLog {
         self.sync();
     }
 
-    /// A simulated disk tears nothing that was synced, so there is nothing to vouch for.
+    /// Does nothing, because a simulated disk never corrupts synced data.
     fn mark(&mut self) {}
 
     fn settle(&mut self) {}

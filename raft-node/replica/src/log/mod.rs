@@ -1,8 +1,8 @@
-//! The durable Raft log: what a member has promised to remember.
+//! The durable Raft log.
 //!
-//! Three things live in it: entries, the HardState (term, vote, commit), and two notes about snapshots, namely the
-//! entry the log begins behind (`truncated`) and the intent to install one. `Log` is the writer, of one thread at a
-//! time; `LogReader` is what the raft thread reads old entries with.
+//! It stores the entries, the `HardState` (term, vote, commit), the entry after which the log starts (`truncated`), and
+//! the intent to install a snapshot. `Log` is the single-threaded writer. The raft thread reads old entries through a
+//! `LogReader`.
 //!
 //! ```text
 //!   truncated          first                         last
@@ -11,12 +11,11 @@
 //!      60              61            MARK 88          90     up to it was synced, so must still be there
 //! ```
 //!
-//! `rocks` keeps the log in RocksDB, `memory` in a simulated disk that can crash between a write and its sync.
-//! `row` is how one entry becomes bytes, `mark` the file MARK, `recover` the judgement of what a disk gave back.
+//! `rocks` stores the log in RocksDB, and `memory` on a simulated disk that can crash between a write and its fsync.
+//! `row` encodes records, `mark` manages the MARK file, and `recover` validates the log at startup.
 //!
-//! It is deliberately not a cache (the replica keeps recent entries), knows nothing of commands, and decides
-//! nothing about Raft: it writes what it is told and panics when the disk fails, because a sync that failed once
-//! can never be trusted again.
+//! The log has no cache (the replica keeps recent entries), does not interpret commands, and makes no Raft decisions.
+//! It panics when the disk fails, because a failed fsync cannot be retried safely.
 
 pub mod mark;
 pub mod memory;
@@ -26,7 +25,7 @@ mod row;
 
 use raft::eraftpb::{Entry, HardState};
 
-/// The place of an entry in the log together with the term that wrote it: equal ids mean equal entries.
+/// An entry's index and term. Equal ids imply equal entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
     /// Position in the log; the first entry of a new cluster has 1.
@@ -35,16 +34,16 @@ pub struct EntryId {
     pub term: u64,
 }
 
-/// What one Raft Ready asks to be written; the entries may overwrite a conflicting suffix.
+/// The data that one `Ready` needs persisted. The entries may overwrite a conflicting suffix.
 #[derive(Clone, Debug, Default)]
 pub struct LogWrite {
-    /// Consecutive entries; the first one's index is at most one behind the last entry of the log.
+    /// Consecutive entries. The first index is at most the log's last index plus 1.
     pub entries: Vec<Entry>,
     /// The HardState, if it changed.
     pub hard_state: Option<HardState>,
 }
 
-/// The note that a snapshot's files are complete in `directory` and are about to become the member's state.
+/// A record that a snapshot's files are complete in `directory` and are about to become the member's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstallIntent {
     /// Index of the last entry that the snapshot contains.
@@ -55,64 +54,67 @@ pub struct InstallIntent {
     pub directory: String,
 }
 
-/// What a log held when it was opened (or, in the simulator, after a crash).
+/// The contents of a log when it was opened (or, in the simulator, after a crash).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Recovered {
     /// The last HardState that survived; the default one on a new log.
     pub hard_state: HardState,
-    /// The entry before the first one: (0, 0) on a new log, else where it was truncated or a snapshot's id.
+    /// The entry before the first one: (0, 0) in a new log, otherwise the truncation point or a snapshot's last entry.
     pub truncated: EntryId,
     /// The last entry; equals `truncated` when the log is empty.
     pub last: EntryId,
-    /// Bytes or entries of a torn tail behind MARK that were cut, at least; 0 when nothing was seen to be torn.
+    /// Lower bound on the bytes or entries discarded from a torn tail after MARK. 0 if no torn tail was detected.
     pub torn_tail_cut: u64,
-    /// A snapshot whose installation was begun and not finished.
+    /// A snapshot whose installation was interrupted.
     pub install_intent: Option<InstallIntent>,
 }
 
-/// The writer; every method panics on the first failed write or sync and never retries.
+/// The log's writer. Every method panics on the first failed write or fsync, and never retries.
 pub trait Log: Send + 'static {
-    /// How other threads read this log.
+    /// The handle through which other threads read this log.
     type Reader: LogReader;
 
-    /// A reader that sees every write from its return on.
+    /// Returns a reader, which sees each write as soon as that write returns.
     fn reader(&self) -> Self::Reader;
 
-    /// What was found at open.
+    /// Returns what the log held when it was opened.
     fn recovered(&self) -> &Recovered;
 
     /// Writes all of `group` as one batch and returns once it is synced.
     fn write(&mut self, group: &[LogWrite]);
 
-    /// Raises MARK to the last synced state; called off the critical path: when idle, every 100 ms under load, at stop.
+    /// Raises MARK to the last synced state. Called off the critical path: when idle, every 100 ms under load, and at
+    /// shutdown.
     fn mark(&mut self);
 
-    /// A burst of writes is over: gives back memory that only the next one would need. Does not wait for the disk.
+    /// Releases memory after a burst of writes. Does not wait for the disk.
     fn settle(&mut self);
 
     /// Drops the entries up to and including `to`, which must be in the log; an older `to` changes nothing.
     fn truncate(&mut self, to: EntryId);
 
-    /// After a snapshot install: an empty log that begins behind `to`; clears the install intent in the same batch.
+    /// Empties the log after a snapshot installation so that it starts after `to`, and atomically clears the install
+    /// intent.
     fn reset(&mut self, to: EntryId, hard_state: &HardState);
 
     /// Writes or removes the install intent, synced.
     fn set_install_intent(&mut self, intent: Option<InstallIntent>);
 
-    /// About how many bytes the log occupies.
+    /// Returns the approximate size of the log in bytes.
     fn bytes(&self) -> u64;
 }
 
 /// Reads of old entries, from any thread.
 pub trait LogReader: Clone + Send + 'static {
-    /// The entries of [low, high) that exist, from `low` on, cut before `bytes_max` is exceeded but at least one.
+    /// Returns the existing entries of [low, high), starting at `low`. Stops before exceeding `bytes_max`, but returns
+    /// at least one.
     fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Vec<Entry>;
 
-    /// The term of an entry of the log, or of the one it was truncated at.
+    /// Returns the term of an entry in the log, or of the entry at which the log was truncated.
     fn term(&self, index: u64) -> Option<u64>;
 }
 
-/// A group as one write: where a later part overwrites an earlier one, only the later one is left.
+/// A group merged into one write, without the entries that later parts of the group overwrite.
 struct MergedWrite<'a> {
     entries: Vec<&'a Entry>,
     hard_state: Option<&'a HardState>,
@@ -158,7 +160,7 @@ impl<'a> MergedWrite<'a> {
         }
     }
 
-    /// What must be true of every write, whatever it is written to; the replica already promises all of it.
+    /// Asserts the invariants of a write for every log implementation. The replica already guarantees them.
     fn assert_allowed(
         &self,
         truncated: EntryId,

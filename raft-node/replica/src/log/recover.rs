@@ -1,17 +1,17 @@
-//! The judgement of what a disk gave back: a whole log, a log with a torn tail to cut, or a damaged one.
+//! Validates the log at startup: it is intact, has a torn tail to discard, or is damaged.
 //!
 //! ```text
 //!   found                                              verdict
 //!   term or vote below MARK's                          damaged: a vote was forgotten
-//!   an entry up to MARK missing, broken or another     damaged: an acknowledgement may have been forgotten
-//!   commit behind the last entry                       damaged: entries that were there once are not
-//!   the storage engine calls a row damaged             damaged, wherever it lies: a torn tail reads as absent
-//!   the operating system refuses to read one           neither: nothing is known of what was not read
-//!   a gap or broken row behind MARK                    torn tail: cut from there
+//!   an entry up to MARK missing, broken or different   damaged: an acknowledgement may have been forgotten
+//!   commit index beyond the last entry                 damaged: committed entries were lost
+//!   the storage engine reports a corrupt record        damaged at any position: a torn tail reads as absent
+//!   the operating system fails to read a record        neither: the contents are unknown
+//!   a gap or broken record after MARK                  torn tail: discard from there
 //! ```
 //!
-//! Pure: rows come in as an iterator, so every line of the table is a unit test without a disk. Entries below the
-//! one the log was truncated at are covered by the state machine and are not asked for.
+//! Records come from an iterator, so every line of the table has a unit test without a disk. Entries up to the
+//! truncation point are covered by the state machine and are not checked.
 
 use super::mark::Mark;
 use super::row::{Link, decode_entry};
@@ -19,7 +19,7 @@ use super::{HardState, InstallIntent};
 use kv::engine::FileError;
 use std::path::Path;
 
-/// What a log says of itself outside its entries.
+/// The log's metadata records.
 #[derive(Debug, Default)]
 pub struct Notes {
     pub(super) hard_state: HardState,
@@ -27,20 +27,20 @@ pub struct Notes {
     pub(super) install_intent: Option<InstallIntent>,
 }
 
-/// A log that may be used: entries up to `last`, once the rows behind it are removed.
+/// A valid log. It ends at `last` once the records after that are removed.
 #[derive(Debug, PartialEq)]
-pub struct Judged {
+pub struct ValidatedLog {
     pub(super) last: Link,
     pub(super) torn_rows: u64,
 }
 
-/// Judges a log by MARK; `rows` are the entry rows behind the truncation in order, or why one cannot be read.
+/// Validates a log against MARK. `rows` yields, in order, the entry records after the truncation point, or read errors.
 pub(super) fn judge(
     mark: Mark,
     notes: &Notes,
     rows: impl Iterator<Item = Result<(u64, Box<[u8]>), FileError>>,
-) -> Result<Judged, FileError> {
-    judge_vote(mark, &notes.hard_state).map_err(FileError::Damaged)?;
+) -> Result<ValidatedLog, FileError> {
+    validate_vote(mark, &notes.hard_state).map_err(FileError::Damaged)?;
     let judged = walk(mark, notes.truncated, rows)?;
     let reached = judged.last;
     if reached.id.index < mark.entry.index {
@@ -63,7 +63,7 @@ pub(super) fn judge(
     Ok(judged)
 }
 
-fn judge_vote(mark: Mark, found: &HardState) -> Result<(), String> {
+fn validate_vote(mark: Mark, found: &HardState) -> Result<(), String> {
     let forgotten = found.term < mark.term || (found.term == mark.term && mark.vote != 0 && found.vote != mark.vote);
     if !forgotten {
         return Ok(());
@@ -79,12 +79,12 @@ fn walk(
     mark: Mark,
     truncated: Link,
     rows: impl Iterator<Item = Result<(u64, Box<[u8]>), FileError>>,
-) -> Result<Judged, FileError> {
-    let mut judged = Judged {
+) -> Result<ValidatedLog, FileError> {
+    let mut judged = ValidatedLog {
         last: truncated,
         torn_rows: 0,
     };
-    judge_link(mark, truncated).map_err(FileError::Damaged)?;
+    validate_link(mark, truncated).map_err(FileError::Damaged)?;
     for row in rows {
         let (index, row) = row?;
         if judged.torn_rows > 0 {
@@ -93,7 +93,7 @@ fn walk(
         }
         match decode_entry(index, &row, Some(judged.last)) {
             Ok((_, link)) => {
-                judge_link(mark, link).map_err(FileError::Damaged)?;
+                validate_link(mark, link).map_err(FileError::Damaged)?;
                 judged.last = link;
             }
             Err(why) if judged.last.id.index < mark.entry.index => {
@@ -107,7 +107,7 @@ fn walk(
     Ok(judged)
 }
 
-fn judge_link(mark: Mark, found: Link) -> Result<(), String> {
+fn validate_link(mark: Mark, found: Link) -> Result<(), String> {
     if found.id.index != mark.entry.index || found == mark.link() {
         return Ok(());
     }
@@ -117,7 +117,7 @@ fn judge_link(mark: Mark, found: Link) -> Result<(), String> {
     ))
 }
 
-/// What an operator reads when a log is damaged: what was expected and found, which files, and the way back.
+/// Builds the error message for a damaged log: what was expected and found, the files involved, and how to recover.
 pub(super) fn damage_text(directory: &Path, what: &str, complaints: &[String]) -> String {
     let complaints = complaints.join("; ");
     let complaints = if complaints.is_empty() {
@@ -143,7 +143,7 @@ mod tests {
 
     type Rows = Vec<(u64, Box<[u8]>)>;
 
-    /// Rows of entries 1 to `last`, and the link behind each.
+    /// Returns the records of entries 1 to `last`, and the link after each.
     fn rows(last: u64) -> (Rows, Vec<Link>) {
         let (mut rows, mut links, mut row) = (Rows::new(), vec![Link::default()], Vec::new());
         for index in 1..=last {
@@ -159,7 +159,7 @@ mod tests {
         (rows, links)
     }
 
-    fn verdict(mark: Mark, notes: &Notes, rows: Rows) -> Result<Judged, FileError> {
+    fn verdict(mark: Mark, notes: &Notes, rows: Rows) -> Result<ValidatedLog, FileError> {
         judge(mark, notes, rows.into_iter().map(Ok))
     }
 
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_break_is_damage_up_to_mark_and_a_torn_tail_behind_it() {
+    fn bad_record_is_damage_up_to_mark_and_torn_tail_after_it() {
         for (mark_at, broken_at) in (0..=10).flat_map(|mark| (1..=10).map(move |broken| (mark, broken))) {
             let breaks: [fn(&mut Rows, usize); 4] = [
                 |rows, at| drop(rows.remove(at)),
@@ -195,7 +195,7 @@ mod tests {
                     let torn_rows = 10 - (broken_at as u64 - 1) - u64::from(kind == 0);
                     assert_eq!(
                         verdict,
-                        Ok(Judged {
+                        Ok(ValidatedLog {
                             last: links[broken_at - 1],
                             torn_rows
                         }),
@@ -206,7 +206,7 @@ mod tests {
         }
     }
 
-    /// A row that is whole, but of another history.
+    /// Returns a well-formed record from a different history.
     fn encoded_alone(index: u64) -> Box<[u8]> {
         let (mut row, entry) = (
             Vec::new(),
@@ -256,12 +256,12 @@ mod tests {
         };
         assert!(
             verdict(no_vote, &found(5, 3), Vec::new()).is_ok(),
-            "a vote behind MARK is no contradiction"
+            "a vote cast after MARK was written is valid"
         );
     }
 
     #[test]
-    fn a_commit_behind_the_end_is_damage_unless_a_snapshot_brings_it() {
+    fn commit_beyond_log_is_damage_unless_snapshot_covers_it() {
         let (rows, _) = rows(4);
         let mut notes = Notes {
             hard_state: hard_state(2, 0, 5),
@@ -288,7 +288,7 @@ mod tests {
             let mark = Mark::new(links[mark_at], &HardState::default());
             assert_eq!(
                 verdict(mark, &notes, rows.clone()),
-                Ok(Judged {
+                Ok(ValidatedLog {
                     last: links[10],
                     torn_rows: 0
                 })

@@ -1,24 +1,24 @@
-//! The Raft log in RocksDB: one instance, one family, one writer, and one synced WriteBatch per group.
+//! The Raft log in RocksDB: one instance, one column family, one writer, and one synced `WriteBatch` per group.
 //!
-//! RocksDB replays its WAL in point-in-time mode: it stops at the first record that is not whole and opens happily.
-//! That is right for a torn tail and wrong for a damaged one, so every open is judged by MARK (see `mark` and
-//! `recover`) after a walk over all rows, which checks each checksum and the hash chain. RocksDB flushes what it
-//! replayed before open returns; if the process dies before that, the next open replays the same WAL again. What
-//! open returned is therefore on disk, and `mark()` may vouch for it.
+//! RocksDB replays its WAL in point-in-time mode: it stops at the first bad record and opens without an error. That is
+//! right for a torn tail but wrong for corruption. So every open scans all records, verifies the checksums and the hash
+//! chain, and validates the result against MARK (see `mark` and `recover`). RocksDB flushes what it replayed before
+//! open returns. If the process dies earlier, the next open replays the same WAL again. The opened log is therefore
+//! durable, and `mark()` may cover it.
 //!
 //! ```text
 //!   write        [lower MARK]  batch+sync  [raise MARK if term or vote changed]
-//!   truncate     batch (note + delete)+sync, only then whole files are deleted, which no WAL can undo
-//!   reset        [lower MARK]  batch (delete all, note, HardState, no intent)+sync  raise MARK
+//!   truncate     batch (metadata + delete)+sync, only then whole files are deleted, which no WAL can undo
+//!   reset        [lower MARK]  batch (delete all, metadata, HardState, no intent)+sync  raise MARK
 //! ```
 //!
-//! WALs are written over old ones (`wal`). There is no block cache: recent entries come from the replica's cache, the
-//! rest is read once, and a scrub must see the disk and not a cache.
+//! WAL files are recycled (`wal`). There is no block cache: recent entries come from the replica's cache, older ones
+//! are read once, and a scrub must read the disk.
 //!
-//! A reader holds the database open: the log can be opened again once writer and readers are gone.
+//! A reader keeps the database open. The log can be reopened once the writer and all readers are dropped.
 //!
-//! Deliberately not here: how it is opened and with which options (`opening`), timing and counting of syncs (the
-//! driver's), and any repair. Damage is reported and left.
+//! `opening` sets the options and opens the log, and the driver measures fsyncs. Corruption is reported, never
+//! repaired.
 
 mod opening;
 pub mod wal;
@@ -39,9 +39,9 @@ use rocksdb::{
 use std::path::Path;
 use std::sync::Arc;
 
-/// Reads are long and sequential.
+/// Block and readahead size. It is large because reads are long and sequential.
 const BLOCK_BYTES: usize = 64 << 10;
-/// More than a row's key and numbers take: a batch that grows is copied.
+/// Upper bound on a record's key and header, used to presize a batch so that it is not reallocated.
 const ROW_BYTES: usize = 128;
 
 /// The writer of a log in RocksDB, with its MARK.
@@ -54,7 +54,7 @@ pub struct RocksLog {
     hard_state: HardState,
     install_intent: Option<InstallIntent>,
     row: Vec<u8>,
-    /// RocksDB's count of changes of its memtables and files.
+    /// RocksDB's super version number, which changes with its memtables and files.
     changes: Option<u64>,
 }
 
@@ -68,12 +68,12 @@ pub struct RocksReader {
 }
 
 impl RocksLog {
-    /// Reads every row and checks checksums and chain, past every cache: the background scrub.
+    /// Verifies the checksums and hash chain of all records, bypassing caches. Used by the background scrub.
     pub fn verify_checksums(&self) -> Result<(), FileError> {
         self.reader.verify_checksums()
     }
 
-    /// The link of an entry that is in the log, or of the one it begins behind.
+    /// Returns the link of an entry in the log, or of the truncation point.
     fn link(&self, index: u64) -> Link {
         match index {
             index if index == self.last.id.index => self.last,
@@ -85,7 +85,7 @@ impl RocksLog {
         }
     }
 
-    /// MARK must not vouch for what the next batch removes.
+    /// Lowers MARK so that it does not cover entries that the next batch removes.
     fn lower_mark(&mut self, to: Link) {
         let written = self.mark_file.written();
         self.mark_file.write(Mark {
@@ -95,9 +95,10 @@ impl RocksLog {
         });
     }
 
-    /// A WAL changes with the memtable. Until the former one is closed, RocksDB syncs it with every write, too, and notes in its
-    /// list of files how long it is, which is synced as well; and it is left open until two memtables are flushed.
-    fn close_former_wal(&mut self) {
+    /// Closes the previous WAL after a memtable switch. RocksDB would keep it open until two memtables are flushed.
+    /// Until then, every write would also sync that WAL and record its length in the MANIFEST, which costs another
+    /// fsync.
+    fn close_previous_wal(&mut self) {
         let changes = self
             .reader
             .db
@@ -110,7 +111,7 @@ impl RocksLog {
         }
     }
 
-    /// Puts the rows of `entries` into the batch and removes what is left of an overwritten suffix.
+    /// Adds the records of `entries` to the batch, and deletes the rest of an overwritten suffix.
     fn put_entries(&mut self, batch: &mut WriteBatch, entries: &[&Entry]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
@@ -161,7 +162,7 @@ impl Log for RocksLog {
             self.hard_state.clone_from(hard_state);
         }
         self.reader.write_synced(batch);
-        self.close_former_wal();
+        self.close_previous_wal();
         let marked = self.mark_file.written();
         if (marked.term, marked.vote) != (self.hard_state.term, self.hard_state.vote) {
             self.mark();
@@ -173,7 +174,7 @@ impl Log for RocksLog {
     }
 
     fn settle(&mut self) {
-        // As RocksDB does by itself when a memtable is full; a failure shows at the next write.
+        // Flush in the background, as RocksDB does for a full memtable. A failure surfaces at the next write.
         self.reader.flush(false);
     }
 
@@ -203,7 +204,7 @@ impl Log for RocksLog {
             "a snapshot at {to:?} is older than the log's start {truncated:?}"
         );
         if self.mark_file.written().entry.index >= to.index {
-            // True before the batch and after it: the log begins at or behind this entry in both.
+            // This MARK is valid both before and after the batch: either way the log starts at or after this entry.
             self.lower_mark(truncated);
         }
         let link = if to == truncated.id {
@@ -274,33 +275,33 @@ impl LogReader for RocksReader {
 }
 
 impl RocksReader {
-    /// Reads every row and checks checksums and chain, past every cache: the background scrub.
+    /// Verifies the checksums and hash chain of all records, bypassing caches. Used by the background scrub.
     pub fn verify_checksums(&self) -> Result<(), FileError> {
         self.verify_rows()
             .map_err(|error| error.map(|what| format!("{}: {what}", self.directory.display())))
     }
 
-    /// What a memtable holds at most, and about what a WAL does.
+    /// Returns the maximum size of a memtable, which is also roughly that of a WAL.
     pub fn memtable_bytes(&self) -> usize {
         self.memtable_bytes
     }
 
-    /// Whether WALs are written over old ones.
+    /// Returns whether WAL files are recycled.
     pub fn has_spare_wals(&self) -> bool {
         !self.is_thrifty
     }
 
-    /// Makes the current WAL longer, for whoever will write over it; none of it is a row.
+    /// Pads the current WAL to preallocate it for recycling. The padding holds no records.
     pub fn lengthen_wal(&self, bytes: usize) {
         let mut filler = WriteBatch::default();
         filler.put_log_data(vec![0; bytes]);
         self.write_synced(filler);
     }
 
-    /// Goes on in another WAL; the current one is kept to be written over.
+    /// Switches to a new WAL. The current one is kept for recycling.
     pub fn change_wal(&self) {
         let mut batch = WriteBatch::default();
-        // Nobody's row: RocksDB changes WALs with the memtable, and does not flush an empty one.
+        // A dummy write: RocksDB switches WALs with the memtable, and does not flush an empty one.
         batch.delete(b"-");
         self.write_synced(batch);
         self.flush(true);
@@ -314,7 +315,8 @@ impl RocksReader {
             .unwrap_or_else(|error| panic!("{}: cannot flush the Raft log: {error}", self.directory.display()));
     }
 
-    /// One iterator is one snapshot, so a truncation or overwrite meanwhile is no damage.
+    /// Verifies all records. An iterator reads one snapshot, so a concurrent truncation or overwrite does not look
+    /// corrupt.
     fn verify_rows(&self) -> Result<(), FileError> {
         self.notes()?;
         let mut before = None;
@@ -327,7 +329,7 @@ impl RocksReader {
         Ok(())
     }
 
-    /// The rows of the entries [low, high) in order; without `high` all from `low` on.
+    /// Iterates over the records of entries [low, high) in order, or to the end without `high`.
     fn rows(&self, low: u64, high: Option<u64>) -> impl Iterator<Item = Result<(u64, Box<[u8]>), FileError>> + '_ {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(entry_key(low));
@@ -344,7 +346,7 @@ impl RocksReader {
         })
     }
 
-    /// One entry, if it is in the log.
+    /// Returns an entry and its link, if it is in the log.
     fn row(&self, index: u64) -> Option<(Entry, Link)> {
         let row = self
             .db
@@ -395,7 +397,7 @@ impl RocksReader {
         }
     }
 
-    /// Gives back the space of files that hold only entries up to `last`; their rows are deleted already.
+    /// Deletes the files that hold only entries up to `last`, whose records are already deleted.
     fn delete_whole_files(&self, last: u64) {
         if let Err(error) = self.db.delete_file_in_range(entry_key(0), entry_key(last)) {
             panic!(

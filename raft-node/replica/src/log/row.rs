@@ -1,4 +1,4 @@
-//! How the log's rows look, as bytes: pure encoding, no disk.
+//! The encoding of the log's records. This module does no I/O.
 //!
 //! ```text
 //!   key                        value
@@ -6,9 +6,9 @@
 //!   'm' name                   crc32 (4) payload
 //! ```
 //!
-//! The checksum covers the key too, so a row that turns up in another's place is noticed. The chain hash of an
-//! entry covers the entry and the chain hash before it, so one 8-byte number in MARK stands for every entry before
-//! it: a log with another history cannot agree with it by having an entry of the same index and term.
+//! The checksum also covers the key, so a record under the wrong key is detected. An entry's chain hash covers the
+//! entry and the previous chain hash, so 8 bytes in MARK identify the whole prefix. A log with a different history does
+//! not match, even if it has an entry with the same index and term.
 
 use super::{EntryId, InstallIntent};
 use protobuf::Message;
@@ -22,7 +22,7 @@ const ENTRY_PREFIX: u8 = b'e';
 pub const HARD_STATE_KEY: &[u8] = b"mhard_state";
 pub const TRUNCATED_KEY: &[u8] = b"mtruncated";
 pub const INSTALL_INTENT_KEY: &[u8] = b"minstall_intent";
-/// Behind every entry row and before every other one.
+/// A key that sorts after all entry records and before all other records.
 pub const ENTRIES_END: &[u8] = &[ENTRY_PREFIX + 1];
 
 /// An entry's id and the hash of the chain up to and including it.
@@ -33,7 +33,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// The link a log begins with behind a snapshot: nothing is known of the entries before it.
+    /// Returns the first link of a log that starts after a snapshot, whose earlier entries are unknown.
     pub fn behind_snapshot(id: EntryId) -> Link {
         Link {
             id,
@@ -48,7 +48,7 @@ pub fn entry_key(index: u64) -> [u8; 9] {
     key
 }
 
-/// The index in an entry's key.
+/// Returns the index in an entry's key.
 pub fn entry_index(key: &[u8]) -> Option<u64> {
     let (&ENTRY_PREFIX, index) = key.split_first()? else {
         return None;
@@ -56,11 +56,11 @@ pub fn entry_index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(index.try_into().ok()?))
 }
 
-/// Replaces `row` by the row of `entry` and returns its link.
+/// Encodes `entry` into `row`, replacing its contents, and returns the entry's link.
 pub fn encode_entry(before: Link, entry: &Entry, row: &mut Vec<u8>) -> Link {
     row.clear();
     row.resize(ENTRY_HEAD_BYTES, 0);
-    entry.write_to_vec(row).expect("a Vec takes every byte");
+    entry.write_to_vec(row).expect("writing to a Vec cannot fail");
     let link = chained(
         before.chain,
         EntryId {
@@ -75,7 +75,7 @@ pub fn encode_entry(before: Link, entry: &Entry, row: &mut Vec<u8>) -> Link {
     link
 }
 
-/// Checks the row at `index` and decodes it; with `before` also that it continues the log behind that link.
+/// Verifies and decodes the record at `index`. If `before` is given, also verifies that the entry follows that link.
 pub fn decode_entry(index: u64, row: &[u8], before: Option<Link>) -> Result<(Entry, Link), String> {
     let body = checked(&entry_key(index), row)?;
     let (chain, encoded) = body
@@ -105,13 +105,13 @@ pub fn decode_entry(index: u64, row: &[u8], before: Option<Link>) -> Result<(Ent
     Ok((entry, Link { id, chain }))
 }
 
-/// Bytes of the encoded entry in a row.
+/// Returns the size of the encoded entry in a record.
 pub fn entry_bytes(row: &[u8]) -> u64 {
     row.len().saturating_sub(ENTRY_HEAD_BYTES) as u64
 }
 
 pub fn encode_hard_state(hard_state: &HardState) -> Vec<u8> {
-    let payload = hard_state.write_to_bytes().expect("a Vec takes every byte");
+    let payload = hard_state.write_to_bytes().expect("writing to a Vec cannot fail");
     sealed(HARD_STATE_KEY, &payload)
 }
 

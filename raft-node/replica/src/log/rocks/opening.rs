@@ -1,6 +1,6 @@
-//! How a log is opened: RocksDB's options, and the judgement of what it found.
+//! Opens the log: sets RocksDB's options and validates what was recovered.
 
-#![allow(clippy::disallowed_types, reason = "RocksDB complains on threads of its own")]
+#![allow(clippy::disallowed_types, reason = "RocksDB logs warnings from its own threads")]
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,44 +12,47 @@ use rocksdb::{BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, InfoLogg
 use super::{BLOCK_BYTES, RocksLog, RocksReader, wal};
 use crate::log::Recovered;
 use crate::log::mark::{Mark, MarkFile};
-use crate::log::recover::{Judged, Notes, damage_text, judge};
+use crate::log::recover::{Notes, ValidatedLog, damage_text, judge};
 use crate::log::row::{ENTRIES_END, entry_key};
 
-/// A table file, where there is room.
+/// Size of an SST file when disk space is ample.
 const FILE_BYTES: u64 = 64 << 20;
-/// Memtables in a file. The WAL rotates with the memtable, and most entries are truncated before a flush writes them.
+/// Memtables per SST file. The WAL rotates with the memtable, and most entries are truncated before a flush writes
+/// them.
 const MEMTABLES_PER_FILE: u64 = 2;
 /// Memtables that may wait for a flush before writes stall.
 const WRITE_BUFFER_COUNT_MAX: i32 = 4;
-/// An entry and its deletion meet in a flush of two memtables and neither is written.
+/// Memtables merged per flush. If an entry and its deletion are in the same flush, neither is written.
 const WRITE_BUFFERS_PER_FLUSH: i32 = 2;
-/// WALs that are kept to be written over: as many as are in use at once.
+/// WAL files kept for recycling: as many as are in use at the same time.
 const SPARE_WALS_MAX: usize = 4;
-/// With smaller files a log is thrifty. It keeps no spare WALs: one has the size of the largest batch it ever had. And each
-/// flush is followed by a compaction: truncated entries in files that were flushed last would hold their room.
+/// With SST files below this size, the log minimizes disk usage. It recycles no WALs, because each stays as large as
+/// its largest batch. It also compacts after every flush, or truncated entries in the newest files would keep their
+/// space.
 const THRIFTY_FILE_BYTES: u64 = 16 << 20;
-/// The first level that is not written by flushes, and the most that one compaction reads, in table files.
+/// Size of level 1 and, below, the maximum input of one compaction, both in SST files.
 const LEVEL_FILES: u64 = 4;
 const COMPACTION_FILES_MAX: u64 = 12;
 /// Spreads the write-back of a flush, so that a WAL sync does not wait behind all of it.
 const BYTES_PER_SYNC: u64 = 1 << 20;
-/// One flush and one compaction; the log is written by one thread.
+/// One flush and one compaction, which is enough for a single writer.
 const BACKGROUND_JOBS_MAX: i32 = 2;
-/// Complaints of RocksDB during open that are kept to be quoted; more would say nothing new.
-const COMPLAINTS_MAX: usize = 16;
+/// Maximum number of RocksDB warnings kept during open for the error message. More would be repetitive.
+const WARNINGS_MAX: usize = 16;
 
 impl RocksLog {
-    /// Opens the log in `directory`, creating it if that is empty or absent. The text of damage says the way back.
+    /// Opens the log in `directory`, creating it if the directory is empty or absent. A corruption error explains how
+    /// to recover.
     pub fn open(directory: &Path) -> Result<RocksLog, FileError> {
         Self::open_sized(directory, FILE_BYTES)
     }
 
-    /// The same, with table files of another size.
+    /// Like [`Self::open`], with SST files of `file_bytes`.
     pub fn open_sized(directory: &Path, file_bytes: u64) -> Result<RocksLog, FileError> {
         let complaints = Arc::new(Mutex::new(Vec::new()));
-        Self::open_judged(directory, file_bytes, &complaints).map_err(|error| {
+        Self::open_validated(directory, file_bytes, &complaints).map_err(|error| {
             let complaints = complaints.lock().unwrap_or_else(PoisonError::into_inner);
-            // Rows that RocksDB was not let read it says nothing of but this.
+            // RocksDB reports records that it was not permitted to read only in its log.
             let refusals = complaints.iter().map(|complaint| FileError::of_rocksdb(complaint));
             let refusal = refusals
                 .into_iter()
@@ -65,16 +68,16 @@ impl RocksLog {
         })
     }
 
-    fn open_judged(directory: &Path, file_bytes: u64, complaints: &Complaints) -> Result<RocksLog, FileError> {
+    fn open_validated(directory: &Path, file_bytes: u64, complaints: &RocksWarnings) -> Result<RocksLog, FileError> {
         let refused = |error: io::Error| FileError::refused(directory, "reading its files", &error);
         let mark_file = MarkFile::open_or_create(directory)?;
         let files_found = files_found(directory).map_err(refused)?;
-        // RocksDB would go on without a WAL that cannot be read, and remove it.
+        // RocksDB would skip an unreadable WAL and delete it.
         wal::read_all(directory)?;
         let wal_tail = wal::last_tail(directory).map_err(refused)?;
-        let promises_nothing = mark_file.written() == Mark::default();
-        // A log that promised something is never created anew: an empty one would be a voter with amnesia.
-        let options = options(promises_nothing, file_bytes, complaints);
+        let is_mark_empty = mark_file.written() == Mark::default();
+        // Never recreate a log that has held durable data: the member would vote without its earlier votes and entries.
+        let options = options(is_mark_empty, file_bytes, complaints);
         let db = DB::open(&options, directory).map_err(|error| {
             FileError::of_rocksdb(error.as_ref())
                 .map(|words| format!("RocksDB cannot open what CURRENT points to: {words}"))
@@ -88,8 +91,8 @@ impl RocksLog {
         let notes = reader.notes()?;
         let from = notes.truncated.id.index + 1;
         let judged = judge(mark_file.written(), &notes, reader.rows(from, None));
-        // RocksDB has flushed the WAL and removed files by now, so they are named as they were found.
-        let Judged { last, torn_rows } =
+        // RocksDB has flushed the WAL and removed files by now, so list the files from before the open.
+        let ValidatedLog { last, torn_rows } =
             judged.map_err(|error| error.map(|what| format!("{what}; the files were {files_found}")))?;
         if torn_rows > 0 {
             let mut batch = WriteBatch::default();
@@ -122,15 +125,15 @@ impl RocksLog {
     }
 }
 
-/// What RocksDB logged while it opened: its only way to say what it dropped, and from which file.
-type Complaints = Arc<Mutex<Vec<String>>>;
+/// The warnings that RocksDB logged during open. They are its only report of what it dropped, and from which file.
+type RocksWarnings = Arc<Mutex<Vec<String>>>;
 
 fn memtable_bytes(file_bytes: u64) -> usize {
     (file_bytes / MEMTABLES_PER_FILE) as usize
 }
 
-fn options(create: bool, file_bytes: u64, complaints: &Complaints) -> Options {
-    // No setter has this name: without it RocksDB would try to resume after a failed write.
+fn options(create: bool, file_bytes: u64, complaints: &RocksWarnings) -> Options {
+    // This option has no setter. Without it, RocksDB would try to resume after a failed write.
     let options = Options::default().get_options_from_string("max_bgerror_resume_count=0");
     let mut options = options.expect("RocksDB knows the option");
     options.create_if_missing(create);
@@ -153,7 +156,7 @@ fn options(create: bool, file_bytes: u64, complaints: &Complaints) -> Options {
     options.set_max_background_jobs(BACKGROUND_JOBS_MAX);
     options.set_manifest_preallocation_size(MANIFEST_STEP_BYTES);
     options.set_stats_dump_period_sec(0);
-    // Entries die young: only what sinks is worth compressing.
+    // Most entries are short-lived, so only the deeper levels are worth compressing.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
     let mut blocks = BlockBasedOptions::default();
@@ -162,10 +165,10 @@ fn options(create: bool, file_bytes: u64, complaints: &Complaints) -> Options {
     options.set_block_based_table_factory(&blocks);
     let complaints = Arc::clone(complaints);
     let logger = InfoLogger::new_callback_logger(LogLevel::Warn, move |level, line| {
-        // Headers pass every level and arrive as information.
+        // Header lines bypass the level filter and arrive as `Info`.
         let complains = matches!(level, LogLevel::Warn | LogLevel::Error | LogLevel::Fatal);
         let mut complaints = complaints.lock().unwrap_or_else(PoisonError::into_inner);
-        if complains && complaints.len() < COMPLAINTS_MAX {
+        if complains && complaints.len() < WARNINGS_MAX {
             complaints.push(line.trim().to_owned());
         }
     });
@@ -173,7 +176,7 @@ fn options(create: bool, file_bytes: u64, complaints: &Complaints) -> Options {
     options
 }
 
-/// The files that rows can be in or be found by, to be named when rows are missing and no file says why.
+/// Lists the MANIFEST, WAL and SST files, for the error message when records are missing without a known cause.
 fn files_found(directory: &Path) -> io::Result<String> {
     let names = fs::read_dir(directory)?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;

@@ -1,12 +1,12 @@
-//! RocksDB's write-ahead logs (WALs), which are written over former ones: where the last one ends.
+//! Finds the end of the last record in RocksDB's recycled write-ahead logs (WALs).
 //!
-//! A sync of a file that grows takes its new length through the file system's journal; over blocks that are there it
-//! does not (three members on one ext4: 240 against 137 us, 94 against 46 us of CPU). RocksDB writes new WALs over old
-//! ones ("recycles" them), but a log that was just opened has none yet, so it is given one.
+//! An fsync of a growing file must journal its new length, whereas overwriting allocated blocks does not. With 3
+//! members on one ext4, that is 240 vs. 137 us of latency and 94 vs. 46 us of CPU. RocksDB therefore recycles old WAL
+//! files. A newly opened log has none yet, so one is prepared for it.
 //!
-//! The price: what a file held before lies behind its last record. Each record has the number of its WAL, which
-//! tells them apart for RocksDB; whether it dropped a torn record or the rest of a former WAL it does not say, and
-//! only one of them is worth a word. So the end is looked for here too, in RocksDB's format (`db/log_format.h`):
+//! The drawback is that stale data follows the last record. RocksDB tells them apart by the WAL number in each record,
+//! but does not report whether it dropped a torn record or stale data. Only a torn record deserves a warning, so this
+//! module finds the end itself, using RocksDB's format (`db/log_format.h`):
 //!
 //! ```text
 //!   block of 32 KiB   record*  zeros where no header fits
@@ -22,23 +22,23 @@ use std::{
 };
 
 const BLOCK_BYTES: usize = 32 << 10;
-/// A record that lost its header cannot hide the next one for longer.
+/// How far to search for the next record after one whose header is damaged.
 const SEARCHED_BYTES: usize = 4 * BLOCK_BYTES;
-/// Where a record's type is, and where the sum begins.
+/// Offset of a record's type, which is also where the checksummed data starts.
 const KIND_AT: usize = 6;
 const PLAIN: RangeInclusive<u8> = 1..=4;
 const NUMBERED: RangeInclusive<u8> = 5..=8;
 
-/// How a WAL ends.
+/// The end of a WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tail {
     /// Bytes up to the end of its last whole record.
     pub end: u64,
-    /// Bytes of it behind that, at least: a torn record, or whole ones behind a damaged one.
+    /// Lower bound on this WAL's bytes after `end`: a torn record, or intact ones after a damaged one.
     pub torn: u64,
 }
 
-/// The WAL of a RocksDB directory that was written last.
+/// Returns the path of the newest WAL in a RocksDB directory.
 pub fn last(directory: &Path) -> io::Result<Option<PathBuf>> {
     let mut last = None;
     for file in fs::read_dir(directory)? {
@@ -53,13 +53,13 @@ fn number(path: &Path) -> Option<u64> {
     is_wal.then(|| path.file_stem()?.to_str()?.parse().ok()).flatten()
 }
 
-/// How the WAL in `path` ends.
+/// Returns the tail of the WAL at `path`.
 pub fn tail(path: &Path) -> io::Result<Tail> {
-    // RocksDB writes the low half of the number.
+    // RocksDB stores the low 32 bits of the WAL number.
     Ok(tail_of(&fs::read(path)?, number(path).unwrap_or_default() as u32))
 }
 
-/// Reads all WALs of a RocksDB directory, to see that it can be done.
+/// Checks that all WALs in a RocksDB directory are readable.
 pub(super) fn read_all(directory: &Path) -> Result<(), FileError> {
     let files = fs::read_dir(directory).map_err(|error| FileError::refused(directory, "listing it", &error))?;
     for path in files
@@ -72,7 +72,7 @@ pub(super) fn read_all(directory: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// How the WAL that was written last ends; a directory without one has torn nothing.
+/// Returns the tail of the newest WAL, or an empty tail if there is no WAL.
 pub(super) fn last_tail(directory: &Path) -> io::Result<Tail> {
     last(directory)?.map_or(Ok(Tail::default()), |wal| tail(&wal))
 }
@@ -82,7 +82,7 @@ fn tail_of(content: &[u8], number: u32) -> Tail {
         number,
         is_numbered: content.get(KIND_AT).is_some_and(|kind| NUMBERED.contains(kind)),
     };
-    // Fragments count once the last one is there.
+    // A fragmented record counts only once its last fragment is found.
     let (mut at, mut end, mut is_whole) = (0, 0, true);
     let behind = loop {
         let room = BLOCK_BYTES - at % BLOCK_BYTES;
@@ -115,7 +115,7 @@ enum Record {
     Foreign,
 }
 
-/// How the records of one WAL look.
+/// The record format of one WAL.
 struct Format {
     number: u32,
     is_numbered: bool,
@@ -126,7 +126,7 @@ impl Format {
         if self.is_numbered { 11 } else { 7 }
     }
 
-    /// What `rest` of a block begins with.
+    /// Parses the record at the start of `rest`, the remainder of a block.
     fn record(&self, rest: &[u8]) -> Record {
         let Some(header) = rest.get(..self.header_bytes()) else {
             return match rest.len() {
@@ -157,7 +157,7 @@ impl Format {
         }
     }
 
-    /// The end of the next whole record behind `from`, not far away.
+    /// Returns the end of the next intact record within `SEARCHED_BYTES` after `from`.
     fn next_record(&self, content: &[u8], from: usize) -> Option<usize> {
         let until = content.len().min(from + SEARCHED_BYTES);
         (from..until).find_map(|at| {
