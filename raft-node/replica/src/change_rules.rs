@@ -1,11 +1,13 @@
-//! Whether a change of the members is for now. The leader asks this when it is about to propose one: all that can be refused for
-//! who is here and how far they are is refused here, and what the table itself forbids in `kv/src/members.rs`.
+//! Decides whether a membership change is safe now. The leader checks this just before it proposes one. Checks that
+//! depend on reachability and replication progress are here. Checks on the member table itself are in
+//! `kv/src/members.rs`.
 //!
-//! Of those who would vote then, a majority must have served clients before, be here now, and have been here for 5 s. The last is not
-//! asked where somebody is missing already: when one goes that is not here, or a learner gets its vote. Whoever comes in the place of
-//! another member always may.
+//! A quorum of the resulting voters must have served clients before, be reachable now, and have been reachable for 5 s.
+//! The 5 s rule is skipped where a member is already missing: when an unreachable member is removed or a learner is
+//! promoted. Adding a replacement for another member is always allowed.
 //!
-//! These are etcd's rules, by the ear of the leader. With `--strict-reconfig-check=false` a majority may be at risk.
+//! These are etcd's rules, with reachability as the leader observes it. `--strict-reconfig-check=false` allows changes
+//! that put the quorum at risk.
 
 use proto::{
     Error,
@@ -15,18 +17,18 @@ use proto::{
 use super::{Time, replica::Replica, succession::Departure};
 use crate::{limits, log::LogReader};
 
-/// What becomes of a change now.
+/// The result of checking a membership change.
 pub(super) enum Verdict {
     Ready,
-    /// It would endanger a majority, or something else has to end first.
+    /// Check again later: the quorum is not known to be safe yet, or another operation must finish first.
     Later,
     Refused(Error),
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    pub(super) fn judge(&mut self, command: &Command) -> Verdict {
+    pub(super) fn check_change(&mut self, command: &Command) -> Verdict {
         let dismissal = match &command.op {
-            // It will remove itself.
+            // A draining member removes itself later, so check the change as a removal.
             Some(Op::DismissMember(dismiss)) => Some(Change::Remove(dismiss.id)),
             _ => None,
         };
@@ -44,7 +46,7 @@ impl<W, R: LogReader> Replica<W, R> {
         let mut voters = self.voters();
         match change {
             Change::Remove(id) if *id == self.id && voters.len() > 1 && dismissal.is_none() => {
-                self.leaves_because(Departure::Removed);
+                self.set_departure_reason(Departure::Removed);
                 self.hand_over();
                 return Verdict::Later;
             }
@@ -58,23 +60,25 @@ impl<W, R: LogReader> Replica<W, R> {
             Change::Add(_) if self.members.table.members.len() >= limits::MEMBERS_MAX => {
                 return Verdict::Refused(Error::InvalidArgument("dipper serves clusters of up to 64 members"));
             }
-            // Alone it is unavailable until the new one has started. There is no other way to two voters at once.
+            // A single voter is unavailable until the new one has started, but there is no other way to add a second
+            // voter directly.
             Change::Add(_) if voters.len() == 1 => return Verdict::Ready,
             Change::Add(add) => match &add.member {
-                // Somebody is not here, and this is the way to help that.
+                // A replacement is how a missing member is repaired, so it is always allowed.
                 Some(new) if new.replaces != 0 => return Verdict::Ready,
                 Some(new) if !new.is_learner => voters.push(new.id),
                 _ => {}
             },
         }
-        self.judge_majority(change, &voters)
+        self.check_quorum_after_change(change, &voters)
     }
 
-    /// Whether `voters`, who would vote after a change, could go on.
-    fn judge_majority(&self, change: &Change, voters: &[u64]) -> Verdict {
+    /// Checks that `voters`, the voters after the change, would have a working quorum.
+    fn check_quorum_after_change(&self, change: &Change, voters: &[u64]) -> Verdict {
         let (now, table) = (self.now(), &self.members.table);
-        let is_about_nobody = matches!(change, Change::Remove(id) | Change::Promote(id) if table.member(*id).is_none());
-        if !self.checks_members || is_about_nobody || voters.is_empty() {
+        let is_unknown_member =
+            matches!(change, Change::Remove(id) | Change::Promote(id) if table.member(*id).is_none());
+        if !self.checks_members || is_unknown_member || voters.is_empty() {
             return Verdict::Ready;
         }
         let led_for = self.members.led_for(now);
@@ -85,8 +89,8 @@ impl<W, R: LogReader> Replica<W, R> {
                 Verdict::Refused(error)
             }
         };
-        // How long each has been here, if it is.
-        let here: Vec<Option<Time>> = voters.iter().map(|id| self.here_for(*id, now)).collect();
+        // How long each voter has been reachable, or `None` if it is unreachable.
+        let here: Vec<Option<Time>> = voters.iter().map(|id| self.reachable_for(*id, now)).collect();
         let are_enough = |count: usize| count > voters.len() / 2;
         let has_served = |id: u64| table.member(id).is_some_and(Member::has_served);
         let served = voters
@@ -99,46 +103,52 @@ impl<W, R: LogReader> Replica<W, R> {
         if !are_enough(here.iter().flatten().count()) {
             return refused(Error::Unhealthy);
         }
-        let needs_long = match change {
+        let needs_stable_quorum = match change {
             Change::Add(_) => true,
             Change::Promote(_) => false,
-            Change::Remove(id) => self.here_for(*id, now).is_some() && !self.is_leaving(*id),
+            Change::Remove(id) => self.reachable_for(*id, now).is_some() && !self.is_leaving(*id),
         };
-        // Whoever has been here since this member leads may have been here before, unless nobody has been for so long.
+        // A voter that has been reachable since this member was elected may have been reachable before, too. That does
+        // not hold in the first 5 s after this member started.
         let since_it_leads = led_for.saturating_sub(self.members.silence_max);
-        let long = if now < limits::MEMBER_HERE_FOR {
-            limits::MEMBER_HERE_FOR
+        let long = if now < limits::MEMBER_STABLE_FOR {
+            limits::MEMBER_STABLE_FOR
         } else {
-            limits::MEMBER_HERE_FOR.min(since_it_leads)
+            limits::MEMBER_STABLE_FOR.min(since_it_leads)
         };
-        let have_stayed = here.iter().flatten().filter(|here_for| **here_for >= long).count();
-        if needs_long && !are_enough(have_stayed) {
+        let stable_voters = here
+            .iter()
+            .flatten()
+            .filter(|reachable_for| **reachable_for >= long)
+            .count();
+        if needs_stable_quorum && !are_enough(stable_voters) {
             return refused(Error::Unhealthy);
         }
         Verdict::Ready
     }
 
-    fn here_for(&self, id: u64, now: Time) -> Option<Time> {
+    fn reachable_for(&self, id: u64, now: Time) -> Option<Time> {
         if id == self.id {
-            Some(limits::MEMBER_HERE_FOR)
+            Some(limits::MEMBER_STABLE_FOR)
         } else {
             self.members.heard_for(id, now)
         }
     }
 
-    /// Whether a member's removal was judged before: when it was dismissed, or when another one came in its place.
+    /// Returns whether a member's removal was already checked, when it started draining or when its replacement was
+    /// added.
     fn is_leaving(&self, id: u64) -> bool {
         let table = &self.members.table;
         let is_dismissed = table.member(id).is_some_and(|member| member.is_dismissed);
         is_dismissed || table.members.iter().any(|member| member.replaces == id)
     }
 
-    /// Up to which entry the log of a member is known to be this leader's.
+    /// Returns the index up to which a member's log is known to match this leader's.
     fn matched(&self, id: u64) -> Option<u64> {
         self.raw.raft.prs().get(id).map(|progress| progress.matched)
     }
 
-    /// etcd's rule: nine tenths.
+    /// Returns whether a learner has at least 90% of the log, which is etcd's rule.
     fn is_in_sync(&self, matched: u64) -> bool {
         matched * 10 >= self.raw.raft.raft_log.last_index() * 9
     }

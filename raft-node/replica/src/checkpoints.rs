@@ -1,66 +1,68 @@
-//! Which checkpoint of the state is on its way to whom, by its number. One is made at a time and shared by all members that
-//! lag; its files go when the last of them has it.
+//! Tracks which state checkpoint is being sent to which members. There is one checkpoint at a time, shared by all
+//! lagging members. Its files are removed when the last transfer ends.
 
 use std::collections::BTreeSet;
 
 use crate::log::EntryId;
 
-/// The checkpoint of the moment, and those that nobody needs any more.
+/// The current checkpoint, and the obsolete ones that can be removed.
 pub(super) struct Checkpoints {
     number: u64,
-    is_being_made: bool,
+    is_being_created: bool,
     made_at: Option<EntryId>,
-    on_its_way_to: BTreeSet<u64>,
+    sending_to: BTreeSet<u64>,
     unneeded: Vec<u64>,
 }
 
 impl Checkpoints {
-    /// `first` is random, so that a number names one checkpoint of one member: receivers resume by it.
+    /// Creates the tracker. `first` is random so that a number identifies one checkpoint of one member: receivers use
+    /// it to resume a transfer.
     pub fn new(first: u64) -> Self {
         Self {
             number: first,
-            is_being_made: false,
+            is_being_created: false,
             made_at: None,
-            on_its_way_to: BTreeSet::new(),
+            sending_to: BTreeSet::new(),
             unneeded: Vec::new(),
         }
     }
 
-    /// The number of a new one, if one may be made now; it is about to be then.
+    /// Starts a new checkpoint and returns its number, or `None` if one is still being created or sent.
     pub fn begin(&mut self) -> Option<u64> {
-        if self.is_being_made || !self.on_its_way_to.is_empty() {
+        if self.is_being_created || !self.sending_to.is_empty() {
             return None;
         }
         self.forget();
         self.number += 1;
-        self.is_being_made = true;
+        self.is_being_created = true;
         Some(self.number)
     }
 
-    /// It is there, and ends at this entry.
+    /// Records that the checkpoint is complete and ends at entry `at`.
     pub fn made(&mut self, at: EntryId) {
-        self.is_being_made = false;
+        self.is_being_created = false;
         self.made_at = Some(at);
     }
 
-    /// The number of the one that ends at this entry, which goes to `to` now; `None` where it is gone already.
+    /// Records a transfer to `to` of the checkpoint that ends at `at`. Returns its number, or `None` if it no longer
+    /// exists.
     pub fn send(&mut self, to: u64, at: EntryId) -> Option<u64> {
         if self.made_at != Some(at) {
             return None;
         }
-        self.on_its_way_to.insert(to);
+        self.sending_to.insert(to);
         Some(self.number)
     }
 
-    /// It arrived at `to`, or never will.
+    /// Records that the transfer to `to` has succeeded or failed.
     pub fn sent(&mut self, to: u64) {
-        self.on_its_way_to.remove(&to);
-        if self.on_its_way_to.is_empty() {
+        self.sending_to.remove(&to);
+        if self.sending_to.is_empty() {
             self.forget();
         }
     }
 
-    /// Those whose files can go.
+    /// Takes the numbers of the checkpoints whose files can be removed.
     pub fn take_unneeded(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.unneeded)
     }
@@ -77,11 +79,11 @@ mod tests {
     const AT: EntryId = EntryId { index: 7, term: 2 };
 
     #[test]
-    fn files_stay_until_the_last_member_has_them() {
+    fn checkpoint_is_kept_until_last_transfer_ends() {
         let mut checkpoints = Checkpoints::new(40);
         assert_eq!(checkpoints.begin(), Some(41));
         assert_eq!(checkpoints.begin(), None, "one at a time");
-        assert_eq!(checkpoints.send(1, AT), None, "it is not there yet");
+        assert_eq!(checkpoints.send(1, AT), None, "the checkpoint is not complete yet");
         checkpoints.made(AT);
         assert_eq!((checkpoints.send(1, AT), checkpoints.send(2, AT)), (Some(41), Some(41)));
         checkpoints.sent(1);
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_nobody_asked_for_makes_room_for_the_next() {
+    fn unused_checkpoint_is_replaced_by_the_next() {
         let mut checkpoints = Checkpoints::new(40);
         checkpoints.begin();
         checkpoints.made(AT);

@@ -1,5 +1,5 @@
-//! What raft-rs gets to know of a replica's configuration. raft-rs's own defaults are not safe to
-//! run with: one entry a message, no pre-vote, no bound on anything.
+//! Builds the raft-rs configuration. The raft-rs defaults are unsafe for production: one entry per message, no
+//! pre-vote, and no size limits.
 
 use raft::Config;
 
@@ -7,7 +7,6 @@ use super::{election::Stagger, replica::ReplicaConfig};
 use crate::limits;
 
 impl ReplicaConfig {
-    /// The configuration of raft-rs.
     pub(super) fn raft(&self, stagger: &Stagger, applied: u64) -> Config {
         Config {
             id: self.id,
@@ -20,7 +19,7 @@ impl ReplicaConfig {
             pre_vote: !kv::mutants::is("removed-are-heard"),
             min_election_tick: self.election_ticks,
             max_election_tick: stagger.upper_bound(),
-            // See step: it makes appends with a gap.
+            // Batching produces appends with a gap: see `step_raft`.
             batch_append: false,
             // Under load followers learn the commit index from the next append; see announce_commit.
             skip_bcast_commit: true,

@@ -1,32 +1,33 @@
-//! When a member stands for election: staggered, so that two members seldom stand at once.
+//! Election timeouts, staggered so that two members rarely campaign at the same time.
 //!
-//! raft-rs draws its timeout from a thread-local random source at every reset. That would make runs
-//! impossible to repeat, so the replica sets a timeout of its own before every tick:
+//! raft-rs draws its timeout from a thread-local random source at every reset. That would make runs nondeterministic,
+//! so the replica sets its own timeout before every tick:
 //!
 //! ```text
 //! base + MARGIN + step * ((rank of this member among the sorted voters + term) mod n) + 0..2 ticks (seeded)
 //! ```
 //!
-//! With base = 50 ticks of 10 ms and three voters that is 530, 580 or 630 ms. The turn moves on with the
-//! term, so a member that cannot win does not stand first for ever. Voters give no vote within `base` of the leader's last
-//! word, and do not hear that at the same moment: the margin keeps the first one from asking too early.
+//! With base = 50 ticks of 10 ms and three voters, that is 530, 580 or 630 ms. The order rotates with the term, so a
+//! member that cannot win does not always campaign first. Voters refuse to vote within `base` of the leader's last
+//! message, which they receive at slightly different times. The margin keeps the first candidate from requesting votes
+//! too early.
 //!
 //! A step that is shorter than the network delay lets two candidates split the vote in every term. So the step doubles
 //! with each further term that has no leader.
 
-/// The election clock of one member, in ticks.
+/// The election timeout schedule of one member, in ticks.
 #[derive(Clone, Copy, Debug)]
 pub struct Stagger {
     pub base: usize,
     pub seed: u64,
 }
 
-/// The most voters for which every member has a step of its own; more share steps.
+/// Maximum number of distinct steps. In larger clusters, voters share steps.
 const STEPS_MAX: usize = 7;
 const JITTER: u64 = 3;
-/// Ticks between the moments at which two voters may have heard the last heartbeat.
+/// Allowance, in ticks, for voters receiving the last heartbeat at different times.
 const MARGIN: usize = 3;
-/// The least ticks between two voters: some round trips, and two syncs.
+/// Minimum ticks between the timeouts of two voters: a few round trips and two fsyncs.
 const STEP_MIN: usize = 5;
 /// Maximum doublings of the step. Three take it close to the election timeout, which exceeds any usable delay.
 const STEP_DOUBLINGS_MAX: u64 = 3;
@@ -36,7 +37,7 @@ impl Stagger {
         (self.base / 10).max(STEP_MIN)
     }
 
-    /// Returns the timeout of `member` in `term`. `voters` need not be sorted. `led_term` is the last term that is known
+    /// Returns the timeout of `member` in `term`. `voters` need not be sorted. `led_term` is the last term known
     /// to have had a leader.
     pub fn timeout(&self, member: u64, voters: &[u64], term: u64, led_term: u64) -> usize {
         let step = self.step() << term.saturating_sub(led_term + 1).min(STEP_DOUBLINGS_MAX);
@@ -45,20 +46,20 @@ impl Stagger {
         self.base + MARGIN + step * turn + jitter as usize
     }
 
-    /// Whose turn it is first, second, ... in `term`.
+    /// Returns the position of `member` in the campaign order of `term`, starting at 0.
     pub fn turn(member: u64, voters: &[u64], term: u64) -> u32 {
         let steps = voters.len().clamp(1, STEPS_MAX);
         let rank = voters.iter().filter(|voter| **voter < member).count();
         ((rank as u64).wrapping_add(term) % steps as u64) as u32
     }
 
-    /// Above every timeout: raft-rs wants an exclusive bound.
+    /// Returns a value above every timeout, because raft-rs needs an exclusive bound.
     pub fn upper_bound(&self) -> usize {
         self.base + MARGIN + (self.step() << STEP_DOUBLINGS_MAX) * (STEPS_MAX - 1) + JITTER as usize
     }
 }
 
-/// One round of splitmix64: spreads a counter over all bits.
+/// Hashes `value` with one round of splitmix64, which spreads a counter over all bits.
 pub fn mix(value: u64) -> u64 {
     let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,4 +1,4 @@
-//! What raft-rs 0.7.0 must not be given as it comes: see each guard for what it would do.
+//! Filters and corrects messages that raft-rs 0.7.0 would mishandle. Each guard describes the failure that it prevents.
 
 use raft::{
     ProgressState,
@@ -9,7 +9,7 @@ use super::{Replica, Time};
 use crate::{limits, log::LogReader};
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// Gives raft a message, with the guards that raft 0.7.0 needs.
+    /// Passes a message to raft-rs, after the guards that version 0.7.0 needs.
     pub(super) fn step_raft(&mut self, now: Time, mut message: Message) {
         self.now = self.now.max(now);
         if message.get_msg_type() == MessageType::MsgAppendResponse && message.reject {
@@ -30,7 +30,7 @@ impl<W, R: LogReader> Replica<W, R> {
             && !message.entries.is_empty()
             && self.unapplied.bytes > limits::UNAPPLIED_BYTES_MAX
         {
-            // The apply thread is behind: the leader sends again later, memory does not grow meanwhile.
+            // Backpressure: apply is lagging, so drop the append to bound memory. The leader resends it later.
             self.status.appends_refused += 1;
             return;
         }
@@ -38,20 +38,22 @@ impl<W, R: LogReader> Replica<W, R> {
             && message.term >= self.raw.raft.term
             && message.commit > self.raw.raft.raft_log.last_index()
         {
-            // A leader commits no further than what this member has acknowledged to it, and in one term nothing of that goes
-            // from a log. So this log is an old copy. raft-rs would end the process without a reason.
+            // A leader never sends a commit index above what this member has acknowledged to it, and acknowledged
+            // entries are never removed within a term. So this log is an outdated copy. raft-rs would panic without
+            // explaining why.
             self.status.lost = Some(message.commit);
             return;
         }
         if message.get_msg_type() == MessageType::MsgAppend && self.members.is_joining() {
-            // The state as of the first entry is not in the log: raft-rs gets to know the leader, and rejects an entry
-            // that is not there. `send` adds the request for a snapshot.
+            // A joining member needs a snapshot, because the log does not hold the initial state. Rewrite the append so
+            // that raft-rs learns the leader but rejects it for a missing previous entry. `send` adds the snapshot
+            // request.
             message.entries.clear();
             message.index = message.index.max(1);
             message.log_term = message.log_term.max(1);
         }
-        // raft-rs's batch_append joins entries to a queued empty append without a look at where that one begins:
-        // after a rejection in the same turn the receiver would acknowledge an entry that it does not have.
+        // raft-rs's `batch_append` adds entries to a queued empty append without checking where that append starts.
+        // After a rejection in the same step, the receiver would acknowledge an entry that it does not have.
         let has_gap = message
             .entries
             .first()
@@ -64,7 +66,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.leads() {
             self.end_probe_if_caught_up(from);
         }
-        // Err means that the message is of no use here (an unknown sender, a dropped proposal).
+        // An error only means that raft-rs ignored the message (unknown sender, dropped proposal).
         let _ = self.raw.step(message);
         if let Some(progress) = self.raw.raft.prs().get(from)
             && self.leads()
@@ -78,8 +80,9 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// raft-rs probes a member that was unreachable until it acknowledges a new entry. In an idle cluster there is none, so the next
-    /// burst of writes would reach that member a round trip late, when a short log may have lost them.
+    /// Ends probing of a member that has the whole log. raft-rs probes a formerly unreachable member until it
+    /// acknowledges a new entry. An idle cluster has none, so the next burst of writes would reach that member one
+    /// round trip late, when a short log may already have truncated them.
     fn end_probe_if_caught_up(&mut self, member: u64) {
         let last = self.raw.raft.raft_log.last_index();
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(member)

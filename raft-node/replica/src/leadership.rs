@@ -1,5 +1,5 @@
-//! What depends on who leads: whose word pending requests wait for, when leases end, and when a leader should
-//! not be one any more.
+//! Leader-dependent behaviour: handling pending requests when the leader changes, expiring leases, and transferring
+//! leadership.
 
 use proto::{
     Error,
@@ -14,29 +14,29 @@ use super::{
 };
 use crate::{limits, log::LogReader};
 
-/// Who led, and who is to lead.
+/// State about past leaders and leadership transfers in progress.
 pub(super) struct Leaders<W> {
     pub(super) last: u64,
-    /// The last one that there was, with its term.
+    /// The most recent known leader and its term.
     pub(super) last_elected: (u64, u64),
-    /// Since when there is none, if there was one before.
+    /// When the leader was lost. `None` while there is a leader, and before the first one.
     pub(super) none_since: Option<Time>,
-    /// The member whose connection broke and that has not been heard since; 0 is none. If it leads, it is
-    /// probably gone, and writes wait for the next leader instead of being lost on the way to this one.
+    /// The member whose connection broke and that has been silent since, or 0. If it is the leader, it is probably
+    /// down, so writes wait for the next leader instead of being lost in transit.
     pub(super) unheard: u64,
-    /// When the last leader said anything.
+    /// When the last message from the last leader arrived.
     pub(super) heard_at: Time,
-    /// The term whose entries name the forwarded writes that they hold, as its leader has said.
-    pub(super) names_origins_in: u64,
+    /// The term whose leader has confirmed that its entries record the origins of forwarded writes.
+    pub(super) origins_recorded_in: u64,
     pub(super) vacancy: Option<Vacancy>,
-    /// The last request for a pre-vote that came while this member had a leader.
+    /// The last pre-vote request that arrived while this member had a leader.
     pub(super) early_pre_vote: Option<Message>,
-    /// Who resigned last, and in which term.
+    /// The last leader that resigned, and its term.
     pub(super) resigned: (u64, u64),
-    /// Why this member is about to lead no more, and since when.
+    /// Why this member is about to give up leadership, and when that was recorded.
     pub(super) leaving: Option<(Departure, Time)>,
     pub(super) handed_over_at: Option<Time>,
-    /// Who waits for which leader, and until when.
+    /// Pending `MoveLeader` requests: target, waiter and deadline.
     pub(super) moves: Vec<(u64, W, Time)>,
 }
 
@@ -48,7 +48,7 @@ impl<W> Default for Leaders<W> {
             none_since: None,
             unheard: 0,
             heard_at: Time::ZERO,
-            names_origins_in: 0,
+            origins_recorded_in: 0,
             vacancy: None,
             early_pre_vote: None,
             resigned: (0, 0),
@@ -60,7 +60,7 @@ impl<W> Default for Leaders<W> {
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// Leaders come and go inside of raft-rs; what depends on it is set right here.
+    /// Detects a leader change inside raft-rs and updates the state that depends on the leader.
     pub(super) fn notice_leader(&mut self) {
         let leader = self.leader();
         if leader == self.leaders.last {
@@ -103,8 +103,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leaders.none_since = (leader == 0).then_some(self.now);
     }
 
-    /// Answers the clients of a member that lost its leader long ago, so that they go elsewhere. At a start they wait
-    /// for the first leader.
+    /// Fails pending requests once the leader has been lost for a while, so that clients try another member. After
+    /// startup, requests wait for the first leader instead.
     pub(super) fn abandon_if_leaderless(&mut self) {
         let patience = limits::LEADERLESS_MAX.max(self.timing.election / 2);
         if self
@@ -123,8 +123,8 @@ impl<W, R: LogReader> Replica<W, R> {
         if kv::mutants::is("stale-leader-revokes") && !self.leads() && self.leader() != 0 {
             self.revoke_though_deposed();
         }
-        // Not before everything of earlier terms is applied: a lease may just have been revoked there. The cluster that this one
-        // follows ends its leases itself.
+        // Wait until all entries of earlier terms are applied, because one of them may revoke a lease. If this cluster
+        // follows another one, the source cluster expires the leases.
         if !self.leads() || !self.raw.raft.apply_to_current_term() || self.members.table.follows {
             return;
         }
@@ -145,7 +145,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// A seeded bug: by a clock that knows of no renewal, and past the term in the command.
+    /// Injected bug: expires leases on a follower, whose clock has seen no renewals, and bypasses the command's term
+    /// check.
     fn revoke_though_deposed(&mut self) {
         let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_TURN_MAX);
         if ids.is_empty() {
@@ -158,7 +159,7 @@ impl<W, R: LogReader> Replica<W, R> {
             commands: vec![command],
             term: 0,
         });
-        self.ask_peer(self.leader(), request, forward, Lane::Bulk);
+        self.send_request(self.leader(), request, forward, Lane::Bulk);
     }
 
     pub(super) fn move_leader(&mut self, target: Option<u64>, waiter: W, deadline: Time) {
@@ -173,7 +174,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if target == self.id {
             self.answers.push((waiter, Answer::Moved));
         } else if self.voters().contains(&target) {
-            self.leaves_because(Departure::Asked);
+            self.set_departure_reason(Departure::Asked);
             self.raw.transfer_leader(target);
             self.leaders.moves.push((target, waiter, deadline));
         } else {
@@ -181,8 +182,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// The voter that needs the least to lead, of those that were heard of lately if there are any: check-quorum
-    /// forgets whom it has heard several times a second, so right now it may be nobody.
+    /// Returns the most up-to-date other voter, preferring recently active ones. Activity is only a preference:
+    /// check-quorum resets it several times a second, so no voter may be marked active right now.
     pub(super) fn best_follower(&self) -> Option<u64> {
         let others = self.voters().into_iter().filter(|voter| *voter != self.id);
         others
@@ -191,7 +192,8 @@ impl<W, R: LogReader> Replica<W, R> {
             .map(|(voter, _)| voter)
     }
 
-    /// Asks the best follower to lead, or another one if that has become doubtful.
+    /// Transfers leadership to the best follower. Switches targets if the current one is inactive and the best is
+    /// active.
     pub(super) fn hand_over(&mut self) {
         let was_heard = |voter: u64| {
             self.raw
@@ -207,8 +209,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// A leader whose disk hangs hands over; if nobody takes over in time, it steps down. It stays when the others
-    /// commit nothing either: then their disks hang too, and a vote would take as long as a write.
+    /// Transfers leadership if this leader's disk hangs, and steps down if no follower takes over in time. The leader
+    /// stays if the followers commit nothing either: their disks hang too, so a vote would take as long as a write.
     pub(super) fn watch_disk(&mut self) {
         self.abandon_if_hung();
         let since = self.disk.unpersisted.front().map(|(_, since, _)| *since);
@@ -219,7 +221,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
         if self.leaders.handed_over_at.is_none() {
             self.disk.hung_write = self.disk.unpersisted.front().map(|(number, ..)| *number);
-            self.leaves_because(Departure::SlowDisk);
+            self.set_departure_reason(Departure::SlowDisk);
         }
         let since = *self.leaders.handed_over_at.get_or_insert(self.now);
         if self.now.saturating_sub(since) < self.timing.scaled(limits::HAND_OVER_SLOW_DISK) {
@@ -230,23 +232,23 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leaders.handed_over_at = None;
     }
 
-    /// Whether the others commit without this member: their disks are better than its own.
+    /// Returns whether the followers commit entries that this member has not persisted, so their disks are faster.
     fn is_overtaken(&self) -> bool {
         self.raw.raft.raft_log.committed > self.raw.raft.raft_log.persisted
     }
 
-    /// A leader that handed over because of its disk cannot say what became of its writes while the disk hangs.
-    /// Once for each time: as a follower it is slow, and whoever asks it waits.
+    /// Fails the pending writes of a former leader whose disk still hangs, because it cannot learn their outcome. This
+    /// happens once per hang. After that the member is just a slow follower, and new requests wait.
     fn abandon_if_hung(&mut self) {
         let Some(hung) = self.disk.hung_write else { return };
         match self.disk.unpersisted.front() {
             Some((number, since, _)) if *number == hung => {
                 if !self.leads() && self.now.saturating_sub(*since) >= self.timing.scaled(limits::HUNG_SYNC) {
                     self.disk.hung_write = None;
-                    // Not the error of a lost leader: that would tell clients that this member is a good one to stay with.
+                    // A lost-leader error would tell clients to stay with this member, so use a timeout.
                     let failed = self.pending.abandon_sent(&Error::Timeout);
                     self.fail(failed);
-                    // They came while this member led. Sent now, they too would wait for its disk.
+                    // These arrived while this member was leader. If forwarded now, they would also wait for its disk.
                     let failed = self.pending.abandon_waiting(&Error::NoLeader);
                     self.fail(failed);
                 }

@@ -1,9 +1,8 @@
-//! The clock of leases. Which leases exist is replicated state; when one is over is the leader's knowledge
-//! alone: a new leader starts every lease's time anew, so that a failover extends and never shortens.
+//! Lease expiry times. The set of leases is replicated, but only the leader knows when each one expires. A new leader
+//! restarts every TTL, so a failover can extend a lease but never shorten it.
 //!
-//! Expiry is proposed, never done here: the lease ends when the proposal applies, and a proposal of an
-//! older term is refused there. Between the proposal and its outcome a lease is *expiring*, and a renewal
-//! that meets it waits for the outcome.
+//! Expiry is only proposed here. The lease ends when the proposal is applied, and apply rejects a proposal from an
+//! older term. In between the lease is *expiring*, and a renewal must wait for the outcome.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,24 +20,24 @@ struct Lease {
     expiring: bool,
 }
 
-/// Every lease of the cluster, with the time it ends if this member leads.
+/// All leases of the cluster. The expiry times are meaningful only on the leader.
 #[derive(Default)]
 pub struct Lessor {
     leases: BTreeMap<i64, Lease>,
     by_end: BTreeSet<(Time, i64)>,
 }
 
-/// What became of a renewal.
+/// The result of a renewal.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Renewal {
     Renewed(i64),
     Unknown,
-    /// The lease's expiry is proposed: ask again when that is decided.
+    /// The lease's expiry has been proposed. Retry when that is decided.
     Expiring,
 }
 
 impl Lessor {
-    /// Takes over all leases, e.g. of a state that was just opened.
+    /// Replaces all leases, for example with those of a newly opened state.
     pub fn replace(&mut self, leases: &[(i64, i64)], now: Time) {
         self.leases.clear();
         self.by_end.clear();
@@ -47,7 +46,7 @@ impl Lessor {
         }
     }
 
-    /// Follows what was applied.
+    /// Records an applied grant or revocation.
     pub fn change(&mut self, change: &LeaseChange, now: Time) {
         match change {
             LeaseChange::Granted { id, ttl } => self.grant(*id, *ttl, now),
@@ -55,7 +54,7 @@ impl Lessor {
         }
     }
 
-    /// This member leads from now on: every lease lives its full time again.
+    /// Restarts every lease's TTL. Called when this member becomes leader.
     pub fn promote(&mut self, now: Time) {
         self.by_end.clear();
         for (id, lease) in &mut self.leases {
@@ -65,8 +64,8 @@ impl Lessor {
         }
     }
 
-    /// A proposal was not taken: its leases are due again. Those of earlier ones stay expiring, for their
-    /// entries are in the log, and a renewal now would be answered and then undone.
+    /// Makes leases due again after their expiry proposal was dropped. Leases of earlier proposals stay expiring: their
+    /// entries are in the log, so a renewal would be acknowledged and then undone.
     pub fn expiry_refused(&mut self, ids: &[i64]) {
         for id in ids {
             if let Some(lease) = self.leases.get_mut(id) {
@@ -76,7 +75,7 @@ impl Lessor {
         }
     }
 
-    /// This member does not lead any more: what it proposed is not its affair.
+    /// Forgets all proposed expiries. Called when this member is no longer leader.
     pub fn expiry_failed(&mut self) {
         for (id, lease) in self.leases.iter_mut().filter(|(_, lease)| lease.expiring) {
             lease.expiring = false;
@@ -84,7 +83,7 @@ impl Lessor {
         }
     }
 
-    /// Starts a lease's time anew.
+    /// Restarts a lease's TTL.
     pub fn renew(&mut self, id: i64, now: Time) -> Renewal {
         let Some(lease) = self.leases.get_mut(&id) else {
             return Renewal::Unknown;
@@ -98,19 +97,19 @@ impl Lessor {
         Renewal::Renewed(lease.ttl)
     }
 
-    /// The seconds a lease has left, rounded as etcd does (down), or -1.
+    /// Returns the remaining seconds of a lease, rounded down as in etcd, or -1 if it does not exist.
     pub fn remaining(&self, id: i64, now: Time) -> i64 {
         self.leases
             .get(&id)
             .map_or(-1, |lease| lease.ends.saturating_sub(now).as_secs() as i64)
     }
 
-    /// Whether a lease ends until `then`.
+    /// Returns whether any lease expires by `then`.
     pub fn is_due(&self, then: Time) -> bool {
         self.by_end.first().is_some_and(|(ends, _)| *ends <= then)
     }
 
-    /// Leases whose time is over, oldest first; they are expiring from now on.
+    /// Returns the expired leases, oldest first, and marks them as expiring.
     pub fn take_expired(&mut self, now: Time, count_max: usize) -> Vec<i64> {
         let mut expired = Vec::new();
         while expired.len() < count_max && self.by_end.first().is_some_and(|(ends, _)| *ends <= now) {
@@ -152,7 +151,7 @@ mod tests {
     const S: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_lease_ends_once_and_a_new_leader_extends_it() {
+    fn lease_expires_once_and_failover_extends_it() {
         let mut lessor = Lessor::default();
         lessor.change(&LeaseChange::Granted { id: 7, ttl: 5 }, S);
         assert_eq!(lessor.remaining(7, 2 * S), 4);

@@ -1,16 +1,16 @@
-//! A member as a value: raft-rs, and who waits for what.
+//! The deterministic core of a member: raft-rs and the requests that wait on it.
 //!
-//! A [`Replica`] turns [`Input`]s into an [`Output`] and does nothing else: no I/O, no clock, no thread, no
-//! randomness. Time and the completion of disk writes are inputs, so a simulator can crash a member between
-//! a write and its sync, and the same inputs always give the same outputs. The driver's threads and the judge's
-//! simulator carry out the same outputs; `recovery.rs` makes the replica of a start for both.
+//! A [`Replica`] turns [`Input`]s into an [`Output`]. It has no I/O, clock, threads or randomness. Time and the
+//! completion of disk writes are inputs, so a simulator can crash a member between a write and its fsync, and the same
+//! inputs always give the same outputs. The driver's threads and the simulator execute the same outputs, and both
+//! create their replica through `recovery.rs`.
 //!
 //! ```text
-//!   step(now, inputs) -> Output    everything that happened, and what to send, write, apply and answer
+//!   step(now, inputs) -> Output    handles the inputs; returns what to send, write, apply and respond
 //!     frames      to peers, in order per lane        committed   to the apply thread, with their waiters
-//!     writes      to the log thread; then            answers     to whoever waits
+//!     writes      to the log thread; then            answers     to the waiting requests
 //!                 Input::Persisted
-//!   idle() -> Idle                 what need not make a step, and until when
+//!   idle() -> Idle                 which inputs can be deferred, and until when
 //! ```
 
 mod admission;
@@ -65,11 +65,11 @@ use crate::log::{EntryId, LogWrite};
 /// Monotonic time since the process (or the simulation) began.
 pub type Time = Duration;
 
-/// All that can happen to a member. `W` is whoever waits for an answer: the replica only hands it on.
+/// An event for a replica. `W` is an opaque handle for a waiting request, which the replica returns with the response.
 pub enum Input<W> {
-    /// The clock moved on by one tick. [`Replica::step`] says so to itself.
+    /// One tick has passed. [`Replica::step`] generates this itself.
     Tick,
-    /// The member stops: whoever still waits is told now that nothing will come of it here.
+    /// The member is shutting down: fail all pending requests now.
     GiveUp,
     /// A client's write. Answered through [`Committed`], or with [`Answer::Failed`].
     Propose {
@@ -77,25 +77,25 @@ pub enum Input<W> {
         waiter: W,
         deadline: Time,
     },
-    /// A linearizable read wants to know from when on this member's state is new enough.
+    /// A linearizable read. Answered once the local state is recent enough to serve it.
     Read { waiter: W, deadline: Time },
-    /// Leases are to live on.
+    /// A request to renew leases.
     LeaseRenew { ids: Vec<i64>, waiter: W, deadline: Time },
-    /// How long has a lease to live?
+    /// A request for the remaining TTL of a lease.
     LeaseRemaining { id: i64, waiter: W, deadline: Time },
-    /// Leadership is to move to `target`, or to whoever is best when this member stops.
+    /// A request to transfer leadership to `target`. `None`, used at shutdown, picks the best follower.
     MoveLeader {
         target: Option<u64>,
         waiter: W,
         deadline: Time,
     },
-    /// A peer said something.
+    /// A frame from a peer.
     Frame { from: u64, frame: PeerFrame },
-    /// A forwarded request found no way to its peer: nobody has seen it, or ever will.
+    /// A forwarded request could not be sent. The peer has not received it and never will.
     NotForwarded { request: u64 },
-    /// The connection to a peer is gone: what was on its way may be lost.
+    /// The connection to a peer broke, so frames in flight may be lost.
     Unreachable { member: u64 },
-    /// The process of a peer has ended: its connections are closed both ways, and its port refuses a new one.
+    /// A peer's process has exited: its connections are closed in both directions, and its port refuses new ones.
     Gone { member: u64 },
     /// Every [`Write`] up to this one is durable.
     Persisted { number: u64 },
@@ -103,20 +103,20 @@ pub enum Input<W> {
     Applied {
         index: u64,
         lease_changes: Vec<LeaseChange>,
-        /// The table of members, if it has changed.
+        /// The member table, if it has changed.
         members: Option<Arc<Membership>>,
     },
-    /// The state as of this entry is durable: the log is no longer needed for it.
+    /// The state is durable up to this entry, so recovery no longer needs the log up to there.
     Flushed { applied: EntryId },
-    /// A snapshot was made for the peers that need one; these are the members in it.
+    /// A snapshot for lagging peers is ready. `members` is its member table.
     SnapshotMade { at: EntryId, members: Arc<Membership> },
-    /// A snapshot reached its peer, or did not.
+    /// A snapshot transfer succeeded or failed.
     SnapshotSent { to: u64, ok: bool },
     /// A snapshot's files arrived and were verified; `message` is the raft message that belongs to them.
     SnapshotArrived { from: u64, message: Bytes },
-    /// State and log were replaced by the snapshot of [`Output::install`], which ends at `index`, and every
-    /// [`Write`] up to its `number` is durable; these leases (id, TTL) and members are in it. One input, because an entry
-    /// behind the snapshot must not be applied between the two halves.
+    /// The snapshot from [`Output::install`], which ends at `index`, has replaced the state and the log, and every
+    /// [`Write`] up to `number` is durable. `leases` (id, TTL) and `members` come from the snapshot. This is a single
+    /// input because no entry after the snapshot may be applied between the two events.
     Installed {
         number: u64,
         index: u64,
@@ -125,25 +125,25 @@ pub enum Input<W> {
     },
 }
 
-/// What a turn decided. Everything in it is to be done in the order of the fields.
+/// The actions that result from one step. The caller must execute them in field order.
 pub struct Output<W> {
     pub frames: Vec<Outgoing>,
     pub writes: Vec<Write>,
     pub committed: Vec<Committed<W>>,
     pub answers: Vec<(W, Answer)>,
-    /// The log is not needed up to this entry.
+    /// The log can be truncated up to this entry.
     pub truncate: Option<EntryId>,
-    /// Send these, and say [`Input::SnapshotSent`] of each.
+    /// Snapshots to send. Report each result with [`Input::SnapshotSent`].
     pub send_snapshots: Vec<SnapshotToSend>,
-    /// Nobody needs the files of these checkpoints any more.
+    /// Checkpoints whose files can be removed.
     pub remove_checkpoints: Vec<u64>,
-    /// A peer needs a snapshot: make a checkpoint of this number and say [`Input::SnapshotMade`].
+    /// A peer needs a snapshot: create a checkpoint with this number, then report [`Input::SnapshotMade`].
     pub make_checkpoint: Option<u64>,
-    /// Replace state and log by the snapshot that arrived, then say [`Input::Installed`].
+    /// Replace the state and the log with the received snapshot, then report [`Input::Installed`].
     pub install: Option<Install>,
-    /// Snapshots that arrived and are of no use: remove their files.
+    /// Received snapshots that are stale. Remove their files.
     pub discard_snapshots: Vec<EntryId>,
-    /// The members have changed: connect to these.
+    /// The new member table, if it has changed. Connect to these members.
     pub members: Option<Arc<Membership>>,
 }
 
@@ -156,7 +156,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// The id of the request, if the frame forwards a client's writes.
+    /// Returns the request id if the frame forwards client writes.
     pub fn forward(&self) -> Option<u64> {
         match &self.frame.body {
             Some(Body::Request(PeerRequest {
@@ -168,7 +168,7 @@ impl Outgoing {
     }
 }
 
-/// How many writes of clients a frame forwards.
+/// Returns the number of client writes that a frame forwards.
 pub fn forwarded_writes(frame: &PeerFrame) -> usize {
     match &frame.body {
         Some(Body::Request(PeerRequest {
@@ -179,7 +179,7 @@ pub fn forwarded_writes(frame: &PeerFrame) -> usize {
     }
 }
 
-/// Whether a frame answers a heartbeat: it can wait for the next tick, unless a read waits for it.
+/// Returns whether a frame is a heartbeat response, which can be deferred to the next tick unless a read waits for it.
 pub fn is_heartbeat_answer(frame: &PeerFrame) -> bool {
     // The type is a raft message's first field.
     let answer = [8, MessageType::MsgHeartbeatResponse as u8];
@@ -193,24 +193,24 @@ pub struct Write {
     pub group: LogWrite,
 }
 
-/// An entry that a quorum has, in the order of the log.
+/// A committed entry. These are emitted in log order.
 pub struct Committed<W> {
     pub entry: LogEntry,
-    /// Who waits for which command of the entry.
+    /// The waiting requests, each with the offset of its command in the entry.
     pub waiters: Vec<(usize, W)>,
 }
 
-/// A snapshot that leaves: the files of a checkpoint, and the raft message that installs them.
+/// An outgoing snapshot: the files of a checkpoint, and the raft message that installs them.
 #[derive(Debug)]
 pub struct SnapshotToSend {
     pub to: u64,
     pub checkpoint: u64,
-    /// The last entry in it.
+    /// The last entry in the snapshot.
     pub at: EntryId,
     pub message: Bytes,
 }
 
-/// The state machine and the log are to become what a snapshot says.
+/// A request to replace the state machine and the log with a snapshot.
 #[derive(Debug)]
 pub struct Install {
     pub number: u64,
@@ -219,10 +219,11 @@ pub struct Install {
 }
 
 impl Install {
-    /// What becomes of the log: the hard state with which it begins behind the snapshot, and a write of what came with it.
+    /// Returns the hard state for resetting the log to the snapshot, and a write for the entries that follow it, if
+    /// any.
     pub fn log(self) -> (HardState, Option<LogWrite>) {
         let hard_state = self.group.hard_state.unwrap_or_default();
-        // The commit index may be that of entries behind the snapshot, which are not in the log yet.
+        // The commit index may point to entries after the snapshot, which are not in the log yet.
         let mut at_reset = hard_state.clone();
         at_reset.commit = at_reset.commit.min(self.at.index);
         let entries = self.group.entries;
@@ -234,13 +235,13 @@ impl Install {
     }
 }
 
-/// What a waiter is told, unless the answer comes from applying its command.
+/// The response to a request, unless the response comes from applying its command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The state that is published from now on is new enough.
+    /// The published state is now recent enough for the read.
     Read,
-    /// The seconds of each lease that was asked for: granted again, or remaining; 0 or -1 where it does not exist.
-    /// A renewal may also get [`LEASE_UNDECIDED`].
+    /// The renewed or remaining TTL in seconds of each requested lease, or 0 or -1 if it does not exist. A renewal may
+    /// also get [`LEASE_UNDECIDED`].
     Leases(Vec<i64>),
     /// Leadership moved.
     Moved,
@@ -257,29 +258,29 @@ pub enum Role {
     Leader,
 }
 
-/// What everybody may know of a replica; plain data, made once a turn. Metrics and health read it as it is.
+/// A copy of a replica's status, updated once per step. Metrics and health checks read it directly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
     pub role: Role,
     pub term: u64,
-    /// 0 while none is known.
+    /// The leader's id, or 0 if none is known.
     pub leader: u64,
     pub last_index: u64,
     pub committed: u64,
     pub applied: u64,
-    /// What committed entries hold that are not applied yet.
+    /// Payload bytes of the entries that are committed but not applied.
     pub unapplied_bytes: usize,
     pub truncated: u64,
     pub voters: Vec<u64>,
-    /// On a leader, learners and up to which entry they have its log.
+    /// Each learner's id and matched index. Only set on the leader.
     pub learners: Vec<(u64, u64)>,
-    /// This member was removed from the cluster. It votes on until another one says that it may go.
+    /// This member was removed from the cluster. It keeps voting until another member confirms that it may exit.
     pub is_removed: bool,
-    /// An entry that this member has acknowledged and does not have: it has to stop.
+    /// The index of an entry that this member acknowledged but no longer has. If set, the member must stop.
     pub lost: Option<u64>,
     /// Whether a current leader's commit index has been applied since this member started.
     pub serving: bool,
-    /// Elections of a leader that this member heard of. A leader that it lost sight of and found again is none.
+    /// Number of leader elections observed. Losing contact with a leader and regaining it does not count.
     pub leader_changes: u64,
     pub proposals_waiting: usize,
     pub proposals_sent: usize,
@@ -287,14 +288,14 @@ pub struct RaftStatus {
     pub reads_waiting: usize,
     pub read_rounds: u64,
     pub reads_asked_again: u64,
-    /// How often this member ended its term as leader, and why it did last.
+    /// Number of times that this member lost leadership. `departure` has the latest reason.
     pub departures: u64,
     pub departure: Option<Departure>,
     pub appends_refused: u64,
 }
 
 impl RaftStatus {
-    /// Writes that this member has accepted and not answered.
+    /// Returns the number of accepted writes that have no response yet.
     pub fn proposals_pending(&self) -> u64 {
         (self.proposals_waiting + self.proposals_sent) as u64
     }

@@ -1,4 +1,4 @@
-//! Bounds of a replica and of its log, with their reasons.
+//! Limits and timeouts of the replica and its log.
 //!
 //! A timeout that is marked as scaled is the value for the default timing flags. It grows with them: see `timing.rs`.
 
@@ -7,66 +7,66 @@ use std::time::Duration;
 /// Raft's tick. Heartbeats and elections are counted in it, so it is the resolution of their flags.
 pub const TICK: Duration = Duration::from_millis(10);
 
-/// One Raft entry: large enough that its cost is spread over hundreds of small writes, small enough that a
-/// write of a mebibyte does not make a thousand small ones wait.
+/// Maximum size of a batched entry: large enough to amortize its cost over hundreds of small writes, and small enough
+/// that a 1 MiB write does not delay 1,000 small ones.
 pub const ENTRY_BYTES_MAX: usize = 128 << 10;
-/// Entries of one MsgAppend; etcd and TiKV use the same.
+/// Maximum bytes of entries in one `MsgAppend`. etcd and TiKV use the same value.
 pub const APPEND_BYTES_MAX: u64 = 1 << 20;
-/// MsgAppends to one peer without an acknowledgement.
+/// Maximum number of unacknowledged `MsgAppend`s per peer.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 256;
-/// Uncommitted bytes at a leader; beyond it proposals wait.
+/// Maximum uncommitted bytes on a leader. Further proposals wait.
 pub const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// What one turn proposes at most, so that a turn stays short.
+/// Maximum bytes proposed in one step, which keeps steps short.
 pub const PROPOSED_BYTES_PER_TURN_MAX: usize = 4 << 20;
-/// What one Ready hands to the apply thread.
+/// Maximum bytes that one `Ready` passes to the apply thread.
 pub const COMMITTED_BYTES_PER_TURN_MAX: u64 = 16 << 20;
-/// Committed but not applied bytes, beyond which a member takes no further appends.
+/// Maximum committed but unapplied bytes. Above it a member drops appends.
 pub const UNAPPLIED_BYTES_MAX: usize = 256 << 20;
-/// Recent entries kept in memory for followers and for the apply thread.
+/// Size of the in-memory cache of recent entries, used for followers and for the apply thread.
 pub const LOG_CACHE_BYTES: usize = 8 << 20;
-/// Entries between two truncations of the log.
+/// Number of removable entries that triggers a log truncation.
 pub const TRUNCATE_STEP: u64 = 1_000;
-/// Or so many mebibytes: entries that are gone before their memtable is flushed are never written to a file.
+/// Removable MiB that also trigger a truncation. Entries truncated before their memtable is flushed never reach an SST
+/// file.
 pub const TRUNCATE_STEP_MEBIBYTES: usize = 4;
-/// What a follower keeps of its log at most behind its flushed state, however few entries that are.
+/// Maximum MiB of already flushed entries that a follower keeps, however few entries that is.
 pub const FOLLOWER_LOG_MEBIBYTES: usize = 16;
 
-/// After a snapshot has arrived the log is kept this long for its receiver to install it and catch up: opening
-/// 100 GB takes seconds, and half a minute of log is no burden.
-pub const SNAPSHOT_SETTLES_IN: Duration = Duration::from_secs(30);
+/// How long the log is kept after a snapshot transfer, so that the receiver can install it and catch up. Opening 100 GB
+/// takes seconds, and 30 s of log is cheap to keep.
+pub const SNAPSHOT_CATCH_UP_MAX: Duration = Duration::from_secs(30);
 
-/// Writes that wait for a leader. An election at full load stays far below it.
+/// Maximum number of writes waiting for a leader. An election at full load stays far below it.
 pub const PROPOSALS_WAITING_MAX: usize = 20_000;
 pub const PROPOSALS_WAITING_BYTES_MAX: usize = 64 << 20;
-/// etcd's maxGapBetweenApplyAndCommitIndex: entries committed and not yet applied.
+/// Maximum number of committed but unapplied entries, as etcd's `maxGapBetweenApplyAndCommitIndex`.
 pub const APPLY_GAP_MAX: u64 = 5_000;
 /// Maximum number of reads and lease requests without a response.
 pub const READS_WAITING_MAX: usize = 60_000;
 /// The part of [`READS_WAITING_MAX`] that only renewals may use. Reads pile up while apply stalls.
 pub const READS_RESERVED_FOR_RENEWALS: usize = 10_000;
-/// Rounds of ReadIndex at once: the second one keeps a read from waiting for the whole first one.
+/// Maximum concurrent `ReadIndex` rounds. With a second round, a new read need not wait for the first to finish.
 pub const READ_ROUNDS_MAX: usize = 2;
-/// Forwarded requests at once; each carries what arrived while the ones before were on their way.
+/// Maximum forward requests in flight. Each carries the writes that arrived while the previous ones were in flight.
 pub const FORWARDS_MAX: usize = 2;
-/// A forwarded request without a word keeps its place this long; its writes wait on for their deadlines.
-pub const FORWARD_PATIENCE: Duration = Duration::from_millis(500);
-/// Batches that a leader writes at once: one is synced while the next one gathers.
+/// How long an unanswered forward request counts towards [`FORWARDS_MAX`]. Its writes still wait until their deadlines.
+pub const FORWARD_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum batches that a leader writes concurrently. The next batch accumulates during the fsync.
 pub const WRITES_IN_FLIGHT_MAX: usize = 1;
-/// A batch of this many writes is good: its cost for all is spread thin enough not to wait for more.
+/// Batch size at which the per-entry cost is amortized well enough not to wait for more writes.
 pub const GATHER_WRITES: usize = 96;
-/// A leader gathers when batches have been this large: with fewer clients, waiting for more of them would only be
-/// waiting.
+/// Recent batch size from which a leader delays batches. With fewer clients, a delay would only add latency.
 pub const GATHER_FROM_WRITES: usize = 8;
-/// While it gathers, silence of this length ends it: everybody who was expected is there.
+/// A delayed batch closes when no write has arrived for this long.
 pub const GATHER_GAP: Duration = Duration::from_millis(1);
-/// A batch follows the one before after this time at the latest: below what a busy machine adds by itself.
+/// Maximum batching delay, measured from the previous batch. It is below the scheduling delay of a busy machine.
 pub const GATHER_MAX: Duration = Duration::from_millis(3);
-/// Followers may hear of a batch's commit with the next batch, if batches come this often, and this long after it was cut
-/// at the latest: what they show is as much older, and a member on a loaded machine is by more.
+/// If batches come at least this often, a batch's commit index is sent with the next batch, but at most this long after
+/// the batch closed. Followers are staler by that much, which is less than a loaded machine adds anyway.
 pub const COMMIT_ANNOUNCE_DELAY_MAX: Duration = Duration::from_millis(3);
 /// Maximum number of read requests in flight to the leader; each stands for all reads that waited. A request stops
 /// counting once it is resent, so that a slow one does not block the next.
-pub const READS_ASKED_MAX: usize = 4;
+pub const READ_REQUESTS_MAX: usize = 4;
 /// Delay before a read request without a response is resent to the leader. It doubles up to [`READ_RETRY_MAX`]. The
 /// request keeps its id, so a late response to any copy counts.
 pub const READ_RETRY: Duration = Duration::from_millis(200);
@@ -81,44 +81,43 @@ pub const RENEWAL_DECIDED_WITHIN: Duration = Duration::from_millis(250);
 pub const EXPIRY_PAUSE_TICKS: u32 = 10;
 /// How long the log must be idle before a commit index is written on its own. Under load it goes with the next entry.
 pub const COMMIT_PERSISTED_AFTER: Duration = Duration::from_millis(200);
-/// A forwarded write whose leader leads no more waits until that member has been silent for this long. A living one says
-/// what became of it within a round trip; a silent one never does, and its clients are without service meanwhile.
-/// Scaled.
+/// How long a former leader must be silent before the writes forwarded to it fail. A live one reports their outcome
+/// within a round trip. A silent one never does, and the clients are blocked meanwhile. Scaled.
 pub const FORMER_LEADER_SILENCE: Duration = Duration::from_millis(400);
-/// A leader that resigns has answered what it had received: its answers are here within this time. Scaled.
+/// Time for the last responses of a resigning leader to arrive. It has already responded to all it received. Scaled.
 pub const RESIGNED_ANSWERS_WITHIN: Duration = Duration::from_millis(100);
-/// A member that has lost its leader for this long, or for half an election timeout where that is longer, tells its clients
-/// that what it has sent may or may not be done, and sends reads elsewhere: the others have had an election by then, so
-/// this member cannot hear them. Clients move on within a second.
+/// How long a member may be without a leader (or half an election timeout, if longer) before it fails sent writes as
+/// indeterminate and fails reads. The other members have held an election by then, so this member must be partitioned
+/// from them. Clients fail over within 1 s.
 pub const LEADERLESS_MAX: Duration = Duration::from_millis(250);
-/// When a leader is known to be gone, its voters stand one after the other: a vote before and the vote itself, with two
-/// syncs, take less than this on a good disk. Scaled.
-pub const STAND_EVERY: Duration = Duration::from_millis(30);
-/// A member whose turn comes this much later than planned stood still: its processor was taken away, or its process was
-/// stopped. Limits of containers do that for up to 100 ms in each 100 ms, all the time.
-pub const STOOD_STILL: Duration = Duration::from_millis(100);
-/// Leases that one entry ends.
+/// Delay between the campaigns of successive voters when the leader is known to be gone. A pre-vote and a vote with two
+/// fsyncs take less on a good disk. Scaled.
+pub const CAMPAIGN_SPACING: Duration = Duration::from_millis(30);
+/// A step that runs this much later than planned means that the process stalled: it was descheduled or stopped.
+/// Container CPU limits routinely throttle a process for up to 100 ms of each 100 ms period.
+pub const STALL_THRESHOLD: Duration = Duration::from_millis(100);
+/// Maximum number of leases that one entry expires.
 pub const LEASES_EXPIRED_PER_TURN_MAX: usize = 1_000;
 
-/// A leader that has heard of a member within this time takes it for one that is here: several heartbeats, and a pause.
+/// The leader considers a member reachable if it sent a message within this time: several heartbeats plus a pause.
 /// Scaled.
 pub const MEMBER_HEARD_WITHIN: Duration = Duration::from_millis(500);
-/// A change of members is refused unless a majority has been here for so long, as with etcd.
-pub const MEMBER_HERE_FOR: Duration = Duration::from_secs(5);
-/// More members than this are no cluster that could commit anything in time.
+/// How long a quorum must have been reachable before a membership change is accepted, as in etcd.
+pub const MEMBER_STABLE_FOR: Duration = Duration::from_secs(5);
+/// Maximum cluster size. A larger cluster could not commit in reasonable time.
 pub const MEMBERS_MAX: usize = 64;
 
-/// A leader whose oldest write is not durable after this long, while the others commit without it, hands leadership
-/// over. Scaled.
+/// A leader transfers leadership if its oldest write is not durable after this long while the followers commit without
+/// it. Scaled.
 pub const SLOW_SYNC: Duration = Duration::from_millis(300);
-/// How long it tries to; then it steps down, and the others elect whom they like. Scaled.
+/// Timeout of that transfer. The leader then steps down, and the other members hold an election. Scaled.
 pub const HAND_OVER_SLOW_DISK: Duration = Duration::from_millis(150);
-/// When the same sync still hangs after this long, the former leader tells its clients that it does not know what
-/// became of what was sent: it may be committed, but nothing is applied here before it is durable here, and a hung
-/// disk may stay so. In between the others have had time to elect a leader. Scaled.
+/// If the same fsync still hangs after this long, the former leader fails its sent writes as indeterminate. They may be
+/// committed, but a member applies only what is durable locally, and the disk may never recover. The other members have
+/// had time to elect a leader by then. Scaled.
 pub const HUNG_SYNC: Duration = Duration::from_millis(600);
 
-/// Inputs that wait for the raft thread: some turns' worth at full load.
+/// Capacity of the raft thread's input queue: a few steps' worth at full load.
 pub const RAFT_INBOX_MAX: usize = 100_000;
-/// How long a stopping leader waits for another one.
+/// How long a leader that is shutting down waits for a successor.
 pub const HAND_OVER_MAX: Duration = Duration::from_secs(1);

@@ -1,15 +1,16 @@
-//! Who takes part. The replicated table of members is raft's configuration, from the entry on that changed it: raft-rs hears
-//! of a change when the state has applied it.
+//! Cluster membership. The replicated member table is the Raft configuration. raft-rs learns of a change after the
+//! state machine has applied its entry.
 //!
 //! ```text
-//!   a change --> waits --> checked --> an entry of raft's own kind --> committed --> applied --> raft-rs, peers
+//!   a change --> waits --> checked --> a configuration change entry ---> committed --> applied --> raft-rs, peers
 //!                 ^                                                                     |
-//!                 +--- the next one: two at once could leave two majorities ------------+
+//!                 +--- one at a time: two could create disjoint quorums ----------------+
 //! ```
-//! A leader that is to be removed hands leadership over first; the change waits, and goes to the next leader like any write.
-//! Whoever was removed is not heard any more, whatever it says.
 //!
-//! Not here: whether a change is for now (`change_rules`), and what it does to the table (`kv`).
+//! A leader that is to be removed transfers leadership first. The change waits, and is forwarded to the next leader
+//! like any write. All messages from removed members are ignored.
+//!
+//! `change_rules` decides whether a change is safe now, and `kv` applies it to the table.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,18 +29,18 @@ use super::{
 };
 use crate::log::{EntryId, LogReader};
 
-/// What a replica knows of the members.
+/// A replica's view of the membership.
 pub(super) struct Members {
     pub table: Arc<Membership>,
-    /// The state has it already, and raft-rs does not know it yet.
+    /// A table that the state machine has applied but raft-rs has not received yet.
     next: Option<Arc<Membership>>,
-    /// The write with which the last change is known to be committed after a crash, too.
+    /// Number of the log write that makes the commit of the last change durable.
     committed_in: u64,
-    /// No table of an earlier entry counts.
+    /// Tables from entries before this index are ignored.
     from: u64,
-    /// Nobody outside has been told of it.
+    /// Whether `table` has changed since it was last put in an output.
     is_news: bool,
-    /// Since when this member leads, and when it heard of the others since.
+    /// When this member became leader. `heard` covers the time since then.
     led_since: Time,
     heard: BTreeMap<u64, Heard>,
     /// How long a peer may be silent and still count as reachable.
@@ -48,10 +49,10 @@ pub(super) struct Members {
     asked: VecDeque<FromPeer>,
 }
 
-/// When a member was heard.
+/// The contact history of one member.
 #[derive(Clone, Copy)]
 struct Heard {
-    /// Since then never for long without a word.
+    /// Start of the current period without a long silence.
     since: Time,
     last: Time,
 }
@@ -71,12 +72,12 @@ impl Members {
         }
     }
 
-    /// Before its first snapshot a member that joins a cluster knows of nobody.
+    /// Returns whether this member is joining a cluster: its table is empty until its first snapshot.
     pub fn is_joining(&self) -> bool {
         self.table.members.is_empty()
     }
 
-    /// The state has a change that raft-rs does not know yet.
+    /// Returns whether an applied change has yet to be passed to raft-rs.
     pub fn are_changing(&self) -> bool {
         self.next.is_some()
     }
@@ -85,18 +86,18 @@ impl Members {
         self.table.removed.contains(&id)
     }
 
-    /// A snapshot that ends at `index` takes the place of the state.
+    /// Records that a snapshot ending at `index` replaces the state.
     pub fn skip_to(&mut self, index: u64) {
         self.from = index;
         self.next = None;
     }
 
-    /// The commit of a change is written by this write.
+    /// Records that log write `number` persists the commit of a change.
     pub fn committed_in(&mut self, number: u64) {
         self.committed_in = number;
     }
 
-    pub fn take_news(&mut self) -> Option<Arc<Membership>> {
+    pub fn take_changed_table(&mut self) -> Option<Arc<Membership>> {
         std::mem::take(&mut self.is_news).then(|| Arc::clone(&self.table))
     }
 
@@ -121,48 +122,49 @@ impl Members {
         std::mem::take(&mut self.asked)
     }
 
-    /// A member is not here, whatever it said a moment ago.
+    /// Marks a member as unreachable, however recent its last message is.
     pub fn forget(&mut self, id: u64) {
         self.heard.remove(&id);
     }
 
-    /// How long a member has been heard of without a break, if it was lately.
+    /// Returns how long a member has been continuously reachable, or `None` if it is unreachable.
     pub fn heard_for(&self, id: u64, now: Time) -> Option<Time> {
         let heard = self.heard.get(&id)?;
         (now.saturating_sub(heard.last) < self.silence_max).then(|| now.saturating_sub(heard.since))
     }
 
-    /// How long this member has led.
+    /// Returns how long this member has been leader.
     pub fn led_for(&self, now: Time) -> Time {
         now.saturating_sub(self.led_since)
     }
 
-    /// Whether a member was heard within `patience`; one that has just been elected has heard everybody.
+    /// Returns whether a member sent a message within `patience`. Winning the election counts as contact with every
+    /// member.
     pub fn was_heard_within(&self, id: u64, now: Time, patience: Time) -> bool {
         let at = self.heard.get(&id).map_or(Time::ZERO, |heard| heard.last);
         now.saturating_sub(at.max(self.led_since)) < patience
     }
 
-    /// No time of others' silence is longer than this member's own ear for it.
-    pub fn stood_still(&mut self, later: impl Fn(&mut Time)) {
+    /// Shifts the contact times after a local stall, so that the stall does not count as silence of the peers.
+    pub fn handle_stall(&mut self, later: impl Fn(&mut Time)) {
         later(&mut self.led_since);
         self.heard.values_mut().for_each(|heard| later(&mut heard.last));
     }
 }
 
-/// The first members of a cluster.
+/// Returns the initial member table of a new cluster.
 pub fn founding(cluster_id: u64, members: Vec<Member>) -> Membership {
     let conf_state = conf_state(&members);
     Membership {
         cluster_id,
         members,
-        // The first release reads it.
-        conf_state: Bytes::from(conf_state.write_to_bytes().expect("a ConfState of ours can be encoded")),
+        // The first release reads this field.
+        conf_state: Bytes::from(conf_state.write_to_bytes().expect("a ConfState can always be encoded")),
         ..Membership::default()
     }
 }
 
-/// Raft's configuration.
+/// Returns the Raft configuration for `members`.
 pub(super) fn conf_state(members: &[Member]) -> ConfState {
     let ids = |is_learner| {
         let own = members.iter().filter(move |member| member.is_learner == is_learner);
@@ -175,12 +177,12 @@ pub(super) fn conf_state(members: &[Member]) -> ConfState {
     }
 }
 
-/// Whether an entry changes the members.
+/// Returns whether an entry is a membership change.
 pub(super) fn is_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }
 
-/// An entry of the log as the state machine needs it.
+/// Converts a Raft entry to the state machine's format.
 pub(super) fn to_apply(entry: Entry) -> LogEntry {
     let (index, term) = (entry.index, entry.term);
     let changes_members = entry.get_entry_type() != EntryType::EntryNormal;
@@ -199,12 +201,12 @@ pub(super) fn to_apply(entry: Entry) -> LogEntry {
     }
 }
 
-/// Whether a command is a change of who takes part.
+/// Returns whether a command changes the Raft configuration.
 pub(super) fn changes_raft(command: &Command) -> bool {
     matches!(command.op, Some(Op::Reconfigure(_)))
 }
 
-/// The same, or begins one: both are judged.
+/// Returns whether a command changes the Raft configuration or starts draining a member. `change_rules` checks both.
 pub(super) fn reconfigures(command: &Command) -> bool {
     changes_raft(command) || matches!(command.op, Some(Op::DismissMember(_)))
 }
@@ -219,8 +221,9 @@ fn single(id: u64, kind: ConfChangeType) -> ConfChangeSingle {
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// The state has applied a change of the table; or is another one, with another table. Raft-rs hears of it when a crash
-    /// cannot take it back: a member that is removed may go then, and whoever forgot that would wait for its vote for ever.
+    /// Handles a new member table from an applied change or an installed snapshot. raft-rs gets it only once a crash
+    /// cannot undo it: a removed member may exit then, and a member that forgot the removal would wait for its vote
+    /// forever.
     pub(super) fn members_changed(&mut self, index: u64, table: Arc<Membership>) {
         if index >= self.members.from {
             self.members.from = index;
@@ -235,27 +238,28 @@ impl<W, R: LogReader> Replica<W, R> {
         }
         let Some(table) = self.members.next.take() else { return };
         if self.members.table.follows && !table.follows {
-            // Their holders come here now.
+            // The cluster stopped following another one, so lease holders renew here from now on.
             self.lessor.promote(self.now);
         }
         self.members.table = table;
         self.members.is_news = true;
         if self.members.is_removed(self.id) {
-            // Raft-rs keeps the last configuration with this member in it: one that leads can still hand over.
+            // raft-rs keeps the last configuration that includes this member, so a leader can still transfer
+            // leadership.
             self.status.is_removed = true;
             return;
         }
         for change in self.differences() {
             let mut changes = ConfChangeV2::default();
             changes.mut_changes().push(change);
-            // One at a time, and those that come before those that go: there is always a voter.
+            // Apply changes singly, additions before removals, so that there is always a voter.
             self.raw
                 .apply_conf_change(&changes)
                 .expect("a single change of a configuration with voters");
         }
     }
 
-    /// What raft-rs does not know yet. A member that lagged may meet several changes at once.
+    /// Returns the changes that bring raft-rs up to date with the table. A lagging member may need several.
     fn differences(&self) -> Vec<ConfChangeSingle> {
         let wanted = conf_state(&self.members.table.members);
         let known = self.raw.raft.prs().conf().to_conf_state();
@@ -276,18 +280,18 @@ impl<W, R: LogReader> Replica<W, R> {
         changes
     }
 
-    /// Proposes the next change, if it is time, or sends it to who leads.
+    /// Proposes the next membership change if it is safe now, or forwards it to the leader.
     pub(super) fn change_members(&mut self) {
         if !self.leads() {
             return self.forward_changes();
         }
         if self.status.is_removed {
-            self.leaves_because(Departure::Removed);
+            self.set_departure_reason(Departure::Removed);
             return self.hand_over();
         }
         while let Some(asked) = self.members.asked.pop_front() {
             let (member, request) = (asked.member, asked.request);
-            match self.judge(&asked.commands[0]) {
+            match self.check_change(&asked.commands[0]) {
                 Verdict::Later => {
                     self.members.asked.push_front(asked);
                     return;
@@ -300,7 +304,7 @@ impl<W, R: LogReader> Replica<W, R> {
             }
         }
         while let Some(own) = self.pending.take_change() {
-            match self.judge(&own.command) {
+            match self.check_change(&own.command) {
                 Verdict::Later => return self.pending.put_back(vec![own]),
                 Verdict::Refused(error) => self.fail(vec![(own.waiter, error)]),
                 Verdict::Ready => match self.append_change(&own.command) {
@@ -325,7 +329,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     fn append_change(&mut self, command: &Command) -> Option<EntryId> {
         let Some(Op::Reconfigure(Reconfigure { change: Some(change) })) = &command.op else {
-            // Raft need not know who is to go.
+            // Draining a member does not change the Raft configuration.
             return self.append(vec![command.clone()], Vec::new());
         };
         let raft_change = match change {
@@ -351,7 +355,7 @@ impl<W, R: LogReader> Replica<W, R> {
         changes.mut_changes().push(raft_change);
         changes.context = batch.encode_to_vec().into();
         let mut entry = Entry {
-            data: Bytes::from(changes.write_to_bytes().expect("a change of ours can be encoded")),
+            data: Bytes::from(changes.write_to_bytes().expect("a ConfChangeV2 can always be encoded")),
             ..Entry::default()
         };
         entry.set_entry_type(EntryType::EntryConfChangeV2);
@@ -359,15 +363,15 @@ impl<W, R: LogReader> Replica<W, R> {
             self.raw.raft.pending_conf_index = 0;
         }
         let id = self.append_entry(entry)?;
-        // A change that raft-rs refuses becomes an empty entry, without a word.
+        // raft-rs silently turns a change that it rejects into an empty entry.
         assert_eq!(
             self.raw.raft.pending_conf_index, id.index,
-            "raft refuses a change of members that it was asked for first"
+            "raft-rs rejected a membership change that passed the checks"
         );
         Some(id)
     }
 
-    /// Learners, with what is known of their logs; only a leader knows.
+    /// Returns each learner's id and matched index. Empty unless this member is leader.
     pub(super) fn learners(&self) -> Vec<(u64, u64)> {
         let prs = self.raw.raft.prs();
         if !self.leads() || prs.conf().learners().is_empty() {
@@ -378,7 +382,6 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 }
 
-/// Where a change of members waits among writes.
 impl<W> Waiting<W> {
     pub fn reconfigures(&self) -> bool {
         reconfigures(&self.command)

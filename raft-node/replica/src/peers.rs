@@ -1,8 +1,8 @@
-//! What members ask of each other, and how reads and lease questions get their answer.
+//! Requests between members, and the responses to reads and lease requests.
 //!
-//! A follower serves every request by asking the leader: it forwards writes and is told their entry, asks
-//! for a read index, or passes a lease question on. Every request has a unique id, and a response to an id that
-//! is no longer open is dropped. Reads are idempotent, so they are resent under the same id. Writes are never resent.
+//! A follower serves every request through the leader: it forwards writes and learns their entry id, requests a read
+//! index, or relays a lease request. Every request has a unique id, and a response to an id that is no longer pending
+//! is dropped. Reads are idempotent, so they are resent under the same id. Writes are never resent.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -49,28 +49,28 @@ impl<W, R: LogReader> Replica<W, R> {
             Some(Body::Request(request)) => self.request(now, from, request),
             Some(Body::Reply(reply)) => self.reply(reply),
             Some(Body::Resigned(term)) => self.resigned(from, term),
-            // Snapshots' files are peer/'s affair.
+            // The peer transport handles snapshot files.
             _ => {}
         }
     }
 
     fn raft_frame(&mut self, now: Time, from: u64, bytes: &Bytes) {
         let mut message = Message::default();
-        // merge_from_carllerche_bytes would share the buffer; parsing copies, and cannot keep a frame alive.
+        // Parse by copying. `merge_from_carllerche_bytes` would share the buffer and keep the whole frame alive.
         if message.merge_from_bytes(bytes).is_err() || message.from != from || message.to != self.id {
             return;
         }
         match message.get_msg_type() {
-            // Never asked over the network here (see reads.rs and pending.rs), so these are not from a Dipper.
+            // Dipper never sends these over the network (see reads.rs and pending.rs).
             MessageType::MsgPropose
             | MessageType::MsgReadIndex
             | MessageType::MsgReadIndexResp
             | MessageType::MsgTransferLeader
-            // Stepped when its files are here, see snapshot.rs.
+            // Passed to raft-rs only once its files have arrived: see snapshot.rs.
             | MessageType::MsgSnapshot => {}
-            // On its way since before a leader resigned: it would be followed again.
+            // Sent before the leader resigned. Accepting it would make this member follow that leader again.
             MessageType::MsgAppend | MessageType::MsgHeartbeat if self.leaders.resigned == (from, message.term) => {}
-            // It gets no answer now, and one as soon as that leader is known to be lost.
+            // raft-rs ignores it now. Keep it, to respond as soon as the leader is known to be lost.
             MessageType::MsgRequestPreVote if self.leader() != 0 => {
                 self.leaders.early_pre_vote = Some(message.clone());
                 self.step_raft(now, message);
@@ -84,7 +84,7 @@ impl<W, R: LogReader> Replica<W, R> {
             matches!(&request.body, Some(RequestBody::LeaseRenew(renew)) if renew.accepts_undecided);
         let question = match request.body {
             Some(RequestBody::Forward(forward)) => {
-                // A command of a kind that this build does not know would stop every member that applies it.
+                // A command that this build does not know would crash every member that applies it.
                 let is_known = forward.commands.iter().all(|command| command.op.is_some());
                 if self.leads() && is_known && !forward.commands.is_empty() {
                     let writes = FromPeer {
@@ -95,11 +95,11 @@ impl<W, R: LogReader> Replica<W, R> {
                     };
                     match &writes.commands[..] {
                         [only] if reconfigures(only) => self.members.ask(writes),
-                        // They come alone from every dipper.
+                        // Every release forwards a configuration change in its own request.
                         several if several.iter().any(changes_raft) => {
                             self.refuse_forward(from, request.id, &Error::RequestTooLarge);
                         }
-                        // Version 0.1 sends dismissals among them.
+                        // Version 0.1 may batch `DismissMember` with other writes.
                         _ => self.from_peers.push_back(writes),
                     }
                 } else {
@@ -136,7 +136,7 @@ impl<W, R: LogReader> Replica<W, R> {
             Some(ReplyBody::Accepted(accepted)) => {
                 let id = (accepted.index, accepted.term);
                 if accepted.names_origins {
-                    self.leaders.names_origins_in = accepted.term;
+                    self.leaders.origins_recorded_in = accepted.term;
                 }
                 let failed = self
                     .pending
@@ -175,7 +175,7 @@ impl<W, R: LogReader> Replica<W, R> {
         self.reply_to(member, request, refused, Lane::Bulk);
     }
 
-    /// What the entry of a peer's writes is, or that there is none.
+    /// Tells a peer which entry holds its forwarded writes, or that they were not appended.
     pub(super) fn answer_forward(&mut self, member: u64, request: u64, id: Option<EntryId>, offset: u64) {
         match id {
             Some(EntryId { index, term }) => {
@@ -191,14 +191,14 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// This member does not lead any more.
+    /// Rejects all queued peer requests, because this member is no longer leader.
     pub(super) fn refuse_peers(&mut self) {
         let mut writes = std::mem::take(&mut self.from_peers);
         writes.extend(self.members.take_asked());
         for FromPeer { member, request, .. } in writes {
             self.not_done(member, request, false);
         }
-        for read in self.reads.take_of_peers() {
+        for read in self.reads.take_peer_reads() {
             if let ReadOrigin::Peer { member, request, .. } = read.origin {
                 self.not_done(member, request, false);
             }
@@ -228,20 +228,20 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn forward(&mut self, leader: u64, writes: Vec<Waiting<W>>) {
         let commands = writes.iter().map(|write| write.command.clone()).collect();
         let (request, term) = (self.new_request(), self.raw.raft.term);
-        // Changes of the members have entries of another kind.
-        let is_named = self.leaders.names_origins_in == term && !writes.iter().any(Waiting::reconfigures);
+        // Membership changes use another entry type, which records no origins.
+        let is_named = self.leaders.origins_recorded_in == term && !writes.iter().any(Waiting::reconfigures);
         let to = (leader, is_named.then_some(term));
         self.pending.forwarded(request, to, self.now(), writes);
         let forward = RequestBody::Forward(Forward { commands, term });
-        self.ask_peer(leader, request, forward, Lane::Bulk);
+        self.send_request(leader, request, forward, Lane::Bulk);
     }
 
-    /// A committed entry says which forwarded writes it holds, in case that its leader cannot any more.
+    /// Matches forwarded writes to a committed entry by its recorded origins, in case the leader's response was lost.
     pub(super) fn read_origins(&mut self, entry: &Entry) {
-        if entry.context.is_empty() || !self.pending.awaits_word() {
+        if entry.context.is_empty() || !self.pending.has_forwards_in_flight() {
             return;
         }
-        // Nothing else writes there.
+        // The context of an entry only ever holds `Origins`.
         let Ok(named) = Origins::decode(&entry.context[..]) else {
             return;
         };
@@ -252,8 +252,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// One round, or one question to the leader, for all reads that wait.
-    pub(super) fn ask_waiting(&mut self, now: Time) {
+    /// Starts one `ReadIndex` round, or sends requests to the leader, for all waiting reads.
+    pub(super) fn dispatch_waiting_reads(&mut self, now: Time) {
         if kv::mutants::is("read-without-index") {
             for read in std::mem::take(&mut self.reads.waiting) {
                 self.answer_read(read);
@@ -276,7 +276,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.round_confirmed(&context, self.raw.raft.raft_log.committed);
             return;
         }
-        // raft-rs drops a read before the first commit of the term: it waits here instead.
+        // raft-rs drops reads before the first commit of the term, so keep them waiting here.
         if !self.raw.raft.commit_to_current_term() || self.reads.rounds() >= limits::READ_ROUNDS_MAX {
             return;
         }
@@ -291,7 +291,7 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     fn ask_leader(&mut self, now: Time) {
-        if self.reads.recently_sent(now) >= limits::READS_ASKED_MAX {
+        if self.reads.recently_sent(now) >= limits::READ_REQUESTS_MAX {
             return;
         }
         let leader = self.leader();
@@ -325,7 +325,7 @@ impl<W, R: LogReader> Replica<W, R> {
     fn ask(&mut self, now: Time, leader: u64, body: RequestBody, reads: Vec<Read<W>>) {
         let request = self.new_request();
         self.reads.ask(request, leader, now, body.clone(), reads);
-        self.ask_peer(leader, request, body, Lane::Urgent);
+        self.send_request(leader, request, body, Lane::Urgent);
     }
 
     /// Resends the read requests whose response is overdue.
@@ -336,12 +336,12 @@ impl<W, R: LogReader> Replica<W, R> {
                 let reads = self.reads.answered(resend.request);
                 self.reads.put_back(reads);
             } else {
-                self.ask_peer(resend.to, resend.request, resend.body, Lane::Urgent);
+                self.send_request(resend.to, resend.request, resend.body, Lane::Urgent);
             }
         }
     }
 
-    /// A quorum confirmed that this member led after the round began.
+    /// Handles a quorum's confirmation that this member was still leader after the round began.
     pub(super) fn round_confirmed(&mut self, context: &[u8], index: u64) {
         let mut reads = self.reads.end_round(context);
         for read in reads.extract_if(.., |read| read.question == Question::Index && is_peer(read)) {
@@ -359,7 +359,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// The state has applied what the read was confirmed at.
+    /// Responds to a read whose read index has been applied.
     pub(super) fn answer_read(&mut self, read: Read<W>) {
         match read.question {
             Question::Index => match read.origin {
@@ -393,13 +393,13 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Queues raft's messages for their peers; snapshots leave with their files instead.
+    /// Queues raft messages for their peers. Snapshots are sent separately, with their files.
     pub(super) fn send(&mut self, messages: Vec<Message>) {
         for mut message in messages {
             if message.reject && self.members.is_joining() && message.get_msg_type() == MessageType::MsgAppendResponse {
                 message.request_snapshot = 1;
             }
-            if self.snapshot_leaves(&message) {
+            if self.queue_if_snapshot(&message) {
                 continue;
             }
             let lane = match message.get_msg_type() {
@@ -424,7 +424,7 @@ impl<W, R: LogReader> Replica<W, R> {
         self.frames.push(Outgoing { to, lane, frame });
     }
 
-    pub(super) fn ask_peer(&mut self, to: u64, id: u64, body: RequestBody, lane: Lane) {
+    pub(super) fn send_request(&mut self, to: u64, id: u64, body: RequestBody, lane: Lane) {
         let frame = PeerFrame {
             body: Some(Body::Request(PeerRequest { id, body: Some(body) })),
         };

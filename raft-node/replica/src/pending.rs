@@ -1,22 +1,22 @@
-//! Writes that wait: for a leader, for the leader's word, for their entry.
+//! Pending writes, which wait for a leader, for the leader's response, or for their entry to commit.
 //!
 //! ```text
 //!   waiting ----> forwarded to the leader ----> sent: known by (index, term) ----> applied
-//!      ^  \___________ this member leads ___________/      |
+//!      ^  \________ this member is leader __________/     |
 //!      |                     |                            |
 //!      +------ NotDone ------+                            |
-//!      +------ no entry of its term names it -------------+--- another term's entry is there
+//!      +------ in no entry of its term -------------------+--- another term's entry took its index
 //!
-//!                            +--- no leader at all for long, or it led and its disk hangs: outcome unknown
+//!                            +--- no leader for too long, or the leader's own disk hangs: outcome unknown
 //! ```
 //!
-//! A write is either waiting, and may be sent, or sent, and never sent again. Only a definite "not done"
-//! moves it back. Everything here has a deadline.
+//! A waiting write may be sent. A sent write is never resent, unless it is certain that it was not executed, which
+//! moves it back to waiting. Every write has a deadline.
 //!
-//! A leader that dies takes its word with it, but not its entries, which name the requests that they hold
-//! (`Origins`). When an entry of a later term is committed, so is all that there will ever be of earlier ones, and a
-//! leader of a later term takes nothing that was meant for an earlier one: what has been in no entry by then was not done.
-//! Leaders of earlier releases name nothing. What they were sent ends with them, its outcome unknown.
+//! If a leader dies, its responses are lost, but its entries record the requests that they hold (`Origins`). Once an
+//! entry of a later term commits, no further entries of earlier terms can commit, and a later leader rejects requests
+//! meant for an earlier term. So a write that has appeared in no entry by then was not executed. Leaders of earlier
+//! releases record no origins, so writes forwarded to them fail with an unknown outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,7 +26,7 @@ use proto::{Error, node::Command};
 use super::Time;
 use crate::limits;
 
-/// A client's write that nobody has been sent yet.
+/// A client write that has not been proposed or forwarded yet.
 pub struct Waiting<W> {
     pub command: Command,
     pub waiter: W,
@@ -36,11 +36,11 @@ pub struct Waiting<W> {
 struct Forwarded<W> {
     to: u64,
     at: Time,
-    /// The term of the leader, if its entries name the requests that they hold.
-    named_in: Option<u64>,
-    /// Since when another one than `to` leads, or nobody; or its connection was lost.
+    /// The leader's term, if its entries record origins.
+    origins_term: Option<u64>,
+    /// When `to` stopped being the known leader, or its connection broke.
     doubted_at: Option<Time>,
-    /// With its position in the request, which stays when a neighbour's deadline passes.
+    /// Each write with its position in the request, which stays valid when another write times out.
     writes: Vec<(usize, Waiting<W>)>,
 }
 
@@ -49,10 +49,10 @@ struct Sent<W> {
     write: Waiting<W>,
 }
 
-/// All writes of this member's clients that have no outcome yet.
+/// All writes from this member's clients that have no outcome yet.
 pub struct Pending<W> {
     waiting: VecDeque<Waiting<W>>,
-    /// Changes of the members: each needs an entry of its own, and must not hold up the others.
+    /// Membership changes. Each needs its own entry and must not block other writes.
     changes: VecDeque<Waiting<W>>,
     waiting_bytes: usize,
     forwarded: BTreeMap<u64, Forwarded<W>>,
@@ -60,7 +60,7 @@ pub struct Pending<W> {
     sent_count: usize,
 }
 
-/// A write that ended without being applied.
+/// The waiter and the error of a write that failed before it was applied.
 pub type Failed<W> = (W, Error);
 
 impl<W> Default for Pending<W> {
@@ -106,12 +106,12 @@ impl<W> Pending<W> {
         self.waiting.push_back(write);
     }
 
-    /// Whether writes are on their way to a leader that has not said what became of them.
-    pub fn awaits_word(&self) -> bool {
+    /// Returns whether any forwarded request has no response yet.
+    pub fn has_forwards_in_flight(&self) -> bool {
         !self.forwarded.is_empty()
     }
 
-    /// Takes waiting writes of about `bytes_max`, at least one if any waits.
+    /// Takes up to `bytes_max` of waiting writes, but at least one if any is waiting.
     pub fn take_waiting(&mut self, bytes_max: usize) -> Vec<Waiting<W>> {
         let mut taken = Vec::new();
         let mut bytes = 0;
@@ -127,12 +127,12 @@ impl<W> Pending<W> {
         taken
     }
 
-    /// Takes the first change of the members that waits.
+    /// Takes the oldest waiting membership change.
     pub fn take_change(&mut self) -> Option<Waiting<W>> {
         self.changes.pop_front()
     }
 
-    /// Puts writes back that were certainly not done, before those that came later.
+    /// Returns writes that were certainly not executed to the front of the queue.
     pub fn put_back(&mut self, writes: Vec<Waiting<W>>) {
         for write in writes.into_iter().rev() {
             if write.reconfigures() {
@@ -144,31 +144,31 @@ impl<W> Pending<W> {
         }
     }
 
-    /// Writes are on their way to the leader. `named_in`: its term, if its entries name what they hold.
+    /// Records a forward request. `to` is the leader's id, and its term if its entries record origins.
     pub fn forwarded(&mut self, request: u64, to: (u64, Option<u64>), at: Time, writes: Vec<Waiting<W>>) {
-        let (to, named_in) = to;
+        let (to, origins_term) = to;
         self.forwarded.insert(
             request,
             Forwarded {
                 to,
                 at,
-                named_in,
+                origins_term,
                 doubted_at: None,
                 writes: writes.into_iter().enumerate().collect(),
             },
         );
     }
 
-    /// How many requests are on their way to the leader and may still be answered soon. Those to a former one hold up nobody.
+    /// Returns the number of recent forward requests in flight. Requests to a former leader do not count.
     pub fn forwards(&self, now: Time) -> usize {
         let is_fresh = |forwarded: &&Forwarded<W>| {
-            forwarded.doubted_at.is_none() && now.saturating_sub(forwarded.at) < limits::FORWARD_PATIENCE
+            forwarded.doubted_at.is_none() && now.saturating_sub(forwarded.at) < limits::FORWARD_SLOT_TIMEOUT
         };
         self.forwarded.values().filter(is_fresh).count()
     }
 
-    /// The leader put the writes of a request into the entry (index, term), from `offset` on.
-    /// Below `handed_out` the entry has already passed by: its outcome is unknown.
+    /// Records that the leader put a request's writes into entry `id` (index, term), starting at `offset`. If the index
+    /// is at or below `handed_out`, the entry has already gone to apply, and the writes fail with an unknown outcome.
     pub fn accepted(&mut self, request: u64, id: (u64, u64), offset: usize, handed_out: u64) -> Vec<Failed<W>> {
         if id.0 <= handed_out {
             return self.refused(request, &Error::Timeout);
@@ -177,7 +177,7 @@ impl<W> Pending<W> {
         Vec::new()
     }
 
-    /// The writes of a request are in the entry (index, term), which is not handed out yet.
+    /// Records that a request's writes are in entry `id` (index, term), which has not gone to apply yet.
     pub fn found(&mut self, request: u64, id: (u64, u64), offset: usize) {
         for (position, write) in self
             .forwarded
@@ -189,58 +189,60 @@ impl<W> Pending<W> {
         }
     }
 
-    /// An entry of `term` is committed: writes that were on their way to leaders of earlier terms are in none of theirs.
+    /// Requeues writes forwarded in terms before `term`. Call when an entry of `term` commits, which proves that they
+    /// are in no committed entry.
     pub fn settle_before(&mut self, term: u64) {
-        let is_settled = |forwarded: &Forwarded<W>| forwarded.named_in.is_some_and(|own| own < term);
+        let is_settled = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
         let settled = self.forwarded.extract_if(.., |_, forwarded| is_settled(forwarded));
         let writes = settled.flat_map(|(_, forwarded)| forwarded.writes);
         let writes = writes.map(|(_, write)| write).collect();
         self.put_back(writes);
     }
 
-    /// The leader did nothing of a request, and never will.
+    /// Requeues the writes of a request that the leader has not executed and never will.
     pub fn not_done(&mut self, request: u64) {
         if let Some(forwarded) = self.forwarded.remove(&request) {
             self.put_back(forwarded.writes.into_iter().map(|(_, write)| write).collect());
         }
     }
 
-    /// The leader will not have what a request asks for.
+    /// Fails the writes of a request with `error`.
     pub fn refused(&mut self, request: u64, error: &Error) -> Vec<Failed<W>> {
         let forwarded = self.forwarded.remove(&request);
         forwarded.map_or_else(Vec::new, |forwarded| fail(forwarded.writes, error))
     }
 
-    /// `leader` leads now: a former leader that lives still says what became of its writes, but may be gone.
+    /// Marks requests to members other than `leader` as in doubt. A former leader still responds if it is alive.
     pub fn doubt(&mut self, leader: u64, now: Time) {
         for forwarded in self.forwarded.values_mut().filter(|forwarded| forwarded.to != leader) {
             forwarded.doubted_at.get_or_insert(now);
         }
     }
 
-    /// What was on its way to a member that has led no more since `before`, or was lost then, without a word. What the
-    /// entries of later terms than `term` will tell waits for them.
+    /// Fails the requests that have been in doubt since `before` or earlier. Requests whose origins are recorded in a
+    /// term before `term` keep waiting, because the committed entries will reveal their outcome.
     pub fn expire_doubted(&mut self, before: Time, term: u64) -> Vec<Failed<W>> {
-        let is_told_of = |forwarded: &Forwarded<W>| forwarded.named_in.is_some_and(|own| own < term);
+        let is_resolved_by_log = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
         self.take_forwarded(
-            |forwarded| forwarded.doubted_at.is_some_and(|at| at <= before) && !is_told_of(forwarded),
+            |forwarded| forwarded.doubted_at.is_some_and(|at| at <= before) && !is_resolved_by_log(forwarded),
             &Error::TimeoutDueToLeaderFail,
         )
     }
 
-    /// The connection to a member is gone, and with it its word on what was on its way there.
+    /// Handles a broken connection to `member`: marks its requests as in doubt, and fails those without recorded
+    /// origins.
     pub fn lost(&mut self, member: u64, now: Time) -> Vec<Failed<W>> {
         for forwarded in self.forwarded.values_mut().filter(|forwarded| forwarded.to == member) {
             forwarded.doubted_at.get_or_insert(now);
         }
         self.take_forwarded(
-            |forwarded| forwarded.to == member && forwarded.named_in.is_none(),
+            |forwarded| forwarded.to == member && forwarded.origins_term.is_none(),
             &Error::TimeoutDueToConnectionLost,
         )
     }
 
-    /// What became of anything that was sent will not be known here soon: `error` says why. What waits was not
-    /// sent, and may wait on.
+    /// Fails all sent writes with `error`, because their outcome will not be known here soon. Unsent writes keep
+    /// waiting.
     pub fn abandon_sent(&mut self, error: &Error) -> Vec<Failed<W>> {
         let mut failed = self.take_forwarded(|_| true, error);
         let sent = std::mem::take(&mut self.sent).into_values().flatten();
@@ -249,7 +251,7 @@ impl<W> Pending<W> {
         failed
     }
 
-    /// What was sent to nobody ends, undone.
+    /// Fails all unsent writes, which were certainly not executed.
     pub fn abandon_waiting(&mut self, error: &Error) -> Vec<Failed<W>> {
         self.waiting_bytes = 0;
         let mut waiting = std::mem::take(&mut self.waiting);
@@ -271,13 +273,14 @@ impl<W> Pending<W> {
             .collect()
     }
 
-    /// A write is the command at `offset` of the entry (index, term).
+    /// Records that a write is the command at `offset` of entry `id` (index, term).
     pub fn record_sent(&mut self, id: (u64, u64), offset: usize, write: Waiting<W>) {
         self.sent_count += 1;
         self.sent.entry(id).or_default().push(Sent { offset, write });
     }
 
-    /// The entry (index, term) is committed: who waits for it. Writes in entries that it has replaced were not done.
+    /// Returns the waiters of a committed entry. Requeues the writes of entries that it replaced, which were not
+    /// executed.
     pub fn committed(&mut self, index: u64, term: u64) -> Vec<(usize, W)> {
         let (mut done, mut undone) = (Vec::new(), Vec::new());
         while self.sent.first_key_value().is_some_and(|(id, _)| id.0 <= index) {
@@ -295,10 +298,10 @@ impl<W> Pending<W> {
         done
     }
 
-    /// A snapshot took the place of every entry up to `index`: what they did with a write is not known.
+    /// Fails the writes in entries up to `index`. A snapshot replaced those entries, so their outcome is unknown.
     pub fn skipped(&mut self, index: u64) -> Vec<Failed<W>> {
         for forwarded in self.forwarded.values_mut() {
-            forwarded.named_in = None;
+            forwarded.origins_term = None;
         }
         let behind = self.sent.split_off(&(index + 1, 0));
         let skipped = std::mem::replace(&mut self.sent, behind);
@@ -311,8 +314,8 @@ impl<W> Pending<W> {
         failed
     }
 
-    /// Ends what is past its deadline. A write that was never sent certainly did not happen: it fails with
-    /// `unsent`; of the others that is not known, and they time out.
+    /// Fails the writes that are past their deadline. An unsent write was certainly not executed and fails with
+    /// `unsent`. The outcome of the others is unknown, so they time out.
     pub fn expire(&mut self, now: Time, unsent: &Error) -> Vec<Failed<W>> {
         let mut failed = Vec::new();
         for write in extract(&mut self.waiting, |write| write.deadline <= now) {

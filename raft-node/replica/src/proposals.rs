@@ -1,23 +1,25 @@
-//! How waiting writes, this member's and those that peers forwarded, become entries.
+//! Batches local and forwarded writes into log entries.
 //!
-//! A batch is one entry: each entry costs every member a message, a synced write and several wake-ups, whatever
-//! is in it. One batch is on its way at a time, and what arrives meanwhile is the next one. That alone makes
-//! batches of eight on a machine whose processors are all busy, because a sync is short and the clients' replies
-//! wait for a processor, not for the disk. So under load a leader gathers a little longer:
+//! A batch is one entry. Regardless of its size, an entry costs every member a message, an fsync and several wake-ups.
+//! One batch is in flight at a time, and writes that arrive meanwhile form the next. That alone gives batches of only 8
+//! on a CPU-bound machine, because the fsync is short and responses wait for a CPU, not for the disk. So under load the
+//! leader adds a short batching delay:
 //!
 //! ```text
-//!   cut at once    batches have been small lately (nobody else is expected), or most of as many as came
-//!                  together lately are here, at most GATHER_WRITES
-//!   else wait      until they are, or nobody came for GATHER_GAP, or GATHER_MAX after the last cut
+//!   close now      recent batches were small (no more writes are expected), or the batch has 3/4 of the
+//!                  largest recent size, counting at most GATHER_WRITES
+//!   else wait      until it has, or no write arrived for GATHER_GAP, or GATHER_MAX after the previous batch
 //! ```
-//! The largest of the last batches says how many clients there are: each waits for its reply, so more cannot come.
-//! Measured on two cores with three members and 64 clients: 8.8 -> 31 writes an entry, 140 -> 100 us of CPU each.
 //!
-//! That a batch is committed the next one tells the followers, if batches have been following each other closely and no
-//! client of theirs waits to hear it: a message of its own, its answers, and their applies just then would be in the way
-//! of the reply that brings the next write.
+//! The largest recent batch estimates the number of clients: each waits for its response, so no more writes can arrive.
+//! Measured on 2 cores with 3 members and 64 clients, writes per entry rose from 8.8 to 31, and CPU per write fell from
+//! 140 to 100 us.
 //!
-//! Not here: writes that wait for their entry (`pending`), forwarding them (`peers`).
+//! If batches follow each other closely and no follower's client is waiting, the commit index is piggybacked on the
+//! next batch. A separate message, its responses and the followers' applies would delay the client response that
+//! triggers the next write.
+//!
+//! `pending` tracks writes until they commit, and `peers` forwards them.
 
 use proto::{
     Error,
@@ -33,19 +35,19 @@ use crate::{
     log::{EntryId, LogReader},
 };
 
-/// Batches of which the largest says how many clients there are.
-const CUTS: usize = 16;
+/// Number of recent batches used to estimate the number of clients.
+const RECENT_BATCHES: usize = 16;
 
 /// Writes that a peer forwarded in one request.
 pub struct FromPeer {
     pub member: u64,
     pub request: u64,
-    /// The term in which they may be proposed; 0 is any.
+    /// The term in which the writes may be proposed, or 0 for any.
     pub term: u64,
     pub commands: Vec<Command>,
 }
 
-/// Where the writes of a batch came from, and where in it they begin.
+/// The writes in a batch that have the same source, and their offset in the batch.
 struct Part<W> {
     offset: usize,
     from: From<W>,
@@ -56,23 +58,23 @@ enum From<W> {
     Here(Vec<Waiting<W>>),
 }
 
-/// When the last batch was cut, and how the next one grows.
+/// The state of the adaptive batching delay.
 #[derive(Debug, Default)]
-pub struct Gathering {
-    cut_at: Time,
-    /// Between the last two.
+pub struct BatchDelay {
+    closed_at: Time,
+    /// Time between the last two batches.
     interval: Time,
-    /// Peers wait for writes in the last one.
+    /// Whether peers wait for writes in the last batch.
     is_awaited: bool,
-    /// Writes in the batches before, a ring.
-    cuts: [usize; CUTS],
+    /// Ring buffer of recent batch sizes.
+    cuts: [usize; RECENT_BATCHES],
     cut: usize,
     grew_at: Time,
-    /// Writes that waited when they were counted last.
+    /// Number of waiting writes at the last count.
     seen: usize,
 }
 
-impl Gathering {
+impl BatchDelay {
     fn saw(&mut self, now: Time, writes: usize) {
         if writes != self.seen {
             (self.seen, self.grew_at) = (writes, now);
@@ -80,14 +82,14 @@ impl Gathering {
     }
 
     fn cut(&mut self, now: Time, writes: usize, is_awaited: bool) {
-        self.interval = now.saturating_sub(self.cut_at);
-        (self.cut_at, self.is_awaited, self.seen) = (now, is_awaited, 0);
-        self.cuts[self.cut % CUTS] = writes;
+        self.interval = now.saturating_sub(self.closed_at);
+        (self.closed_at, self.is_awaited, self.seen) = (now, is_awaited, 0);
+        self.cuts[self.cut % RECENT_BATCHES] = writes;
         self.cut += 1;
     }
 
-    /// How many writes are worth waiting for: most of as many as came together lately. All of them would make
-    /// everybody wait for the last one.
+    /// Returns the batch size worth waiting for: 3/4 of the largest recent batch. Waiting for the full size would make
+    /// every client wait for the slowest.
     fn wanted(&self) -> usize {
         match self.cuts.iter().fold(0, |most, writes| most.max(*writes)) {
             most if most < limits::GATHER_FROM_WRITES => 0,
@@ -95,37 +97,37 @@ impl Gathering {
         }
     }
 
-    /// Until when the commit of the last batch is left for the next one to tell; in the past: it is told at once.
+    /// Returns how long the last batch's commit may wait to be sent with the next batch. A past time means send it now.
     pub(super) fn announce_by(&self) -> Time {
         if self.is_awaited || self.interval > limits::COMMIT_ANNOUNCE_DELAY_MAX {
             return Time::ZERO;
         }
-        self.cut_at + limits::COMMIT_ANNOUNCE_DELAY_MAX
+        self.closed_at + limits::COMMIT_ANNOUNCE_DELAY_MAX
     }
 
-    /// Until when more writes are worth waiting for; in the past: cut.
+    /// Returns the time at which to close the batch. A past time means now.
     fn until(&self) -> Time {
         let wanted = self.wanted();
         if self.seen >= wanted {
             return Time::ZERO;
         }
-        (self.grew_at + limits::GATHER_GAP).min(self.cut_at + limits::GATHER_MAX)
+        (self.grew_at + limits::GATHER_GAP).min(self.closed_at + limits::GATHER_MAX)
     }
 }
 
-/// How long a replica has nothing to do unless something happens, see [`Replica::idle`].
+/// The inputs that a replica can defer, and for how long. See [`Replica::idle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Idle {
-    /// Then it wants a step, whether something happened or not.
+    /// When the next step is due, even without input.
     pub until: Time,
-    /// Fewer writes than this can wait.
+    /// Number of queued writes that warrants an earlier step.
     pub writes: usize,
-    /// [`Input::Applied`](super::Input::Applied) can wait.
+    /// Whether [`Input::Applied`](super::Input::Applied) can be deferred.
     pub applied: bool,
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// What need not make a step, and until when.
+    /// Returns which inputs can be deferred, and until when.
     pub fn idle(&self) -> Idle {
         let applied = self.reads.open() == 0;
         let tick = self.ticks.next();
@@ -145,15 +147,15 @@ impl<W, R: LogReader> Replica<W, R> {
         if self.gathering.seen > 0 && until > self.now {
             return rest(until, self.gathering.wanted() - self.gathering.seen);
         }
-        // Said before the commit, too: a sleep that it made shorter would be a wake-up.
+        // Include the deadline even before the commit, because shortening the sleep later would cost a wake-up.
         let has_news = self.announced_commit < self.raw.raft.raft_log.last_index();
         let announce_by = Some(self.gathering.announce_by()).filter(|until| has_news && *until > self.now);
         rest(announce_by.unwrap_or(Time::MAX), 1)
     }
 
-    /// A tick costs a wake-up, a hundred times a second. Of a member with nothing to do a leader needs the next one
-    /// that brings a heartbeat, and a follower the last but one before an election: a heartbeat wakes it, and may wait
-    /// behind the ticks of a pause.
+    /// Returns how many ticks the replica may sleep, which saves up to 100 wake-ups/s. An idle leader sleeps until its
+    /// next heartbeat. An idle follower sleeps until one tick before its election timeout: a heartbeat wakes it, and
+    /// may be processed only after the ticks of a pause.
     pub(super) fn idle_ticks(&self) -> u32 {
         let open = self.pending.waiting() + self.pending.changes() + self.pending.sent() + self.reads.open();
         let has_nothing_open = open == 0
@@ -169,7 +171,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.raw.raft.heartbeat_timeout()
         } else {
             let to_election = self.election_timeout().saturating_sub(self.raw.raft.election_elapsed);
-            // Heartbeats come before that; without any, each wake-up shows that this member does not stand still.
+            // A heartbeat normally arrives sooner. Without one, each wake-up shows that this member is not stalled.
             let missed = 2 * self.raw.raft.heartbeat_timeout();
             to_election.saturating_sub(1).clamp(1, missed)
         } as u32;
@@ -177,18 +179,18 @@ impl<W, R: LogReader> Replica<W, R> {
         if is_due { 1 } else { ticks }
     }
 
-    /// Whether a batch is on its way, so that writes that arrive now could only wait: its end is an input.
+    /// Returns whether a batch is being written. New writes must then wait, and the completion arrives as an input.
     fn is_writing(&self) -> bool {
         self.disk.unpersisted.len() >= limits::WRITES_IN_FLIGHT_MAX
     }
 
-    /// Whether writes wait, and a batch of them will be cut in a moment.
-    pub(super) fn is_gathering(&self) -> bool {
+    /// Returns whether writes are waiting out the batching delay.
+    pub(super) fn is_delaying_batch(&self) -> bool {
         let is_free = self.leads() && self.raw.raft.lead_transferee.is_none() && !self.is_writing();
         is_free && self.gathering.seen > 0 && self.gathering.until() > self.now
     }
 
-    /// Cuts a batch, if it is time.
+    /// Closes and proposes a batch if one is due.
     pub(super) fn propose_waiting(&mut self) {
         if !self.leads() || self.raw.raft.lead_transferee.is_some() || self.is_writing() {
             return;
@@ -218,8 +220,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.gathering.cut(self.now, writes, is_awaited);
     }
 
-    /// Whether each member can apply a command. One that cannot would end, so this is asked of all that is appended, whoever
-    /// it comes from; what is in the log is applied.
+    /// Returns whether every member can apply `command`. Logged commands are always applied, and an unknown one would
+    /// crash a member, so every command is checked before it is appended, whatever its source.
     pub(super) fn is_known_to_all(&self, command: &Command) -> bool {
         proto::is_known_to_all(command, self.members.table.version)
     }
@@ -262,7 +264,7 @@ impl<W, R: LogReader> Replica<W, R> {
         (commands, parts)
     }
 
-    /// Says what became of a part of a batch: the entry it is in, or nothing.
+    /// Records or reports the entry that holds a part of a batch. `None` means that the batch was not appended.
     fn settle(&mut self, part: Part<W>, id: Option<EntryId>) {
         match (part.from, id) {
             (From::Peer { member, request }, id) => self.answer_forward(member, request, id, part.offset as u64),
@@ -276,7 +278,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Appends one entry; its id, or `None` if raft-rs wants no more now.
+    /// Appends one entry and returns its id, or `None` if raft-rs drops the proposal.
     pub(super) fn append(&mut self, commands: Vec<Command>, origins: Vec<Origin>) -> Option<EntryId> {
         let batch = CommandBatch {
             version: proto::batch_version(&commands),
@@ -295,7 +297,7 @@ impl<W, R: LogReader> Replica<W, R> {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.id;
         message.mut_entries().push(entry);
-        // Stepped past RawNode, which refuses MsgPropose as a message from the network.
+        // Bypass `RawNode`, which rejects `MsgPropose` as a message from the network.
         self.raw.raft.step(message).ok()?;
         Some(EntryId {
             index: self.raw.raft.raft_log.last_index(),
@@ -304,7 +306,7 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 }
 
-/// The peers whose writes are in a batch.
+/// Returns the origins of the forwarded writes in a batch.
 fn origins<W>(parts: &[Part<W>]) -> Vec<Origin> {
     let named = parts.iter().filter_map(|part| match part.from {
         From::Peer { member, request } => Some(Origin {
@@ -325,8 +327,8 @@ mod tests {
     const NOW: Time = Duration::from_secs(5);
     const LARGE: usize = limits::GATHER_FROM_WRITES;
 
-    fn after(cuts: &[usize]) -> Gathering {
-        let mut gathering = Gathering::default();
+    fn after(cuts: &[usize]) -> BatchDelay {
+        let mut gathering = BatchDelay::default();
         for writes in cuts {
             gathering.cut(NOW, *writes, false);
         }
@@ -334,34 +336,34 @@ mod tests {
     }
 
     #[test]
-    fn behind_small_batches_nobody_is_waited_for() {
+    fn no_batching_delay_after_small_batches() {
         let mut gathering = after(&[LARGE - 1]);
         gathering.saw(NOW, 1);
         assert!(gathering.until() <= NOW);
-        let mut gathering = after(&[[LARGE].as_slice(), &[1; CUTS]].concat());
+        let mut gathering = after(&[[LARGE].as_slice(), &[1; RECENT_BATCHES]].concat());
         gathering.saw(NOW, 1);
         assert!(
             gathering.until() <= NOW,
-            "a large batch is forgotten after {CUTS} small ones"
+            "a large batch is forgotten after {RECENT_BATCHES} small ones"
         );
     }
 
     #[test]
-    fn as_many_as_came_together_lately_are_waited_for_while_they_come() {
+    fn batch_waits_for_recent_size_while_writes_arrive() {
         let mut gathering = after(&[LARGE, 1, 1]);
         gathering.saw(NOW, 1);
         assert_eq!(gathering.until(), NOW + limits::GATHER_GAP);
         let later = NOW + limits::GATHER_GAP / 2;
         gathering.saw(later, 1);
-        assert_eq!(gathering.until(), NOW + limits::GATHER_GAP, "nothing came");
+        assert_eq!(gathering.until(), NOW + limits::GATHER_GAP, "no write arrived");
         gathering.saw(later, 2);
         assert_eq!(gathering.until(), later + limits::GATHER_GAP);
         gathering.saw(later, LARGE);
-        assert!(gathering.until() <= later, "everybody is there");
+        assert!(gathering.until() <= later, "all expected writes arrived");
     }
 
     #[test]
-    fn a_batch_that_is_good_or_late_waits_no_more() {
+    fn full_or_overdue_batch_closes() {
         let mut gathering = after(&[10 * limits::GATHER_WRITES]);
         gathering.saw(NOW, limits::GATHER_WRITES);
         assert!(gathering.until() <= NOW);
@@ -370,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_left_to_the_next_batch_only_where_one_is_expected_and_nobody_waits() {
+    fn commit_is_piggybacked_only_on_frequent_local_batches() {
         let soon = limits::COMMIT_ANNOUNCE_DELAY_MAX / 2;
         let announce_by = |interval: Time, is_awaited| {
             let mut gathering = after(&[1]);
@@ -382,7 +384,7 @@ mod tests {
         assert_eq!(
             announce_by(3 * limits::COMMIT_ANNOUNCE_DELAY_MAX, false),
             Time::ZERO,
-            "the next one may be far"
+            "the next batch is not expected soon"
         );
     }
 }

@@ -1,16 +1,16 @@
-//! Linearizable reads: a read may be answered from a state that has applied the commit index which a leader,
-//! confirmed by a quorum *after* the read arrived, had at that moment.
+//! Linearizable reads. A read may be served once the state has applied the read index: the commit index of a leader
+//! whose leadership a quorum confirmed *after* the read arrived.
 //!
 //! ```text
 //!   waiting --- this member leads ---> a round of raft-rs's read_index ---+
-//!      ^   \--- another one leads ---> asked of it ----------------------+--> confirmed at index i
+//!      ^   \--- another one leads ---> a request to the leader -----------+--> confirmed at index i
 //!      +------- the leader changed, or refused the request                        --> applied i: answered
 //! ```
 //!
-//! raft-rs 0.7 answers stale indexes when a context is used twice or a MsgReadIndex is duplicated. So
-//! MsgReadIndex never crosses the network, only the leader calls `read_index`, and a context is (term,
-//! counter): used once, ever. It also drops reads silently (no leader, nothing committed in this term yet):
-//! those stay waiting, and every turn looks at them again.
+//! raft-rs 0.7 returns stale indexes when a context is reused or a `MsgReadIndex` is duplicated. So `MsgReadIndex`
+//! never crosses the network, only the leader calls `read_index`, and each context is a unique (term, counter) pair.
+//! raft-rs also drops reads silently when there is no leader or nothing is committed in the term yet. Those reads keep
+//! waiting, and every step retries them.
 //!
 //! A request to the leader is resent with backoff under the same id. Its reads all arrived before the first copy left,
 //! so a response to any copy is valid for them, however late it is.
@@ -24,7 +24,7 @@ use proto::{Error, node::peer_request::Body as RequestBody};
 use super::{Time, pending::extract};
 use crate::limits;
 
-/// What a read wants to know.
+/// The kind of a read: a read index, a lease renewal or a remaining TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
     Index,
@@ -33,7 +33,7 @@ pub enum Question {
 }
 
 impl Question {
-    /// How many leases it is about, so how many numbers answer it.
+    /// Returns the number of leases in the request, which is also the number of values in the response.
     pub fn leases(&self) -> usize {
         match self {
             Self::Index => 0,
@@ -43,7 +43,7 @@ impl Question {
     }
 }
 
-/// Who asks.
+/// The requester of a read.
 pub enum ReadOrigin<W> {
     Local(W),
     Peer {
@@ -52,11 +52,11 @@ pub enum ReadOrigin<W> {
         /// Whether the peer understands `LEASE_UNDECIDED`. Earlier releases do not.
         accepts_undecided: bool,
     },
-    /// The member itself, once after its start: from then on it serves.
+    /// The member's own read at startup. The member starts serving when it completes.
     Boot,
 }
 
-/// One question that has no answer yet.
+/// A read or lease request that has no response yet.
 pub struct Read<W> {
     pub question: Question,
     pub origin: ReadOrigin<W>,
@@ -72,7 +72,7 @@ struct SentRead<W> {
     first_sent_at: Time,
     resend_at: Time,
     backoff: Time,
-    /// Each read with the position of its first lease in the request. The position stays valid when another read expires.
+    /// Each read with the position of its first lease in the request. It stays valid when another read expires.
     reads: Vec<(usize, Read<W>)>,
 }
 
@@ -140,13 +140,13 @@ impl<W> Reads<W> {
         self.asked.values().filter(is_recent).count()
     }
 
-    /// A round of raft-rs began with everything that waited.
+    /// Moves all waiting reads into a new `ReadIndex` round.
     pub fn begin_round(&mut self, context: Vec<u8>) {
         let reads = std::mem::take(&mut self.waiting).into();
         self.rounds.push_back((context, reads));
     }
 
-    /// raft-rs confirmed a round.
+    /// Closes a round that raft-rs has confirmed, and returns its reads.
     pub fn end_round(&mut self, context: &[u8]) -> Vec<Read<W>> {
         let Some(at) = self.rounds.iter().position(|(own, _)| own == context) else {
             return Vec::new();
@@ -193,12 +193,12 @@ impl<W> Reads<W> {
         }
     }
 
-    /// These may be answered once `index` is applied.
+    /// Queues `reads` until `index` is applied.
     pub fn confirm(&mut self, index: u64, reads: impl IntoIterator<Item = Read<W>>) {
         self.confirmed.entry(index).or_default().extend(reads);
     }
 
-    /// Takes what can be answered now.
+    /// Takes the reads whose read index is at most `index`.
     pub fn applied(&mut self, index: u64) -> Vec<Read<W>> {
         let mut ready = Vec::new();
         while self.confirmed.first_key_value().is_some_and(|(at, _)| *at <= index) {
@@ -207,8 +207,8 @@ impl<W> Reads<W> {
         ready
     }
 
-    /// Leadership moved: rounds and questions of the old leader are void, and asked anew. Lease questions
-    /// that were confirmed too, because only the leader of the moment can answer them.
+    /// Requeues reads after a leader change, which voids open rounds and requests. Confirmed lease requests are
+    /// requeued too, because only the current leader can respond to them. Returns the number requeued.
     pub fn ask_again(&mut self) -> usize {
         let mut again: Vec<Read<W>> = Vec::new();
         again.extend(
@@ -260,13 +260,13 @@ impl<W> Reads<W> {
         count
     }
 
-    /// Questions of peers, when this member cannot answer them any more.
-    pub fn take_of_peers(&mut self) -> Vec<Read<W>> {
+    /// Takes the waiting reads of peers, when this member can no longer serve them.
+    pub fn take_peer_reads(&mut self) -> Vec<Read<W>> {
         extract(&mut self.waiting, |read| matches!(read.origin, ReadOrigin::Peer { .. }))
     }
 
-    /// There has been no leader for long: whoever asked here up to `before` should ask another member. Later
-    /// reads are held as long: etcd's clients ask again at once after a refusal.
+    /// Fails the local reads that arrived up to `before`, so that clients of a leaderless member try another one. Later
+    /// reads are held equally long, because etcd's clients retry immediately after an error.
     pub fn abandon(&mut self, before: Time) -> Vec<(W, Error)> {
         let is_over = |read: &Read<W>| matches!(read.origin, ReadOrigin::Local(_)) && read.since <= before;
         let mut reads = extract(&mut self.waiting, is_over);
@@ -277,7 +277,7 @@ impl<W> Reads<W> {
         answers(reads.into_iter().map(|read| (read, Error::NoLeader)))
     }
 
-    /// Ends what is past its deadline.
+    /// Fails the reads that are past their deadline.
     pub fn expire(&mut self, now: Time, leaderless: bool) -> Vec<(W, Error)> {
         let late = |read: &Read<W>| read.deadline <= now;
         let unasked = if leaderless { Error::NoLeader } else { Error::Timeout };
@@ -311,7 +311,7 @@ impl<W> Reads<W> {
     }
 }
 
-/// Those of this member's own clients.
+/// Returns the waiter and error of each failed read from a local client.
 fn answers<W>(failed: impl IntoIterator<Item = (Read<W>, Error)>) -> Vec<(W, Error)> {
     failed
         .into_iter()

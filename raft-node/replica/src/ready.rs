@@ -1,8 +1,8 @@
-//! What raft-rs has ready, and what came back of it: entries to the log thread, committed ones to the apply
-//! thread, and how far both have got.
+//! Processes raft-rs's `Ready`: sends new entries to the log thread and committed ones to the apply thread, and tracks
+//! the progress of both.
 //!
 //! ```text
-//!   Ready --entries--> log view (at once) --Write--> log thread --Persisted--> messages that waited for it
+//!   Ready --entries--> log view (immediately) --Write--> log thread --Persisted--> messages that waited for it
 //!         --committed--> Committed, with its waiters --> apply thread --Applied--> reads that waited for it
 //! ```
 
@@ -24,16 +24,16 @@ use crate::{
     log::{EntryId, LogReader, LogWrite},
 };
 
-/// How far this member's disks are, and what waits for them.
+/// The durability progress of the log and the state, and the messages that wait for it.
 pub(super) struct OnDisk {
     /// Writes that are not durable yet, with the messages that wait for them.
     pub(super) unpersisted: VecDeque<(u64, Time, Vec<Message>)>,
     pub(super) hard_state: HardState,
-    /// The write that holds the hard state's term first.
+    /// Number of the first write that contains the current term.
     pub(super) term_since: u64,
-    /// The last entry in the state there.
+    /// The last entry in the flushed state.
     pub(super) flushed: EntryId,
-    /// The write whose sync hung when this member handed leadership over for it.
+    /// The write whose hanging fsync made this member transfer leadership.
     pub(super) hung_write: Option<u64>,
     /// The commit index in the last write to the log, and when that write was issued.
     written_commit: u64,
@@ -63,9 +63,9 @@ impl OnDisk {
     }
 }
 
-/// What the apply thread has been given and not done yet.
+/// The entries that were passed to the apply thread and are not applied yet.
 pub(super) struct Unapplied {
-    /// The last index that it was given.
+    /// The last index passed to the apply thread.
     pub(super) handed_out: u64,
     /// Index and payload. The apply thread's queue shares the bytes.
     pub(super) entries: VecDeque<(u64, Bytes)>,
@@ -100,14 +100,15 @@ impl<W, R: LogReader> Replica<W, R> {
             self.disk.hard_state = hard_state.clone();
         }
         let is_term_durable = self.disk.term_since < number && self.is_persisted(self.disk.term_since);
-        // A leader's appends leave before its own sync. The only voter leads before even its term is durable, though: after a
-        // crash it could lead in that term once more, and give learners other entries with the same index and term.
+        // A leader sends appends before its own fsync, but only once its term is durable. A sole voter becomes leader
+        // before that. After a crash it could lead the same term again and send learners different entries with the
+        // same index and term.
         let mut held = ready.take_messages();
         if is_term_durable {
             self.send(std::mem::take(&mut held));
         }
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().get_metadata().clone());
-        // That a change of the members is committed must be on the disk before anybody counts on it: see `members_changed`.
+        // The commit of a membership change must be durable before it takes effect: see `members_changed`.
         let commits_change = ready.committed_entries().iter().any(is_change);
         if commits_change {
             self.members.committed_in(number);
@@ -124,10 +125,10 @@ impl<W, R: LogReader> Replica<W, R> {
         let committed = ready.take_committed_entries();
         let mut messages = held;
         messages.extend(ready.take_persisted_messages());
-        messages.retain(|message| !self.spares(message));
-        // raft-rs holds back all that a follower says. That it lives and follows promises nothing that a sync has to
-        // come before, but for the term's (etcd's raft says it at once, too); and when the disks of most followers
-        // hang for a moment, their leader must not step down for it.
+        messages.retain(|message| !self.skips_heartbeat_response(message));
+        // raft-rs holds back all follower messages until the fsync. A heartbeat response needs only the term to be
+        // durable, so send it now, as etcd's raft does. Otherwise the leader would step down when the disks of most
+        // followers hang briefly.
         if is_term_durable {
             self.send(
                 messages
@@ -171,8 +172,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Whether a leader can do without an answer: to every other heartbeat, as long as nothing happens.
-    fn spares(&mut self, message: &Message) -> bool {
+    /// Returns whether to drop `message`. An idle follower responds only to every second heartbeat.
+    fn skips_heartbeat_response(&mut self, message: &Message) -> bool {
         if !is_heartbeat_response(message) {
             return false;
         }
@@ -182,12 +183,12 @@ impl<W, R: LogReader> Replica<W, R> {
         self.skipped_heartbeat_reply
     }
 
-    /// Tells followers the commit index when nothing else is about to: with entries on their way the next
-    /// append or its successor carries it, and a message of its own would double the traffic.
+    /// Sends the commit index to the followers if no append is about to carry it. While entries are in flight, one of
+    /// the next appends does, and a separate message would double the traffic.
     pub(super) fn announce_commit(&mut self, output: &mut Output<W>) {
         let committed = self.raw.raft.raft_log.committed;
         let is_news = committed != self.announced_commit && committed == self.raw.raft.raft_log.last_index();
-        if !self.leads() || !is_news || self.is_gathering() || self.gathering.announce_by() > self.now {
+        if !self.leads() || !is_news || self.is_delaying_batch() || self.gathering.announce_by() > self.now {
             return;
         }
         self.announced_commit = committed;
@@ -252,25 +253,26 @@ impl<W, R: LogReader> Replica<W, R> {
         self.raw.mut_store().evict(persisted, applied);
     }
 
-    /// How far the log may be truncated now.
+    /// Truncates the log view if that is due, and returns the last entry removed.
     pub(super) fn truncate(&mut self) -> Option<EntryId> {
         let view = self.raw.store();
         let (first, last) = (view.truncated().index, view.last().index);
         let mut keep_from = last.saturating_sub(self.catch_up_entries());
         let progress = self.raw.raft.prs();
-        // Check-quorum forgets who is active several times a second, and a member may be down only for a
-        // moment: unless all of them are here, what they need to catch up stays.
+        // Check-quorum resets `recent_active` several times a second, and a member may be down only briefly. So keep
+        // the catch-up entries unless all members are active.
         if self.leads() && progress.iter().all(|(_, p)| p.recent_active) {
             let slowest = progress.iter().map(|(_, p)| p.matched).min();
             keep_from = keep_from.max(slowest.unwrap_or(0).min(last));
         } else if !self.leads() {
-            // Should it lead one day: others lag by little then, or have lagged too long already.
+            // A follower needs old entries only if it becomes leader. Its peers then lag either slightly or far too
+            // much.
             keep_from = keep_from.max(view.mebibytes().last_before(limits::FOLLOWER_LOG_MEBIBYTES));
         }
         let in_flight = self.kept_for_snapshots(last);
         let view = self.raw.store();
         let to = keep_from.min(self.disk.flushed.index).min(in_flight);
-        // In steps: a truncation is a write, and one entry is not worth it.
+        // Truncate in steps, because each truncation costs a write.
         let is_step = to >= first + limits::TRUNCATE_STEP.min(self.catch_up_entries().max(1));
         if !is_step && view.mebibytes().until(to) < limits::TRUNCATE_STEP_MEBIBYTES {
             return None;

@@ -1,6 +1,5 @@
-//! How a member goes on after a start. Its log and its state were written apart, and are brought to one place before
-//! anything else happens: the same for a member on a machine (`node/start.rs`) and for one of the judge's simulator. Not
-//! here: reading the disk.
+//! Recovery at startup. The log and the state are written independently, so the state first catches up with the log.
+//! Real members (`node/start.rs`) and the simulator share this code. The caller reads the disk.
 
 use kv::{
     LogEntry, Store,
@@ -14,7 +13,8 @@ use crate::{
     log::{EntryId, LogReader, Recovered},
 };
 
-/// Where the log begins if a crash has interrupted the installation of a snapshot: the state is switched, the log follows.
+/// Returns the new start of the log and its hard state if a crash interrupted a snapshot installation. The state is
+/// switched first, and the log must follow.
 pub fn behind_installation(found: &Recovered) -> Option<(EntryId, HardState)> {
     let intent = found.install_intent.as_ref()?;
     let at = EntryId {
@@ -26,7 +26,7 @@ pub fn behind_installation(found: &Recovered) -> Option<(EntryId, HardState)> {
     Some((at, hard_state))
 }
 
-/// Lets `apply` bring the state to where the log says that the cluster was; returns the replica that goes on from there.
+/// Replays the committed entries into the state through `apply`, and returns the replica that continues from there.
 pub fn recover<W, R: LogReader, E: Engine>(
     config: &ReplicaConfig,
     found: &Recovered,
@@ -38,7 +38,7 @@ pub fn recover<W, R: LogReader, E: Engine>(
     Ok(Replica::new(config, found, reader, store))
 }
 
-/// The first half of [`recover`].
+/// Replays the committed entries into the state through `apply`. This is the first half of [`recover`].
 pub fn replay<R: LogReader, E: Engine>(
     found: &Recovered,
     reader: &R,

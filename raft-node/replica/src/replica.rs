@@ -1,9 +1,9 @@
-//! The replica itself: how inputs become raft-rs's steps, and raft-rs's Ready becomes an output.
+//! The replica's step function, which passes inputs to raft-rs and turns its `Ready`s into an output.
 //!
-//! One step: the ticks that have passed, then every input is handled; then waiting writes become entries, waiting
-//! reads become one round; then raft-rs is asked for its Ready until it has none. A Ready's entries go to the log view at once and
-//! to the log thread for their sync (`advance_append_async`); messages that promise durability wait here
-//! for `Persisted`. The leader's appends leave before its own sync.
+//! A step handles the elapsed ticks and then every input. Next, waiting writes become entries and waiting reads become
+//! one `ReadIndex` round. Finally it drains raft-rs's `Ready`s. Their entries go to the log view immediately, and to
+//! the log thread for the fsync (`advance_append_async`). Messages that promise durability wait for `Persisted`. The
+//! leader sends its appends before its own fsync.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -21,7 +21,7 @@ use super::{
     lessor::Lessor,
     members::{Members, conf_state},
     pending::{Failed, Pending, Waiting},
-    proposals::{FromPeer, Gathering},
+    proposals::{BatchDelay, FromPeer},
     reads::{Question, Read, ReadOrigin, Reads},
     ready::{OnDisk, Unapplied},
     renewals::UnappliedLeases,
@@ -36,23 +36,24 @@ use crate::{
     log::{LogReader, Recovered},
 };
 
-/// What a replica is made from.
+/// The configuration of a replica.
 pub struct ReplicaConfig {
     pub id: u64,
     /// In ticks of [`limits::TICK`].
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// Entries kept behind the applied one for members that lag.
+    /// Number of already applied entries kept for lagging members.
     pub catch_up_entries: u64,
-    /// Refuses changes of the members that would leave no majority of those who are here.
+    /// Whether to reject membership changes that would leave no reachable quorum.
     pub checks_members: bool,
-    /// Spreads election timeouts, request ids and numbers of checkpoints. Different at every start, or given by a simulator.
+    /// Seed for election timeouts, request ids and checkpoint numbers. It differs at every start, or a simulator sets
+    /// it.
     pub seed: u64,
     pub logger: Logger,
 }
 
-/// One member as a value: raft-rs, and which requests wait for what.
-#[allow(clippy::struct_excessive_bools)] // Each is true or not whatever the others are.
+/// The deterministic core of one member: raft-rs and the pending requests.
+#[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct Replica<W, R: LogReader> {
     pub(super) id: u64,
     pub(super) raw: RawNode<LogView<R>>,
@@ -66,13 +67,13 @@ pub struct Replica<W, R: LogReader> {
     pub(super) checks_members: bool,
     pub(super) snapshots: Snapshots,
     pub(super) checkpoints: Checkpoints,
-    /// The way to the leader is closed: writes wait for the next tick before they try again.
+    /// Whether forwarding to the leader has failed. Writes are retried on the next tick.
     pub(super) forwards_pause: bool,
     pub(super) unapplied: Unapplied,
     pub(super) frames: Vec<Outgoing>,
-    /// Requests of peers whose writes become entries this turn.
+    /// Forwarded writes that wait to be batched.
     pub(super) from_peers: VecDeque<FromPeer>,
-    pub(super) gathering: Gathering,
+    pub(super) gathering: BatchDelay,
     pub(super) answers: Vec<(W, Answer)>,
     pub(super) status: RaftStatus,
     next_request: u64,
@@ -85,14 +86,14 @@ pub struct Replica<W, R: LogReader> {
     pub(super) disk: OnDisk,
     pub(super) announced_commit: u64,
     pub(super) leaders: Leaders<W>,
-    /// The last heartbeat was not answered.
+    /// Whether the response to the last heartbeat was skipped.
     pub(super) skipped_heartbeat_reply: bool,
     pub(super) now: Time,
     pub(super) ticks: Ticks,
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// A member as its log and its state are; the log is replayed by now (see `recovery.rs`).
+    /// Creates a replica from its log and state. The log must already be replayed (see `recovery.rs`).
     pub fn new<E: Engine>(config: &ReplicaConfig, found: &Recovered, reader: R, store: &Store<E>) -> Self {
         let stagger = Stagger {
             base: config.election_ticks,
@@ -102,7 +103,7 @@ impl<W, R: LogReader> Replica<W, R> {
         let timing = Timing::from_ticks(config.heartbeat_ticks, config.election_ticks);
         let members = Members::new(Arc::clone(store.membership()), applied, timing.peer_silence_max());
         let mut start = start_of(found, conf_state(&members.table.members));
-        // The commit index is written lazily, the applied one is a proof of it.
+        // The commit index is persisted lazily, but an applied entry is certainly committed.
         start.hard_state.commit = start.hard_state.commit.max(applied);
         let hard_state = start.hard_state.clone();
         let raft_config = config.raft(&stagger, applied);
@@ -135,7 +136,7 @@ impl<W, R: LogReader> Replica<W, R> {
             unapplied: Unapplied::behind(applied),
             frames: Vec::new(),
             from_peers: VecDeque::new(),
-            gathering: Gathering::default(),
+            gathering: BatchDelay::default(),
             answers: Vec::new(),
             status: RaftStatus::default(),
             next_request: config.seed,
@@ -154,14 +155,14 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Takes in everything that happened since the last step, and says everything there is to do. `now` never goes back.
+    /// Handles everything that happened since the last step and returns the resulting actions. `now` must not decrease.
     pub fn step(&mut self, now: Time, inputs: impl IntoIterator<Item = Input<W>>) -> Output<W> {
         self.now = self.now.max(now);
         let late = now.saturating_sub(self.ticks.next());
-        if late >= limits::STOOD_STILL {
-            self.stood_still(late);
+        if late >= limits::STALL_THRESHOLD {
+            self.handle_stall(late);
         }
-        // What arrives after a time is judged by that time: a vote may be given that could not before it.
+        // Tick first, so that inputs see the current time: a vote that was refused earlier may be granted now.
         for _ in 0..self.ticks.take(now) {
             self.handle(now, Input::Tick);
         }
@@ -231,17 +232,17 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// While space is short nothing is kept for members that lag.
+    /// Sets whether disk space is low. While it is, no entries are kept for lagging members.
     pub fn set_short_of_space(&mut self, is_short: bool) {
         self.is_short_of_space = is_short;
     }
 
-    /// What people's clocks show: milliseconds since 1970. It is written down with what this member proposes, and decides nothing.
+    /// Sets the wall-clock time in Unix milliseconds. It is recorded in proposed entries and affects no decision.
     pub fn set_wall_clock(&mut self, ms: u64) {
         self.wall_clock_ms = ms;
     }
 
-    /// Entries that are kept for members that lag.
+    /// Returns the number of entries to keep for lagging members.
     pub(super) fn catch_up_entries(&self) -> u64 {
         if self.is_short_of_space {
             0
@@ -256,7 +257,7 @@ impl<W, R: LogReader> Replica<W, R> {
         self.propose_waiting();
         self.change_members();
         self.forward_waiting();
-        self.ask_waiting(self.now);
+        self.dispatch_waiting_reads(self.now);
         let mut output = Output {
             frames: Vec::new(),
             writes: Vec::new(),
@@ -268,9 +269,9 @@ impl<W, R: LogReader> Replica<W, R> {
             make_checkpoint: None,
             install: None,
             discard_snapshots: Vec::new(),
-            members: self.members.take_news(),
+            members: self.members.take_changed_table(),
         };
-        // What follows an installation must not be written before it.
+        // Writes that follow a snapshot installation must not be issued before it.
         while self.raw.has_ready() && output.install.is_none() {
             let ready = self.raw.ready();
             self.take_ready(ready, &mut output);
@@ -284,14 +285,14 @@ impl<W, R: LogReader> Replica<W, R> {
             output.make_checkpoint = self.checkpoints.begin();
         }
         output.remove_checkpoints = self.checkpoints.take_unneeded();
-        output.discard_snapshots = self.useless_snapshots();
+        output.discard_snapshots = self.take_stale_snapshots();
         output.frames = std::mem::take(&mut self.frames);
         output.answers = std::mem::take(&mut self.answers);
         self.note_status();
         output
     }
 
-    /// What this member is right now.
+    /// Returns the status as of the last step.
     pub fn status(&self) -> &RaftStatus {
         &self.status
     }
@@ -333,7 +334,7 @@ impl<W, R: LogReader> Replica<W, R> {
         [self.raw.raft.term.to_be_bytes(), self.next_context.to_be_bytes()].concat()
     }
 
-    /// Ticks without a leader after which this member stands for election.
+    /// Returns the number of ticks without a leader after which this member campaigns.
     pub(super) fn election_timeout(&self) -> usize {
         let led_term = self.leaders.last_elected.1;
         self.stagger
@@ -345,23 +346,23 @@ impl<W, R: LogReader> Replica<W, R> {
         self.raw.raft.set_randomized_election_timeout(timeout);
         self.forwards_pause = false;
         if self.snapshots.installing.is_none() && (self.leads() || !self.status.is_removed) {
-            // A member between two states cannot stand for election: raft-rs would look for unapplied entries
-            // that the snapshot has replaced. One that was removed must not.
+            // A member that is installing a snapshot cannot campaign: raft-rs would look for unapplied entries that the
+            // snapshot has replaced. A removed member must not campaign.
             let led = self.leads();
             self.raw.tick();
             if led && !self.leads() {
-                self.say_resigned(Departure::NoMajority);
+                self.announce_resignation(Departure::NoMajority);
             }
             self.check_majority();
         }
-        self.stand_in_turn();
+        self.campaign_if_due();
         self.watch_disk();
         self.expire(self.now);
         self.abandon_if_leaderless();
         self.resend_reads();
         self.renew_ahead_of_apply();
         self.expiry_pause_ticks = self.expiry_pause_ticks.saturating_sub(1);
-        // Clients that hear of a failure before they can hear of the next leader may go to the former one.
+        // Wait for a new leader before failing these writes, or their clients might retry on the former one.
         if self.leader() != 0 {
             let before = self
                 .now
@@ -371,7 +372,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Ends what has a deadline up to `now`.
+    /// Fails the requests whose deadline is at or before `now`.
     fn expire(&mut self, now: Time) {
         let unsent = if self.leader() == 0 {
             Error::NoLeader

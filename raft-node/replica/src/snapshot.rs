@@ -1,8 +1,8 @@
-//! The raft side of snapshots: metadata in, metadata out. Files travel beside raft's messages.
+//! The Raft side of snapshots, which handles only metadata. The files are transferred separately.
 //!
-//! Sending: raft-rs asks the log view for a snapshot, which wants one made; the driver makes a checkpoint
-//! and says at which entry; raft-rs asks again and its MsgSnapshot leaves together with the files, to be
-//! given to the receiver's raft only after every file has been verified there.
+//! To send one, raft-rs requests a snapshot from the log view, which records the request. The driver creates a
+//! checkpoint and reports its last entry. When raft-rs retries, its `MsgSnapshot` is sent together with the files. The
+//! receiver passes the message to raft-rs only after it has verified every file.
 
 use std::collections::BTreeMap;
 
@@ -20,22 +20,22 @@ use crate::{
     log::{EntryId, LogReader},
 };
 
-/// Snapshots on their way from and to this member.
+/// The outgoing and incoming snapshots of this member.
 #[derive(Default)]
 pub(super) struct Snapshots {
-    /// By the member that needs them.
+    /// Outgoing snapshots by receiver.
     pub(super) in_flight: BTreeMap<u64, InFlight>,
     pub(super) to_send: Vec<(u64, EntryId, Bytes)>,
-    /// Those that arrived and were not news.
-    pub(super) untimely: Vec<EntryId>,
-    /// The number of the last one that took the place of the log in memory, while the state does not hold it.
+    /// Received snapshots that raft-rs ignored.
+    pub(super) ignored: Vec<EntryId>,
+    /// Write number of the latest snapshot that has replaced the in-memory log but not yet the state.
     pub(super) installing: Option<u64>,
 }
 
-/// A snapshot that a member has not caught up from.
+/// A snapshot whose receiver has not caught up yet.
 pub(super) struct InFlight {
     index: u64,
-    /// When its files had arrived there.
+    /// When the transfer finished.
     sent_at: Option<Time>,
 }
 
@@ -53,7 +53,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     pub(super) fn snapshot_sent(&mut self, to: u64, ok: bool) {
         self.checkpoints.sent(to);
-        // The next peer in need gets a fresh one: these files may be removed now.
+        // These files may be removed now, so the next lagging peer gets a new snapshot.
         self.raw.mut_store().set_snapshot(None);
         self.raw.report_snapshot(
             to,
@@ -70,15 +70,15 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// From where on the log is kept for members that have a snapshot on its way or are about to install one:
-    /// without it, entries written meanwhile would be truncated, and the next snapshot would follow this one.
+    /// Returns the index after which the log must be kept for members that are receiving or installing a snapshot.
+    /// Otherwise the entries written meanwhile would be truncated, and the member would need another snapshot.
     pub(super) fn kept_for_snapshots(&mut self, last: u64) -> u64 {
         let (now, leads, catch_up) = (self.now(), self.leads(), self.catch_up_entries());
         let progress = self.raw.raft.prs();
         self.snapshots.in_flight.retain(|member, snapshot| {
             let Some(sent_at) = snapshot.sent_at else { return true };
             let has_caught_up = progress.get(*member).is_none_or(|p| p.matched + catch_up >= last);
-            leads && !has_caught_up && now.saturating_sub(sent_at) < limits::SNAPSHOT_SETTLES_IN
+            leads && !has_caught_up && now.saturating_sub(sent_at) < limits::SNAPSHOT_CATCH_UP_MAX
         });
         self.snapshots
             .in_flight
@@ -88,8 +88,8 @@ impl<W, R: LogReader> Replica<W, R> {
             .unwrap_or(u64::MAX)
     }
 
-    /// Separates MsgSnapshot from what leaves as a frame.
-    pub(super) fn snapshot_leaves(&mut self, message: &Message) -> bool {
+    /// Queues `message` for a snapshot transfer if it is a `MsgSnapshot`, and returns whether it was.
+    pub(super) fn queue_if_snapshot(&mut self, message: &Message) -> bool {
         if message.get_msg_type() != MessageType::MsgSnapshot {
             return false;
         }
@@ -100,7 +100,7 @@ impl<W, R: LogReader> Replica<W, R> {
         true
     }
 
-    /// What raft sends, with the checkpoint whose files go with it.
+    /// Takes the queued snapshot messages, each paired with its checkpoint.
     pub(super) fn snapshots_to_send(&mut self) -> Vec<SnapshotToSend> {
         let mut sent = Vec::new();
         for (to, at, message) in std::mem::take(&mut self.snapshots.to_send) {
@@ -111,15 +111,15 @@ impl<W, R: LogReader> Replica<W, R> {
                     at,
                     message,
                 }),
-                // It was removed in the step in which raft decided to send it. Without a word raft would wait for its end
-                // for ever.
+                // The checkpoint was removed in the step in which raft-rs decided to send it. Report a failure, or
+                // raft-rs would wait for the transfer forever.
                 None => self.snapshot_sent(to, false),
             }
         }
         sent
     }
 
-    /// The files of a snapshot are here and verified. raft-rs decides whether it is news.
+    /// Handles a snapshot whose files have arrived and are verified. raft-rs decides whether to install it.
     pub(super) fn snapshot_arrived(&mut self, now: Time, from: u64, bytes: &Bytes) {
         let Ok(message) = Message::parse_from_bytes(bytes) else {
             return;
@@ -132,33 +132,33 @@ impl<W, R: LogReader> Replica<W, R> {
             .raw
             .snap()
             .is_some_and(|snapshot| snapshot.get_metadata().index > 0);
-        // What is being installed is needed, also when it arrives once more.
-        if !is_news && self.snapshots.installing.is_none() && !self.snapshots.untimely.contains(&at) {
-            self.snapshots.untimely.push(at);
+        // Keep the files of the snapshot that is being installed, even if it arrives again.
+        if !is_news && self.snapshots.installing.is_none() && !self.snapshots.ignored.contains(&at) {
+            self.snapshots.ignored.push(at);
         }
     }
 
-    /// Snapshots that never will be news. One that came in another term may come again and be news then, and its
-    /// files must not be removed under the installation; so each is kept until the log has passed it.
-    pub(super) fn useless_snapshots(&mut self) -> Vec<EntryId> {
+    /// Takes the ignored snapshots that can never be installed. One from another term may be resent and accepted, and
+    /// its files must not be removed during that installation. So each is kept until the commit index has reached it.
+    pub(super) fn take_stale_snapshots(&mut self) -> Vec<EntryId> {
         if self.snapshots.installing.is_some() {
             return Vec::new();
         }
         let committed = self.raw.raft.raft_log.committed;
         self.snapshots
-            .untimely
+            .ignored
             .extract_if(.., |at| at.index <= committed)
             .collect()
     }
 
-    /// From now on the log begins behind the snapshot; the state follows with `Installed`.
+    /// Resets the log view to start after the snapshot. The state follows with `Installed`.
     pub(super) fn begin_install(&mut self, number: u64, metadata: &SnapshotMetadata) -> EntryId {
         let at = EntryId {
             index: metadata.index,
             term: metadata.term,
         };
         self.raw.mut_store().reset(at);
-        self.snapshots.untimely.retain(|untimely| *untimely != at);
+        self.snapshots.ignored.retain(|ignored| *ignored != at);
         self.unapplied.handed_out = at.index;
         self.members.skip_to(at.index);
         let skipped = self.pending.skipped(at.index);
@@ -173,7 +173,7 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 }
 
-/// The last entry of the snapshot that a message announces.
+/// Returns the last entry of the snapshot in `message`.
 fn end_of(message: &Message) -> EntryId {
     let metadata = message.get_snapshot().get_metadata();
     EntryId {
@@ -183,9 +183,5 @@ fn end_of(message: &Message) -> EntryId {
 }
 
 pub(super) fn encode(message: &Message) -> Bytes {
-    Bytes::from(
-        message
-            .write_to_bytes()
-            .expect("a message that raft-rs made can be encoded"),
-    )
+    Bytes::from(message.write_to_bytes().expect("a raft message can always be encoded"))
 }

@@ -1,8 +1,7 @@
 //! The log as raft-rs sees it: recent entries in memory, older ones through a [`LogReader`].
 //!
-//! raft-rs asks for an entry the moment it has handed it out, long before it is synced, so everything that
-//! is not yet persisted or not yet applied lives here; what is behind both may be dropped from memory.
-//! Not here: writing. The driver does that, and says `Persisted` when it is done.
+//! raft-rs may read an entry as soon as it has emitted it, long before the fsync. So every entry stays in memory until
+//! it is both persisted and applied. The driver does the writing, and reports `Persisted` when it is done.
 
 use std::{cell::Cell, cmp::min, collections::VecDeque};
 
@@ -29,7 +28,7 @@ pub struct LogView<R> {
     snapshot: Option<SnapshotMetadata>,
 }
 
-/// What a [`LogView`] starts from.
+/// The initial state of a [`LogView`].
 pub(super) struct LogStart {
     pub hard_state: HardState,
     pub conf_state: ConfState,
@@ -37,7 +36,7 @@ pub(super) struct LogStart {
     pub last: EntryId,
 }
 
-/// Where a replica goes on: what the log recovered, under the configuration that the state has applied.
+/// Combines the recovered log with the configuration that the state has applied.
 pub(super) fn start_of(recovered: &Recovered, conf_state: ConfState) -> LogStart {
     let hard_state = recovered.hard_state.clone();
     LogStart {
@@ -75,7 +74,7 @@ impl<R: LogReader> LogView<R> {
         self.last
     }
 
-    /// Takes entries that raft-rs handed out; they replace a conflicting suffix.
+    /// Appends entries from raft-rs, replacing any conflicting suffix.
     pub fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(
@@ -104,7 +103,7 @@ impl<R: LogReader> LogView<R> {
         }
     }
 
-    /// Forgets cached entries that are both persisted and applied, as long as the cache is over its bound.
+    /// Evicts entries that are both persisted and applied while the cache exceeds its limit.
     pub fn evict(&mut self, persisted: u64, applied: u64) {
         let until = min(persisted, applied);
         while self.cache_bytes > self.cache_bytes_max && self.cache.front().is_some_and(|entry| entry.index <= until) {
@@ -125,7 +124,7 @@ impl<R: LogReader> LogView<R> {
         }
     }
 
-    /// Begins anew behind an installed snapshot.
+    /// Resets the log to start after an installed snapshot.
     pub fn reset(&mut self, to: EntryId) {
         self.cache.clear();
         self.cache_bytes = 0;
@@ -135,17 +134,17 @@ impl<R: LogReader> LogView<R> {
         self.snapshot = None;
     }
 
-    /// How large the log is about, without what was there at the start.
+    /// Returns the approximate size index of the log. It excludes entries that existed at startup.
     pub fn mebibytes(&self) -> &Mebibytes {
         &self.mebibytes
     }
 
-    /// The peer that waits for a snapshot to be made, once.
+    /// Takes the id of the peer that waits for a snapshot to be created.
     pub fn take_snapshot_wanted(&self) -> Option<u64> {
         self.snapshot_wanted.take()
     }
 
-    /// The snapshot that the next peer in need gets; `None` when its files are gone.
+    /// Sets the snapshot to offer to lagging peers, or `None` once its files are gone.
     pub fn set_snapshot(&mut self, snapshot: Option<SnapshotMetadata>) {
         self.snapshot = snapshot;
     }
@@ -156,7 +155,7 @@ impl<R: LogReader> LogView<R> {
     }
 }
 
-/// Where in the log each mebibyte ends; one entry is one at most.
+/// The log indexes at which each MiB of entries ends. A larger entry counts as 1 MiB.
 #[derive(Default)]
 pub struct Mebibytes {
     ends: VecDeque<u64>,
@@ -164,12 +163,12 @@ pub struct Mebibytes {
 }
 
 impl Mebibytes {
-    /// How many end with an entry or before it.
+    /// Returns the number of MiB that end at or before `index`.
     pub fn until(&self, index: u64) -> usize {
         self.ends.partition_point(|end| *end <= index)
     }
 
-    /// The last entry that has so many behind it; 0 if none has.
+    /// Returns the last MiB boundary that is followed by `count` MiB, or 0 if there is none.
     pub fn last_before(&self, count: usize) -> u64 {
         let rest = self.ends.len().saturating_sub(count);
         rest.checked_sub(1).map_or(0, |last| self.ends[last])
@@ -270,8 +269,8 @@ impl<R: LogReader> Storage for LogView<R> {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         match &self.snapshot {
-            // A snapshot that the log no longer reaches would only be followed by another one, and raft-rs ignores one
-            // in which its receiver is no member.
+            // A snapshot older than the start of the log would have to be followed by another one. raft-rs also ignores
+            // a snapshot whose configuration lacks the receiver.
             Some(metadata)
                 if metadata.index >= request_index && metadata.index >= self.truncated.index && has(metadata, to) =>
             {

@@ -1,16 +1,17 @@
-//! How soon a leader is replaced, and why one ended its term.
+//! Fast failover, and the reasons why a leader loses leadership.
 //!
-//! Silence alone says little: busy machines and limits of containers let a member stand still for some tenths of a second.
-//! So it takes a whole election timeout to mean a death, and who stood still itself begins to listen anew. Two things say
-//! more than silence, and at once:
+//! Silence alone is weak evidence, because busy machines and container CPU limits stall a member for hundreds of
+//! milliseconds. So a leader is presumed dead only after a full election timeout, and a member that stalled restarts
+//! its own timer. Two signals are stronger and immediate:
 //!
 //! ```text
-//!   the leader's process ended   its connections are closed both ways, and its port refuses a new one   Input::Gone
-//!   the leader resigned          it heard no majority, or its disk hangs: it says so                     Body::Resigned
+//!   the leader's process exited  its connections are closed both ways, and its port refuses new ones    Input::Gone
+//!   the leader resigned          it lost its quorum or its disk hangs, and it tells the voters          Body::Resigned
 //! ```
-//! Whoever knows either of these forgets the leader, which frees its own vote, and stands in its turn; so does the only voter of
-//! a cluster when it starts. It still asks for votes beforehand, and members that hear a leader give none: a link that is
-//! broken deposes nobody.
+//!
+//! On either signal a member forgets the leader, which frees its vote, and campaigns in its turn. So does a sole voter
+//! at startup. Pre-vote still applies, and members in contact with a leader refuse it, so one broken link cannot depose
+//! a leader.
 
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
 use raft::{INVALID_ID, StateRole};
@@ -18,7 +19,7 @@ use raft::{INVALID_ID, StateRole};
 use super::{Outgoing, Time, election::Stagger, replica::Replica, timing::Timing};
 use crate::{limits, log::LogReader};
 
-/// Why a member leads no more.
+/// The reason why a member lost leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
     NoMajority,
@@ -29,38 +30,38 @@ pub enum Departure {
 }
 
 impl Departure {
-    /// For a log line.
+    /// Returns a description for the log.
     pub fn text(self) -> &'static str {
         match self {
-            Self::NoMajority => "it has not heard a majority of the members for an election timeout",
-            Self::SlowDisk => "a sync of its log hangs while the other members go on",
-            Self::Asked => "it was asked to hand over, or stops",
+            Self::NoMajority => "it had no contact with a quorum for an election timeout",
+            Self::SlowDisk => "a WAL fsync is hanging while the other members keep committing",
+            Self::Asked => "it was asked to transfer leadership, or is shutting down",
             Self::Removed => "it was removed from the cluster",
             Self::Deposed => "other members have elected a leader in a later term",
         }
     }
 }
 
-/// Rounds in which the voters stand one after the other, before they wait for an election timeout again.
+/// Number of fast campaign rounds before the voters fall back to the election timeout.
 const ROUNDS: u32 = 3;
 
-/// Nobody leads in a term, as far as this member knows, and it need not wait to find that out.
+/// The campaign schedule for a term that this member knows to be leaderless without waiting for a timeout.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Vacancy {
     term: u64,
-    /// When this member stands (again).
-    stands_at: Time,
+    /// When this member campaigns next.
+    campaigns_at: Time,
     round: Time,
     rounds_left: u32,
 }
 
 impl Vacancy {
-    /// `turn` is this member's among the `voters`.
+    /// Creates the schedule. `turn` is this member's position in the campaign order of the `voters`.
     pub fn new(term: u64, now: Time, turn: u32, voters: usize, timing: Timing) -> Self {
         let spacing = timing.campaign_spacing();
         Self {
             term,
-            stands_at: now + spacing * turn,
+            campaigns_at: now + spacing * turn,
             round: spacing * (voters as u32).max(2),
             rounds_left: ROUNDS,
         }
@@ -68,7 +69,7 @@ impl Vacancy {
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// The process of a member has ended.
+    /// Handles the exit of a member's process.
     pub(super) fn gone(&mut self, member: u64) {
         self.members.forget(member);
         if member == self.leader() && !self.leads() {
@@ -76,11 +77,11 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// A member said that it does not lead any more.
+    /// Handles a leader's resignation.
     pub(super) fn resigned(&mut self, from: u64, term: u64) {
         self.leaders.resigned = (from, term);
         if from == self.leader() && term == self.raw.raft.term && !self.leads() {
-            // It has answered what it had received by then, and will never receive the rest.
+            // It has responded to every request that it received, and will never receive the rest.
             let silence = limits::FORMER_LEADER_SILENCE.saturating_sub(limits::RESIGNED_ANSWERS_WITHIN);
             let silence = self.timing.scaled(silence);
             self.leaders.heard_at = self.now.saturating_sub(silence);
@@ -94,19 +95,20 @@ impl<W, R: LogReader> Replica<W, R> {
         left.retain(|voter| *voter != leader);
         let turn = Stagger::turn(self.id, &left, term);
         self.raw.raft.become_follower(term, INVALID_ID);
-        // Who knew it a moment sooner has asked already. To raft this is a message that took long, and a pre-vote binds nobody.
+        // A peer that noticed sooner has already requested a pre-vote. Replaying it is safe: to Raft it is just a
+        // delayed message, and a pre-vote is not binding.
         if let Some(asked) = self.leaders.early_pre_vote.take()
             && !self.members.is_removed(asked.from)
         {
             self.step_raft(self.now, asked);
         }
         self.leaders.vacancy = Some(Vacancy::new(term, self.now, turn, left.len(), self.timing));
-        self.stand_in_turn();
+        self.campaign_if_due();
     }
 
-    /// Stands for election when it is this member's turn, until there is a leader or a vote in a later term: who was voted
-    /// for then has an election timeout to win.
-    pub(super) fn stand_in_turn(&mut self) {
+    /// Campaigns when it is this member's turn. Stops once there is a leader or a vote in a later term, whose candidate
+    /// then has an election timeout to win.
+    pub(super) fn campaign_if_due(&mut self) {
         let Some(vacancy) = &mut self.leaders.vacancy else {
             return;
         };
@@ -114,20 +116,20 @@ impl<W, R: LogReader> Replica<W, R> {
             self.leaders.vacancy = None;
             return;
         }
-        if vacancy.stands_at <= self.now {
-            vacancy.stands_at = self.now + vacancy.round;
+        if vacancy.campaigns_at <= self.now {
+            vacancy.campaigns_at = self.now + vacancy.round;
             vacancy.rounds_left -= 1;
-            let may_stand =
+            let may_campaign =
                 self.raw.raft.promotable() && self.snapshots.installing.is_none() && !self.status.is_removed;
-            if may_stand {
-                // Err means that raft-rs has other things to do first.
+            if may_campaign {
+                // An error means that raft-rs cannot campaign yet.
                 let _ = self.raw.campaign();
             }
         }
     }
 
-    /// Raft-rs looks once in an election timeout whether a majority was heard since it looked last, so a leader that is cut
-    /// off may lead for two of them. Its clients are without service for as long; this ends it after one.
+    /// Steps down after one election timeout without contact to a quorum. raft-rs checks only once per election
+    /// timeout, so a partitioned leader could otherwise block its clients for two.
     pub(super) fn check_majority(&mut self) {
         if !self.leads() {
             return;
@@ -142,17 +144,17 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Steps down.
+    /// Steps down and notifies the voters.
     pub(super) fn resign(&mut self, why: Departure) {
         let term = self.raw.raft.term;
         self.raw.raft.become_follower(term, INVALID_ID);
-        self.say_resigned(why);
+        self.announce_resignation(why);
     }
 
-    /// This member has stepped down: the others need not wait for its silence.
-    pub(super) fn say_resigned(&mut self, why: Departure) {
+    /// Tells the voters that this member has stepped down, so that they need not wait for a timeout.
+    pub(super) fn announce_resignation(&mut self, why: Departure) {
         let term = self.raw.raft.term;
-        self.leaves_because(why);
+        self.set_departure_reason(why);
         for to in self.voters() {
             if to != self.id {
                 let frame = PeerFrame {
@@ -164,12 +166,12 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// If this member ends its term soon, this is why.
-    pub(super) fn leaves_because(&mut self, why: Departure) {
+    /// Records the reason to report if this member loses leadership soon.
+    pub(super) fn set_departure_reason(&mut self, why: Departure) {
         self.leaders.leaving = Some((why, self.now));
     }
 
-    /// This member led, and does not any more.
+    /// Records in the status that this member has lost leadership.
     pub(super) fn note_departure(&mut self) {
         let leaving = self.leaders.leaving.take();
         let said = leaving.filter(|(_, at)| self.now.saturating_sub(*at) <= self.timing.scaled(limits::HAND_OVER_MAX));
@@ -182,9 +184,9 @@ impl<W, R: LogReader> Replica<W, R> {
         self.status.departure = Some(why);
     }
 
-    /// This member did nothing for so long, though it had to. What others did meanwhile it has yet to read, so nobody's
-    /// silence, and no disk's, counts for that time.
-    pub(super) fn stood_still(&mut self, late: Time) {
+    /// Handles a local stall of length `late`. Messages and disk completions from that time are still unread, so it
+    /// does not count as silence of a peer or as a slow fsync.
+    pub(super) fn handle_stall(&mut self, late: Time) {
         if self.raw.raft.state != StateRole::Leader {
             self.raw.raft.election_elapsed = 0;
         }
@@ -196,6 +198,6 @@ impl<W, R: LogReader> Replica<W, R> {
         let later = |at: &mut Time| *at = (*at + late).min(now);
         self.disk.unpersisted.iter_mut().for_each(|(_, since, _)| later(since));
         self.leaders.none_since.iter_mut().for_each(later);
-        self.members.stood_still(later);
+        self.members.handle_stall(later);
     }
 }

@@ -1,6 +1,5 @@
-//! Permanent tests, each named after a pitfall that costs data, freshness or availability when somebody
-//! forgets it. Replicas talk to each other directly here, and every message can be held back; what happens
-//! at random is the simulator's (`jepsen`).
+//! Regression tests for pitfalls that would cause data loss, stale reads or unavailability. Replicas exchange messages
+//! directly here, and a test can delay or drop any of them. Randomized testing is left to the simulator (`jepsen`).
 
 mod members;
 mod slow;
@@ -110,7 +109,7 @@ impl Peer {
     }
 }
 
-/// A frame on its way.
+/// A frame in flight.
 #[derive(Clone)]
 struct Sent {
     from: u64,
@@ -135,7 +134,7 @@ impl Sent {
     }
 }
 
-/// Three members and what is on its way between them.
+/// Three members and the frames in flight between them.
 struct Trio {
     now: Time,
     peers: Vec<Peer>,
@@ -145,7 +144,7 @@ struct Trio {
 }
 
 impl Trio {
-    /// With member 1 leading.
+    /// Creates a cluster with member 1 as leader.
     fn led() -> Self {
         let mut trio = Self::new();
         for _ in 0..60 {
@@ -191,7 +190,7 @@ impl Trio {
         self.ask(id, Input::Tick);
     }
 
-    /// A turn, its writes, and its applies; until there is nothing more to do.
+    /// Steps a member, and executes its writes and applies, until it has nothing left to do.
     fn turn(&mut self, id: u64) {
         for _ in 0..10 {
             let output = self.peer(id).replica.take_output();
@@ -239,7 +238,7 @@ impl Trio {
         self.ask(to, Input::Frame { from, frame });
     }
 
-    /// Delivers everything that `passes`; the rest is lost.
+    /// Delivers the frames for which `passes` is true, and drops the rest.
     fn settle_if(&mut self, passes: impl Fn(&Sent) -> bool) {
         for _ in 0..10_000 {
             let Some(sent) = self.wire.pop_front() else { return };
@@ -247,14 +246,14 @@ impl Trio {
                 self.deliver(sent);
             }
         }
-        panic!("the members never come to rest");
+        panic!("the members never stop sending");
     }
 
     fn settle(&mut self) {
         self.settle_if(|_| true);
     }
 
-    /// The first member's ticks, the last one at or after `end`; all that is sent arrives.
+    /// Ticks member 1 until `end` is reached, and delivers all frames.
     fn run_until(&mut self, end: Time) {
         while self.now < end {
             self.tick(1);
@@ -262,7 +261,7 @@ impl Trio {
         }
     }
 
-    /// Takes what is on its way and matches.
+    /// Removes and returns the matching frames in flight.
     fn hold(&mut self, matches: impl Fn(&Sent) -> bool) -> Vec<Sent> {
         let (held, rest): (Vec<Sent>, Vec<Sent>) = std::mem::take(&mut self.wire).into_iter().partition(matches);
         self.wire = rest.into();
@@ -286,7 +285,7 @@ impl Trio {
         );
     }
 
-    /// Elects `id` while `without` is cut off from the others.
+    /// Elects `id` while `without` is partitioned from the others.
     fn elect(&mut self, id: u64, without: u64) {
         self.elect_if(id, without, |_| true);
     }
@@ -295,7 +294,7 @@ impl Trio {
         let other = IDS.into_iter().find(|own| *own != id && *own != without).unwrap();
         for _ in 0..40 {
             self.tick(id);
-            // Long enough without a leader to vote, and not about to stand.
+            // Leaderless for long enough to vote, but not long enough to campaign.
             self.peer(other).replica.raw.raft.election_elapsed = 15;
             self.settle_if(|sent| sent.from != without && sent.to != without && passes(sent));
             if self.status(id).role == Role::Leader {
@@ -312,7 +311,7 @@ impl Trio {
             .map(|(_, answer)| answer.clone())
     }
 
-    /// How often the key of [`put`] was written, on each member.
+    /// Returns how often the key of [`put`] was written on each member.
     fn versions(&self) -> [i64; 3] {
         IDS.map(|id| {
             let view = self.peers[id as usize - 1].store.view();
@@ -332,7 +331,7 @@ impl Trio {
     }
 }
 
-/// raft-rs alone, with the storage that it brings along.
+/// A cluster of plain raft-rs nodes with `MemStorage`.
 struct Raw {
     nodes: Vec<RawNode<MemStorage>>,
     wire: VecDeque<Message>,
@@ -403,8 +402,8 @@ impl Raw {
     }
 }
 
-/// The schedule by which etcd served stale reads (etcd #20418): first what raft-rs 0.7.0 makes of it when a
-/// context comes twice, then that our members, who ask each other by other means, are immune.
+/// Replays the schedule that made etcd serve stale reads (etcd #20418). The first half shows that raft-rs 0.7.0 is
+/// affected when a context is repeated. The second shows that replicas are not, because they use their own requests.
 #[test]
 fn read_index_context_reused_gives_a_stale_read() {
     let mut raw = Raw::new();
@@ -423,7 +422,7 @@ fn read_index_context_reused_gives_a_stale_read() {
         ask.set_entries(vec![entry].into());
         ask
     };
-    // The first copy is answered, by heartbeats whose first answers are late.
+    // The first copy completes, but the responses to its first heartbeats are delayed.
     let mut held = Vec::new();
     raw.deliver(ask());
     for round in 0..2 {
@@ -450,7 +449,7 @@ fn read_index_context_reused_gives_a_stale_read() {
     raw.work(2);
     raw.settle(|message| message.to != 1 && message.from != 1);
     let committed = raw.node(2).raft.raft_log.committed;
-    // A new read, then the duplicate, then the late heartbeat answers.
+    // A new read, then the duplicate, then the delayed heartbeat responses.
     raw.node(1).read_index(b"B".to_vec());
     raw.work(1);
     raw.wire.clear();
@@ -460,13 +459,13 @@ fn read_index_context_reused_gives_a_stale_read() {
         raw.deliver(message);
     }
     let stale = raw.reads.iter().find(|(_, context, _)| context == b"B");
-    let (_, _, index) = stale.expect("raft 0.7.0 answers this; if a newer one does not, this half may go");
+    let (_, _, index) = stale.expect("raft-rs 0.7.0 confirms this read; if a newer version does not, remove this half");
     assert!(
         *index < committed,
         "raft 0.7.0 answers {index} while {committed} is committed"
     );
 
-    // The same with our members.
+    // The same schedule with replicas.
     let mut trio = Trio::led();
     trio.wire.clear();
     trio.read(2, 10);
@@ -498,7 +497,11 @@ fn read_index_context_reused_gives_a_stale_read() {
     trio.propose(2, put("newer"), 11);
     trio.settle_if(|sent| sent.from != 1 && sent.to != 1);
     assert!(matches!(trio.outcome(11), Some(Ok(_))));
-    assert_eq!(trio.status(1).role, Role::Leader, "it does not know yet");
+    assert_eq!(
+        trio.status(1).role,
+        Role::Leader,
+        "member 1 has not seen the new term yet"
+    );
     trio.read(1, 12);
     trio.give(
         1,
@@ -520,7 +523,7 @@ fn late_rejection_cannot_set_next_below_matched() {
     let mut trio = Trio::led();
     let matched = trio.peer(1).replica.raw.raft.prs().get(2).unwrap().matched;
     assert!(matched > 0);
-    // Into the probing state, where a rejection of exactly next - 1 counts.
+    // Enter the probe state, where a rejection of exactly next - 1 takes effect.
     trio.ask(1, Input::Unreachable { member: 2 });
     let mut late = Message::default();
     late.set_msg_type(MessageType::MsgAppendResponse);
@@ -539,8 +542,8 @@ fn late_rejection_cannot_set_next_below_matched() {
     );
 }
 
-/// raft-rs's batch_append joined entries to a queued empty append that began elsewhere, and the follower
-/// acknowledged one entry more than it had.
+/// raft-rs's `batch_append` added entries to a queued empty append with a different start index, and the follower
+/// acknowledged one more entry than it had.
 #[test]
 fn an_append_with_a_gap_is_not_acknowledged() {
     let mut trio = Trio::led();
@@ -568,8 +571,8 @@ fn an_append_with_a_gap_is_not_acknowledged() {
 }
 
 #[test]
-fn a_member_that_is_back_and_lacks_nothing_gets_entries_without_a_wait() {
-    // Of three writes that member 3 does not acknowledge, how many are sent to it.
+fn up_to_date_member_is_not_probed_after_reconnect() {
+    // Counts how many of 3 writes are sent to member 3 while it acknowledges none.
     let sent_after = |away_for: &[&str]| {
         let mut trio = Trio::led();
         trio.ask(1, Input::Unreachable { member: 3 });
@@ -595,7 +598,7 @@ fn a_member_that_is_back_and_lacks_nothing_gets_entries_without_a_wait() {
 #[test]
 fn reads_before_first_commit_of_the_term_wait() {
     let mut trio = Trio::led();
-    // Member 2 wins, but nobody hears of its first entry.
+    // Member 2 wins, but its first entry reaches no follower.
     trio.elect_if(2, 1, |sent| !sent.is(MessageType::MsgAppend));
     trio.read(2, 20);
     trio.settle_if(|sent| sent.to != 1 && sent.from != 1 && !sent.is(MessageType::MsgAppend));
@@ -654,7 +657,7 @@ fn max_size_per_msg_is_set() {
         trio.propose(1, put("x"), waiter);
         trio.settle_if(|sent| sent.to != 3 && sent.from != 3);
     }
-    // Member 3 is found again: what it lacks comes in one message, not in one for each entry.
+    // Member 3 reconnects. Its missing entries come in one message, not one message each.
     trio.ask(1, Input::Unreachable { member: 3 });
     for _ in 0..4 {
         trio.tick(1);
@@ -691,10 +694,10 @@ fn a_slow_disk_hands_leadership_over() {
     assert_eq!(trio.status(1).departure, Some(Departure::SlowDisk));
     assert!(
         IDS.into_iter().any(|id| trio.status(id).role == Role::Leader),
-        "nobody took over"
+        "no follower took over"
     );
 
-    // Nobody is there to take over: it steps down all the same.
+    // The leader steps down even if no follower takes over.
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("slow"), 31);
@@ -731,7 +734,7 @@ fn when_all_disks_hang_the_leader_stays() {
 }
 
 #[test]
-fn a_former_leader_whose_disk_still_hangs_tells_its_clients_once() {
+fn hung_disk_fails_former_leaders_writes_once() {
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("committed"), 32);
@@ -744,7 +747,7 @@ fn a_former_leader_whose_disk_still_hangs_tells_its_clients_once() {
     trio.run_until(begun_at + limits::HUNG_SYNC + 4 * limits::TICK);
     let unknown = || Some(Answer::Failed(Error::Timeout));
     assert_eq!([32, 33].map(|waiter| trio.answer(waiter)), [unknown(), unknown()]);
-    // The other members did both. From now on this one is only slow.
+    // The other members executed both writes. From now on member 1 is just a slow follower.
     trio.propose(1, put("slow"), 34);
     let now = trio.now;
     trio.run_until(now + 2 * limits::HUNG_SYNC);
@@ -757,12 +760,12 @@ fn a_former_leader_whose_disk_still_hangs_tells_its_clients_once() {
 }
 
 #[test]
-fn what_waited_when_a_disk_hung_ends_undone() {
+fn hung_disk_fails_unsent_writes_with_no_leader() {
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("sent"), 35);
     trio.settle();
-    // One batch is written at a time: this one waits; and nobody takes over before the disk is given up.
+    // Only one batch is written at a time, so this write waits. No follower takes over before `HUNG_SYNC` elapses.
     trio.propose(1, put("waits"), 36);
     let end = trio.now + limits::HUNG_SYNC + 5 * limits::TICK;
     while trio.now < end {
@@ -774,9 +777,9 @@ fn what_waited_when_a_disk_hung_ends_undone() {
 }
 
 #[test]
-fn a_slow_disk_hands_over_at_once_although_check_quorum_has_just_forgotten_everybody() {
+fn slow_disk_transfers_leadership_right_after_check_quorum_reset() {
     let mut trio = Trio::led();
-    // Check-quorum has its own rhythm; this is somewhere between two of its beats.
+    // Move to a point between two of check-quorum's periodic resets.
     let now = trio.now;
     trio.run_until(now + 5 * limits::TICK);
     trio.peer(1).hangs = true;
@@ -794,7 +797,7 @@ fn a_slow_disk_hands_over_at_once_although_check_quorum_has_just_forgotten_every
 }
 
 #[test]
-fn only_the_answer_to_a_heartbeat_is_taken_for_one() {
+fn only_heartbeat_responses_are_classified_as_such() {
     let frame = |kind: MessageType| {
         let mut message = Message::default();
         message.set_msg_type(kind);
@@ -819,9 +822,9 @@ fn only_the_answer_to_a_heartbeat_is_taken_for_one() {
 }
 
 #[test]
-fn a_member_with_nothing_to_do_rests_from_heartbeat_to_heartbeat() {
+fn idle_member_sleeps_between_heartbeats() {
     let mut trio = Trio::led();
-    // A follower's are as many as a die says.
+    // A follower's count is randomized, so cap it.
     let ticks = |trio: &mut Trio| IDS.map(|id| trio.peer(id).replica.idle_ticks().min(4));
     assert_eq!(ticks(&mut trio), [3, 4, 4]);
     trio.propose(2, put("forwarded"), 80);
@@ -846,7 +849,7 @@ fn a_member_with_nothing_to_do_rests_from_heartbeat_to_heartbeat() {
 }
 
 #[test]
-fn a_follower_rests_until_it_may_have_to_stand_for_election() {
+fn follower_never_sleeps_past_its_election_timeout() {
     let mut trio = Trio::led();
     let mut silence = 0;
     while trio.status(3).role == Role::Follower {
@@ -857,7 +860,7 @@ fn a_follower_rests_until_it_may_have_to_stand_for_election() {
             let stands = trio.status(3).role != Role::Follower;
             assert!(
                 !stands || passed == planned,
-                "it overslept: {passed} of {planned} ticks"
+                "slept past the election timeout: {passed} of {planned} ticks"
             );
         }
         silence += planned;
@@ -868,16 +871,16 @@ fn a_follower_rests_until_it_may_have_to_stand_for_election() {
 #[test]
 fn tick_never_bursts() {
     let mut trio = Trio::led();
-    // A pause of a minute is one tick, whatever the clock says: a follower does not stand for election.
+    // A pause of 60 s counts as one tick, so the follower does not campaign.
     trio.now += 60 * S;
     trio.tick(2);
     assert_eq!(trio.status(2).role, Role::Follower);
     trio.tick(2);
     assert_eq!(trio.status(2).role, Role::Follower);
-    assert!(trio.wire.is_empty(), "it asked for votes");
+    assert!(trio.wire.is_empty(), "the follower requested votes");
 }
 
-/// Member 1 has got a write of member 2, the first of its term, and then their connection breaks.
+/// Forwards member 2's first write of the term to member 1, then breaks their connection.
 fn broken(what_arrives: impl Fn(&Sent) -> bool) -> Trio {
     let mut trio = Trio::led();
     trio.propose(2, put("once"), 40);
@@ -894,25 +897,25 @@ fn broken(what_arrives: impl Fn(&Sent) -> bool) -> Trio {
     }
     assert!(
         trio.hold(is_forward).is_empty(),
-        "a write that may have been done was sent again"
+        "a write that may have been executed was resent"
     );
     trio
 }
 
 #[test]
-fn a_forward_whose_reply_and_entry_are_lost_is_unknown() {
+fn forward_with_lost_reply_and_entry_is_indeterminate() {
     let trio = broken(|sent| sent.to != 2);
     assert_eq!(trio.answer(40), Some(Answer::Failed(Error::TimeoutDueToConnectionLost)));
 }
 
 #[test]
-fn a_forward_whose_reply_is_lost_is_told_by_its_entry() {
+fn forward_with_lost_reply_is_resolved_by_its_entry() {
     let trio = broken(|_| true);
     assert!(matches!(trio.outcome(40), Some(Ok(_))), "{:?}", trio.answer(40));
 }
 
-/// Member 2 leads in the place of member 1, whose word on a write of member 3 never came; 3 knows that entries name what they
-/// hold.
+/// Replaces leader 1 with member 2 while member 3 has no response to a forwarded write. Member 3 knows that entries
+/// record origins.
 fn succeeded(what_arrives: impl Fn(&Sent) -> bool) -> (Trio, Vec<Sent>) {
     let mut trio = Trio::led();
     trio.propose(3, put("first"), 41);
@@ -929,7 +932,7 @@ fn succeeded(what_arrives: impl Fn(&Sent) -> bool) -> (Trio, Vec<Sent>) {
     (trio, forwards)
 }
 
-/// The write of `succeeded` is done once, by those that are left.
+/// Asserts that the remaining members execute that forwarded write exactly once.
 fn assert_done_without_the_former_leader(mut trio: Trio) {
     for _ in 0..8 {
         trio.tick(2);
@@ -940,19 +943,19 @@ fn assert_done_without_the_former_leader(mut trio: Trio) {
 }
 
 #[test]
-fn a_forward_that_a_dead_leader_never_saw_is_done_by_the_next_one() {
+fn forward_missed_by_dead_leader_is_retried_on_next_leader() {
     let (trio, _) = succeeded(|_| false);
     assert_done_without_the_former_leader(trio);
 }
 
 #[test]
-fn a_forward_that_a_dead_leader_has_replicated_is_done_once() {
+fn forward_replicated_by_dead_leader_executes_once() {
     let (trio, _) = succeeded(|_| true);
     assert_done_without_the_former_leader(trio);
 }
 
 #[test]
-fn a_forward_that_comes_late_is_not_done_by_whoever_leads_again() {
+fn reelected_leader_rejects_forward_from_earlier_term() {
     let (mut trio, forwards) = succeeded(|_| false);
     for _ in 0..8 {
         trio.tick(2);
@@ -971,7 +974,7 @@ fn a_forward_that_comes_late_is_not_done_by_whoever_leads_again() {
 }
 
 #[test]
-fn a_move_to_one_member_ends_when_another_one_leads() {
+fn move_leader_fails_when_another_member_wins() {
     let mut trio = Trio::led();
     let deadline = trio.now + 100 * S;
     let (target, waiter) = (Some(2), 45);
@@ -993,7 +996,7 @@ fn a_move_to_one_member_ends_when_another_one_leads() {
 }
 
 #[test]
-fn a_forward_to_a_leader_that_died_is_given_up() {
+fn forward_to_dead_leader_fails_after_failover() {
     let mut trio = Trio::led();
     trio.propose(3, put("lost"), 42);
     trio.wire.clear();
@@ -1005,7 +1008,7 @@ fn a_forward_to_a_leader_that_died_is_given_up() {
 }
 
 #[test]
-fn a_forward_to_a_leader_that_died_is_given_up_when_there_is_another_one_or_none_for_long() {
+fn forward_to_dead_leader_fails_after_leaderless_timeout() {
     let mut trio = Trio::led();
     trio.propose(3, put("lost"), 43);
     let began = trio.now;
@@ -1033,7 +1036,7 @@ fn a_refused_forward_waits_for_the_next_leader() {
         trio.tick(2);
         trio.settle();
     }
-    // The old leader has heard of the new one by now, and says that it did nothing.
+    // The old leader knows the new one by now, and responds with `NotDone`.
     for forward in forwards {
         trio.deliver(forward);
     }
@@ -1042,22 +1045,22 @@ fn a_refused_forward_waits_for_the_next_leader() {
 }
 
 #[test]
-fn a_forward_without_a_word_does_not_keep_others_waiting() {
+fn unanswered_forward_does_not_block_later_writes() {
     let mut trio = Trio::led();
     for waiter in 50..50 + limits::FORWARDS_MAX as u64 {
         trio.propose(2, put("lost"), waiter);
         trio.wire.clear();
     }
     trio.propose(2, put("next"), 60);
-    trio.now += limits::FORWARD_PATIENCE;
+    trio.now += limits::FORWARD_SLOT_TIMEOUT;
     trio.tick(2);
     trio.settle();
     assert!(matches!(trio.outcome(60), Some(Ok(_))));
-    assert_eq!(trio.answer(50), None, "it may still be decided");
+    assert_eq!(trio.answer(50), None, "the write may still commit");
 }
 
 #[test]
-fn a_forward_to_a_former_leader_keeps_nobody_from_the_next_one() {
+fn forward_to_former_leader_does_not_block_later_writes() {
     let mut trio = Trio::led();
     for waiter in 50..50 + limits::FORWARDS_MAX as u64 {
         trio.propose(3, put("lost"), waiter);
@@ -1068,8 +1071,8 @@ fn a_forward_to_a_former_leader_keeps_nobody_from_the_next_one() {
     trio.propose(3, put("next"), 60);
     while trio.outcome(60).is_none() {
         assert!(
-            trio.now < elected + limits::FORWARD_PATIENCE / 4,
-            "it waits for the former leader's word"
+            trio.now < elected + limits::FORWARD_SLOT_TIMEOUT / 4,
+            "the write is blocked by requests to the former leader"
         );
         trio.tick(2);
         trio.settle();
@@ -1085,7 +1088,7 @@ fn a_sent_write_is_sent_again_only_when_another_term_takes_its_index() {
     trio.propose(2, put("other"), 71);
     trio.settle_if(|sent| sent.from != 1 && sent.to != 1);
     assert_eq!(trio.answer(70), None);
-    // Member 1 hears of the new leader: still nothing is known of its entry.
+    // Member 1 learns of the new leader, but the fate of its entry is still unknown.
     trio.tick(2);
     trio.tick(2);
     trio.tick(2);
@@ -1104,9 +1107,9 @@ fn a_sent_write_is_sent_again_only_when_another_term_takes_its_index() {
 }
 
 #[test]
-fn whoever_lost_the_leader_long_ago_tells_its_clients() {
+fn leaderless_member_fails_pending_requests() {
     let mut trio = Trio::led();
-    // Member 1 leads and is not heard of any more, nor hears anybody.
+    // Leader 1 is partitioned in both directions.
     trio.propose(1, put("sent"), 72);
     trio.read(1, 73);
     trio.wire.clear();
@@ -1122,7 +1125,7 @@ fn whoever_lost_the_leader_long_ago_tells_its_clients() {
         trio.tick(1);
         trio.wire.clear();
     }
-    assert_eq!(trio.status(1).leader, 0, "a leader that hears nobody steps down");
+    assert_eq!(trio.status(1).leader, 0, "a partitioned leader steps down");
     trio.propose(1, put("waits"), 75);
     let lost_at = trio.now;
     while trio.now + 2 * limits::TICK < lost_at + limits::LEADERLESS_MAX {
@@ -1141,9 +1144,9 @@ fn whoever_lost_the_leader_long_ago_tells_its_clients() {
     assert_eq!(
         trio.answer(75),
         None,
-        "nobody has seen it, so it can still be sent once"
+        "the write was never sent, so it can keep waiting"
     );
-    // A read that comes later is held as long: a client that asks again at once would keep the member busy.
+    // A later read is held equally long. Otherwise a client that retries immediately would keep the member busy.
     trio.read(1, 76);
     let asked_at = trio.now;
     while trio.now + 2 * limits::TICK < asked_at + limits::LEADERLESS_MAX {
@@ -1156,15 +1159,15 @@ fn whoever_lost_the_leader_long_ago_tells_its_clients() {
         trio.wire.clear();
     }
     assert_eq!(trio.answer(76), Some(Answer::Failed(Error::NoLeader)));
-    // The others hear it again: what it said to be unknown is done, what waited is done once.
+    // The partition heals. The indeterminate write commits, and the waiting write is executed once.
     trio.elect(1, 3);
     trio.settle();
-    assert_eq!(trio.outcome(72), None, "it was told already");
+    assert_eq!(trio.outcome(72), None, "the client already got an error");
     assert!(matches!(trio.outcome(75), Some(Ok(_))), "{:?}", trio.answer(75));
 }
 
 #[test]
-fn a_leader_that_is_lost_and_found_again_is_no_change_of_leader() {
+fn reconnecting_to_same_leader_is_not_a_leader_change() {
     let mut trio = Trio::led();
     let seen = trio.status(2).leader_changes;
     assert_eq!(seen, 1);
@@ -1189,11 +1192,11 @@ fn keepalive_meeting_a_pending_expiry_waits() {
     trio.propose(1, Command::from(Op::LeaseGrant(grant)), 80);
     trio.settle();
     assert!(matches!(trio.outcome(80), Some(Ok(_))));
-    // It is over, and the leader proposes its end; nobody has heard of that when the client renews it.
+    // The lease expires and the leader proposes that. The client renews it before any follower has the entry.
     let end = trio.now + 3 * S;
     let mut appends = Vec::new();
     while appends.is_empty() {
-        assert!(trio.now < end, "the lease does not end");
+        assert!(trio.now < end, "the lease does not expire");
         trio.tick(1);
         appends = trio.hold(|sent| sent.raft().is_some_and(|message| !message.entries.is_empty()));
         trio.settle();
@@ -1208,8 +1211,12 @@ fn keepalive_meeting_a_pending_expiry_waits() {
         },
     );
     trio.settle_if(|sent| !sent.is(MessageType::MsgAppend));
-    assert_eq!(trio.answer(81), None, "renewed, and then ended");
-    // A proposal that is refused meanwhile changes nothing of it.
+    assert_eq!(
+        trio.answer(81),
+        None,
+        "a renewal was acknowledged for an expiring lease"
+    );
+    // Another proposal that is dropped meanwhile does not affect this lease.
     trio.peer(1).replica.lessor.expiry_refused(&[]);
     for append in appends {
         trio.deliver(append);
@@ -1253,7 +1260,7 @@ fn expiry_of_a_deposed_leader_is_refused() {
     assert_eq!(outcomes[0].results, [Ok(Response::LeaseExpire(vec![7]))]);
 }
 
-/// A snapshot's message as it comes to `to`.
+/// Returns an encoded `MsgSnapshot` from member 1 to `to`.
 fn snapshot_at(index: u64, term: u64, to: u64) -> Bytes {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgSnapshot);
@@ -1266,7 +1273,7 @@ fn snapshot_at(index: u64, term: u64, to: u64) -> Bytes {
 
 /// Found by the simulator: the files of the second copy were removed because of the first one.
 #[test]
-fn a_snapshot_of_a_former_term_keeps_its_files_for_when_it_comes_again() {
+fn stale_term_snapshot_keeps_its_files_for_a_resend() {
     let mut trio = Trio::led();
     let term = trio.status(2).term;
     let arrives = |sent_in: u64| {
@@ -1284,11 +1291,11 @@ fn a_snapshot_of_a_former_term_keeps_its_files_for_when_it_comes_again() {
     trio.give(2, Input::Frame { from: 1, frame });
     trio.give(2, arrives(term));
     let output = trio.peer(2).replica.take_output();
-    assert!(output.install.is_none(), "nobody leads in that term any more");
+    assert!(output.install.is_none(), "the snapshot is from a stale term");
     assert!(output.discard_snapshots.is_empty());
     trio.give(2, arrives(term + 1));
     let output = trio.peer(2).replica.take_output();
-    let number = output.install.expect("now it is news").number;
+    let number = output.install.expect("the resent snapshot is accepted").number;
     assert!(output.discard_snapshots.is_empty());
     let leases = Vec::new();
     trio.give(
@@ -1301,7 +1308,7 @@ fn a_snapshot_of_a_former_term_keeps_its_files_for_when_it_comes_again() {
         },
     );
     assert!(trio.peer(2).replica.take_output().discard_snapshots.is_empty());
-    // One that the log has passed is of no use.
+    // A snapshot below the commit index is discarded.
     let late = snapshot_at(7, term, 2);
     trio.give(2, Input::SnapshotArrived { from: 1, message: late });
     let of_no_use = EntryId { index: 7, term };
@@ -1309,7 +1316,7 @@ fn a_snapshot_of_a_former_term_keeps_its_files_for_when_it_comes_again() {
 }
 
 #[test]
-fn entries_in_the_turn_of_a_snapshot_stay_in_the_log() {
+fn entries_in_same_step_as_snapshot_are_kept() {
     let mut trio = Trio::led();
     let term = trio.status(2).term;
     let message = snapshot_at(100, term, 2);
@@ -1329,13 +1336,13 @@ fn entries_in_the_turn_of_a_snapshot_stay_in_the_log() {
     trio.give(2, Input::SnapshotArrived { from: 1, message });
     trio.give(2, Input::Frame { from: 1, frame });
     let output = trio.peer(2).replica.take_output();
-    let install = output.install.expect("it is news");
+    let install = output.install.expect("the snapshot is accepted");
     assert!(output.writes.is_empty(), "nothing is written before the installation");
     assert_eq!(install.group.entries.len(), 3);
     assert_eq!(
         trio.status(2).last_index,
         103,
-        "the view has forgotten what the disk will have"
+        "the log view lost entries that will be persisted"
     );
     let (number, leases) = (install.number, Vec::new());
     trio.give(
@@ -1369,7 +1376,7 @@ fn acknowledged(outgoing: &Outgoing) -> Option<u64> {
 }
 
 #[test]
-fn a_member_between_two_states_does_not_stand() {
+fn member_installing_snapshot_does_not_campaign() {
     let mut trio = Trio::led();
     let term = trio.status(2).term;
     let message = snapshot_at(100, term, 2);
@@ -1380,8 +1387,13 @@ fn a_member_between_two_states_does_not_stand() {
             message: message.clone(),
         },
     );
-    let install = trio.peer(2).replica.take_output().install.expect("it is news");
-    // The leader dies; raft-rs would look for unapplied entries that are gone, and give up the process.
+    let install = trio
+        .peer(2)
+        .replica
+        .take_output()
+        .install
+        .expect("the snapshot is accepted");
+    // The leader dies. In a campaign, raft-rs would look for unapplied entries that are gone, and panic.
     for _ in 0..60 {
         trio.tick(2);
     }
@@ -1393,7 +1405,7 @@ fn a_member_between_two_states_does_not_stand() {
     };
     trio.ask(2, Input::Frame { from: 1, frame });
     assert_eq!(trio.status(2).role, Role::Follower);
-    // The same snapshot once more does not remove its own files.
+    // A duplicate of the snapshot does not remove the files being installed.
     trio.give(2, Input::SnapshotArrived { from: 1, message });
     assert!(trio.peer(2).replica.take_output().discard_snapshots.is_empty());
     trio.wire.clear();
@@ -1416,7 +1428,7 @@ fn a_member_between_two_states_does_not_stand() {
 }
 
 #[test]
-fn a_forward_that_found_no_way_is_sent_again() {
+fn unsent_forward_is_retried() {
     let mut trio = Trio::led();
     trio.propose(2, put("later"), 90);
     let forwards = trio.hold(|sent| matches!(sent.frame.body, Some(Body::Request(_))));
@@ -1424,14 +1436,17 @@ fn a_forward_that_found_no_way_is_sent_again() {
         panic!("a forward")
     };
     trio.ask(2, Input::NotForwarded { request: request.id });
-    assert!(trio.wire.is_empty(), "it would spin until there is a way");
+    assert!(
+        trio.wire.is_empty(),
+        "an immediate retry would spin until the peer is reachable"
+    );
     trio.tick(2);
     trio.settle();
     assert!(matches!(trio.outcome(90), Some(Ok(_))));
 }
 
 #[test]
-fn replies_to_requests_that_nobody_made_are_dropped() {
+fn replies_to_unknown_requests_are_dropped() {
     let mut trio = Trio::led();
     let accepted = proto::node::Accepted {
         index: 99,

@@ -1,10 +1,10 @@
-//! Raft's clock: as many ticks as were meant to pass, never more. A pause brings no more than that, however long: a burst
-//! would end elections and leases early.
+//! Raft's clock. However long the process pauses, it yields at most the planned number of ticks, because a burst would
+//! trigger elections and expire leases early.
 
 use super::Time;
 use crate::limits;
 
-/// The ticks that have passed, and how many may pass at once.
+/// The time of the last tick, and the number of ticks that one step may take.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ticks {
     last: Time,
@@ -19,17 +19,17 @@ impl Ticks {
         }
     }
 
-    /// So many may pass before the next are taken.
+    /// Sets the maximum number of ticks for the next `take`.
     pub fn plan(&mut self, planned: u32) {
         self.planned = planned;
     }
 
-    /// When the planned ones have passed.
+    /// Returns the time at which the planned ticks will have elapsed.
     pub fn next(self) -> Time {
         self.last + limits::TICK * self.planned
     }
 
-    /// Those that have passed, of the planned ones.
+    /// Takes the elapsed ticks, up to the planned number.
     pub fn take(&mut self, now: Time) -> u32 {
         let passed = now.saturating_sub(self.last).as_nanos() / limits::TICK.as_nanos();
         let ticks = self.planned.min(u32::try_from(passed).unwrap_or(u32::MAX));
@@ -52,12 +52,12 @@ mod tests {
         assert_eq!(ticks.take(tick), 1);
         ticks.plan(3);
         assert_eq!(ticks.next(), 4 * tick);
-        // An input came before the three were over.
+        // An input arrives before the 3 ticks have elapsed.
         assert_eq!(ticks.take(3 * tick + tick / 2), 2);
         ticks.plan(1);
         assert_eq!((ticks.next(), ticks.take(4 * tick)), (4 * tick, 1));
         ticks.plan(3);
-        // A second of silence that nobody planned.
+        // An unplanned pause of 1 s.
         assert_eq!(ticks.take(100 * tick), 3);
         ticks.plan(1);
         assert_eq!(ticks.take(100 * tick), 1, "at most one more to catch up");

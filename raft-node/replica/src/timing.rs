@@ -54,7 +54,7 @@ impl Timing {
     /// Returns the delay between the campaigns of two voters when the leader is known to be gone. etcd advises a
     /// heartbeat interval of about one round trip, which is what the first candidate needs.
     pub fn campaign_spacing(self) -> Duration {
-        limits::STAND_EVERY.max(self.heartbeat).max(self.election / 20)
+        limits::CAMPAIGN_SPACING.max(self.heartbeat).max(self.election / 20)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Changes of the members: when one is proposed, who hears of it, and who is not heard any more. That a newcomer catches up is
-//! the simulator's to show: it needs snapshots.
+//! Membership changes: when they are proposed, which members learn of them, and which members are ignored afterwards.
+//! The simulator tests that a new member catches up, because that needs snapshots.
 
 use proto::node::{AddMember, DismissMember, Reconfigure, reconfigure::Change};
 
@@ -29,8 +29,8 @@ fn ids(trio: &mut Trio, of: u64) -> Vec<u64> {
     members.iter().map(|member| member.id).collect()
 }
 
-/// The leader's clock goes on for half a second and more, while nobody hears `cut`.
-fn go_on_without(trio: &mut Trio, cut: u64) {
+/// Ticks the leader for 600 ms while `cut` is partitioned.
+fn run_without(trio: &mut Trio, cut: u64) {
     for _ in 0..60 {
         trio.tick(1);
         trio.settle_if(|sent| ![sent.from, sent.to].contains(&cut) && sent.to <= 3);
@@ -45,7 +45,7 @@ fn go_on(trio: &mut Trio, ticks: usize) {
 }
 
 #[test]
-fn one_change_waits_for_the_other_whoever_was_asked() {
+fn changes_from_different_members_are_serialized() {
     let mut trio = Trio::led();
     trio.propose(1, add(true), 1);
     trio.propose(2, change(Change::Remove(3)), 2);
@@ -69,7 +69,7 @@ fn one_change_waits_for_the_other_whoever_was_asked() {
 }
 
 #[test]
-fn what_the_state_refuses_changes_no_configuration() {
+fn change_rejected_at_apply_keeps_raft_configuration() {
     let mut trio = Trio::led();
     trio.propose(2, change(Change::Promote(3)), 1);
     trio.propose(2, change(Change::Remove(9)), 2);
@@ -86,38 +86,38 @@ fn what_the_state_refuses_changes_no_configuration() {
 }
 
 #[test]
-fn a_change_that_leaves_no_majority_of_those_who_are_here_is_refused() {
+fn change_without_reachable_quorum_is_refused() {
     let mut trio = Trio::led();
-    go_on_without(&mut trio, 3);
+    run_without(&mut trio, 3);
     for (waiter, wanted) in [(1, change(Change::Remove(2))), (2, add(false))] {
         trio.propose(2, wanted, waiter);
-        go_on_without(&mut trio, 3);
+        run_without(&mut trio, 3);
         assert_eq!(trio.answer(waiter), Some(Answer::Failed(Error::Unhealthy)));
     }
     trio.propose(2, change(Change::Remove(3)), 3);
-    go_on_without(&mut trio, 3);
+    run_without(&mut trio, 3);
     assert_eq!(trio.outcome(3), Some(Ok(Response::ChangeMembers)));
     assert_eq!(ids(&mut trio, 2), [1, 2]);
 }
 
 #[test]
-fn who_has_just_died_may_be_removed_although_the_others_have_not_been_here_for_long() {
+fn dead_member_is_removable_without_stable_quorum() {
     let mut trio = Trio::led();
-    go_on_without(&mut trio, 2);
+    run_without(&mut trio, 2);
     go_on(&mut trio, 10);
     trio.propose(1, change(Change::Remove(3)), 1);
     trio.settle();
     assert_eq!(trio.answer(1), Some(Answer::Failed(Error::Unhealthy)));
     trio.ask(1, Input::Gone { member: 3 });
     trio.propose(1, change(Change::Remove(3)), 2);
-    go_on_without(&mut trio, 3);
+    run_without(&mut trio, 3);
     assert_eq!(trio.outcome(2), Some(Ok(Response::ChangeMembers)));
 }
 
 #[test]
-fn a_majority_has_to_have_been_here_for_a_while() {
+fn removing_live_member_requires_stable_quorum() {
     let mut trio = Trio::led();
-    go_on_without(&mut trio, 2);
+    run_without(&mut trio, 2);
     go_on(&mut trio, 10);
     for (waiter, wanted) in [
         (1, change(Change::Remove(3))),
@@ -138,7 +138,7 @@ fn a_majority_has_to_have_been_here_for_a_while() {
 }
 
 #[test]
-fn a_cluster_has_64_members_at_the_most() {
+fn cluster_is_limited_to_64_members() {
     let mut trio = Trio::led();
     let mut full = founders();
     let more = (100..).take(limits::MEMBERS_MAX - IDS.len());
@@ -156,12 +156,12 @@ fn a_cluster_has_64_members_at_the_most() {
 }
 
 #[test]
-fn a_learner_that_lags_gets_no_vote() {
+fn lagging_learner_is_not_promoted() {
     let mut trio = Trio::led();
     trio.propose(1, add(true), 1);
-    go_on_without(&mut trio, NEWCOMER);
+    run_without(&mut trio, NEWCOMER);
     trio.propose(1, change(Change::Promote(NEWCOMER)), 2);
-    go_on_without(&mut trio, NEWCOMER);
+    run_without(&mut trio, NEWCOMER);
     assert_eq!(trio.answer(2), Some(Answer::Failed(Error::LearnerNotReady)));
 }
 
@@ -182,12 +182,12 @@ fn a_leader_is_removed_by_the_next_one() {
 }
 
 #[test]
-fn who_was_removed_is_not_heard() {
+fn removed_member_is_ignored() {
     let mut trio = Trio::led();
     trio.propose(1, change(Change::Remove(3)), 1);
-    go_on_without(&mut trio, 3);
+    run_without(&mut trio, 3);
     let term = trio.status(1).term;
-    // It knows nothing of it, hears nobody, and stands for election; the others are out of their leader's sight just then.
+    // Member 3 does not know that it was removed, and campaigns while the other two have no contact with each other.
     for _ in 0..100 {
         trio.tick(3);
         trio.settle_if(|sent| sent.from == 3 || sent.to == 3);
@@ -197,7 +197,7 @@ fn who_was_removed_is_not_heard() {
 }
 
 #[test]
-fn a_newcomer_takes_no_entry_and_asks_for_a_snapshot() {
+fn joining_member_rejects_entries_and_requests_snapshot() {
     let config = ReplicaConfig {
         id: NEWCOMER,
         election_ticks: 15,
@@ -227,7 +227,10 @@ fn a_newcomer_takes_no_entry_and_asks_for_a_snapshot() {
         };
         let output = newcomer.step(S, [Input::Frame { from: 1, frame }]);
         for write in &output.writes {
-            assert!(write.group.entries.is_empty(), "it has no state to apply them to");
+            assert!(
+                write.group.entries.is_empty(),
+                "a joining member has no state to apply entries to"
+            );
         }
         let numbers = output
             .writes
@@ -255,12 +258,12 @@ fn a_newcomer_takes_no_entry_and_asks_for_a_snapshot() {
     assert_eq!(
         newcomer.status().role,
         Role::Follower,
-        "it knows of nobody who could vote"
+        "a joining member knows no voters"
     );
 }
 
 #[test]
-fn a_member_on_an_old_copy_of_its_disk_is_told() {
+fn member_with_outdated_disk_detects_lost_entries() {
     let mut trio = Trio::led();
     for waiter in 0..5 {
         trio.propose(1, put("x"), waiter);
@@ -277,7 +280,7 @@ fn a_member_on_an_old_copy_of_its_disk_is_told() {
 }
 
 #[test]
-fn a_command_that_a_member_does_not_know_is_not_appended_whoever_asks() {
+fn command_unsupported_by_a_member_is_never_appended() {
     let mut trio = Trio::led();
     let mut old = founders();
     old.version = proto::AUTH_FROM - 1;

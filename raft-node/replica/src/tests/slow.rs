@@ -131,7 +131,7 @@ fn stalled_leader_reads_renewals_before_it_expires_leases() {
     trio.now += 3 * S;
     let now = trio.now;
     trio.peer(1).replica.handle(now, Input::Unreachable { member: 3 });
-    trio.peer(1).replica.stood_still(3 * S);
+    trio.peer(1).replica.handle_stall(3 * S);
     trio.run_all(30 * MS);
     trio.renew(1, &[LEASE], 1);
     trio.run_all(100 * MS);

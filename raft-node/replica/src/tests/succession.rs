@@ -3,7 +3,7 @@
 use super::*;
 
 impl Trio {
-    /// All members' clocks go on, and what `passes` arrives.
+    /// Advances all members' clocks by `time`, and delivers the frames for which `passes` is true.
     fn go_on(&mut self, time: Time, passes: impl Fn(&Sent) -> bool) {
         let end = self.now + time;
         while self.now < end {
@@ -16,14 +16,14 @@ impl Trio {
         }
     }
 
-    /// As the driver does it: the clock says how many ticks have passed.
+    /// Steps a member as the driver does, deriving the ticks from the clock.
     fn step(&mut self, id: u64, now: Time) {
         let output = self.peer(id).replica.step(now, None);
         let frames = output.frames.into_iter();
         self.wire
             .extend(frames.map(|Outgoing { to, frame, .. }| Sent { from: id, to, frame }));
         self.peer(id).unsynced.extend(output.writes);
-        assert!(output.committed.is_empty(), "nobody writes here");
+        assert!(output.committed.is_empty(), "these tests commit no writes");
         self.turn(id);
     }
 
@@ -37,7 +37,7 @@ fn is_between(sent: &Sent, one: u64, other: u64) -> bool {
 }
 
 #[test]
-fn a_leader_whose_process_ended_is_replaced_at_once() {
+fn exited_leader_is_replaced_immediately() {
     let mut trio = Trio::led();
     let without_1 = |sent: &Sent| sent.from != 1 && sent.to != 1;
     let died_at = trio.now;
@@ -50,12 +50,15 @@ fn a_leader_whose_process_ended_is_replaced_at_once() {
             trio.ask(id, Input::Tick);
         }
         trio.settle_if(without_1);
-        assert!(trio.now < died_at + 4 * limits::STAND_EVERY, "nobody took over");
+        assert!(
+            trio.now < died_at + 4 * limits::CAMPAIGN_SPACING,
+            "no follower took over"
+        );
     }
 }
 
 #[test]
-fn no_time_is_lost_because_one_member_learns_of_the_end_later() {
+fn early_pre_vote_is_answered_once_leader_exit_is_noticed() {
     for order in [[2, 3], [3, 2]] {
         let mut trio = Trio::led();
         for id in order {
@@ -68,11 +71,11 @@ fn no_time_is_lost_because_one_member_learns_of_the_end_later() {
 }
 
 #[test]
-fn one_broken_link_deposes_nobody() {
+fn one_broken_link_does_not_depose_leader() {
     for witness in [2, 3] {
         let mut trio = Trio::led();
         let term = trio.status(1).term;
-        // It takes the leader for dead, and is wrong.
+        // The witness wrongly believes that the leader has exited.
         for _ in 0..20 {
             trio.ask(witness, Input::Gone { member: 1 });
             trio.go_on(limits::TICK * 5, |sent| !is_between(sent, 1, witness));
@@ -84,24 +87,24 @@ fn one_broken_link_deposes_nobody() {
 }
 
 #[test]
-fn a_leader_that_hears_nobody_resigns_and_the_others_need_not_wait_for_its_silence() {
+fn leader_without_quorum_resigns_and_is_replaced_quickly() {
     let mut trio = Trio::led();
     let timeout = limits::TICK * 15;
     trio.go_on(timeout, |_| true);
     trio.go_on(timeout + limits::TICK * 2, |sent| sent.to != 1);
-    assert_ne!(trio.status(1).role, Role::Leader, "it hears nobody");
+    assert_ne!(trio.status(1).role, Role::Leader, "the leader receives no messages");
     assert_eq!(trio.status(1).departure, Some(Departure::NoMajority));
-    trio.go_on(3 * limits::STAND_EVERY, |sent| sent.to != 1);
-    assert!(matches!(trio.leader(), Some(2 | 3)), "nobody took over");
+    trio.go_on(3 * limits::CAMPAIGN_SPACING, |sent| sent.to != 1);
+    assert!(matches!(trio.leader(), Some(2 | 3)), "no follower took over");
 }
 
 #[test]
-fn who_stood_still_calls_nobody_dead() {
+fn stalled_member_does_not_start_election() {
     let mut trio = Trio::led();
     let term = trio.status(1).term;
     let timeout = limits::TICK * 15;
     for (stands_still, pause) in [(1, 9), (2, 30), (3, 500), (2, 12)] {
-        // The others go on; what they say waits in the kernel of who does not.
+        // The other members keep running, and the stalled member reads none of their messages.
         let others = IDS.into_iter().filter(|id| *id != stands_still);
         let others: Vec<u64> = others.collect();
         for _ in 0..pause {
@@ -112,7 +115,7 @@ fn who_stood_still_calls_nobody_dead() {
             }
             trio.settle_if(|sent| sent.to != stands_still);
         }
-        // Its clock is looked at before its connections are read.
+        // The stalled member checks its clock before it reads its connections.
         for _ in 0..3 {
             trio.now += limits::TICK;
             let now = trio.now;
@@ -129,7 +132,7 @@ fn who_stood_still_calls_nobody_dead() {
 }
 
 #[test]
-fn a_sync_is_not_slow_because_its_member_stood_still() {
+fn process_stall_does_not_count_as_slow_fsync() {
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("a"), 1);
