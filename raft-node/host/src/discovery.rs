@@ -1,14 +1,14 @@
-//! Where the SRV records of a domain say that a service is. Not here: how DNS is asked (`dns`).
+//! Discovers a service's URLs from the SRV records of a domain. `dns` sends the queries.
 
 use std::io;
 
 use crate::{Url, dns::Srv};
 
-/// What the flags say about it.
+/// Settings of DNS SRV discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Discovery {
     pub domain: String,
-    /// `a` makes `_etcd-server-a._tcp` of the name.
+    /// Suffix of the service name: `a` gives `_etcd-server-a._tcp`.
     pub suffix: Option<String>,
 }
 
@@ -22,7 +22,7 @@ impl Discovery {
         format!("_{service}{suffix}._tcp.{}", self.domain.trim_end_matches('.'))
     }
 
-    /// Where a service is, with TLS and without. `ask` gives the SRV records of a name.
+    /// Returns a service's `https` and `http` URLs. `ask` looks up the SRV records of a name.
     pub fn urls(&self, service: &str, ask: impl Fn(&str) -> io::Result<Vec<Srv>>) -> Result<Vec<Url>, String> {
         let (mut urls, mut without) = (Vec::new(), Vec::new());
         for (service, scheme) in [(format!("{service}-ssl"), "https"), (service.to_owned(), "http")] {

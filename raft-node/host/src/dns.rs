@@ -1,9 +1,9 @@
-//! Two questions that the system's resolver has no door for: the SRV records of a name, and all names of an address.
+//! DNS lookups that the system resolver does not offer: the SRV records of a name, and all names of an address.
 //!
 //! Queries go to the name servers of `/etc/resolv.conf` in order, over UDP, and over TCP if the response is truncated.
 //! A query stays pending while later ones are sent, so a slow response still counts. SRV records are looked up only at
 //! a first start with `--discovery-srv`, and names only when a member connects with a certificate that has a host name,
-//! so nothing is cached. Not here: addresses of hosts, which the system resolves, and what the answers are for
+//! so nothing is cached. The system resolves host addresses. The results are used elsewhere
 //! (`config::discovery`, `tls::address`).
 
 use std::{
@@ -26,24 +26,24 @@ const RESEND_AFTER: Duration = Duration::from_secs(2);
 const NEXT_SERVER_AFTER: Duration = Duration::from_millis(500);
 /// Time spent waiting on one pending query before the next one is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// As many as other resolvers read.
+/// Maximum number of name servers, as in other resolvers.
 const SERVERS_MAX: usize = 3;
 const PORT: u16 = 53;
 
-/// Where a service is.
+/// The host and port of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Srv {
-    /// Without a dot at its end.
+    /// Host name without the trailing dot.
     pub target: String,
     pub port: u16,
 }
 
-/// Whom to ask.
+/// The name servers to query, in order.
 #[derive(Clone, Debug)]
 pub struct NameServers(pub Vec<SocketAddr>);
 
 impl NameServers {
-    /// Those of this machine.
+    /// Returns the name servers of `/etc/resolv.conf`.
     pub fn of_system() -> Self {
         Self::listed(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
     }
@@ -66,7 +66,7 @@ impl NameServers {
         Self(servers)
     }
 
-    /// The SRV records of a name; none is an answer too. Blocks for up to [`LOOKUP_TIMEOUT`].
+    /// Returns the SRV records of a name, possibly none. Blocks for up to [`LOOKUP_TIMEOUT`].
     pub fn srv(&self, name: &str) -> io::Result<Vec<Srv>> {
         let read = |record: &RData<'_>| match record {
             RData::SRV(srv) => Some(Srv {
@@ -78,7 +78,7 @@ impl NameServers {
         self.ask(name, TYPE::SRV, read)
     }
 
-    /// The names that an address has in DNS; none is an answer too. Blocks for up to [`LOOKUP_TIMEOUT`].
+    /// Returns the PTR names of an address, possibly none. Blocks for up to [`LOOKUP_TIMEOUT`].
     pub fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
         let read = |record: &RData<'_>| match record {
             RData::PTR(name) => Some(without_dot(&name.0)),
@@ -136,7 +136,7 @@ impl NameServers {
     }
 }
 
-/// All names of an address: those in `/etc/hosts`, and if there is none, those in DNS. The system itself tells one of them.
+/// Returns all names of an address from `/etc/hosts`, or else from DNS. The system resolver returns only one.
 pub fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
     let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
     match names_in(&hosts, address) {
@@ -159,7 +159,7 @@ fn without_dot(name: &Name<'_>) -> String {
     name.to_string().trim_end_matches('.').to_owned()
 }
 
-/// The name below which DNS has the names of an address.
+/// Returns the name for a reverse lookup of an address.
 fn reversed(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
@@ -215,16 +215,16 @@ impl Query {
             }
             received => received?,
         };
-        if let Answer::Whole(records) = read(&answer[..length], self.id, wanted)? {
+        if let Answer::Complete(records) = read(&answer[..length], self.id, wanted)? {
             return Ok(Some(records));
         }
         match read(
-            &ask_at_length(self.server, &self.question, LOOKUP_TIMEOUT)?,
+            &query_over_tcp(self.server, &self.question, LOOKUP_TIMEOUT)?,
             self.id,
             wanted,
         )? {
-            Answer::Whole(records) => Ok(Some(records)),
-            Answer::Cut => Err(io::Error::other("its answer is cut short over TCP too")),
+            Answer::Complete(records) => Ok(Some(records)),
+            Answer::Truncated => Err(io::Error::other("its response is truncated over TCP too")),
         }
     }
 }
@@ -238,12 +238,12 @@ fn question(id: u16, name: &str, kind: TYPE) -> Result<Vec<u8>, simple_dns::Simp
     packet.build_bytes_vec()
 }
 
-/// Over TCP a message has its length in front.
-fn ask_at_length(server: SocketAddr, question: &[u8], within: Duration) -> io::Result<Vec<u8>> {
+/// Sends a query over TCP, where messages are length-prefixed, and returns the response.
+fn query_over_tcp(server: SocketAddr, question: &[u8], within: Duration) -> io::Result<Vec<u8>> {
     let ends = Instant::now() + within;
     let mut stream = TcpStream::connect_timeout(&server, within)?;
     stream.set_write_timeout(Some(within))?;
-    let length = u16::try_from(question.len()).expect("a name has at most 255 letters");
+    let length = u16::try_from(question.len()).expect("a name has at most 255 bytes");
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
     let mut length = [0; 2];
     read_until(ends, &mut stream, &mut length)?;
@@ -252,11 +252,11 @@ fn ask_at_length(server: SocketAddr, question: &[u8], within: Duration) -> io::R
     Ok(answer)
 }
 
-/// Fills a buffer, however slowly the bytes come, but not for longer.
+/// Fills `buffer`, or fails at the deadline.
 fn read_until(ends: Instant, stream: &mut TcpStream, mut buffer: &mut [u8]) -> io::Result<()> {
     while !buffer.is_empty() {
         let left = ends.saturating_duration_since(Instant::now());
-        // A timeout of nothing is an error of the standard library, and would be none at all for the system.
+        // The standard library rejects a zero timeout, which the kernel would treat as no timeout.
         stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         match stream.read(buffer)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -269,24 +269,25 @@ fn read_until(ends: Instant, stream: &mut TcpStream, mut buffer: &mut [u8]) -> i
 
 #[derive(Debug, PartialEq, Eq)]
 enum Answer<T> {
-    Whole(Vec<T>),
-    Cut,
+    Complete(Vec<T>),
+    Truncated,
 }
 
 fn read<T>(message: &[u8], id: u16, wanted: impl Fn(&RData<'_>) -> Option<T>) -> io::Result<Answer<T>> {
-    let packet = Packet::parse(message).map_err(|error| io::Error::other(format!("no answer of DNS: {error:?}")))?;
+    let packet =
+        Packet::parse(message).map_err(|error| io::Error::other(format!("invalid DNS response: {error:?}")))?;
     if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
-        return Err(io::Error::other("an answer to another question"));
+        return Err(io::Error::other("the response does not match the query"));
     }
     if packet.has_flags(PacketFlag::TRUNCATION) {
-        return Ok(Answer::Cut);
+        return Ok(Answer::Truncated);
     }
     match packet.rcode() {
         RCODE::NoError | RCODE::NameError => {}
         refusal => return Err(io::Error::other(format!("{refusal:?}"))),
     }
     let records = packet.answers.iter().filter_map(|record| wanted(&record.rdata));
-    Ok(Answer::Whole(records.collect()))
+    Ok(Answer::Complete(records.collect()))
 }
 
 #[cfg(test)]
@@ -299,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_servers_are_those_of_the_system() {
+    fn parses_name_servers_from_resolv_conf() {
         let listed = |text| {
             NameServers::listed(text)
                 .0
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_all_names_of_the_hosts_file() {
+    fn finds_all_names_in_hosts_file() {
         let hosts =
             "127.0.0.1 localhost a.test # not.test\n#127.0.0.1 old.test\n\n::1 ip6-localhost\n127.0.0.1\tb.test\n";
         let names = |address: &str| names_in(hosts, address.parse().unwrap());
@@ -323,14 +324,14 @@ mod tests {
     }
 
     #[test]
-    fn dns_has_the_names_of_an_address_below_its_digits() {
+    fn builds_reverse_lookup_names() {
         assert_eq!(reversed([192, 0, 2, 1].into()), "1.2.0.192.in-addr.arpa");
         let long = format!("1.0.0.0.{}8.b.d.0.1.0.0.2.ip6.arpa", "0.".repeat(20));
         assert_eq!(reversed("2001:db8::1".parse().unwrap()), long);
     }
 
     #[test]
-    fn no_answer_is_too_strange() {
+    fn arbitrary_responses_do_not_panic() {
         let seeded = Config {
             cases: 5000,
             rng_seed: RngSeed::Fixed(53),
@@ -338,7 +339,7 @@ mod tests {
             ..Config::default()
         };
         let mut begin = question(7, "_a._tcp.example.com", TYPE::SRV).unwrap();
-        // A response with one answer, whose name and content are anything.
+        // A response with one answer record, whose name and content are arbitrary.
         (begin[2], begin[7]) = (0x80, 1);
         let any_end = proptest::collection::vec(any::<u8>(), 0..64);
         let wanted = |record: &RData<'_>| Some(format!("{record:?}"));

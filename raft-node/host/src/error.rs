@@ -1,7 +1,7 @@
-//! Refusals to start: what is wrong, in one sentence that names the flag, the file or the limit.
+//! Startup errors. Each says what is wrong and names the flag, file or limit.
 //!
-//! Each cause has a phrase that never changes: operators search for it, `docs/errors.md` explains it, and a test
-//! compares text, phrase and page. Not here: answers to clients (`proto::Error`) and broken promises, which panic.
+//! Each cause has a stable phrase: operators search for it, `docs/errors.md` explains it, and a test checks that
+//! message, phrase and page agree. Errors for clients are `proto::Error`, and broken invariants panic.
 
 use std::fmt;
 use std::io;
@@ -23,7 +23,7 @@ macro_rules! causes {
             /// Every cause, for the tests that compare them with `docs/errors.md`.
             pub const ALL: &'static [Cause] = &[$(Cause::$name),*];
 
-            /// The words that every text of this cause contains.
+            /// Returns the phrase that every message of this cause contains.
             pub fn phrase(self) -> &'static str {
                 match self {
                     $(Cause::$name => $phrase,)*
@@ -34,7 +34,7 @@ macro_rules! causes {
 }
 
 causes! {
-    // The command line as such.
+    // Command-line syntax.
     UnknownArgument "unexpected argument",
     UnknownFlag "is no flag of dipper",
     MissingValue "flag needs an argument",
@@ -55,7 +55,7 @@ causes! {
     DuplicateUrl "has duplicate url",
     TwoClusters "multiple discovery or bootstrap flags are set",
     Discovery "no cluster in the SRV records",
-    // Numbers that do not go together.
+    // Inconsistent or out-of-range numbers.
     ElectionTooShort "should be at least as 5 times as --heartbeat-interval",
     ElectionTooLong "is too long, and should be set less than",
     HeartbeatTooShort "is shorter than one tick",
@@ -74,14 +74,14 @@ causes! {
     DamagedFile "is damaged",
     MissingPart "has lost",
     Unusable "cannot use",
-    // What is found later, on the way to serving.
+    // Errors found later during startup.
     DamagedLog "the log is damaged",
     Amnesia "was in this cluster before with another data directory",
     OpenFiles "too few file descriptors",
     Listen "cannot listen on",
 }
 
-/// A refusal to start; printed once, then the process ends with `exit_code`.
+/// A startup error. It is printed once, and the process exits with `exit_code`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartError {
     cause: Cause,
@@ -89,29 +89,29 @@ pub struct StartError {
 }
 
 impl StartError {
-    /// A refusal with a text that contains the phrase of its cause.
+    /// Creates an error. `text` must contain the phrase of `cause`.
     pub fn new(cause: Cause, text: impl Into<String>) -> Self {
         let text = text.into();
         debug_assert!(text.contains(cause.phrase()), "{cause:?} without its phrase: {text}");
         Self { cause, text }
     }
 
-    /// Why.
+    /// Returns the cause.
     pub fn cause(&self) -> Cause {
         self.cause
     }
 
-    /// etcd's exit codes: 2 for a command line that cannot be read, 1 for all the rest.
+    /// Returns the exit code. As in etcd, it is 2 for an unparsable command line and 1 for other failures.
     pub fn exit_code(&self) -> i32 {
         match self.cause {
-            // Nobody should start it again.
+            // Success, so that a service manager does not restart the member.
             Cause::Removed => 0,
             Cause::UnknownArgument | Cause::UnknownFlag | Cause::MissingValue => 2,
             _ => 1,
         }
     }
 
-    /// A file or directory that the operating system refuses us.
+    /// Returns the error for a failed operation on a file or directory.
     pub fn unusable(path: &Path, doing: &str, error: &io::Error) -> Self {
         Self::new(
             Cause::Unusable,
@@ -119,17 +119,18 @@ impl StartError {
         )
     }
 
-    /// A text that a flag, variable or file cannot have.
+    /// Returns the error for an invalid value of a flag, variable or configuration file entry.
     pub fn bad_value(text: &str, origin: &str, why: &str) -> Self {
         Self::new(Cause::BadValue, format!("invalid value {text:?} for {origin}: {why}"))
     }
 
-    /// Nothing is damaged as far as anybody knows: whoever reads this must not be told to delete anything.
+    /// Returns the error for an I/O failure. No data is known to be damaged, so the message must not advise deleting
+    /// any.
     pub fn refused(error: &FileError) -> Self {
         Self::new(Cause::Unusable, format!("cannot use {error}. {}", error.remedy()))
     }
 
-    /// What the log said when it was opened.
+    /// Converts an error from opening the log.
     pub fn of_log(error: FileError) -> Self {
         match error {
             FileError::Damaged(what) => Self::new(Cause::DamagedLog, format!("the log is damaged: {what}")),
@@ -137,7 +138,7 @@ impl StartError {
         }
     }
 
-    /// What the state said when it was opened.
+    /// Converts an error from opening the state.
     pub fn of_state(error: FileError) -> Self {
         match error {
             FileError::Damaged(what) => Self::new(
@@ -150,7 +151,7 @@ impl StartError {
         }
     }
 
-    /// A log that lacks what its MARK says was synced, or a broken record at or below it.
+    /// Returns the error for a log with missing or corrupt records at or below the durable index in MARK.
     pub fn damaged_log(file: &Path, found: &str) -> Self {
         let file = file.display();
         Self::new(
@@ -162,7 +163,7 @@ impl StartError {
         )
     }
 
-    /// An empty directory under an identity that the other members know with another incarnation.
+    /// Returns the error for a member that its peers know with a different incarnation.
     pub fn amnesia(member: MemberId, told_by: &str) -> Self {
         Self::new(
             Cause::Amnesia,
@@ -174,7 +175,8 @@ impl StartError {
         )
     }
 
-    /// A data directory whose cluster has another member by the ids that the flags give.
+    /// Returns the error for a data directory whose member differs from the one that the flags identify in the same
+    /// cluster.
     pub fn other_member(dir: &Path, own: MemberId, other: MemberId) -> Self {
         Self::new(
             Cause::OtherMember,
@@ -186,7 +188,7 @@ impl StartError {
         )
     }
 
-    /// A cluster that is to be given up for lost, and is not.
+    /// Returns the error for `--force-new-cluster` while a quorum is still reachable.
     pub fn majority_lives(answering: &[String]) -> Self {
         Self::new(
             Cause::MajorityLives,
@@ -198,7 +200,7 @@ impl StartError {
         )
     }
 
-    /// The end of a member that is one no more.
+    /// Returns the exit reason of a member that was removed from the cluster.
     pub fn removed(member: MemberId, says: &str) -> Self {
         Self::new(
             Cause::Removed,
@@ -209,7 +211,7 @@ impl StartError {
         )
     }
 
-    /// An address of a listen flag that cannot be bound.
+    /// Returns the error for a listen address that cannot be bound.
     pub fn cannot_listen(flag: &str, url: &str, error: &io::Error) -> Self {
         Self::new(Cause::Listen, format!("cannot listen on {url} (--{flag}): {error}"))
     }

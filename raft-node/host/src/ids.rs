@@ -1,30 +1,30 @@
-//! Member and cluster ids by etcd's algorithm, so that a cluster with the same flags has the same ids in both.
+//! Member and cluster IDs, computed with etcd's algorithm so that the same flags give the same IDs.
 //!
-//! A member's id is the first eight bytes of SHA-1 over its sorted peer URLs and the cluster token; the cluster's id
-//! the same over its members' ids in ascending order. Not here: incarnations (`data_dir`), which are random.
+//! A member ID is the first 8 bytes of the SHA-1 of its sorted peer URLs and the cluster token. A cluster ID is the
+//! same hash of its member IDs in ascending order. Incarnations are random: see `data_dir`.
 
 use std::fmt;
 
 use sha1::{Digest, Sha1};
 
-/// A member's id, the one of raft, of etcd's API and of FORMAT.
+/// A member ID, as used by Raft, etcd's API and FORMAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(pub u64);
 
-/// A cluster's id.
+/// A cluster ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
 impl MemberId {
-    /// The id of a member that is added to a cluster. etcd hashes the time into it; nobody can tell the difference.
+    /// Returns the ID for a member added to a running cluster. etcd hashes the current time, which is equivalent.
     pub fn random() -> Self {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes).expect("the system has a source of randomness once it runs programs");
-        // 0 is nobody.
+        // 0 means "no member".
         Self(u64::from_le_bytes(bytes).max(1))
     }
 
-    /// The id of a member of an initial cluster. The URLs' order does not matter, their spelling does.
+    /// Returns the ID of an initial member. It depends on the spelling of the URLs but not on their order.
     pub fn of_initial(peer_urls: &[impl AsRef<str>], token: &str) -> Self {
         let mut urls: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
         urls.sort_unstable();
@@ -38,12 +38,12 @@ impl MemberId {
 }
 
 impl ClusterId {
-    /// The id of the cluster that starts with these members, in any order.
+    /// Returns the ID of a cluster with these initial members, in any order.
     pub fn of_initial(members: &[MemberId]) -> Self {
         Self(first_eight_bytes(hash_of(members)))
     }
 
-    /// The id of a cluster that starts with a state which has this hash.
+    /// Returns the ID of a restored cluster. `state` is the hash of its initial state.
     pub fn of_restored(members: &[MemberId], state: u64) -> Self {
         let mut hash = hash_of(members);
         hash.update(state.to_be_bytes());
@@ -95,13 +95,13 @@ mod tests {
 
     /// etcd's own e2e test TestCtlV3GetFormat hard-codes this cluster id.
     #[test]
-    fn the_cluster_id_of_etcds_test() {
+    fn cluster_id_matches_etcd_e2e_test() {
         assert_eq!(ids(&[&["https://localhost:20001"]], "new").1, "34c21a2d427db393");
     }
 
     /// Printed by etcd 3.4.23 started with these flags.
     #[test]
-    fn the_ids_that_etcd_prints() {
+    fn ids_match_etcd() {
         let (members, cluster) = ids(&[&["http://localhost:2380"]], "etcd-cluster");
         assert_eq!(
             (members[0].as_str(), cluster.as_str()),

@@ -1,4 +1,4 @@
-//! The members that found a cluster, as `--initial-cluster` names them, with the ids that come from that.
+//! Parses `--initial-cluster` and computes the IDs of the initial members.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +12,16 @@ use crate::{
 /// A member of the initial cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
-    /// Its id, computed from URLs and token.
+    /// ID computed from the peer URLs and the cluster token.
     pub id: MemberId,
-    /// Its `--name`.
+    /// The member's `--name`.
     pub name: String,
-    /// Where the others reach it, sorted.
+    /// Peer URLs, sorted.
     pub peer_urls: Vec<Url>,
 }
 
 impl InitialMember {
-    /// As the replicated table of members has it: its name is what the member itself will say.
+    /// Returns the entry for the replicated member table. The name is empty until the member publishes it.
     pub fn entry(&self) -> Member {
         Member {
             id: self.id.0,
@@ -32,7 +32,7 @@ impl InitialMember {
     }
 }
 
-/// Refuses a name that could not stand in `--initial-cluster`.
+/// Rejects a name that cannot appear in `--initial-cluster`.
 pub fn check_name(name: &str) -> Result<String, StartError> {
     if name.is_empty() || name.contains([',', '=']) || name.contains(char::is_control) {
         let text =
@@ -42,7 +42,7 @@ pub fn check_name(name: &str) -> Result<String, StartError> {
     Ok(name.to_owned())
 }
 
-/// Reads `name=url,name=url`; a name may occur several times, once for each of its URLs.
+/// Parses `name=url,name=url`. A name occurs once for each of its URLs.
 pub fn parse(text: &str, origin: &str) -> Result<Vec<(String, Vec<Url>)>, StartError> {
     let malformed = |part: &str| StartError::bad_value(text, origin, &format!("{part:?} is not of the form name=url"));
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
@@ -62,7 +62,7 @@ pub fn parse(text: &str, origin: &str) -> Result<Vec<(String, Vec<Url>)>, StartE
     Ok(members)
 }
 
-/// Checks the initial cluster as a whole and gives each member its id.
+/// Validates the initial cluster and computes each member's ID.
 pub fn with_ids(
     members: Vec<(String, Vec<Url>)>,
     own_name: &str,

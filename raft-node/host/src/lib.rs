@@ -1,12 +1,12 @@
-//! What a member has on its machine, and what it says when that will not do: directories and disks, snapshots as files, names in
-//! DNS, memory, open files and the priorities of threads. `dipperctl` restores snapshots with it.
+//! A member's use of its host: directories, disks, snapshot files, DNS, memory, open files and thread priorities, and
+//! the startup errors about them. `dipperctl` uses this crate to restore snapshots.
 //!
 //! ```text
-//!   initial_cluster, url, ids, discovery   who the members are, and where
-//!   data_dir, state_directory, disks       what a member keeps
-//!   backup, restoring                      what leaves as a snapshot, and what comes out of one
+//!   initial_cluster, url, ids, discovery   member identities and addresses
+//!   data_dir, state_directory, disks       a member's files
+//!   backup, restoring                      saving and restoring snapshots
 //! ```
-//! Not here: ports, clients, and anything that runs for as long as the member does.
+//! Listeners, clients and long-running tasks are in `raft-node`.
 
 pub mod backup;
 pub mod data_dir;

@@ -1,52 +1,54 @@
-//! Bounds of what a member asks of its machine, with their reasons.
+//! Limits on a member's use of its host, with their reasons.
 
 use std::time::Duration;
 
-/// Backups that are written at once. Each takes up to a hundred mebibytes of memory.
+/// Maximum number of concurrent backups. Each uses up to 100 MiB of memory.
 pub const BACKUPS_MAX: usize = 2;
-/// One message of a snapshot: large enough to be cheap, small enough not to keep a connection's other requests waiting.
+/// Size of a snapshot message: large enough to be efficient, small enough not to delay other requests on the
+/// connection.
 pub const BACKUP_PIECE_BYTES: usize = 64 << 10;
-/// Such pieces that wait for their client.
+/// Maximum number of snapshot messages queued for a client.
 pub const BACKUP_PIECES_WAITING_MAX: usize = 16;
-/// A client that takes none of them for so long is given up.
+/// Time after which a backup is aborted if its client reads nothing.
 pub const BACKUP_TAKEN_WITHIN: Duration = Duration::from_mins(5);
-/// A backup that the member writes by itself waits so long for those that clients take.
+/// Maximum time that an automatic backup waits for client backups to finish.
 pub const BACKUP_WAITS_MAX: Duration = Duration::from_hours(1);
-/// RocksDB's tables and logs, peers, and a thousand clients' connections at the least.
+/// Minimum open-file limit, for RocksDB's tables and logs, peers and client connections.
 pub const OPEN_FILES_MIN: u64 = 1024;
-/// The state may open all its tables where so many are within its share of the limit: 64 MiB each, a tebibyte. Looking up
-/// which are open costs a little with each read.
+/// Share of the open-file limit from which the state keeps all tables open: 1 TiB in files of 64 MiB. A bounded table
+/// cache adds a small cost to every read.
 pub const STATE_FILES_UNBOUNDED: i32 = 16_384;
 
-/// FORMAT and PEERS are a few lines; a larger file is not ours and is not read into memory.
+/// Maximum size of FORMAT and PEERS, which are a few lines long. A larger file is rejected instead of loaded.
 pub const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;
-/// Peers of which an incarnation is kept: those of the members.
+/// Maximum number of recorded incarnations. Only members are recorded.
 pub const KNOWN_PEERS_MAX: usize = 512;
-/// How long a new connection may take to say who it is: an idle stranger must not hold a file descriptor.
+/// Time that a new peer connection has to identify itself, so that idle connections cannot hold file descriptors.
 pub const PEER_HANDSHAKE: Duration = Duration::from_secs(2);
 /// Timeout for connecting to a peer during startup, and for each read of its response. It covers slow networks, lost
 /// SYNs and the peer's DNS check of our certificate. Peers are queried concurrently, so a dead one delays no other.
 pub const STARTUP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Client connections at a time, where the limit of open files allows as many (`open_files`); more are accepted and closed
-/// at once.
+/// Maximum number of client connections, if the open-file limit allows it (see `open_files`). Further connections are
+/// accepted and closed immediately.
 pub const CONNECTIONS_MAX: usize = 16_384;
-/// What a thread that hashes passwords takes from others at most, as a part of one core: it rests so many times as long as
-/// others had to wait for it.
+/// Throttles a password-hashing thread to about 10% of a contended core: it sleeps this many times as long as it
+/// delayed other threads.
 pub const PASSWORDS_REST: u32 = 10;
-/// It rests only when it owes more than this: 20 logins at once need a second of a core, on a busy machine, too.
+/// Sleep debt below which that thread is not throttled. This allows a burst of 20 logins (1 s of CPU) on a busy
+/// machine.
 pub const PASSWORDS_REST_OWED_MAX: Duration = Duration::from_secs(10);
 
-/// What of the memory that a member may use can be blocks of the state's files, one part of so many. Only what is read
-/// gets there, and the filters and indexes of the latest keys.
+/// The block cache gets 1/N of the usable memory. It holds only blocks that were read, plus the filters and indexes of
+/// the latest keys.
 pub const BLOCK_CACHE_SHARE: usize = 8;
 pub const BLOCK_CACHE_BYTES_MIN: usize = 64 << 20;
-/// Sizes of memtables among the members of a cluster.
+/// Number of different memtable sizes among the members of a cluster.
 pub const MEMTABLE_SIZES: usize = 3;
-/// Between flushes that only save memory. Under a heavy load memtables fill meanwhile: two flushes a second double the bytes that
-/// go to the disk, and show in the p99 of writes.
+/// Minimum interval between flushes that only free memory. Under heavy load memtables fill up meanwhile. Two flushes
+/// per second would double the bytes written to disk and raise the p99 of writes.
 pub const FLUSH_PAUSE: Duration = Duration::from_secs(6);
-/// Recent keys and events take up to 100 MB, and may take that again for each so much of a member's memory.
+/// Usable memory per growth step of the key and event caches. Each step lets them use up to 100 MB.
 pub const MEMORY_PER_GROWTH: usize = 224 << 20;
-/// Compactions of the state at once. The renewals of a million nodes keep one thread busy with them; the others are for what
-/// else is written.
+/// Maximum number of concurrent compactions of the state. Lease renewals of 1 million Kubernetes nodes keep one thread
+/// busy, and the rest serve other writes.
 pub const COMPACTIONS_MAX: u64 = 4;

@@ -1,11 +1,11 @@
-//! How much memory this process may use: the machine's, or what its cgroup or one above that leaves it.
+//! The memory available to this process: the lowest of the machine's RAM and the limits of its cgroup and ancestors.
 
 use std::{fs, path::Path};
 
 /// Where cgroups are mounted.
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// In bytes.
+/// Returns the usable memory in bytes.
 pub fn usable_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
     let machine_bytes = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
@@ -13,8 +13,8 @@ pub fn usable_bytes() -> u64 {
     limit(&groups, Path::new(CGROUPS)).map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
-/// The lowest limit of the groups in `groups`, which is a `/proc/<pid>/cgroup`. A container may see other paths there
-/// than below its mount, where its own group is the root.
+/// Returns the lowest limit of the cgroups in `groups`, the content of `/proc/<pid>/cgroup`. In a container those paths
+/// may not exist below the mount, whose root is then the container's own cgroup.
 fn limit(groups: &str, mount: &Path) -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
@@ -26,7 +26,7 @@ fn limit(groups: &str, mount: &Path) -> Option<u64> {
             has_memory.then(|| (mount.join("memory"), "memory.limit_in_bytes"))
         };
         let groups = Path::new(path.trim_start_matches('/')).ancestors();
-        // `max`, and a file that is not there, are no limit.
+        // `max` or a missing file means no limit.
         place.into_iter().flat_map(move |(root, file)| {
             let limits = groups.map(move |group| fs::read_to_string(root.join(group).join(file)));
             limits.filter_map(|text| text.ok()?.trim().parse().ok())
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_above_a_process_counts() {
+    fn uses_lowest_limit_of_ancestor_cgroups() {
         let mount = tempfile::tempdir().expect("a directory");
         let mount = mount.path();
         assert_eq!(limit("0::/pods/a\n", mount), None);
@@ -49,7 +49,7 @@ mod tests {
         fs::write(mount.join("pods/memory.max"), "4096\n").expect("a file");
         assert_eq!(limit("0::/pods/a\n", mount), Some(4096));
         assert_eq!(limit("0::/\n", mount), None);
-        // The older hierarchies, and a container that cannot see its own path.
+        // cgroup v1, in a container that cannot see its own path.
         fs::create_dir_all(mount.join("memory")).expect("a group");
         fs::write(mount.join("memory/memory.limit_in_bytes"), "1024\n").expect("a file");
         assert_eq!(limit("5:cpu:/x\n4:hugetlb,memory:/unseen/x\n", mount), Some(1024));
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_may_use_some() {
+    fn usable_memory_is_plausible() {
         assert!(usable_bytes() > 16 << 20);
     }
 }

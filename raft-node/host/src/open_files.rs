@@ -1,8 +1,7 @@
-//! The limit of open files: raised as far as the system lets us, a refusal to start below what a member needs, and who may
-//! open how many.
+//! The open-file limit: raises it as far as allowed, refuses to start if it is too low, and divides it among its users.
 //!
-//! A member that runs out of descriptors while it serves fails a write of its log and has to stop. So clients' connections
-//! never take what the member's own files need:
+//! A member that runs out of file descriptors fails a log write and must stop. Client connections therefore never get
+//! the descriptors that the member's own files need:
 //!
 //! ```text
 //!   limit    1/2 clients' connections | 1/4 tables of the state | 1/4 logs, peers, snapshots, scrapes, the rest
@@ -18,14 +17,14 @@ use crate::{
 /// How many files each part of a member may have open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// Clients' connections.
+    /// Maximum number of client connections.
     pub connections: usize,
-    /// Tables of the state; `None` is as many as there are.
+    /// Maximum number of open tables of the state. `None` means unlimited.
     pub state_files: Option<i32>,
 }
 
 impl Shares {
-    /// Of this process's limit.
+    /// Divides this process's limit.
     pub fn of_this_process() -> Self {
         Self::of(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
@@ -39,14 +38,14 @@ impl Shares {
     }
 }
 
-/// Raises the soft limit to the hard one and returns what is allowed now.
+/// Raises the soft limit to the hard limit and returns the limit in effect.
 pub fn raise_open_files() -> Result<u64, StartError> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    // Not being allowed to raise it is no error by itself: what counts is the limit in force afterwards.
+    // Failing to raise the limit is not an error. Only the resulting limit matters.
     let in_force = if setrlimit(Resource::Nofile, raised).is_ok() {
         limit.maximum
     } else {
@@ -55,7 +54,7 @@ pub fn raise_open_files() -> Result<u64, StartError> {
     check_open_files(in_force.unwrap_or(u64::MAX))
 }
 
-/// Refuses a limit that a member would run into.
+/// Fails if `limit` is too low for a member.
 pub fn check_open_files(limit: u64) -> Result<u64, StartError> {
     if limit >= OPEN_FILES_MIN {
         return Ok(limit);
@@ -74,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_the_member_its_files() {
+    fn connections_and_tables_stay_within_their_shares() {
         for limit in [OPEN_FILES_MIN, 4096, 65_536, 1 << 20, u64::MAX] {
             let shares = Shares::of(limit);
             assert!(shares.connections as u64 <= limit / 2, "{limit}");

@@ -1,6 +1,6 @@
-//! Which threads go first: an overloaded machine must not look like a dead leader, so the threads that carry
-//! heartbeats, and the log thread that stands in for one, ask for more than a fair share of the processor. Not
-//! here: real-time scheduling, with which a bug could take the machine.
+//! Thread priorities. An overloaded machine must not look like a dead leader, so the threads that handle heartbeats run
+//! at a raised priority, including the log thread, which can take over the event loop. Real-time scheduling is avoided
+//! because a bug could then lock up the machine.
 
 use std::{
     io, thread,
@@ -12,41 +12,42 @@ use tokio::sync::oneshot;
 
 use crate::limits::{PASSWORDS_REST, PASSWORDS_REST_OWED_MAX};
 
-/// The calling thread takes a tenth of what a client's work does where both want the processor: it has to end some time.
-fn go_behind() {
+/// Lowers the calling thread's priority. Under contention it gets about 10% of a normal thread's CPU, so it still
+/// finishes.
+fn lower_priority() {
     let _ = rustix::process::setpriority_process(None, 10);
 }
 
-/// Runs `work` on a thread of its own that goes behind clients.
+/// Runs `work` on a new low-priority thread.
 pub fn run_behind<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<oneshot::Receiver<T>> {
     let (done, result) = oneshot::channel();
     let run = move || {
-        go_behind();
-        // Nobody may want it any more.
+        lower_priority();
+        // The receiver may be gone.
         drop(done.send(work()));
     };
     thread::Builder::new().name(name.to_owned()).spawn(run)?;
     Ok(result)
 }
 
-/// Raises the priority of the calling thread. Without the right to ask (CAP_SYS_NICE), it takes what it gets.
+/// Raises the calling thread's priority. Has no effect without `CAP_SYS_NICE`.
 pub fn go_first() {
     let _ = rustix::process::setpriority_process(None, -10);
 }
 
-/// The pace of a thread whose work must end soon although every core is busy, and must not take a core from others for long
-/// either. The thread has the priority of everybody, and rests between two pieces of work as soon as it has taken too much.
+/// A throttle for a thread that must respond quickly on a busy machine but must not hog a core. The thread keeps normal
+/// priority and sleeps between jobs once it has taken too much CPU time from other threads.
 ///
 /// ```text
-///   idle machine    work work work work work      nobody waits, so there is nothing to give back
+///   idle machine    work work work work work      no contention, so no throttling
 ///   busy machine    work work .......... work ..........
 /// ```
-/// The lowest priority in its place would get next to nothing from a machine that is never idle.
+/// A thread at the lowest priority would starve instead on a machine that is never idle.
 pub struct Pace {
-    /// When the thread has given back all that it took.
+    /// Time at which the thread's sleep debt is paid off.
     even_at: Instant,
 }
 
@@ -59,7 +60,7 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Does a piece of work, and rests if it must.
+    /// Runs `work`, then sleeps if the thread is over its budget.
     pub fn keep(&mut self, work: impl FnOnce()) {
         let (began, ran_before) = (Instant::now(), ran());
         work();
@@ -67,16 +68,16 @@ impl Pace {
         thread::sleep(self.rest(now, now - began, ran().saturating_sub(ran_before)));
     }
 
-    /// How long to rest behind work that took `took`, and `ran` of that on a core.
+    /// Returns how long to sleep after a job with wall time `took` and CPU time `ran`.
     fn rest(&mut self, now: Instant, took: Duration, ran: Duration) -> Duration {
-        // A thread that never had to wait for a core has taken none from others.
+        // A thread that never waited for a core has not delayed other threads.
         let taken = ran.min(took.saturating_sub(ran));
         self.even_at = self.even_at.max(now) + taken * PASSWORDS_REST;
         (self.even_at - now).saturating_sub(PASSWORDS_REST_OWED_MAX)
     }
 }
 
-/// How long the calling thread has been on a core.
+/// Returns the calling thread's CPU time.
 fn ran() -> Duration {
     let ran = clock_gettime(ClockId::ThreadCPUTime);
     Duration::try_from(ran).unwrap_or_default()
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_takes_a_core_from_others_for_long_rests() {
+    fn throttles_only_under_sustained_contention() {
         let (mut pace, began) = (Pace::default(), Instant::now());
         let (login, waited) = (Duration::from_millis(50), Duration::from_millis(150));
         let mut now = began;
@@ -104,7 +105,7 @@ mod tests {
             logins += 1;
             now += rest;
         }
-        assert!(prompt >= 20, "{prompt} logins at once");
+        assert!(prompt >= 20, "{prompt} unthrottled logins");
         let share = login.as_secs_f64() * f64::from(logins) / (now - began).as_secs_f64();
         assert!((0.09..0.11).contains(&share), "{share} of a core");
     }

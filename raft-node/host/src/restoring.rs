@@ -1,7 +1,7 @@
-//! Makes the data directory of a member out of a snapshot: of a new cluster, whose members all come from the same one.
+//! Restores a snapshot into the data directory of a member of a new cluster. All members must use the same snapshot.
 //!
-//! The cluster's id says which: members that were restored from different snapshots, or one from a snapshot and another from
-//! nothing, do not take each other for members of one cluster.
+//! The cluster ID depends on the restored state, so members that were restored from different snapshots, or not
+//! restored at all, reject each other.
 
 use std::{fs, path::Path};
 
@@ -24,24 +24,24 @@ use crate::{
     state_directory::{self, StateDirectory},
 };
 
-/// The member that is to come out of a snapshot.
+/// The member that a restore creates.
 #[derive(Clone, Copy, Debug)]
 pub struct NewMember<'a> {
     pub data_dir: &'a Path,
-    /// None: the log lies in the data directory.
+    /// `None` keeps the log in the data directory.
     pub wal_dir: Option<&'a Path>,
-    /// Its name among `members`.
+    /// The member's name in `members`.
     pub name: &'a str,
     /// The members of the new cluster.
     pub members: &'a [InitialMember],
-    /// Whether the new cluster goes on following the one that the snapshot is of, and takes no writes of clients meanwhile.
+    /// Whether the new cluster follows the snapshot's source cluster, rejecting client writes while it does.
     pub follows: bool,
 }
 
-/// Does again what followed the snapshot, and says how far that went.
+/// Replays the changes made after the snapshot and returns the position reached.
 pub type Replay<'a> = &'a mut dyn FnMut(&mut Store<RocksEngine>) -> Result<Place, StartError>;
 
-/// Fills the new member's data directory, which must be new or empty. What was begun and has failed is removed.
+/// Restores into the new member's data directory, which must be new or empty. Removes partial results on failure.
 pub fn restore(
     member: &NewMember<'_>,
     snapshot: &SnapshotFile,
@@ -92,12 +92,12 @@ fn fill(
         }
     };
     let imported = if let Some(replay) = replay {
-        // Whose state it is follows from all of it.
-        let nobody = |_| Membership {
+        // The cluster ID depends on the final state, so the membership is set after the replay.
+        let no_members = |_| Membership {
             version,
             ..Membership::default()
         };
-        let snapshot = Import::default().run(&engine, &file, nobody, progress);
+        let snapshot = Import::default().run(&engine, &file, no_members, progress);
         snapshot.map_err(snapshot_error)?;
         drop(engine);
         let mut store = directory.open_store().map_err(StartError::of_state)?;
@@ -108,13 +108,13 @@ fn fill(
         drop(engine);
         imported.map_err(snapshot_error)?
     };
-    // Opened as a start does it, and closed with all that a start would have to find out.
+    // Open the state as a start would and flush it, so that the first start has no recovery work.
     directory.open_store().map_err(StartError::of_state)?.flush();
     restoring.finish(Newcomer { cluster, member: own }, version)?;
     Ok(imported)
 }
 
-/// The state takes about as much as the snapshot, and more while its files are merged.
+/// Checks free space. The state is about as large as the snapshot, and larger during compactions.
 fn check_room(directory: &Path, snapshot_bytes: u64) -> Result<(), StartError> {
     let needed = snapshot_bytes + snapshot_bytes / 4;
     match free_bytes(directory) {

@@ -1,16 +1,16 @@
-//! Where the state machine's files are, and which of them count.
+//! The directories of the state machine, and which of them is active.
 //!
 //! ```text
-//!   kv/ACTIVE              one line: the directory of the state that counts, and a checksum; replaced by rename
+//!   kv/ACTIVE              one line: the directory of the active state, and a checksum; replaced by rename
 //!   kv/state-0             the first state
-//!   kv/state-<index>-<term>  a state that came as a snapshot
-//!   kv/incoming/           files of a snapshot that is on its way here
-//!   kv/outgoing-<n>/       a checkpoint that is on its way to others
+//!   kv/state-<index>-<term>  a state installed from a snapshot
+//!   kv/incoming/           files of a snapshot that is being received
+//!   kv/outgoing-<n>/       a checkpoint that is being sent to peers
 //!   kv/void-<name>-<n>/    one of these that is being removed
 //! ```
-//! Switching states is one rename, so a crash leaves either the old or the new one. Everything that neither
-//! ACTIVE nor an install intent names is removed at the next start, and nothing before that is certain: an ACTIVE
-//! that is damaged, or names what is not there, is a refusal to start.
+//! Switching states is one rename, so a crash leaves either the old or the new one. The next start removes every state
+//! that neither ACTIVE nor an install intent names. If ACTIVE is damaged or names a missing directory, the start fails
+//! and removes none.
 
 use std::{
     fs::{self, File},
@@ -33,7 +33,7 @@ const INCOMING: &str = "incoming";
 const OUTGOING: &str = "outgoing-";
 const VOID: &str = "void-";
 
-/// The directory `kv` of a member.
+/// A member's `kv` directory.
 #[derive(Clone, Debug)]
 pub struct StateDirectory {
     root: PathBuf,
@@ -41,7 +41,7 @@ pub struct StateDirectory {
 }
 
 impl StateDirectory {
-    /// Removes from `root` what no start needs, whatever the log says: the log may need the room to be opened.
+    /// Removes files that no start needs, whatever the log contains. Opening the log may need the space.
     pub fn remove_leftovers(root: &Path) -> io::Result<()> {
         create_durably(root)?;
         for entry in fs::read_dir(root)? {
@@ -57,13 +57,13 @@ impl StateDirectory {
         Ok(())
     }
 
-    /// Removes what has arrived of snapshots. It could be gone on with, and can be sent again.
+    /// Removes partially received snapshots. They could be resumed, but the leader can also send them again.
     pub fn remove_arrivals(root: &Path) -> io::Result<()> {
         remove(&root.join(INCOMING))
     }
 
-    /// Prepares `root`; removes what a crash or an earlier snapshot left behind, except a state that is `arriving`:
-    /// its installation was begun and is to be finished.
+    /// Prepares `root` and removes leftovers of crashes and earlier snapshots. Keeps the state named by `arriving`,
+    /// whose interrupted installation must be finished.
     pub fn open(root: &Path, options: RocksOptions, arriving: Option<&str>) -> Result<Self, FileError> {
         let directory = Self {
             root: root.to_owned(),
@@ -74,7 +74,7 @@ impl StateDirectory {
         Ok(directory)
     }
 
-    /// What is said of damage found by this file is not the operating system's.
+    /// Classifies an error. One without an OS error code was created in this module and reports damage.
     fn error(root: &Path, doing: &str, error: &io::Error) -> FileError {
         if error.raw_os_error().is_none() {
             FileError::Damaged(format!("{}: {error}", root.display()))
@@ -87,23 +87,23 @@ impl StateDirectory {
         create_durably(&self.root)?;
         let active = Self::active(&self.root)?;
         create_durably(&self.root.join(&active))?;
-        // What has arrived of a snapshot is gone on with; the receiver removes what is of no use.
+        // Keep partial snapshots so that the transfer can resume. The receiver removes stale ones.
         self.remove_all_but(&[&active, arriving.unwrap_or(&active), INCOMING])?;
         fs::create_dir_all(self.incoming())
     }
 
     /// Returns the directory of the active state below `root`, without changing anything.
     pub(crate) fn active_path(root: &Path) -> Result<PathBuf, FileError> {
-        let active = Self::active(root).map_err(|error| Self::error(root, "looking which state counts", &error))?;
+        let active = Self::active(root).map_err(|error| Self::error(root, "finding the active state", &error))?;
         Ok(root.join(active))
     }
 
-    /// Opens the state that counts.
+    /// Opens the active state.
     pub fn open_store(&self) -> Result<Store<RocksEngine>, FileError> {
         let engine = RocksEngine::open(&Self::active_path(&self.root)?, &self.options)?;
         let default = StoreOptions::default();
         let options = StoreOptions {
-            // Compacted events stay while later ones may name them; a small disk has less room for them.
+            // Compacted events are kept while later ones may reference them. A small disk keeps fewer.
             reach_bytes: default.reach_bytes.min(self.options.file_bytes as usize),
             growth_max: if self.options.file_bytes < RocksOptions::default().file_bytes {
                 1
@@ -117,39 +117,39 @@ impl StateDirectory {
         Ok(Store::open(engine, options))
     }
 
-    /// How long after a flush the next one waits that would only save memory or disk space. It differs among members as their
-    /// memtables do.
+    /// Returns the minimum delay before a flush that would only free memory or disk space. Like the memtable size, it
+    /// differs between members.
     pub fn flush_pause(&self) -> Duration {
         let share = self.options.memtable_bytes as f64 / memtable_bytes_max(self.options.file_bytes) as f64;
         limits::FLUSH_PAUSE.mul_f64(share)
     }
 
-    /// Applied bytes between two flushes of the state: what a restart replays at most, about.
+    /// Returns the bytes applied between two flushes, which is roughly the most that a restart replays.
     pub fn flush_bytes(&self) -> usize {
         self.options.file_bytes as usize
     }
 
-    /// Where snapshots arrive.
+    /// Returns the directory for incoming snapshots.
     pub fn incoming(&self) -> PathBuf {
         self.root.join(INCOMING)
     }
 
-    /// Where checkpoint number `number` goes.
+    /// Returns the directory of checkpoint `number`.
     pub fn outgoing(&self, number: u64) -> PathBuf {
         self.root.join(format!("{OUTGOING}{number}"))
     }
 
-    /// The directory of the state that ends at `at`.
+    /// Returns the directory name of the state whose last entry is `at`.
     pub fn name_of(at: EntryId) -> String {
         format!("state-{}-{}", at.index, at.term)
     }
 
-    /// Moves verified files to the place of a state; it does not count yet.
+    /// Moves a verified snapshot to its state directory without activating it.
     pub fn take_in(&self, files: &Path, at: EntryId) -> Result<(), String> {
         let place = self.root.join(Self::name_of(at));
         let moved = (|| {
             if Self::active(&self.root)? == Self::name_of(at) {
-                // A leader that did not hear of our installation sends the same again: it is in use.
+                // The leader missed our installation and resent the snapshot that is already active.
                 return remove(files);
             }
             remove(&place)?;
@@ -161,8 +161,8 @@ impl StateDirectory {
         })
     }
 
-    /// From now on the state that ends at `at` counts; also the name of the one before, whose files stay until
-    /// [`Self::give_up`].
+    /// Activates and opens the state whose last entry is `at`. Also returns the name of the previous state, whose files
+    /// stay until [`Self::give_up`].
     pub fn switch_to(&self, at: EntryId) -> (Store<RocksEngine>, String) {
         let switched = Self::active(&self.root).and_then(|before| self.activate(&Self::name_of(at)).map(|()| before));
         let before = switched.unwrap_or_else(|error| panic!("{}: {error}", self.root.join(ACTIVE).display()));
@@ -183,28 +183,27 @@ impl StateDirectory {
         activated.map_err(|error| FileError::refused(&self.root.join(ACTIVE), "writing it", &error))
     }
 
-    /// Where the state `name` is.
+    /// Returns the path of the state `name`.
     pub fn place_of(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// Takes a directory of this one out of the way, to be removed: a state that does not count any more, or never did, or
-    /// a checkpoint. Nothing may read it.
+    /// Renames an inactive state or a checkpoint for deletion and returns its files. It must have no readers.
     pub fn give_up(directory: &Path) -> io::Result<Option<Void>> {
         let root = directory.parent().unwrap_or(Path::new("."));
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        // A leader that did not hear of our installation has sent the same again.
+        // The state may be active, if the leader missed our installation and resent the snapshot.
         if !directory.exists() || Self::active(root)? == name {
             return Ok(None);
         }
-        // Another of the same name may arrive while this one is removed.
+        // Pick an unused name: a directory of the same name may be discarded while this one is being deleted.
         let mut voids = (0..).map(|number| root.join(format!("{VOID}{name}-{number}")));
-        let void = voids.find(|void| !void.exists()).expect("numbers do not end");
+        let void = voids.find(|void| !void.exists()).expect("the range is unbounded");
         fs::rename(directory, &void)?;
         Void::directory(&void).map(Some)
     }
 
-    /// Removes a directory, if it is there.
+    /// Removes a directory if it exists.
     pub fn remove(directory: &Path) -> io::Result<()> {
         remove(directory)
     }
@@ -227,7 +226,7 @@ impl StateDirectory {
         Ok(name.to_owned())
     }
 
-    /// Without ACTIVE there was never a snapshot, and only the first state can be there.
+    /// Returns the first state. Without ACTIVE no snapshot was ever installed, so any other state is an error.
     fn first(root: &Path) -> io::Result<String> {
         if root.join(FIRST).is_dir() {
             return Ok(FIRST.to_owned());
@@ -267,8 +266,8 @@ fn memtable_bytes_max(file_bytes: u64) -> usize {
     RocksOptions::default().memtable_bytes.min(file_bytes as usize)
 }
 
-/// Members write the same rows at the same time. With memtables of one size all of them would flush and compact at
-/// once, and none would be left to answer quickly.
+/// Returns a member's RocksDB options. Members write the same records at the same time, so with equal memtable sizes
+/// they would all flush and compact together, and none would respond quickly.
 pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> RocksOptions {
     let before = members.iter().filter(|other| **other < own);
     let memtable_bytes = memtable_bytes_max(disk.file_bytes);
@@ -279,12 +278,12 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> Rock
         memtable_bytes: memtable_bytes - smaller,
         file_bytes: disk.file_bytes,
         open_files_max: Shares::of_this_process().state_files,
-        // Of fewer than eight, RocksDB takes one for flushes.
+        // With fewer than 8 jobs, RocksDB uses one for flushes.
         background_jobs: 1 + disk.compactions as i32,
     }
 }
 
-/// The content of ACTIVE that names a state. Without the checksum one flipped bit could name an older state.
+/// Returns the content of ACTIVE for a state. Without the checksum, one flipped bit could select an older state.
 pub fn active_line(name: &str) -> String {
     format!("{name} {:08x}\n", crc32fast::hash(name.as_bytes()))
 }
@@ -296,8 +295,8 @@ fn remove(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// A directory whose name survives a power loss. RocksDB syncs what is in its directory but not the name of it, and
-/// once the log is truncated a state that is not there cannot be made again.
+/// Creates a directory and fsyncs its parent. RocksDB fsyncs only the directory's contents, and a lost state cannot be
+/// rebuilt once the log is truncated.
 fn create_durably(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());

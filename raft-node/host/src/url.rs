@@ -1,7 +1,7 @@
-//! URLs of flags: their text as given (ids are computed from it), their host and port, and what is refused.
+//! Parses and validates the URLs in flags. The original spelling is kept because IDs are computed from it.
 //!
-//! Not a general URL parser: a member speaks HTTP on host and port, or with clients of its machine on a unix socket, and
-//! nothing else may be asked of it here.
+//! This is not a general URL parser. It accepts only HTTP or HTTPS with host and port, and Unix sockets for local
+//! clients.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use crate::{Cause, StartError};
 
-/// `http://host:port`, `https://host:port` or, for clients, that of a [`ListenSocket`]; spelled as given.
+/// `http://host:port`, `https://host:port` or the URL of a [`ListenSocket`], in its original spelling.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url {
     text: String,
@@ -18,7 +18,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Reads one URL; `origin` names the flag or variable in a refusal.
+    /// Parses one URL. `origin` names the flag or variable in errors.
     pub fn parse(text: &str, origin: &str) -> Result<Self, StartError> {
         let text = text.trim();
         let bad = |why: &str| StartError::new(Cause::BadUrl, format!("invalid URL in {origin}: {text:?}: {why}"));
@@ -41,28 +41,28 @@ impl Url {
         })
     }
 
-    /// The URL as text, the one that ids are computed from and that clients are told.
+    /// Returns the text from which IDs are computed and which is advertised to clients.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// `host:port`, as a connection needs it.
+    /// Returns `host:port`.
     pub fn authority(&self) -> &str {
         let (_, authority) = self.text.split_once("://").expect("parse puts the scheme in front");
         authority
     }
 
-    /// Whether it is for TLS.
+    /// Returns whether the scheme uses TLS.
     pub fn is_tls(&self) -> bool {
         self.text.starts_with("https:") || self.text.starts_with("unixs:")
     }
 
-    /// The host, without the brackets of IPv6. A socket has none.
+    /// Returns the host without IPv6 brackets. It is empty for a Unix socket.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The port.
+    /// Returns the port.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -80,7 +80,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// A URL whose host is an address of this machine, with that address.
+/// A URL to listen on, with its socket address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenUrl {
     /// The URL.
@@ -104,7 +104,7 @@ impl ListenUrl {
     }
 }
 
-/// A socket of this machine, `unix:/run/dipper.sock` or `unix:///run/dipper.sock`; with `unixs:` for TLS.
+/// A Unix socket to listen on: `unix:/run/dipper.sock` or `unix:///run/dipper.sock`, or `unixs:` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenSocket {
     /// The URL.
@@ -117,7 +117,7 @@ impl ListenSocket {
     fn read(text: &str) -> Option<Self> {
         let (scheme, rest) = text.split_once(':')?;
         let scheme = scheme.to_ascii_lowercase();
-        // etcd takes a host for a part of the path.
+        // As in etcd, the host is part of the path.
         let path = rest.strip_prefix("//").unwrap_or(rest);
         let is_socket = ["unix", "unixs"].contains(&&*scheme) && !path.is_empty();
         is_socket.then(|| Self {
@@ -131,7 +131,7 @@ impl ListenSocket {
     }
 }
 
-/// Takes the sockets out of a list, if it may have them.
+/// Splits a URL list into Unix sockets and the rest. Extracts no sockets unless `may_have` is set.
 pub fn split_sockets(text: &str, may_have: bool) -> (Vec<ListenSocket>, String) {
     let (mut sockets, mut urls) = (Vec::new(), Vec::new());
     for part in text.split(',').map(str::trim) {
@@ -143,7 +143,7 @@ pub fn split_sockets(text: &str, may_have: bool) -> (Vec<ListenSocket>, String) 
     (sockets, urls.join(","))
 }
 
-/// A list of URLs to listen on; empty text is an empty list.
+/// Parses a list of listen URLs. Empty text gives an empty list.
 pub fn parse_listen(text: &str, origin: &str) -> Result<Vec<ListenUrl>, StartError> {
     parse_list(text, origin)?
         .into_iter()
@@ -151,7 +151,7 @@ pub fn parse_listen(text: &str, origin: &str) -> Result<Vec<ListenUrl>, StartErr
         .collect()
 }
 
-/// A list of URLs that others are told; each has a host.
+/// Parses a list of advertised URLs, each of which must have a host.
 pub fn parse_advertised(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     let urls = parse_list(text, origin)?;
     if let Some(url) = urls.iter().find(|url| url.host().is_empty()) {
@@ -161,7 +161,7 @@ pub fn parse_advertised(text: &str, origin: &str) -> Result<Vec<Url>, StartError
     Ok(urls)
 }
 
-/// The same for members: they dial each other, so each URL has a port, too.
+/// Parses a list of advertised peer URLs, each of which must also have a nonzero port.
 pub fn parse_peers(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     let urls = parse_advertised(text, origin)?;
     if let Some(url) = urls.iter().find(|url| url.port() == 0) {
@@ -171,7 +171,7 @@ pub fn parse_peers(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     Ok(urls)
 }
 
-// Sorted, as etcd keeps and shows them.
+// Sorts the URLs, as etcd does.
 fn parse_list(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     if text.trim().is_empty() {
         return Ok(Vec::new());
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_are_taken_out_where_they_may_be() {
+    fn splits_off_unix_sockets_only_if_allowed() {
         let text = "unix:///run/a.sock, http://a:1,unix://m0:1,unix://,UNIXS:/run/b.sock";
         let (sockets, urls) = split_sockets(text, true);
         let read = |socket: &ListenSocket| (socket.url.to_string(), socket.path.clone(), socket.url.is_tls());

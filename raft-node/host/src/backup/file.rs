@@ -1,5 +1,5 @@
-//! A snapshot on the disk, as `snapshot save` leaves it: a file of etcd with its SHA-256 behind it. A copy of etcd's own
-//! database is one, too, without a checksum.
+//! A snapshot file as `snapshot save` writes it: an etcd database followed by its SHA-256. A copy of etcd's own
+//! database, which has no checksum, is accepted too.
 
 use std::{
     fs::File,
@@ -12,21 +12,21 @@ use kv::{bolt::Reader, engine::FileError};
 
 use super::CHECKSUM_BYTES;
 
-/// Pages are larger, and as often as not a sector is this large: what is beyond it is no page's.
+/// The database size is a multiple of this, so a remainder of 32 bytes is the checksum.
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
 
-/// A snapshot on the disk.
+/// A snapshot file on disk.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
     path: PathBuf,
-    /// Without the checksum.
+    /// Size without the checksum.
     bytes: u64,
     has_checksum: bool,
 }
 
 impl SnapshotFile {
-    /// Looks at a file.
+    /// Reads the file's size and determines whether it has a checksum.
     pub fn find(path: &Path) -> Result<Self, FileError> {
         let found = path
             .metadata()
@@ -44,15 +44,15 @@ impl SnapshotFile {
         })
     }
 
-    /// The bytes of the database in it.
+    /// Returns the size of the database, without the checksum.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Reads all of it and compares the checksum.
+    /// Reads the whole file and verifies its checksum.
     pub fn verify(&self, mut progress: impl FnMut(usize)) -> Result<(), FileError> {
         if !self.has_checksum {
-            // In etcd's words, for which scripts look.
+            // Starts with etcd's error text, which scripts match.
             return Err(FileError::Damaged(format!(
                 "snapshot missing hash but --skip-hash-check=false: {} was cut off, or is a copy of a database that etcd had in \
                  use",
@@ -84,7 +84,7 @@ impl SnapshotFile {
         )))
     }
 
-    /// Opens the database in it.
+    /// Opens the database in the file.
     pub fn open(&self) -> Result<Reader, FileError> {
         Reader::open(&self.path, self.bytes)
     }

@@ -1,7 +1,7 @@
-//! Backups on their way out: a thread of its own writes the state as a file of etcd, for a client or to a directory. No write
-//! of a client waits for it, and it takes a small part of the processor where clients want that, too.
+//! Writes backups: a dedicated thread exports the state in etcd's file format, to a client or to a directory. The
+//! thread never blocks client writes and runs at low CPU priority.
 //!
-//! Not here: what is in the file (`kv::backup`), the RPC (`grpc::snapshot`), when it is time for one (`node::tasks::backups`).
+//! See `kv::backup` for the file's content, `grpc::snapshot` for the RPC and `node::tasks::backups` for scheduling.
 
 mod file;
 mod new_file;
@@ -38,63 +38,62 @@ pub use self::{file::SnapshotFile, new_file::NewFile, summed::CHECKSUM_BYTES};
 use self::{pieces::Pieces, summed::Summed};
 use crate::{limits, priority};
 
-/// What a member needs for backups.
+/// Runs a member's backups and limits their concurrency.
 #[derive(Debug)]
 pub struct Backups {
-    /// For what does not fit into memory while keys are sorted.
+    /// Spill directory for sorting keys that do not fit in memory.
     directory: PathBuf,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-/// What `--backup-interval` asks for.
+/// Settings of automatic backups (`--backup-interval`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
-    /// From the end of one to the start of the next.
+    /// Time from the end of one backup to the start of the next.
     pub interval: Duration,
-    /// Where they go.
+    /// Destination directory.
     pub directory: PathBuf,
-    /// How many stay there.
+    /// Number of backups to keep.
     pub keep: usize,
 }
 
-/// A backup that is being written.
+/// A backup that is being streamed to a client.
 #[derive(Debug)]
 pub struct Outgoing {
-    /// The revision that it holds.
+    /// Revision of the backup.
     pub revision: i64,
-    /// How far that state is in the log, too.
+    /// Raft log position of the backup.
     pub place: Place,
-    /// What is still to come.
+    /// Bytes not yet returned by [`Self::next`].
     pub bytes_left: u64,
     pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-/// What a backup will be.
+/// Metadata of a backup, known before it is written.
 #[derive(Clone, Copy, Debug)]
 pub struct Head {
-    /// The revision that it holds.
+    /// Revision of the backup.
     pub revision: i64,
-    /// How far that state is in the log, too.
+    /// Raft log position of the backup.
     pub place: Place,
     /// The size of the file.
     pub bytes: u64,
 }
 
 impl Backups {
-    /// `directory` is there as long as the member is.
+    /// Creates the backup runner. `directory` must exist for as long as the member runs.
     pub fn new(directory: PathBuf) -> Self {
-        let places = Arc::new(Semaphore::new(limits::BACKUPS_MAX));
-        Self { directory, places }
+        let permits = Arc::new(Semaphore::new(limits::BACKUPS_MAX));
+        Self { directory, permits }
     }
 
-    /// Runs `work` on a thread for backups, once there is a place for one. It gets the directory for what does not fit into
-    /// memory.
+    /// Waits for a permit, then runs `work` on a backup thread. `work` receives the spill directory.
     async fn run<T: Send + 'static>(
         &self,
         deadline: Instant,
         work: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Result<oneshot::Receiver<T>, Error> {
-        let place = tokio::time::timeout_at(deadline, Arc::clone(&self.places).acquire_owned()).await;
+        let place = tokio::time::timeout_at(deadline, Arc::clone(&self.permits).acquire_owned()).await;
         let place = place
             .map_err(|_| Error::RequestTooManyRequests)?
             .map_err(|_| Error::Stopped)?;
@@ -107,7 +106,7 @@ impl Backups {
         priority::run_behind("backup", run).map_err(|error| refused(&error))
     }
 
-    /// Begins one of the latest View for a client.
+    /// Starts streaming a backup of the latest `View` to a client.
     pub async fn begin<E: Engine>(
         &self,
         latest: impl Fn() -> Arc<View<E>> + Send + 'static,
@@ -128,23 +127,24 @@ impl Backups {
         })
     }
 
-    /// Writes one of the latest View to a file, reads that again, and gives it its name. `admit` may refuse it for its size.
+    /// Writes a backup of the latest `View` to a temporary file, verifies it, and renames it to `path`. `admit` may
+    /// reject the backup because of its size.
     pub async fn save<E: Engine>(
         &self,
         latest: impl Fn() -> Arc<View<E>> + Send + 'static,
         path: PathBuf,
         admit: impl FnOnce(Head) -> Result<(), String> + Send + 'static,
     ) -> Result<Head, String> {
-        let patient = Instant::now() + limits::BACKUP_WAITS_MAX;
+        let deadline = Instant::now() + limits::BACKUP_WAITS_MAX;
         let saved = self
-            .run(patient, move |directory| save(latest, directory, &path, admit))
+            .run(deadline, move |directory| save(latest, directory, &path, admit))
             .await;
         let saved = saved.map_err(|error| error.to_string())?;
         saved.await.unwrap_or_else(|_| Err("the member stops".to_owned()))
     }
 }
 
-/// What a client hears of an error of this machine.
+/// Converts a local I/O error to the error that the client receives.
 pub fn refused(error: &io::Error) -> Error {
     Error::ResourceExhausted(format!("etcdserver: cannot write a snapshot: {error}"))
 }
@@ -163,7 +163,7 @@ fn write<E: Engine, W: Write>(export: Export<E>, to: W) -> io::Result<W> {
     summed.finish()
 }
 
-/// Errors go to whoever waits; if nobody does, they are the reason.
+/// Exports the state into `to`. Errors go to the receiver. If it is gone, that caused the error, which is dropped.
 fn send<E: Engine>(
     latest: impl Fn() -> Arc<View<E>>,
     directory: &Path,
@@ -211,7 +211,7 @@ fn save<E: Engine>(
 }
 
 impl Outgoing {
-    /// The next piece; `None` behind the last.
+    /// Returns the next chunk, or `None` after the last one.
     pub async fn next(&mut self) -> Option<io::Result<Bytes>> {
         let piece = self.pieces.recv().await;
         match &piece {

@@ -1,5 +1,5 @@
-//! A backup as it is written to a disk that a member's log may be on, too: in small synced pieces with rests between them, so
-//! that no sync of the log waits behind much. It has its name when it is whole.
+//! Writes a backup file without delaying fsyncs of a Raft log on the same disk: in small fsynced chunks with pauses
+//! between them. The file gets its final name only when it is complete.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -12,12 +12,12 @@ use std::{
 
 use rustix::fs::{Advice, fadvise};
 
-/// What a sync writes: some milliseconds of most disks.
+/// Bytes per fsync, which take a few milliseconds on most disks.
 const SYNCED_BYTES: usize = 1 << 20;
-/// It rests as long as a sync took, but no longer.
+/// Maximum pause after an fsync. The pause is otherwise as long as the fsync took.
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// A file that is synced as it grows. Dropped before [`Self::keep`] it is removed.
+/// A file that is fsynced as it grows. It is removed if dropped before [`Self::keep`].
 #[derive(Debug)]
 pub struct NewFile {
     file: File,
@@ -28,7 +28,7 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Begins a file that will be called `path`; until then `.part` is behind its name.
+    /// Creates `<path>.part`, which [`Self::keep`] renames to `path`.
     pub fn create(path: &Path) -> io::Result<Self> {
         let mut part = path.to_owned().into_os_string();
         part.push(".part");
@@ -48,20 +48,20 @@ impl NewFile {
         })
     }
 
-    /// Where it is until it has its name.
+    /// Returns the temporary path.
     pub fn part(&self) -> &Path {
         &self.part
     }
 
-    /// Brings all of it to the disk and forgets what memory has of it: whoever reads it next sees the disk.
+    /// Fsyncs the file and evicts it from the page cache, so that the next read comes from the disk.
     pub fn sync(&self) -> io::Result<()> {
         self.file.sync_all()?;
-        // Where that is not possible the check is worth a little less.
+        // If eviction fails, verification reads from the cache, which is only a weaker check.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
         Ok(())
     }
 
-    /// Gives it its name, durably.
+    /// Durably renames the file to its final path.
     pub fn keep(mut self) -> io::Result<()> {
         self.sync()?;
         fs::rename(&self.part, &self.path)?;

@@ -1,4 +1,4 @@
-//! A stream of bytes cut into pieces for a channel.
+//! Splits a byte stream into chunks and sends them over a channel.
 
 use std::{
     io::{self, Write},
@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, sync::mpsc::Sender, time::timeout};
 
 use crate::limits;
 
-/// The end of the channel that is written to. A flush ends a piece.
+/// The writing end of the channel. A flush ends the current chunk.
 pub(super) struct Pieces {
     runtime: Handle,
     to: Sender<io::Result<Bytes>>,
@@ -26,7 +26,8 @@ impl Pieces {
         }
     }
 
-    /// Whoever takes nothing for long is given up: the state's files cannot go while they may want them.
+    /// Sends a chunk. Times out on a stalled client, because a running backup keeps the state's files from being
+    /// deleted.
     pub(super) fn send(&self, piece: io::Result<Bytes>) -> io::Result<()> {
         let sent = self
             .runtime

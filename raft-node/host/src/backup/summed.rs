@@ -1,10 +1,10 @@
-//! Bytes with their SHA-256 behind them, as etcd's snapshots have it.
+//! A writer that appends the SHA-256 of its data, as in etcd's snapshots.
 
 use std::io::{self, Write};
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-/// The bytes behind the file.
+/// Size of the checksum at the end of a snapshot.
 pub const CHECKSUM_BYTES: usize = SHA256_OUTPUT_LEN;
 
 pub(super) struct Summed<W> {
@@ -20,7 +20,7 @@ impl<W: Write> Summed<W> {
         }
     }
 
-    /// Writes the checksum; clients get it in a message of its own.
+    /// Writes the checksum. Clients receive it in a separate message.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.to.flush()?;
         self.to.write_all(self.sum.finish().as_ref())?;

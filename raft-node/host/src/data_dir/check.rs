@@ -1,4 +1,4 @@
-//! What a start would refuse about its directories, found without making, locking or writing anything.
+//! Runs the startup checks of the directories without creating, holding a lock on or writing any file.
 
 use std::{
     fs::{self, File},
@@ -14,7 +14,7 @@ use rustix::{
 use super::{Format, KnownPeers, Places, check_apart, check_free, in_use};
 use crate::{ClusterId, MemberId, StartError};
 
-/// Who has its home in these directories, if anybody has; or why a start with them would fail.
+/// Returns the member that owns these directories, if any, or the error with which a start would fail.
 pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId, ClusterId)>, StartError> {
     for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
         check_access(directory)?;
@@ -39,7 +39,7 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
     Ok(None)
 }
 
-/// The directory, or the one in which it would be made, must be open to this user.
+/// Checks that this user can write to the directory, or to its nearest existing ancestor.
 fn check_access(directory: &Path) -> Result<(), StartError> {
     let refused = |at: &Path, error: io::Error| Err(StartError::unusable(at, "writing in it", &error));
     for level in directory.ancestors() {
@@ -63,7 +63,7 @@ fn check_access(directory: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Takes the lock as one of many readers, and gives it back at once: that disturbs no member that runs.
+/// Checks that the directory is not in use. Takes a shared lock only briefly, which does not disturb a running member.
 fn check_lock(directory: &Path) -> Result<(), StartError> {
     let Ok(lock) = File::open(directory.join("LOCK")) else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! FORMAT: what a data directory is and whose.
+//! The FORMAT file, which records a data directory's format version and owner.
 //!
 //! ```text
 //! dipper data directory
@@ -7,22 +7,22 @@
 //! member: 8e9e05c52164694d
 //! incarnation: 5f0c2a...            16 random bytes, new for every directory
 //! log: data-dir                     or wal-dir
-//! begun: yes                        no: made, but nothing was promised from here yet
+//! begun: yes                        no: created, but no vote or acknowledgement sent yet
 //! crc: 1b2c3d4e
 //! ```
 //!
-//! The first two lines never change their form, so that any version can tell that it is too old.
+//! The syntax of the first two lines never changes, so that any release can detect a format that is too new for it.
 //!
 //! | format | what is new | from |
 //! |---|---|---|
-//! | 2 | events may name what they replaced | the first start |
-//! | 3 | deletes may name what is out of the others' reach, and compactions keep it | version 2 of the cluster |
-//! | 4 | the table of members may change, and is raft's configuration; users and roles | version 3 of the cluster |
-//! | 5 | a corrupt member stops alone; large values may be apart from their rows | version 4 of the cluster |
+//! | 2 | events may reference the previous value | the first start |
+//! | 3 | deletes may reference values outside the reference window; compaction keeps them | version 2 of the cluster |
+//! | 4 | the member table may change and is Raft's configuration; users and roles | version 3 of the cluster |
+//! | 5 | a corrupt member stops alone; large values may be stored out of line | version 4 of the cluster |
 //! | 6 | the cluster follows another one, or did | version 5 of the cluster |
 //!
-//! An older directory is read as it is. It says that it is newer before the first row that needs it is written: until then
-//! the release before can be started on it again.
+//! An older directory is read as it is. Its version is raised just before the first record that needs the newer format
+//! is written. Until then the previous release can still open it.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -33,10 +33,10 @@ use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format that this build reads.
 pub const FORMAT_VERSION: u64 = 6;
-/// What it writes in any case.
+/// The oldest format that this build writes.
 pub const FIRST_FORMAT: u64 = 2;
 
-/// The format of a directory in a cluster of this version.
+/// Returns the format that a cluster version requires.
 fn needed(cluster_version: u32) -> u64 {
     match cluster_version {
         0 | 1 => FIRST_FORMAT,
@@ -49,19 +49,19 @@ fn needed(cluster_version: u32) -> u64 {
 
 const FIRST_LINE: &str = "dipper data directory";
 
-/// A data directory's own identity: random, so that an emptied directory is not taken for the one before.
+/// Random identity of a data directory, which distinguishes a wiped directory from the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub [u8; 16]);
 
 impl Incarnation {
-    /// A new one.
+    /// Generates a random incarnation.
     pub fn random() -> Self {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).expect("the system has a source of randomness once it runs programs");
         Self(bytes)
     }
 
-    /// Reads what `Display` writes.
+    /// Parses the output of `Display`.
     pub fn from_hex(text: &str) -> Option<Self> {
         if text.len() != 32 || !text.is_ascii() {
             return None;
@@ -99,7 +99,7 @@ pub struct Format {
 }
 
 impl Format {
-    /// Writes it durably.
+    /// Writes the file durably.
     pub fn write(&self, path: &Path) -> Result<(), StartError> {
         let log = match self.log {
             LogPlace::DataDir => "data-dir",
@@ -116,12 +116,12 @@ impl Format {
         small_file::replace(path, &body).map_err(|error| StartError::unusable(path, "writing it", &error))
     }
 
-    /// Reads it; None if there is no such file.
+    /// Reads the file. Returns `None` if it does not exist.
     pub fn read(path: &Path) -> Result<Option<Self>, StartError> {
         let Some(text) = small_file::read(path)? else {
             return Ok(None);
         };
-        // Before the checksum: a newer version may compute that in its own way.
+        // Check the version first: a newer format may compute the checksum differently.
         let version = check_version(path, &text)?;
         let body = small_file::verified(path, &text)?;
         Self::from_body(version, body)
@@ -153,7 +153,7 @@ impl Format {
     }
 }
 
-/// The file FORMAT of a directory in use; a clone is the same file.
+/// A handle to the FORMAT file of an open directory. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct FormatFile {
     path: PathBuf,
@@ -161,14 +161,14 @@ pub struct FormatFile {
 }
 
 impl FormatFile {
-    /// It holds `written` already.
+    /// Creates a handle to a file that already contains `written`.
     pub(super) fn new(path: PathBuf, written: Format) -> Self {
         let written = Arc::new(Mutex::new(written));
         Self { path, written }
     }
 
-    /// To be called before anything is written that a cluster of this version allows. A write that fails ends the process,
-    /// as any other does.
+    /// Raises the format to the one that `cluster_version` requires. Must be called before writing data that needs this
+    /// version. Panics if the write fails, like every other failed write.
     pub fn keep_up_with(&self, cluster_version: u32) {
         self.raise_for(cluster_version)
             .unwrap_or_else(|error| panic!("{error}"));
@@ -178,7 +178,7 @@ impl FormatFile {
         self.change(|format| format.version = format.version.max(needed(cluster_version)))
     }
 
-    /// The first write of a directory whose state needs a cluster of this version.
+    /// Writes the first FORMAT of a directory whose state requires `cluster_version`.
     pub(super) fn begin_at(&self, cluster_version: u32) -> Result<(), StartError> {
         self.change(|format| (format.version, format.begun) = (needed(cluster_version), true))
     }

@@ -1,28 +1,28 @@
-//! The data directory: whose it is, that only one process uses it, and that nothing of it has gone.
+//! The data directory: checks its owner and completeness, and locks it against other processes.
 //!
 //! ```text
 //! <data-dir>/ LOCK    held (flock) by the process that uses the directory
-//!             FORMAT  version, cluster, member, incarnation; its presence says that the directory is made
-//!             PEERS   the incarnations of the others
-//!             FORCED  --force-new-cluster was carried out, and is still among the flags
+//!             FORMAT  version, cluster, member, incarnation; exists once the directory is initialized
+//!             PEERS   the incarnations of the peers
+//!             FORCED  --force-new-cluster has been applied, and the flag is still set
 //!             kv/     the state
 //!             raft/   the log; with --wal-dir it is <wal-dir>/raft, and <wal-dir> has a LOCK and a FORMAT too
 //! ```
 //!
-//! A first start, and what the next start finds if it is cut off after a step:
+//! Steps of a first start, and how the next start recovers from a crash after each step:
 //!
 //! ```text
-//! step                                found                        done
-//! 1 directories, LOCK, way to them    no FORMAT, ours and empty    start over
-//! 2 raft/, kv/ made anew, PEERS       the same                     start over
+//! step                                next start finds             recovery
+//! 1 directories, LOCK, fsync parents  no FORMAT, ours and empty    start over
+//! 2 raft/, kv/ recreated, PEERS       the same                     start over
 //! 3 <wal-dir>/FORMAT, begun: no       the same                     start over
-//! 4 FORMAT, begun: no                 FORMAT, not begun            start over, with what the log made so far
-//! 5 (the log makes MARK and syncs)    the same                     start over
-//! 6 FORMAT, begun: yes (`begin`)      a member                     from here raft/ must be there
+//! 4 FORMAT, begun: no                 FORMAT, not begun            start over
+//! 5 (the log writes MARK, fsyncs)     the same                     start over
+//! 6 FORMAT, begun: yes (`begin`)      a member                     none; raft/ must exist from now on
 //! ```
 //!
-//! Nothing may leave the member before `begin` has returned. `unused` undoes a first start that the cluster rejects.
-//! Not here: what is in `raft/` and `kv/`.
+//! The member must not send any message before `begin` has returned. `unused` undoes a first start that the cluster
+//! rejects. The contents of `raft/` and `kv/` are managed elsewhere.
 
 mod check;
 mod format;
@@ -53,7 +53,7 @@ use crate::{Cause, ClusterId, MemberId, StartError};
 
 const FORCED: &str = "FORCED";
 
-/// Who a member is that starts for the first time.
+/// Identity of a member that starts for the first time.
 #[derive(Clone, Copy, Debug)]
 pub struct Newcomer {
     pub cluster: ClusterId,
@@ -70,16 +70,16 @@ pub struct DataDir {
     pub raft: PathBuf,
     /// The state's directory.
     pub kv: PathBuf,
-    /// Whose it is: what the flags say of that counts for a first start only.
+    /// The directory's owner. The flags determine it only at the first start.
     pub cluster: ClusterId,
     pub member: MemberId,
     /// Random identity of this directory.
     pub incarnation: Incarnation,
-    /// Nothing was promised from here yet: the log is to be made, then `begin` called.
+    /// Whether the first start is incomplete: the caller must create the log and then call `begin`.
     pub is_new: bool,
-    /// The incarnations of the others.
+    /// Incarnations of the peers.
     pub peers: KnownPeers,
-    /// What the directory says of itself.
+    /// The FORMAT file.
     pub format: FormatFile,
 }
 
@@ -98,18 +98,18 @@ impl DataDirLock {
     }
 }
 
-/// Where a member's files are.
+/// Paths of a member's directories.
 #[derive(Debug)]
 pub struct Places<'a> {
     data_dir: &'a Path,
     wal_dir: Option<&'a Path>,
-    /// Its log.
+    /// Directory of the Raft log.
     pub raft: PathBuf,
-    /// Its state.
+    /// Directory of the state.
     pub kv: PathBuf,
 }
 
-/// Whether a member was made here before; what it is, and whether it is whole, is for [`DataDir::open`] to say.
+/// Returns whether a member was initialized in `data_dir`. [`DataDir::open`] checks its identity and completeness.
 pub fn holds_member(data_dir: &Path) -> bool {
     let path = data_dir.join("FORMAT");
     // An incomplete first start starts over, so it needs discovery and the initial cluster flags again.
@@ -117,7 +117,7 @@ pub fn holds_member(data_dir: &Path) -> bool {
 }
 
 impl DataDir {
-    /// Opens the directory of a member, or makes it for a newcomer.
+    /// Opens a member's directory, or initializes it with the identity that `newcomer` returns.
     pub fn open(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -150,13 +150,13 @@ impl DataDir {
         Ok((opened, lock))
     }
 
-    /// Whether [`Self::note_forced`] was called since the last start without the flag.
+    /// Returns whether `--force-new-cluster` has been applied since the last start without the flag.
     pub fn was_forced(&self) -> bool {
         self.root.join(FORCED).exists()
     }
 
-    /// Takes note that this member has made a new cluster of itself, so that its next start does not do so again; or, without
-    /// the flag, that it may.
+    /// Records that `--force-new-cluster` has been applied, so that the next start does not apply it again. With
+    /// `false`, clears that record.
     pub fn note_forced(&self, is_forced: bool) -> Result<(), StartError> {
         let path = self.root.join(FORCED);
         let noted = match is_forced {
@@ -167,7 +167,8 @@ impl DataDir {
         noted.map_err(|error| StartError::unusable(&path, "writing it", &error))
     }
 
-    /// Says durably that promises are made from here on. The log must be made and synced before.
+    /// Durably marks the first start as complete, after which the member may vote and acknowledge entries. The log must
+    /// already be created and fsynced.
     pub fn begin(&mut self) -> Result<(), StartError> {
         self.format.begin()?;
         self.is_new = false;
@@ -201,7 +202,7 @@ impl<'a> Places<'a> {
         Ok(opened)
     }
 
-    /// Refuses a member whose log is elsewhere, another one's, or gone.
+    /// Fails if the log has moved, belongs to another member, or is missing.
     fn check_whole(&self, found: &Format) -> Result<(), StartError> {
         self.check_log_place(found)?;
         if let Some(wal_dir) = self.wal_dir {
@@ -290,7 +291,8 @@ impl<'a> Places<'a> {
         Ok(())
     }
 
-    // A log that is not of this very attempt must not be wiped: it may be all that is left of a member.
+    // Fails if `--wal-dir` holds a log from anything but this first start. It may be a member's only remaining data and
+    // must not be wiped.
     fn check_wal_dir_is_free(&self, found: Option<&Format>) -> Result<(), StartError> {
         let Some(wal_dir) = self.wal_dir else { return Ok(()) };
         let wal = Format::read(&wal_dir.join("FORMAT"))?;
@@ -310,7 +312,7 @@ impl<'a> Places<'a> {
     }
 }
 
-/// Refuses a log directory that could not be told from the data directory.
+/// Fails if one of the two paths contains the other.
 pub fn check_names(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartError> {
     let Some(wal_dir) = wal_dir else { return Ok(()) };
     if wal_dir.starts_with(data_dir) || data_dir.starts_with(wal_dir) {
@@ -319,7 +321,7 @@ pub fn check_names(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartE
     Ok(())
 }
 
-/// The refusal of a log directory within the data directory or around it.
+/// Returns the error for nested data and log directories.
 fn overlapping(data_dir: &Path, wal_dir: &Path) -> StartError {
     let (data_dir, wal_dir) = (data_dir.display(), wal_dir.display());
     let text =
@@ -375,9 +377,9 @@ fn remake(dir: &Path) -> Result<(), StartError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,
     };
-    let parent = dir.parent().expect("it was joined from a directory and a name");
+    let parent = dir.parent().expect("the path was joined from a directory and a name");
     removed
         .and_then(|()| DirBuilder::new().mode(0o700).create(dir))
         .and_then(|()| small_file::sync_dir(parent))
-        .map_err(|error| StartError::unusable(dir, "making it anew", &error))
+        .map_err(|error| StartError::unusable(dir, "recreating it", &error))
 }

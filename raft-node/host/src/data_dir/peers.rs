@@ -1,8 +1,8 @@
-//! PEERS: the incarnation of every other member that this one has ever counted on.
+//! The PEERS file, which records the incarnation of every peer that this member has accepted.
 //!
-//! A vote or an acknowledgement counts only if it comes from the data directory that made the earlier ones. So an
-//! incarnation is stored here, durably, before the first answer of a peer counts; a peer that turns up with another
-//! one has lost its promises (amnesia) and is not listened to.
+//! A vote or an acknowledgement is valid only if it comes from the same data directory as the peer's earlier ones. The
+//! incarnation is therefore persisted before the peer's first response is used. A peer that returns with a different
+//! incarnation has lost its votes and acknowledged entries (amnesia) and is rejected.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,14 +13,14 @@ use crate::{Cause, MemberId, StartError, limits::KNOWN_PEERS_MAX};
 
 const FIRST_LINE: &str = "dipper known peers";
 
-/// A peer came with another data directory than the one that is known.
+/// Error for a peer whose incarnation differs from the recorded one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Amnesia {
     /// The incarnation that the peer had before.
     pub known: Incarnation,
 }
 
-/// The incarnations known, and the file that keeps them.
+/// The known incarnations and the file that stores them.
 #[derive(Debug)]
 pub struct KnownPeers {
     path: PathBuf,
@@ -28,7 +28,7 @@ pub struct KnownPeers {
 }
 
 impl KnownPeers {
-    /// Makes an empty file.
+    /// Creates an empty file.
     pub fn create(path: &Path) -> Result<Self, StartError> {
         let known = Self {
             path: path.to_owned(),
@@ -53,14 +53,14 @@ impl KnownPeers {
         })
     }
 
-    /// The incarnation known of a peer.
+    /// Returns a peer's recorded incarnation.
     pub fn incarnation(&self, member: MemberId) -> Option<Incarnation> {
         self.by_member.get(&member).copied()
     }
 
-    /// Takes note of a peer's incarnation: stored durably before this returns, or refused if another one is known.
+    /// Durably records a peer's incarnation. Fails if a different one is already recorded.
     ///
-    /// A failed write stops the process: what is not stored must not be counted on.
+    /// Panics if the write fails, because an incarnation that is not persisted must not be relied on.
     pub fn learn(&mut self, member: MemberId, incarnation: Incarnation) -> Result<(), Amnesia> {
         match self.incarnation(member) {
             Some(known) if known == incarnation => Ok(()),
@@ -68,7 +68,7 @@ impl KnownPeers {
             None => {
                 assert!(
                     self.by_member.len() < KNOWN_PEERS_MAX,
-                    "only members are learnt, and there are few"
+                    "too many known peers: only members are recorded"
                 );
                 self.by_member.insert(member, incarnation);
                 if let Err(error) = small_file::replace(&self.path, &self.body()) {
@@ -82,7 +82,7 @@ impl KnownPeers {
         }
     }
 
-    /// Forgets members that were removed: their ids are never used again.
+    /// Forgets removed members. Their IDs are never reused.
     pub fn forget(&mut self, removed: &[MemberId]) {
         let before = self.by_member.len();
         self.by_member.retain(|member, _| !removed.contains(member));
@@ -93,7 +93,7 @@ impl KnownPeers {
         }
     }
 
-    /// Everybody of whom an incarnation is known.
+    /// Returns the peers that have a recorded incarnation.
     pub fn members(&self) -> impl Iterator<Item = MemberId> {
         self.by_member.keys().copied()
     }

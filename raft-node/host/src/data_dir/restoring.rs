@@ -1,5 +1,5 @@
-//! A data directory whose state comes out of a backup. FORMAT is written last: until then no start takes the directory for a
-//! member's, nor for an empty one, so that a restore which was cut off cannot end in an empty cluster.
+//! A data directory that is being restored from a backup. FORMAT is written last. Until then a start treats the
+//! directory as neither a member's nor empty, so an interrupted restore cannot result in an empty cluster.
 
 use std::path::Path;
 
@@ -13,13 +13,13 @@ use crate::{Cause, StartError};
 
 /// A new data directory whose state is being filled from a snapshot.
 pub struct Restoring<'a> {
-    /// Whose log and state are to be made.
+    /// Directories of the log and the state to create.
     pub places: Places<'a>,
     _lock: DataDirLock,
 }
 
 impl<'a> Restoring<'a> {
-    /// Makes the directories, which must be new or empty.
+    /// Creates the directories, which must be new or empty.
     pub fn begin(data_dir: &'a Path, wal_dir: Option<&'a Path>) -> Result<Self, StartError> {
         let places = Places::of(data_dir, wal_dir);
         let mut files = Vec::new();
@@ -44,7 +44,7 @@ impl<'a> Restoring<'a> {
         })
     }
 
-    /// Makes it the directory of a member of a cluster with this version.
+    /// Completes the restore by writing PEERS and FORMAT for `member` and `cluster_version`.
     pub fn finish(self, member: Newcomer, cluster_version: u32) -> Result<(), StartError> {
         let places = self.places;
         drop(KnownPeers::create(&places.data_dir.join("PEERS"))?);

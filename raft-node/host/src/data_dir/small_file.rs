@@ -1,7 +1,7 @@
-//! Files of a few lines that must be there whole or not at all: FORMAT and PEERS.
+//! Small files that are replaced atomically: FORMAT and PEERS.
 //!
-//! The last line is a CRC of the rest. Written to a temporary name, synced, renamed, and the directory synced. Not for
-//! the log's MARK, which is written far too often for a rename.
+//! The last line is a CRC of the rest. A file is written under a temporary name, fsynced and renamed, and then its
+//! directory is fsynced. The log's MARK file changes too often for this method.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::{Cause, StartError, limits::SMALL_FILE_BYTES_MAX};
 
-/// Replaces the file durably: after this returns, a crash leaves the new text; before, the old one.
+/// Replaces the file atomically and durably. A crash leaves the old text, or the new one once this has returned.
 pub fn replace(path: &Path, body: &str) -> io::Result<()> {
     let temporary = temporary(path);
     let mut file = OpenOptions::new()
@@ -25,7 +25,7 @@ pub fn replace(path: &Path, body: &str) -> io::Result<()> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// The name that the file has while it is written; left behind by a crash.
+/// Returns the name of the file while it is being written. A crash may leave that file behind.
 pub fn temporary(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".tmp");
@@ -37,7 +37,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// The file's text, CRC line and all, or None if there is no such file.
+/// Returns the file's text including the CRC line, or `None` if the file does not exist.
 pub fn read(path: &Path) -> Result<Option<String>, StartError> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -56,7 +56,7 @@ pub fn read(path: &Path) -> Result<Option<String>, StartError> {
         .map_err(|_| damaged(path, "it is not text"))
 }
 
-/// The text without its CRC line, if that is right.
+/// Verifies the CRC and returns the text without the CRC line.
 pub fn verified<'a>(path: &Path, text: &'a str) -> Result<&'a str, StartError> {
     let body = text.rfind("crc: ").map_or("", |at| &text[..at]);
     if text.len() > body.len() && text[body.len()..] == crc_line(body) {
@@ -65,7 +65,7 @@ pub fn verified<'a>(path: &Path, text: &'a str) -> Result<&'a str, StartError> {
     Err(damaged(path, "its checksum is wrong"))
 }
 
-/// The refusal of a file that is not as it was written.
+/// Returns the startup error for a corrupt file.
 pub fn damaged(path: &Path, what: &str) -> StartError {
     let path = path.display();
     let text = format!(

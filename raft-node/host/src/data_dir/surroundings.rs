@@ -1,7 +1,7 @@
-//! What a member's own files stand in: the way to its directories, their modes, and what else is in them.
+//! Checks around a member's files: parent directories, permissions, and unrelated directory entries.
 //!
-//! A volume often brings files of its own, or a mode that its manager wants. Those are worth a line in the log. The
-//! data of another program is a refusal: whoever gives an etcd's directory expects to find its keys.
+//! A volume often has files of its own, or a mode set by its manager. These only cause a warning. Another program's
+//! data is an error: an operator who passes an etcd data directory expects to find its keys.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -11,7 +11,7 @@ use std::path::Path;
 use super::small_file::sync_dir;
 use crate::{Cause, StartError};
 
-/// Everything that a member makes in its directories, and what every file system's root has.
+/// Entries that a member creates in its directories, plus `lost+found`.
 const OWN: &[&str] = &[
     "LOCK",
     "FORMAT",
@@ -24,9 +24,9 @@ const OWN: &[&str] = &[
     "kv",
     "lost+found",
 ];
-/// Of these, the directories; without a FORMAT they must be empty.
+/// The subdirectories among [`OWN`]. They must be empty if there is no FORMAT.
 const OWN_DIRECTORIES: &[&str] = &["raft", "kv"];
-/// By these entries the data of other programs is known.
+/// Entries that identify another program's data directory.
 const FOREIGN: &[&str] = &[
     // etcd
     "member",
@@ -44,7 +44,7 @@ const FOREIGN: &[&str] = &[
 /// The files in etcd's `--wal-dir`.
 const FOREIGN_SUFFIX: &str = ".wal";
 
-/// A new directory is for its owner alone; the mode of an old one is its operator's affair.
+/// Creates a missing directory with mode 0700. The mode of an existing one is left unchanged.
 pub fn make_directory(dir: &Path) -> Result<(), StartError> {
     match fs::metadata(dir) {
         Ok(_) => Ok(()),
@@ -57,14 +57,14 @@ pub fn make_directory(dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Makes the names of all directories on the way to `dir` durable: a log that is synced is of no use where a power loss
-/// takes its directory away. Also those that this start has not made: an earlier one may have ended in between.
+/// Fsyncs every ancestor of `dir`, because an fsynced log is lost if a power failure loses its directory. This includes
+/// ancestors that already existed: an earlier start may have crashed before it fsynced them.
 pub fn sync_way_to(dir: &Path) -> Result<(), StartError> {
     let failed = |level: &Path, error| StartError::unusable(level, "syncing it", &error);
     let real = dir.canonicalize().map_err(|error| failed(dir, error))?;
     for level in real.ancestors().skip(1) {
         match sync_dir(level) {
-            // Nobody has made a name in it lately: it is closed to this user, or its file system is read-only.
+            // This user cannot have created an entry here: access is denied, or the file system is read-only.
             Err(error) if [io::ErrorKind::PermissionDenied, io::ErrorKind::InvalidInput].contains(&error.kind()) => {}
             synced => synced.map_err(|error| failed(level, error))?,
         }
@@ -72,8 +72,8 @@ pub fn sync_way_to(dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Refuses a directory without a FORMAT that holds more than a first start leaves behind: the data of another program,
-/// or of a member whose FORMAT is gone.
+/// Fails if a directory without a FORMAT holds more than an interrupted first start leaves: another program's data, or
+/// that of a member whose FORMAT is lost.
 pub fn check_free(dir: &Path) -> Result<(), StartError> {
     for name in names(dir)? {
         let is_foreign = FOREIGN.contains(&&*name) || name.ends_with(FOREIGN_SUFFIX);
@@ -89,8 +89,7 @@ pub fn check_free(dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// What is worth a line in the log about a directory, and no reason to refuse it. Nothing is said of one that is not
-/// there yet.
+/// Returns warnings about a directory that do not prevent a start. A missing directory has none.
 pub fn oddities(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let Ok(metadata) = fs::metadata(dir) else { return found };
@@ -115,13 +114,13 @@ pub fn oddities(dir: &Path) -> Vec<String> {
     found
 }
 
-/// Whether a directory holds nothing but what every file system's root has, and the lock that keeps others out.
+/// Returns whether a directory holds nothing but `lost+found` and LOCK.
 pub fn is_empty_but_for_ours(dir: &Path) -> Result<bool, StartError> {
     let names = names(dir)?;
     Ok(names.iter().all(|name| ["lost+found", "LOCK"].contains(&&**name)))
 }
 
-/// Whether nothing is in a directory, or it is not there.
+/// Returns whether a directory is empty or missing.
 pub fn is_empty(dir: &Path) -> Result<bool, StartError> {
     match fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
@@ -130,7 +129,7 @@ pub fn is_empty(dir: &Path) -> Result<bool, StartError> {
     }
 }
 
-/// Sorted, so that the same directory gives the same line.
+/// Returns the entry names, sorted so that messages are deterministic.
 fn names(dir: &Path) -> Result<Vec<String>, StartError> {
     let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entries = entries.map_err(|error| StartError::unusable(dir, "listing it", &error))?;

@@ -1,7 +1,7 @@
-//! The disks of a member: how much is free there, what that leaves for growing writes, and a file in reserve that is given up
-//! where somebody else takes what was left.
+//! Tracks free space on a member's disks and how much of it writes may still use. Also keeps a reserve file, which is
+//! deleted if another process fills the disk.
 //!
-//! How much is enough is reckoned in `shares`. Not here: who is told.
+//! `shares` computes the thresholds. The caller raises the alarm.
 
 mod shares;
 
@@ -18,18 +18,18 @@ use slog::{Logger, info, warn};
 use self::shares::Holds;
 pub use self::shares::{Shares, owed_bytes};
 
-/// Its name, beside the files of the state or the log.
+/// Name of the reserve file, in the directory of the state or the log.
 pub(crate) const RESERVE: &str = "RESERVE";
 
 /// The disks that a member writes to.
 pub struct Disks {
     state: Disk,
-    /// Where the log has one of its own.
+    /// The log's disk, if it differs from the state's.
     log: Option<Disk>,
 }
 
 impl Disks {
-    /// Looks at the disks of these directories, which nobody uses yet.
+    /// Inspects the disks of these directories, which must not be in use yet.
     pub fn find(state: &Path, log: &Path) -> io::Result<Self> {
         let has_own = fs::metadata(state)?.dev() != fs::metadata(log)?.dev();
         let (own, with_state) = if has_own { (Some(log), None) } else { (None, Some(log)) };
@@ -39,18 +39,18 @@ impl Disks {
         })
     }
 
-    /// The shares of the state's disk, and of the log's.
+    /// Returns the space budgets of the state's disk and the log's disk.
     pub fn shares(&self) -> (Shares, Shares) {
         (self.state.shares, self.log.as_ref().unwrap_or(&self.state).shares)
     }
 
-    /// Whether little enough is free on the disk of the state to do without what could be made again.
+    /// Returns whether the state's disk is so low on space that reproducible files should be dropped.
     pub fn is_short(&self) -> bool {
         free_bytes(&self.state.directory).is_some_and(|free| free < self.state.shares.free_bytes_min)
     }
 
-    /// What may still be written before growing writes end, beside what the state owes and the values that are pending. Each
-    /// of them goes to the log, to its key and to its event.
+    /// Returns how many more bytes may be admitted before writes that grow the database are rejected. Subtracts
+    /// `owed_bytes` and the pending values, each of which is written to the log, to its key and to its event.
     pub fn left(&mut self, owed_bytes: u64, pending_bytes: u64) -> u64 {
         match &mut self.log {
             None => self.state.left(owed_bytes + 3 * pending_bytes),
@@ -61,12 +61,12 @@ impl Disks {
         }
     }
 
-    /// Whether a reserve file is to be made, or given up.
+    /// Returns whether a reserve file should be created or deleted.
     pub fn want_change(&mut self) -> bool {
         self.all().any(|disk| disk.wants_change())
     }
 
-    /// Does that.
+    /// Creates or deletes reserve files as needed.
     pub fn change(&mut self, logger: &Logger) {
         let due = self.all().filter(|disk| disk.wants_change());
         due.for_each(|disk| disk.change(logger));
@@ -81,13 +81,13 @@ struct Disk {
     directory: PathBuf,
     shares: Shares,
     is_short: bool,
-    /// Whether the reserve file is there, as far as the file system can keep room for one.
+    /// Whether the reserve file exists, or would if the file system supported preallocation.
     has_reserve: bool,
 }
 
 impl Disk {
     fn find(directory: &Path, with: Option<&Path>, holds: Holds) -> io::Result<Self> {
-        // A start may need what an earlier run kept.
+        // Startup may need the space that an earlier run reserved.
         match fs::remove_file(directory.join(RESERVE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -108,7 +108,7 @@ impl Disk {
         let Some(free) = free_bytes(&self.directory) else {
             return u64::MAX;
         };
-        // Hysteresis: a cluster that hovers at the bound would flip the alarm with every write.
+        // Hysteresis: otherwise a cluster near the threshold would toggle the alarm with every write.
         let min = self.shares.free_bytes_min / 4 * if self.is_short { 5 } else { 4 };
         let missing = if self.has_reserve { 0 } else { self.shares.reserve_bytes };
         let left = free.saturating_sub(min + missing + expected_bytes);
@@ -116,7 +116,7 @@ impl Disk {
         left
     }
 
-    /// Whether the reserve file is to be made, or given up.
+    /// Returns whether the reserve file should be created or deleted.
     fn wants_change(&self) -> bool {
         let Some(free) = free_bytes(&self.directory) else {
             return false;
@@ -140,13 +140,13 @@ impl Disk {
         let file = File::create(&path);
         let kept = file.and_then(|file| Ok(fallocate(file, FallocateFlags::empty(), 0, self.shares.reserve_bytes)?));
         if let Err(error) = kept {
-            info!(logger, "no room can be kept in reserve"; "path" => %path.display(), "error" => %error);
+            info!(logger, "cannot allocate the reserve file"; "path" => %path.display(), "error" => %error);
             drop(fs::remove_file(path));
         }
     }
 }
 
-/// A stopped member keeps nothing that it does not need.
+/// Deletes the reserve file, which a stopped member does not need.
 impl Drop for Disk {
     fn drop(&mut self) {
         if self.has_reserve {
@@ -155,7 +155,7 @@ impl Drop for Disk {
     }
 }
 
-/// What can be written to `directory` without taking room that the state in `state` may need.
+/// Returns how many bytes can be written to `directory` without using space that the state in `state` may need.
 pub fn room_beside(directory: &Path, state: &Path) -> Option<u64> {
     let free = free_bytes(directory)?;
     let device = |path| fs::metadata(path).map(|found| found.dev()).ok();
@@ -171,13 +171,13 @@ fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// Free bytes for this process on the file system of `path`.
+/// Returns the bytes available to this process on the file system of `path`.
 pub fn free_bytes(path: &Path) -> Option<u64> {
     let stat = statvfs(path).ok()?;
     Some(stat.f_bavail * stat.f_frsize)
 }
 
-/// What the files below a directory take from their disk.
+/// Returns the disk usage of a directory, recursively.
 fn bytes_below(directory: &Path) -> io::Result<u64> {
     const BLOCK_BYTES: u64 = 512;
     let mut bytes = 0;

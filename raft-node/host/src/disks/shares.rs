@@ -1,7 +1,8 @@
-//! How a member divides a disk: how large its files may be there, and where growing writes end, so that all others go on.
+//! The space budget of a disk: the size of table files, and the free space below which growing writes (those that add
+//! data) are rejected so that all other writes can continue.
 //!
-//! Everything is counted in table files. One has 64 MiB, or a 256th of the room where that is less: a small disk gets
-//! small files, and with them small compactions.
+//! The unit is the table file: 64 MiB, or 1/256 of the available space ("room") if that is less. A small disk gets
+//! small files and therefore small compactions.
 //!
 //! ```text
 //!   |<------------ room: the member's own files, and what is free on their disk ------------>|
@@ -9,75 +10,75 @@
 //!                                                          ^ growing writes end here
 //! ```
 //!
-//! What is written behind that point, at most, in table files:
+//! Maximum written after that point, in table files:
 //!
 //! | | with the state | log alone |
 //! |---|---|---|
-//! | a compaction: what it reads stays until all of it is written | 12 | |
-//! | memtables of the state: what they hold, and deletes, leases and compactions of history | 2 | |
-//! | the log: write-ahead logs, and what a flush writes before they go | 2 | 4 |
+//! | a compaction: its input files stay until its output is complete | 12 | |
+//! | memtables of the state: their contents, plus deletes, leases and compactions of history | 2 | |
+//! | the log: write-ahead logs, and the flush that precedes their deletion | 2 | 4 |
 //! | *free space that is kept* | *16* | *4* |
-//! | the reserve file: for who else fills the disk, and for a start on a full one | 4 | 4 |
+//! | the reserve file: for other processes that fill the disk, and for starting on a full disk | 4 | 4 |
 //!
-//! With many cores and much room several compactions run at once, and the room of each is kept.
+//! With enough cores and space, several compactions run concurrently, and space is kept for each.
 //!
-//! Growing writes end earlier by what is already owed: what was admitted and is not in a file yet, and what a delete of
-//! everything would write before anything is given back. That is little for each key, and the whole value where a compaction
-//! has dropped the event that made it.
+//! The threshold is raised by the bytes already owed: admitted writes that are not flushed yet, and the records that
+//! deleting every key would write before any space is freed. A delete writes little per key, but it rewrites the whole
+//! value if a compaction has dropped the event that created it.
 //!
-//! Not here: measuring disks (`disks`).
+//! `disks` measures the disks.
 
 use kv::{RocksOptions, engine::rocks::COMPACTION_FILES_MAX};
 
 use crate::limits::COMPACTIONS_MAX;
 
-/// So many table files are the whole room, where they are smaller than usual.
+/// Number of table files that fit in the available space of a small disk.
 const ROOM_FILES: u64 = 256;
-/// A mebibyte is the largest value that clients send without further ado; a file holds one or two.
+/// Minimum table file size. It holds 1 or 2 values of 1 MiB, the largest that clients usually send.
 const FILE_BYTES_MIN: u64 = 2 << 20;
 
-/// Growing writes end when less than this is free, in table files.
+/// Free space, in table files, below which growing writes are rejected.
 const FREE_FILES_MIN: u64 = 16;
-/// The same for a disk that has nothing but the log.
+/// Like [`FREE_FILES_MIN`], for a disk that holds only the log.
 const LOG_FREE_FILES_MIN: u64 = 4;
 const RESERVE_FILES: u64 = 4;
 
-/// A delete writes an event, a row by key, one by revision, and what makes the old one void; files share the beginnings of
-/// keys.
+/// Bytes written per deleted key: an event, a record by key, a record by revision, and a tombstone for the old record.
+/// Table files compress common key prefixes.
 const DELETE_BYTES: u64 = 160;
-/// Where there is room for more than a small disk's worth, a delete of more at once is taken for an exception.
+/// Maximum space kept for deletes. Deleting more than this in one go is treated as exceptional.
 const DELETES_BYTES_MAX: u64 = 1 << 30;
 
-/// What the state owes its disk: `unflushed_bytes` of entries, whose values go to their keys and to their events, and deletes
-/// of all `keys`, which write `held_bytes` of values once more.
+/// Returns the disk space that the state may still need without new writes: `unflushed_bytes` of entries, whose values
+/// are written to both key and event, plus deleting all `keys`, which rewrites `held_bytes` of values.
 pub fn owed_bytes(unflushed_bytes: u64, keys: u64, held_bytes: u64) -> u64 {
     2 * unflushed_bytes + (keys * DELETE_BYTES + held_bytes).min(DELETES_BYTES_MAX)
 }
 
-/// What a disk is to a member.
+/// The data that a disk holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holds {
-    /// The state, and the log where that has no disk of its own.
+    /// The state, and the log unless it has its own disk.
     State,
-    /// Nothing but the log.
+    /// Only the log.
     Log,
 }
 
-/// The shares of one disk.
+/// The space budget of one disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
     /// The size of a table file.
     pub file_bytes: u64,
-    /// Compactions of the state that may run at once.
+    /// Maximum number of concurrent compactions of the state.
     pub compactions: u64,
-    /// Growing writes end when less than this is free.
+    /// Free space below which growing writes are rejected.
     pub free_bytes_min: u64,
     /// The size of the reserve file.
     pub reserve_bytes: u64,
 }
 
 impl Shares {
-    /// Of a disk on which a member has so much room: its own files, and what is free.
+    /// Computes the budget. `room_bytes` is the member's own files plus the free space.
     pub(super) fn of(room_bytes: u64, cores: u64, holds: Holds) -> Self {
         let file_bytes = (room_bytes / ROOM_FILES).clamp(FILE_BYTES_MIN, RocksOptions::default().file_bytes);
         let with_room = room_bytes / (ROOM_FILES * file_bytes);
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_disk_keeps_most_of_its_room_for_data() {
+    fn small_disk_leaves_most_space_for_data() {
         for (room, kept_max) in [(200 << 20, 40 << 20), (1200 << 20, 96 << 20), (1 << 40, 1280 << 20)] {
             let Shares {
                 free_bytes_min,
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn compactions_run_at_once_where_there_are_cores_and_room_for_each() {
+    fn concurrent_compactions_scale_with_cores_and_space() {
         let of = |gibibytes: u64, cores| {
             let shares = Shares::of(gibibytes << 30, cores, Holds::State);
             (shares.compactions, shares.free_bytes_min >> 20)
