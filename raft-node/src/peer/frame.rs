@@ -1,14 +1,14 @@
-//! One frame on the wire: length, CRC-32, body. Read and written the same way by every lane.
+//! Wire framing for all peer connections: length, CRC-32, body.
 //!
 //! ```text
 //!   0        4        8
 //!   | length | crc32  | body ... |      big endian; length and crc are the body's
 //! ```
-//! The length is compared with a limit before a byte is allocated for it, and memory grows with what has
-//! really arrived, not with what was announced. A frame that does not verify ends its connection: there is
-//! no way to find the next frame behind it.
+//! The length is checked against a limit before anything is allocated, and the buffer grows with the bytes received,
+//! not with the announced length. An invalid frame closes its connection, because the start of the next frame is
+//! unknown.
 //!
-//! Not here: what a body means.
+//! This module does not interpret bodies.
 
 use std::{fmt, io, io::Read};
 
@@ -16,33 +16,33 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Bytes in front of a body.
+/// Size of the frame header.
 pub const HEADER_BYTES: usize = 8;
 
-/// What a read asks of the socket at least: many small frames come with one system call.
+/// Minimum growth of the read buffer, so that one system call reads many small frames.
 const READ_BYTES: usize = 64 << 10;
-/// Room for less than this is not worth a system call.
+/// Free buffer space below which the buffer grows before a read.
 const READ_ROOM_BYTES: usize = 8 << 10;
 
 /// Why no frame could be read.
 #[derive(Debug)]
 pub enum FrameError {
-    /// The other side closed between two frames.
+    /// The peer closed the connection between two frames.
     Closed,
-    /// The first bytes are neither ours nor HTTP's.
+    /// The first bytes are neither the peer protocol nor HTTP.
     Magic,
     /// The announced length exceeds the limit.
     TooLong { length: usize, max: usize },
-    /// The body is not what was sent.
+    /// The body fails its checksum.
     Checksum,
-    /// The body verifies but is no message of ours.
+    /// The body has a valid checksum but does not decode.
     Malformed(prost::DecodeError),
     /// The connection failed, or ended inside a frame.
     Io(io::Error),
 }
 
 impl FrameError {
-    /// Whether the bytes themselves were wrong, as opposed to a connection that ended.
+    /// Returns whether the peer sent invalid data, as opposed to the connection failing.
     pub fn is_garbage(&self) -> bool {
         matches!(
             self,
@@ -84,7 +84,7 @@ pub fn put(buffer: &mut BytesMut, message: &impl Message) {
     buffer[start + 4..start + HEADER_BYTES].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// Takes the first frame's message off `buffer`, or `None` while it is not complete.
+/// Removes and decodes the first frame in `buffer`. Returns `None` if it is incomplete.
 pub fn take<M: Message + Default>(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<M>, FrameError> {
     let Some((length, checksum)) = header(buffer, bytes_max)? else {
         return Ok(None);
@@ -97,7 +97,7 @@ pub fn take<M: Message + Default>(buffer: &mut BytesMut, bytes_max: usize) -> Re
     decode(buffer.split_to(length).freeze(), checksum).map(Some)
 }
 
-/// Reads until a whole frame is in `buffer` and takes it; may be cancelled without losing a byte.
+/// Reads and decodes the next frame. This is cancel-safe.
 pub async fn read<M: Message + Default>(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
@@ -111,16 +111,16 @@ pub async fn read<M: Message + Default>(
     }
 }
 
-/// Waits for more bytes and says how many came.
+/// Reads more bytes into `buffer` and returns their number.
 pub async fn fill(stream: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut) -> Result<usize, FrameError> {
-    // Entries are kept, and with them the whole buffer that they are slices of: a new one is for when this is full.
+    // Retained entries pin the whole buffer that they are slices of, so fill it before allocating another.
     if buffer.capacity() - buffer.len() < READ_ROOM_BYTES {
-        // Doubling: an announced length alone allocates nothing.
+        // Grow by doubling, so that an announced length alone allocates nothing.
         buffer.reserve(READ_BYTES.max(buffer.len()));
     }
     match stream.read_buf(buffer).await {
         Ok(0) if buffer.is_empty() => Err(FrameError::Closed),
-        // A process that ends does not say goodbye in TLS.
+        // A process that exits sends no TLS `close_notify`.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && buffer.is_empty() => Err(FrameError::Closed),
         Ok(0) => Err(FrameError::Io(io::ErrorKind::UnexpectedEof.into())),
         Ok(bytes) => Ok(bytes),
@@ -128,7 +128,7 @@ pub async fn fill(stream: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut) 
     }
 }
 
-/// Reads exactly one frame, and not a byte behind it: for handshakes, whose stream is handed on.
+/// Reads exactly one frame without reading ahead. Used in handshakes, after which the stream changes owner.
 pub async fn read_one<M: Message + Default>(
     stream: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
@@ -141,7 +141,7 @@ pub async fn read_one<M: Message + Default>(
     whole(body, length, checksum)
 }
 
-/// [`read_one`] for the threads that handle a snapshot's files.
+/// Blocking version of [`read_one`], for the snapshot threads.
 pub fn read_blocking<M: Message + Default>(stream: &mut impl Read, bytes_max: usize) -> Result<M, FrameError> {
     let mut head = [0; HEADER_BYTES];
     stream.read_exact(&mut head)?;
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_out_as_they_went_in() {
+    fn frames_round_trip() {
         let mut buffer = encoded(&[1, 2, 3]);
         for value in 1..=3 {
             assert_eq!(take::<PeerFrame>(&mut buffer, 100).unwrap(), Some(frame(value)));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn no_prefix_of_a_frame_is_a_frame() {
+    fn incomplete_frame_is_not_consumed() {
         let whole = encoded(&[7]);
         for cut in 0..whole.len() {
             let mut part = BytesMut::from(&whole[..cut]);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_verifies_but_does_not_decode_is_garbage() {
+    fn undecodable_body_is_malformed() {
         let mut buffer = BytesMut::new();
         buffer.put_u32(2);
         buffer.put_u32(crc32fast::hash(&[0xff, 0xff]));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocking_read_ends_at_a_cut() {
+    fn blocking_read_fails_on_truncated_frame() {
         let whole = encoded(&[7]);
         assert!(matches!(
             read_blocking::<PeerFrame>(&mut &whole[..whole.len() - 1], 100),

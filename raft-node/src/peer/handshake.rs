@@ -1,4 +1,4 @@
-//! Who may talk to whom: the first two frames of every stream between members.
+//! The peer handshake: the first two frames of every stream between members.
 //!
 //! ```text
 //!   dialler                                     acceptor
@@ -6,11 +6,11 @@
 //!                                                   incarnation as known, or learnt durably?
 //!          is it `to`? incarnation known/learnt  <- Welcome{accepted | refusal, reason}
 //! ```
-//! An incarnation is random and made with a data directory. It is durable on the other side before the
-//! first vote or acknowledgement of that directory is heard, so a voter whose directory was lost cannot come
-//! back empty under the same id and vote a second time in a term: it is refused, told so, and stops.
+//! An incarnation is a random ID created with a data directory. A peer persists it before accepting that directory's
+//! first vote or acknowledgement. A voter that lost its directory therefore cannot return under the same ID and vote
+//! twice in one term: it is rejected, and it stops.
 //!
-//! Not here: authentication, which is TLS's. Without it whoever reaches the peer port can claim to be a member.
+//! Authentication is left to TLS. Without TLS, any host that reaches the peer port can claim to be a member.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -24,41 +24,41 @@ use rustix::{fd::AsFd, net::sockopt};
 use slog::info;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 
-use super::{Local, frame, link::Link, snapshot::Cut};
+use super::{Local, frame, link::Link, snapshot::ShutdownHandle};
 use crate::limits;
 
-/// The first bytes of every stream of ours.
+/// The first bytes of every peer stream.
 pub(super) const MAGIC: [u8; 4] = *b"DIPP";
 
 /// The version of the peer protocol that this build speaks; streams of another one are refused.
 pub const PROTOCOL_VERSION: u32 = 1;
 
-/// A member id that is known with another incarnation.
+/// Error for a member that is already recorded with a different incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OtherIncarnation {
-    /// The one that was learnt first.
+    /// The recorded incarnation.
     pub known: [u8; 16],
 }
 
-/// The durable memory of which data directory belongs to which member.
+/// Durable record of each member's incarnation.
 pub trait Incarnations: Send + 'static {
-    /// Returns `Ok` once `incarnation` is durably the one of member `id`, or refuses another one.
+    /// Durably records `incarnation` for member `id`. Fails if a different one is already recorded.
     fn learn(&mut self, id: u64, incarnation: [u8; 16]) -> Result<(), OtherIncarnation>;
     /// Forgets members that were removed.
     fn forget(&mut self, removed: &[u64]);
 }
 
-/// Why a dial brought no stream.
+/// Why a dial failed.
 #[derive(Debug)]
 pub(super) enum DialError {
-    /// Nobody answered, or not in time, or not in our protocol.
+    /// The peer did not respond, timed out, or used another protocol.
     Unreachable(String),
-    /// Nobody listens there.
+    /// The connection was refused: no process is listening.
     Closed(String),
-    /// The peer answered and will not talk to us.
+    /// The peer rejected the handshake.
     Refused(Refusal, String),
-    /// We will not talk to what answered.
-    Stranger(String),
+    /// The responder has an unexpected member ID or incarnation.
+    WrongPeer(String),
 }
 
 impl fmt::Display for DialError {
@@ -66,12 +66,12 @@ impl fmt::Display for DialError {
         match self {
             DialError::Unreachable(why) | DialError::Closed(why) => write!(f, "{why}"),
             DialError::Refused(refusal, reason) => write!(f, "refused ({}): {reason}", refusal.as_str_name()),
-            DialError::Stranger(why) => write!(f, "not the member that was dialled: {why}"),
+            DialError::WrongPeer(why) => write!(f, "not the member that was dialled: {why}"),
         }
     }
 }
 
-/// How an incarnation is written in messages.
+/// Formats an incarnation for messages.
 pub(super) fn hex(incarnation: &[u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(*incarnation))
 }
@@ -96,7 +96,7 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greet
             }
             // Another process has that address now.
             Err(
-                error @ (DialError::Stranger(_) | DialError::Refused(Refusal::OtherMember | Refusal::OtherCluster, _)),
+                error @ (DialError::WrongPeer(_) | DialError::Refused(Refusal::OtherMember | Refusal::OtherCluster, _)),
             ) => {
                 wrong_listener = Some(error);
             }
@@ -117,19 +117,19 @@ async fn dial_url(local: &Local, link: &Link, url: &str, hello: Hello) -> Result
     let welcome = match timeout(local.timeouts.handshake(), greet(&mut stream, &hello)).await {
         Ok(Ok(welcome)) => welcome,
         Ok(Err(error)) => return Err(DialError::Unreachable(format!("no welcome: {error}"))),
-        Err(_) => return Err(DialError::Unreachable("no welcome in time".into())),
+        Err(_) => return Err(DialError::Unreachable("the handshake timed out".into())),
     };
     let address = stream
         .peer_addr()
         .map_or_else(|_| "?".into(), |address| address.to_string());
     match welcome.refusal() {
-        Refusal::Accepted if welcome.member_id != peer => Err(DialError::Stranger(format!(
+        Refusal::Accepted if welcome.member_id != peer => Err(DialError::WrongPeer(format!(
             "{address} answers as member {:x}, not {peer:x}",
             welcome.member_id
         ))),
         Refusal::Accepted => {
-            local.learn(peer, &welcome.incarnation).map_err(DialError::Stranger)?;
-            link.met(welcome.version.max(1));
+            local.learn(peer, &welcome.incarnation).map_err(DialError::WrongPeer)?;
+            link.set_version(welcome.version.max(1));
             Ok(stream)
         }
         refusal => Err(DialError::Refused(
@@ -168,8 +168,8 @@ async fn greet(stream: &mut Stream, hello: &Hello) -> Result<Welcome, frame::Fra
     frame::read_one(stream, limits::PEER_HANDSHAKE_BYTES_MAX).await
 }
 
-/// Judges a Hello. The incarnation of an accepted member is durable when this returns.
-pub(super) fn judge(local: &Local, hello: &Hello) -> Result<(Arc<Link>, Lane), (Refusal, String)> {
+/// Validates a Hello. The incarnation of an accepted member is durable when this returns.
+pub(super) fn validate(local: &Local, hello: &Hello) -> Result<(Arc<Link>, Lane), (Refusal, String)> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let reason = format!(
             "peer protocol {PROTOCOL_VERSION} is spoken here, not {}",
@@ -208,7 +208,7 @@ pub(super) fn judge(local: &Local, hello: &Hello) -> Result<(Arc<Link>, Lane), (
     Ok((link, lane))
 }
 
-/// The answer to a Hello that was judged.
+/// Builds the response to a Hello.
 pub(super) fn welcome(local: &Local, refusal: Refusal, reason: &str) -> Welcome {
     Welcome {
         protocol_version: PROTOCOL_VERSION,
@@ -227,22 +227,22 @@ pub(super) fn prepare(stream: &impl AsFd, stall: Duration) -> io::Result<()> {
     Ok(())
 }
 
-/// A stream for a thread that reads and writes files: blocking, but not for ever. The cut ends it from elsewhere.
-pub(super) fn into_blocking(stream: Stream) -> io::Result<(Box<dyn Duplex>, Cut)> {
+/// Converts a stream to blocking I/O with timeouts, for a snapshot thread. The returned handle can shut it down.
+pub(super) fn into_blocking(stream: Stream) -> io::Result<(Box<dyn Duplex>, ShutdownHandle)> {
     let (stream, handle) = stream.into_blocking()?;
     handle.set_read_timeout(Some(limits::PEER_STALL_SNAPSHOT))?;
     handle.set_write_timeout(Some(limits::PEER_STALL_SNAPSHOT))?;
-    Ok((stream, Cut::new(handle)))
+    Ok((stream, ShutdownHandle::new(handle)))
 }
 
-/// Where a peer's URL leads.
-pub(super) struct Place<'a> {
+/// A parsed peer URL.
+pub(super) struct DialTarget<'a> {
     pub authority: &'a str,
-    /// With `https://`: our side of it, and the host that the peer's certificate is for.
+    /// For `https://`: this member's TLS configuration, and the host that the peer's certificate must match.
     pub tls: Option<(&'a Arc<Tls>, &'a str)>,
 }
 
-impl<'a> Place<'a> {
+impl<'a> DialTarget<'a> {
     pub fn of(url: &'a str, tls: Option<&'a Arc<Tls>>) -> Result<Self, String> {
         let (authority, is_tls) = match url.trim_end_matches('/').split_once("://") {
             Some(("http", authority)) => (authority, false),
@@ -260,12 +260,12 @@ impl<'a> Place<'a> {
 }
 
 async fn connect(local: &Local, url: &str) -> Result<Stream, DialError> {
-    let Place { authority, tls } = Place::of(url, local.tls.as_ref()).map_err(DialError::Unreachable)?;
+    let DialTarget { authority, tls } = DialTarget::of(url, local.tls.as_ref()).map_err(DialError::Unreachable)?;
     let looked_up = timeout(limits::PEER_LOOKUP_MAX, tokio::net::lookup_host(authority));
     let addresses: Vec<SocketAddr> = match looked_up.await {
         Ok(Ok(addresses)) => addresses.collect(),
         Ok(Err(error)) => return Err(DialError::Unreachable(error.to_string())),
-        Err(_) => return Err(DialError::Unreachable("its name was not resolved in time".into())),
+        Err(_) => return Err(DialError::Unreachable("the DNS lookup timed out".into())),
     };
     let mut is_closed = !addresses.is_empty();
     let mut failure = String::from("its name has no address");

@@ -1,4 +1,4 @@
-//! From the peers: accept, find out who it is, read what comes.
+//! Inbound peer connections: accepts them, runs the handshake and reads their frames.
 //!
 //! ```text
 //!   accept -> greet (bounded in number and time) -> "GET " -> pages, answered and closed
@@ -6,11 +6,11 @@
 //!                                                               -> URGENT, BULK: a reader, until the stream ends
 //!                                                               -> SNAPSHOT: snapshot_receiver
 //! ```
-//! A member has at most one accepted stream of each lane: a newer one replaces it, since a peer that dials
-//! again has given the old one up. Strangers cost a slot among the greetings and nothing else; when those
-//! are full the oldest goes, so that idle connections cannot lock members out.
+//! A peer has at most one accepted stream per lane (connection class). A newer one replaces it, because a peer that
+//! redials has abandoned the old one. Unidentified connections only occupy a handshake slot. When all slots are taken
+//! the oldest is closed, so that idle connections cannot lock members out.
 //!
-//! Not here: sending, but for pongs.
+//! Only pongs are sent on these connections.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -43,7 +43,7 @@ use super::{
 };
 use crate::limits;
 
-/// A connection whose member has said who it is; nothing else is read from it yet.
+/// A connection that has completed the handshake. Nothing else has been read from it.
 struct Greeted {
     link: Arc<Link>,
     lane: Lane,
@@ -54,14 +54,14 @@ struct Greeted {
 struct Inbound {
     local: Arc<Local>,
     greetings: JoinSet<Option<Greeted>>,
-    /// Of `greetings`, oldest first.
+    /// Handles of `greetings`, oldest first.
     order: VecDeque<AbortHandle>,
     streams: JoinSet<()>,
-    /// Of `streams`: the one of each member and lane.
+    /// Handles of `streams`, by member and lane.
     current: BTreeMap<(u64, i32), AbortHandle>,
 }
 
-/// Accepts on all listeners, until it is dropped.
+/// Accepts connections on all listeners until the future is dropped.
 pub(super) async fn serve(local: Arc<Local>, listeners: Vec<(TcpListener, Acceptor)>) {
     let mut listening = JoinSet::new();
     let (arrived, mut arrivals) = mpsc::channel(16);
@@ -84,7 +84,7 @@ pub(super) async fn serve(local: Arc<Local>, listeners: Vec<(TcpListener, Accept
                 }
             }
             Some(_ended) = inbound.streams.join_next() => inbound.current.retain(|_, stream| !stream.is_finished()),
-            // Cannot be: `arrived` is held above.
+            // Unreachable, because `arrived` keeps the channel open.
             else => return,
         }
     }
@@ -104,7 +104,7 @@ async fn accept(
                 }
             }
             Err(error) => {
-                // No file descriptor, most likely: give others time to free one.
+                // Most likely out of file descriptors. Wait for one to be closed.
                 warn!(local.logger, "cannot accept a peer"; "error" => %error);
                 sleep(limits::PEER_REDIAL_MIN).await;
             }
@@ -139,7 +139,7 @@ impl Inbound {
                 self.streams.spawn(read(local, (link, accepted), stream))
             }
         };
-        // A snapshot's connections settle among themselves which of them goes on.
+        // `snapshot_receiver` arbitrates between snapshot connections itself.
         if lane != Lane::Snapshot
             && let Some(older) = self.current.insert((id, lane.into()), stream)
             && !older.is_finished()
@@ -150,7 +150,7 @@ impl Inbound {
     }
 }
 
-/// Finds out who has connected; `None` when the connection is done with.
+/// Runs the handshake. Returns `None` if the connection was rejected, failed or was an HTTP request.
 async fn greet(local: Arc<Local>, stream: TcpStream, acceptor: Acceptor) -> Option<Greeted> {
     let identified = async {
         let stream = acceptor.admit_here(stream).await?;
@@ -159,7 +159,7 @@ async fn greet(local: Arc<Local>, stream: TcpStream, acceptor: Acceptor) -> Opti
     let why = match timeout(local.timeouts.handshake(), identified).await {
         Ok(Ok(greeted)) => return greeted,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "nothing complete came in time".into(),
+        Err(_) => "the handshake timed out".into(),
     };
     local.garbage.fetch_add(1, Ordering::Relaxed);
     debug!(local.logger, "closed a connection to the peer port"; "error" => why);
@@ -181,8 +181,8 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
         Err(error) => return Err(error.into()),
     }
     let hello: Hello = frame::read_one(&mut stream, limits::PEER_HELLO_BYTES_MAX).await?;
-    let judged = handshake::judge(local, &hello);
-    let (refusal, reason) = match &judged {
+    let validated = handshake::validate(local, &hello);
+    let (refusal, reason) = match &validated {
         Ok(_) => (Refusal::Accepted, ""),
         Err((refusal, reason)) => (*refusal, reason.as_str()),
     };
@@ -190,7 +190,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
     frame::put(&mut answer, &handshake::welcome(local, refusal, reason));
     stream.write_all(&answer).await?;
     stream.flush().await?;
-    match judged {
+    match validated {
         Ok((link, lane)) => {
             handshake::prepare(&stream, local.timeouts.stall(lane))?;
             Ok(Some(Greeted { link, lane, stream }))
@@ -204,7 +204,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
     }
 }
 
-/// Hands a peer's frames to the sink until the stream ends.
+/// Passes a peer's frames to the sink until the stream ends.
 async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), mut stream: Stream) {
     let Err(error) = pump(&local, &link, &mut stream).await else {
         return;
@@ -221,11 +221,11 @@ async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), mut st
     }
 }
 
-/// Ends well only when the peer is a member no more.
+/// Reads frames and answers pings. Returns `Ok` only if the peer has been removed.
 async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), FrameError> {
     let silent = || FrameError::Io(io::Error::new(io::ErrorKind::TimedOut, "no ping"));
     let mut buffer = BytesMut::new();
-    // A timer for each frame would cost more than the frame.
+    // Use one timer, because resetting it for each frame would cost more than handling the frame.
     let mut heard = Instant::now();
     let silence_max = local.timeouts.silence(Lane::Bulk);
     let mut silence = pin!(sleep(silence_max));
@@ -249,7 +249,7 @@ async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), Fra
         while let Some(PeerFrame { body }) = frame::take(&mut buffer, local.frame_bytes_max)? {
             match body {
                 Some(Body::Ping(micros)) => pong(stream, micros, local.timeouts.stall(Lane::Urgent)).await?,
-                // A body of a later version, or an answer to nothing.
+                // A message type from a newer release, or an unsolicited pong.
                 None | Some(Body::Pong(_)) => {}
                 body => local.sink.frame(link.id, PeerFrame { body }),
             }

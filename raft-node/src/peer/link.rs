@@ -1,18 +1,18 @@
-//! One peer as the driver and the peer thread see it: a queue of frames for each lane, and counters.
+//! State shared between the driver and the peer thread for one peer: a frame queue per lane, and counters.
 //!
-//! A queue is open only while its lane is connected. A frame for a peer that is not there would be stale
-//! when it comes back, so it is dropped at once and the sender knows; a queue is bounded in bytes, because a
-//! hundred appends of a mebibyte and a hundred heartbeats are not the same.
+//! A queue is open only while its lane is connected. A frame for a disconnected peer would be stale by the time it
+//! reconnects, so it is dropped immediately and the sender is told. Queues are bounded in bytes because frames range
+//! from tiny heartbeats to appends of 1 MiB.
 //!
 //! ```text
-//!   push ... push, flush    the raft thread, once a turn: encodes and writes what is small, if the socket takes it
+//!   push ... push, flush    the raft thread, once per iteration: writes a small batch if the socket is ready
 //!        \---- the rest ->  the lane's task (`outbound`), which waits for the socket; while it writes, flush leaves
-//!                           everything to it, so that no frame is cut in two
+//!                           everything to it, so that frames are never interleaved
 //! ```
-//! Waking the task for every batch cost more than the write itself; with TLS it is the task that writes all the same, because
-//! what encrypts is not to be shared. No lock is held across an await.
+//! The direct write exists because waking the task for every batch costs more than the write. With TLS the task always
+//! writes, because the TLS session cannot be shared. No lock is held across an await.
 //!
-//! Not here: connecting, and noticing that a connection is dead.
+//! `outbound` dials and detects dead connections.
 
 use std::{
     collections::VecDeque,
@@ -36,16 +36,16 @@ use super::{
 };
 use crate::limits;
 
-/// Buckets of [`RoundTrips`]: 0.1 ms doubling to 3.3 s (etcd's), and one for what is longer.
+/// Number of buckets in [`RoundTrips`]: 0.1 ms doubling up to 3.3 s, as in etcd, plus an overflow bucket.
 pub const RTT_BUCKETS: usize = 17;
 
-/// What became of a frame.
+/// The result of queueing a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Sent {
-    /// It waits to be written. It may still be lost, and then `PeerSink::unreachable` follows.
+    /// The frame is queued. If it is lost later, `PeerSink::unreachable` is called.
     Queued,
-    /// It will never be sent: the peer is not connected, its queue is full, or the frame is too long.
+    /// The frame was dropped: the peer is disconnected, its queue is full, or the frame is too long.
     Dropped,
 }
 
@@ -54,16 +54,16 @@ pub enum Sent {
 pub struct RoundTrips {
     pub last: Option<Duration>,
     pub sum: Duration,
-    /// Not cumulative; bucket n holds what took at most 0.1 ms * 2^n.
+    /// Counts per bucket, not cumulative. The upper bound of bucket n is 0.1 ms * 2^n.
     pub buckets: [u64; RTT_BUCKETS],
 }
 
-/// What is counted for one peer.
+/// Counters for one peer.
 #[derive(Clone, Debug, Default)]
 pub struct PeerCounts {
     pub sent_bytes: u64,
     pub received_bytes: u64,
-    /// Dials that failed and streams that ended, towards the peer.
+    /// Failed dials and closed outbound streams.
     pub send_failures: u64,
     /// Streams from the peer that ended with an error.
     pub receive_failures: u64,
@@ -79,19 +79,19 @@ pub struct PeerCounts {
     pub snapshots_failed: u64,
     pub snapshots_received: u64,
     pub snapshot_receive_failures: u64,
-    /// Of those that arrive, complete or not.
+    /// Snapshot bytes received, including those of incomplete transfers.
     pub snapshot_received_bytes: u64,
-    /// How long complete ones took.
+    /// Durations of completed transfers.
     pub snapshot_sends: LongHistogram,
     pub snapshot_receives: LongHistogram,
-    /// Syncs of their files, when they arrive.
+    /// Durations of the fsyncs of received snapshot files.
     pub snapshot_syncs: SlowHistogram,
 }
 
 /// One peer: its two queues and its counters.
 pub(super) struct Link {
     pub id: u64,
-    /// Where it is dialled next.
+    /// The peer's URLs in the member table.
     urls: ArcSwap<Vec<String>>,
     /// The URLs in the peer's last Hello. They may have changed while this member was down.
     announced_urls: ArcSwap<Vec<String>>,
@@ -99,15 +99,15 @@ pub(super) struct Link {
     urgent: Queue,
     bulk: Queue,
     removed: AtomicBool,
-    /// This member stops: what is closed stays closed.
+    /// Whether this member is stopping, so that closed lanes are not redialled immediately.
     is_finishing: AtomicBool,
-    /// Nobody listened where it was dialled last.
-    is_closed_there: AtomicBool,
-    /// Streams from the peer.
+    /// Whether the last dial got "connection refused".
+    was_dial_refused: AtomicBool,
+    /// Number of open streams from the peer.
     accepted: AtomicU32,
-    /// Since when both lanes are open.
+    /// When both lanes became open.
     connected_at: Mutex<Option<Instant>>,
-    /// The newest version of a cluster that it said it can run; 0 before it said anything.
+    /// The newest cluster version that the peer supports, or 0 before the first handshake.
     version: AtomicU32,
     tallies: Mutex<PeerCounts>,
     // Counted per frame, so outside the lock.
@@ -127,7 +127,7 @@ impl Link {
             bulk: Queue::new(bulk_bytes_max),
             removed: AtomicBool::new(false),
             is_finishing: AtomicBool::new(false),
-            is_closed_there: AtomicBool::new(false),
+            was_dial_refused: AtomicBool::new(false),
             accepted: AtomicU32::new(0),
             connected_at: Mutex::default(),
             version: AtomicU32::new(0),
@@ -150,18 +150,18 @@ impl Link {
         self.announced_urls.store(Arc::new(urls.to_vec()));
     }
 
-    /// The peer is reached elsewhere from now on. Streams that are open stay: what is on its way must not be lost for that.
-    pub fn is_now_at(&self, urls: Vec<String>) {
+    /// Updates the peer's URLs. Open streams stay open, so that frames in flight are not lost.
+    pub fn set_urls(&self, urls: Vec<String>) {
         if **self.urls.load() != urls {
             self.urls.store(Arc::new(urls));
             self.announce(&[]);
-            // Whoever waits to dial again has a new place to try.
+            // End the dial backoff, since there is a new address to try.
             self.urgent.heard.notify_one();
             self.bulk.heard.notify_one();
         }
     }
 
-    /// A lane was opened; whether both are open now.
+    /// Records that a lane has opened. Returns whether both are now open.
     pub fn opened(&self) -> bool {
         let are_open = self.is_connected();
         if are_open {
@@ -170,15 +170,15 @@ impl Link {
         are_open
     }
 
-    /// How long both lanes have been open.
+    /// Returns how long both lanes have been open.
     pub fn connected_for(&self) -> Option<Duration> {
         let at = *self.connected_at.lock().unwrap_or_else(PoisonError::into_inner);
         at.filter(|_| self.is_connected()).map(|at| at.elapsed())
     }
 
-    /// What the last dial found.
-    pub fn found_closed(&self, is_closed: bool) {
-        self.is_closed_there.store(is_closed, Ordering::Relaxed);
+    /// Records whether the last dial got "connection refused".
+    pub fn set_dial_refused(&self, is_closed: bool) {
+        self.was_dial_refused.store(is_closed, Ordering::Relaxed);
     }
 
     /// Counts a stream from the peer until the result is dropped.
@@ -187,22 +187,22 @@ impl Link {
         Accepted(Arc::clone(self))
     }
 
-    /// Whether the peer's process has ended. A broken link alone leaves a stream open, or a dial without an answer.
+    /// Returns whether the peer's process has exited. A network failure would leave a stream open or time out the dial.
     pub fn is_gone(&self) -> bool {
-        self.is_closed_there.load(Ordering::Relaxed) && self.accepted.load(Ordering::Relaxed) == 0
+        self.was_dial_refused.load(Ordering::Relaxed) && self.accepted.load(Ordering::Relaxed) == 0
     }
 
-    /// The peer has answered, and can run clusters up to this version.
-    pub fn met(&self, version: u32) {
+    /// Records the newest cluster version that the peer supports.
+    pub fn set_version(&self, version: u32) {
         self.version.store(version, Ordering::Relaxed);
     }
 
-    /// What it said when it was last met; 0 while it is not connected.
+    /// Returns the peer's newest supported cluster version, or 0 while it is disconnected.
     pub fn version(&self) -> u32 {
         if self.is_connected() { self.last_version() } else { 0 }
     }
 
-    /// What it said when it was last met; 0 before that.
+    /// Returns the version from the last handshake, or 0 if there was none.
     pub fn last_version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
     }
@@ -218,7 +218,7 @@ impl Link {
         Sent::Dropped
     }
 
-    /// Sends what waits, as far as that needs no waiting; the lanes' tasks see to the rest.
+    /// Writes as many queued frames as possible without blocking. The lanes' tasks write the rest.
     pub fn flush(&self) {
         for queue in [&self.urgent, &self.bulk] {
             let sent = queue.flush();
@@ -228,7 +228,7 @@ impl Link {
         }
     }
 
-    /// The lane's queue; snapshots have none.
+    /// Returns the lane's queue. The snapshot lane has none.
     pub fn queue(&self, lane: Lane) -> Option<&Queue> {
         match lane {
             Lane::Urgent => Some(&self.urgent),
@@ -241,7 +241,7 @@ impl Link {
         self.urgent.gate() == Gate::Open && self.bulk.gate() == Gate::Open
     }
 
-    /// Refuses frames from now on, lets those that wait leave, then closes.
+    /// Rejects new frames, and closes the queues once the queued ones are sent.
     pub fn finish(&self) {
         self.is_finishing.store(true, Ordering::Relaxed);
         self.urgent.finish();
@@ -256,7 +256,7 @@ impl Link {
         self.urgent.gate() == Gate::Closed && self.bulk.gate() == Gate::Closed
     }
 
-    /// The peer is a member no more: its queues close for good and its streams end.
+    /// Marks the peer as removed, which closes its queues permanently and ends its streams.
     pub fn remove(&self) {
         self.removed.store(true, Ordering::Release);
         self.close(Lane::Urgent);
@@ -308,7 +308,7 @@ impl Drop for Accepted {
 }
 
 impl RoundTrips {
-    /// Adds one.
+    /// Records one round trip.
     pub fn observe(&mut self, took: Duration) {
         let units = took.as_micros().div_ceil(100).max(1);
         // The smallest n with 2^n >= units.
@@ -324,7 +324,7 @@ pub(super) struct Queue {
     bytes_max: usize,
     waiting: Mutex<Waiting>,
     pushed: Notify,
-    /// The peer was heard: a dial is worth trying before its pause is over.
+    /// Ends the dial backoff early when the peer has shown signs of life.
     pub heard: Notify,
 }
 
@@ -333,7 +333,7 @@ enum Gate {
     #[default]
     Closed,
     Open,
-    /// Takes nothing more; closes when all that waits is with the peer.
+    /// Accepts no new frames, and closes once the queued ones are sent.
     Closing,
 }
 
@@ -342,9 +342,9 @@ struct Waiting {
     gate: Gate,
     socket: Option<Arc<OwnedWriteHalf>>,
     frames: VecDeque<PeerFrame>,
-    /// The rest of a frame that the socket took in part.
-    cut: BytesMut,
-    /// Of `frames`, of `cut`, and of what was taken but not written yet.
+    /// Encoded bytes left over from a partial write.
+    unsent: BytesMut,
+    /// Total size of `frames`, `unsent`, and frames that were taken but not yet written.
     bytes: usize,
     /// The lane's task is writing.
     is_taken: bool,
@@ -352,16 +352,16 @@ struct Waiting {
 
 impl Waiting {
     fn is_empty(&self) -> bool {
-        self.frames.is_empty() && self.cut.is_empty()
+        self.frames.is_empty() && self.unsent.is_empty()
     }
 
     fn take(&mut self) -> Taken {
         self.is_taken = true;
-        (std::mem::take(&mut self.frames), std::mem::take(&mut self.cut))
+        (std::mem::take(&mut self.frames), std::mem::take(&mut self.unsent))
     }
 }
 
-/// Frames to write, behind the rest of one that was written in part.
+/// Frames to write, and the leftover of a partial write, which must be written first.
 pub(super) type Taken = (VecDeque<PeerFrame>, BytesMut);
 
 impl Queue {
@@ -380,7 +380,7 @@ impl Queue {
 
     fn push(&self, frame: PeerFrame, bytes: usize) -> bool {
         let mut waiting = self.lock();
-        // An empty queue takes any frame, so that no frame is too long for ever.
+        // An empty queue accepts any frame, so that one larger than the bound can still be sent.
         let full = waiting.bytes > 0 && waiting.bytes + bytes > self.bytes_max;
         if waiting.gate != Gate::Open || full {
             return false;
@@ -400,11 +400,11 @@ impl Queue {
             && let Some(socket) = waiting.socket.clone()
         {
             while let Some(next) = waiting.frames.pop_front() {
-                frame::put(&mut waiting.cut, &next);
+                frame::put(&mut waiting.unsent, &next);
             }
-            // A broken socket is the task's to find.
-            sent = socket.try_write(&waiting.cut).unwrap_or(0);
-            waiting.cut.advance(sent);
+            // The lane's task detects and reports socket errors.
+            sent = socket.try_write(&waiting.unsent).unwrap_or(0);
+            waiting.unsent.advance(sent);
             waiting.bytes -= sent;
         }
         if !waiting.is_empty() {
@@ -413,7 +413,7 @@ impl Queue {
         sent
     }
 
-    // Functions, so that no guard outlives its line and two are never held together.
+    // These are functions so that no guard outlives its statement and two locks are never held together.
     fn bytes(&self) -> usize {
         self.lock().bytes
     }
@@ -422,13 +422,13 @@ impl Queue {
         self.lock().gate
     }
 
-    /// Whoever queues something writes it to `socket`, if there is one.
+    /// Opens the queue. If `socket` is given, `flush` writes to it directly.
     pub fn open(&self, socket: Option<Arc<OwnedWriteHalf>>) {
         let mut waiting = self.lock();
         (waiting.gate, waiting.socket) = (Gate::Open, socket);
     }
 
-    /// Lets go of the socket: everything is written, and nothing more is taken.
+    /// Releases the socket once everything is written and no new frames are accepted.
     pub fn hang_up(&self) {
         self.lock().socket = None;
     }
@@ -448,8 +448,8 @@ impl Queue {
         lost
     }
 
-    /// Waits for frames and takes all there are; they count as queued until [`Queue::written`], and nobody else
-    /// writes until the next call. `None` once the queue has to close and nothing waits in it.
+    /// Waits for frames and takes them all. They count as queued until [`Queue::written`], and the caller is the only
+    /// writer until its next call. Returns `None` once the queue is closing and empty.
     pub async fn next(&self) -> Option<Taken> {
         loop {
             {
@@ -466,7 +466,7 @@ impl Queue {
         }
     }
 
-    /// What [`Self::next`] would take, be it nothing: to write something else.
+    /// Like [`Self::next`], but does not wait. Used to become the only writer before sending a ping.
     pub fn take(&self) -> Taken {
         self.lock().take()
     }
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_queue_takes_a_frame_over_its_bound_but_none_over_the_frame_limit() {
+    fn empty_queue_accepts_any_frame_within_frame_limit() {
         let link = Link::new((2, Vec::new()), 100, 100, 2000);
         link.queue(Lane::Bulk).unwrap().lock().gate = Gate::Open;
         assert_eq!(link.push(Lane::Bulk, append(3000)), Sent::Dropped);

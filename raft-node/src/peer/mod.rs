@@ -1,15 +1,15 @@
-//! What members say to each other, over TCP of our own framing: one thread with one runtime for all of it.
+//! The peer transport: framed TCP between members, run by one thread with one runtime.
 //!
 //! ```text
 //!   driver --send(to, lane, frame)--> queue (bounded in bytes) --> writer task ==URGENT/BULK==> reader task --sink.frame-->
 //!   driver --send_snapshot(to, ..)--------------------------> file thread ==SNAPSHOT==> file thread --sink.snapshot_received-->
 //! ```
-//! Each member dials each other member and only sends on what it dialled, so two members share two streams
-//! of each lane, and no stream needs to be agreed upon. Who may talk is decided in `handshake`; raft's
-//! messages are opaque here: this folder never names raft. Nothing here waits for the driver and the driver never waits for
-//! anything here: a queue that is full or not connected drops, and raft asks again.
+//! Each member dials every other member and sends only on connections that it dialled. Two members therefore have two
+//! streams per lane (connection class) and never need to agree on one. `handshake` decides who may connect. Raft
+//! messages are opaque here. The transport and the driver never block each other: a full or disconnected queue drops
+//! the frame, and Raft retries.
 //!
-//! Not here: which lane a message takes, what is done with a reply, when a snapshot is sent.
+//! The replica chooses each message's lane, handles responses and decides when to send a snapshot.
 
 use std::{
     collections::BTreeMap,
@@ -61,16 +61,16 @@ use timeouts::Timeouts;
 /// A member's id and its peer URLs (`http://host:port`).
 pub type PeerUrls = (u64, Vec<String>);
 
-/// What a `GET` of this path answers (a JSON body), or `None` for 404.
+/// Returns the JSON body for a `GET` of a path, or `None` for 404.
 pub type Pages = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// Everything a [`PeerNet`] is told before it starts.
+/// Configuration of a [`PeerNet`].
 pub struct PeerConfig {
     pub cluster_id: u64,
     pub member_id: u64,
-    /// Of this member's data directory.
+    /// Incarnation of this member's data directory.
     pub incarnation: [u8; 16],
-    /// Already bound, so that a port in use is a refusal to start.
+    /// Already bound, so that a port in use is a startup error.
     pub listeners: Vec<Listener>,
     /// For members whose URLs are `https://`.
     pub tls: Option<Arc<Tls>>,
@@ -81,44 +81,44 @@ pub struct PeerConfig {
     /// The value of `--election-timeout`, with which the timeouts of connections grow.
     pub election_timeout: Duration,
     pub known: Box<dyn Incarnations>,
-    /// No longer frame is sent or read; at most one in flight exceeds a queue's bound.
+    /// Maximum size of a frame that is sent or read. At most one frame in flight exceeds a queue's bound.
     pub frame_bytes_max: usize,
-    /// Bytes that wait for one peer's urgent lane.
+    /// Maximum bytes queued for one peer's urgent lane.
     pub urgent_bytes_max: usize,
-    /// Bytes that wait for one peer's bulk lane.
+    /// Maximum bytes queued for one peer's bulk lane.
     pub bulk_bytes_max: usize,
     /// Where snapshots arrive. Must exist, be on the file system of the state, and hold nothing else.
     pub incoming: PathBuf,
     pub pages: Pages,
 }
 
-/// What the peer thread reports. Every call must return at once: heartbeats wait behind it.
+/// Receives events from the peer thread. Calls must not block, because they would delay heartbeats.
 pub trait PeerSink: Send + Sync + 'static {
-    /// A frame of a known member; those of one lane come in the order they were sent.
+    /// Delivers a frame from a known member. The frames of one lane arrive in order.
     fn frame(&self, from: u64, frame: PeerFrame);
-    /// All that came is handed over for now.
+    /// Signals that all frames received so far have been delivered.
     fn flush_inbox(&self);
     /// Both lanes to `peer` are open.
     fn connected(&self, peer: u64);
-    /// A dial failed, or a stream of either direction ended: what was queued or on its way may be lost.
+    /// A dial failed, or a stream in either direction ended. Queued and in-flight frames may be lost.
     fn unreachable(&self, peer: u64);
-    /// The peer's process has ended: its streams are closed both ways, and its port refuses a new one.
+    /// The peer's process has exited: its streams are closed in both directions, and its port refuses connections.
     fn gone(&self, peer: u64);
-    /// The cluster knows this member with another data directory: the process has to stop with this text.
+    /// The cluster knows this member with a different data directory. The process must exit with this message.
     fn amnesia(&self, reason: String);
-    /// The cluster has removed this member: the process has to end.
+    /// The cluster has removed this member. The process must exit.
     fn removed(&self, reason: String);
-    /// All files are here, verified and synced; the directory belongs to the sink from now on.
+    /// A snapshot has been received, verified and fsynced. The sink now owns its directory.
     fn snapshot_received(&self, from: u64, snapshot: ReceivedSnapshot);
     /// The outcome of `send_snapshot`; the source directory may be removed.
     fn snapshot_sent(&self, to: u64, ok: bool);
 }
 
-/// What is counted, since the start.
+/// Transport counters since startup.
 #[derive(Clone, Debug, Default)]
 pub struct PeerStats {
     pub peers: BTreeMap<u64, PeerCounts>,
-    /// Connections that were closed because of what they sent before or instead of a valid frame.
+    /// Connections closed because they did not send valid frames.
     pub garbage: u64,
     /// Hellos that were refused: wrong cluster, member, protocol or incarnation.
     pub refused: u64,
@@ -128,11 +128,11 @@ pub struct PeerStats {
 pub struct PeerNet {
     pub(in crate::peer) local: Arc<Local>,
     peers: watch::Sender<Vec<PeerUrls>>,
-    orders: mpsc::Sender<(u64, SnapshotSource)>,
+    transfers: mpsc::Sender<(u64, SnapshotSource)>,
     thread: thread::JoinHandle<()>,
 }
 
-/// What all tasks of this member's peer thread share.
+/// State shared by all tasks of the peer thread.
 struct Local {
     cluster_id: u64,
     member_id: u64,
@@ -160,7 +160,7 @@ impl Local {
         self.links.load().get(&peer).cloned()
     }
 
-    /// Durably remembers `incarnation` as that of `peer`, or names the one that is known.
+    /// Durably records a peer's incarnation. The error names the one that is already recorded.
     fn learn(&self, peer: u64, incarnation: &[u8]) -> Result<(), String> {
         let incarnation: [u8; 16] = incarnation
             .try_into()
@@ -182,8 +182,8 @@ impl Local {
 impl PeerNet {
     /// Starts the peer thread, which dials and accepts from now on.
     ///
-    /// Boot must have finished or undone every install of a received snapshot: what is left in `incoming` is
-    /// taken for an interrupted transfer.
+    /// Startup must first finish or undo any snapshot installation, because everything left in `incoming` is treated as
+    /// an interrupted transfer.
     pub fn start(config: PeerConfig, logger: Logger, sink: impl PeerSink) -> Result<PeerNet, String> {
         let snapshot_receiver = SnapshotReceiver::open(config.incoming)?;
         let local = Arc::new(Local {
@@ -209,7 +209,7 @@ impl PeerNet {
             refused: AtomicU64::new(0),
         });
         let (peers, peers_changed) = watch::channel(config.peers);
-        let (orders, orders_taken) = mpsc::channel(limits::PEER_ORDERS_MAX);
+        let (transfers, transfer_requests) = mpsc::channel(limits::PEER_ORDERS_MAX);
         let flush_inbox = local.sink.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -228,49 +228,49 @@ impl PeerNet {
             .name("peer".into())
             .spawn(move || {
                 host::priority::go_first();
-                runtime.block_on(serve(shared, listeners, peers_changed, orders_taken));
+                runtime.block_on(serve(shared, listeners, peers_changed, transfer_requests));
                 runtime.shutdown_timeout(limits::PEER_STOP);
             })
             .map_err(|error| format!("cannot start the peer thread: {error}"))?;
         Ok(PeerNet {
             local,
             peers,
-            orders,
+            transfers,
             thread,
         })
     }
 
-    /// Replaces the other members: streams of those that are gone end, those that are new are dialled, and those that were
-    /// removed are told so.
+    /// Replaces the set of peers. New peers are dialled, streams to former ones are closed, and removed members are
+    /// told of their removal when they connect.
     pub fn set_peers(&self, peers: Vec<PeerUrls>, table: Arc<Membership>) {
         self.local.table.store(table);
         self.peers.send_replace(peers);
     }
 
-    /// How long both lanes to a member have been open.
+    /// Returns how long both lanes to a member have been open.
     pub fn connected_for(&self, member: u64) -> Option<Duration> {
         self.local.link(member)?.connected_for()
     }
 
-    /// Sends a checkpoint's files to a member; replaces a transfer to it that is under way, of which nothing
-    /// more is heard. Ends in `PeerSink::snapshot_sent`.
+    /// Sends a checkpoint's files to a member and reports the result to `PeerSink::snapshot_sent`. A transfer in
+    /// progress to that member is cancelled without a report.
     pub fn send_snapshot(&self, to: u64, source: SnapshotSource) {
-        if self.orders.try_send((to, source)).is_err() {
+        if self.transfers.try_send((to, source)).is_err() {
             self.local.sink.snapshot_sent(to, false);
         }
     }
 
-    /// The newest version of a cluster that a member can run; 0 while it is not connected.
+    /// Returns the newest cluster version that a member supports, or 0 while it is disconnected.
     pub fn version_of(&self, member: u64) -> u32 {
         self.local.link(member).map_or(0, |link| link.version())
     }
 
-    /// The same as it was when the member was last connected; 0 if it never was since this one has started.
+    /// Like [`Self::version_of`], but also for a disconnected member. Returns 0 if it has not connected since startup.
     pub fn last_version_of(&self, member: u64) -> u32 {
         self.local.link(member).map_or(0, |link| link.last_version())
     }
 
-    /// Counters for metrics.
+    /// Returns the counters for metrics.
     pub fn stats(&self) -> PeerStats {
         PeerStats {
             peers: self
@@ -285,16 +285,16 @@ impl PeerNet {
         }
     }
 
-    /// Lets queued frames leave, closes all streams and ends the thread; bounded by `PEER_FLUSH + PEER_STOP`.
+    /// Sends the queued frames, closes all streams and stops the thread. Takes at most `PEER_FLUSH + PEER_STOP`.
     pub fn stop(self) {
         let PeerNet {
             local: _,
             peers,
-            orders,
+            transfers,
             thread,
         } = self;
-        // The thread ends when nobody can order anything any more; so it does when a PeerNet is dropped.
-        drop((peers, orders));
+        // The thread exits when these channels close, which also happens if a `PeerNet` is dropped.
+        drop((peers, transfers));
         thread.join().expect("the peer thread does not panic");
     }
 }
@@ -306,12 +306,12 @@ fn into_tokio(listener: TcpListener) -> Result<tokio::net::TcpListener, String> 
         .map_err(|error| format!("cannot listen for peers: {error}"))
 }
 
-/// The peer thread: owns every task, until the PeerNet is gone.
+/// Runs the peer thread, which owns every task, until the `PeerNet` is dropped.
 async fn serve(
     local: Arc<Local>,
     listeners: Vec<(tokio::net::TcpListener, Acceptor)>,
     mut peers: watch::Receiver<Vec<PeerUrls>>,
-    mut orders: mpsc::Receiver<(u64, SnapshotSource)>,
+    mut transfers: mpsc::Receiver<(u64, SnapshotSource)>,
 ) {
     let mut listener = JoinSet::new();
     listener.spawn(inbound::serve(local.clone(), listeners));
@@ -333,8 +333,8 @@ async fn serve(
                 let wanted = peers.borrow().clone();
                 reconcile(&local, &mut lanes, &mut snapshots, wanted);
             }
-            Some((to, source)) = orders.recv() => match lanes.get(&to) {
-                // A JoinSet aborts its task when another one takes its place in the map.
+            Some((to, source)) = transfers.recv() => match lanes.get(&to) {
+                // Replacing a `JoinSet` in the map aborts the previous transfer.
                 Some(lanes) => {
                     let mut transfer = JoinSet::new();
                     transfer.spawn(snapshot::send(local.clone(), lanes.link.clone(), source));
@@ -359,7 +359,7 @@ impl Drop for Lanes {
     }
 }
 
-/// Makes `lanes` those of the `wanted` and the provisional peers, and publishes their links.
+/// Updates `lanes` to match the `wanted` and provisional peers, and publishes their links.
 fn reconcile(
     local: &Arc<Local>,
     lanes: &mut BTreeMap<u64, Lanes>,
@@ -385,7 +385,7 @@ fn reconcile(
     });
     for (id, urls) in wanted {
         if let Some(lanes) = lanes.get(&id) {
-            lanes.link.is_now_at(urls);
+            lanes.link.set_urls(urls);
             continue;
         }
         lanes.entry(id).or_insert_with(|| {
@@ -407,7 +407,7 @@ fn reconcile(
     ));
 }
 
-/// Waits, bounded, until the peers have what was queued before the stop.
+/// Waits up to `PEER_FLUSH` for the queued frames to be sent.
 async fn flush(lanes: &BTreeMap<u64, Lanes>) {
     for lanes in lanes.values() {
         lanes.link.finish();

@@ -1,11 +1,10 @@
-//! Towards a peer: dial each lane, keep it open, and write what is queued.
+//! Outbound peer connections: dials each lane, keeps it open and writes its queued frames.
 //!
-//! What the raft thread could not write by itself (see `link`), the lane's task takes, encodes into one buffer and
-//! writes with one system call. A stream that makes no progress, or whose
-//! pings come back no more, is given up and dialled again; what was queued on it is dropped, since raft
-//! repeats what matters and the rest is stale.
+//! The lane's task encodes the frames that the Raft thread could not write directly (see `link`) into one buffer and
+//! writes it with one system call. A stream that stalls or stops answering pings is closed and redialled. Its queued
+//! frames are dropped, because Raft resends what is still needed.
 //!
-//! Not here: a retry of a frame, an order between lanes.
+//! Frames are never retried, and there is no ordering between lanes.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
@@ -30,7 +29,7 @@ use super::{
 use crate::limits;
 
 impl PeerNet {
-    /// Queues a frame for a peer's lane (urgent or bulk) or drops it; never waits. It leaves with [`Self::flush`].
+    /// Queues a frame on a peer's urgent or bulk lane, or drops it. Never blocks. [`Self::flush`] sends it.
     pub fn send(&self, to: u64, lane: Lane, frame: PeerFrame) -> Sent {
         match self.local.links.load().get(&to) {
             Some(link) => link.push(lane, frame),
@@ -38,7 +37,7 @@ impl PeerNet {
         }
     }
 
-    /// Sends what was queued; never waits.
+    /// Sends the queued frames without blocking.
     pub fn flush(&self) {
         for link in self.local.links.load().values() {
             link.flush();
@@ -46,23 +45,23 @@ impl PeerNet {
     }
 }
 
-/// Dials one lane of one peer for as long as it is a member.
+/// Keeps one lane to a peer connected for as long as the peer is a member.
 pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
     let queue = link.queue(lane).expect("only lanes with a queue are kept open");
     let mut pause = limits::PEER_REDIAL_MIN;
     let mut last_failure = String::new();
-    let mut dials_at_once = 0;
+    let mut immediate_dials = 0;
     loop {
         let began = Instant::now();
         let mut was_open = false;
         let dialled = dial(&local, &link, lane).await;
-        link.found_closed(matches!(dialled, Err(DialError::Closed(_))));
+        link.set_dial_refused(matches!(dialled, Err(DialError::Closed(_))));
         let failure = match dialled {
             Ok(stream) => {
                 was_open = true;
                 info!(local.logger, "peer stream is open"; "peer" => format!("{:x}", link.id), "lane" => lane.as_str_name());
                 last_failure.clear();
-                carry(&local, &link, lane, stream).await
+                run_stream(&local, &link, lane, stream).await
             }
             Err(error) => {
                 // Only a member from the local table is trusted to stop this one.
@@ -75,7 +74,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                     local.sink.removed(reason.clone());
                 }
                 if !matches!(error, DialError::Unreachable(_) | DialError::Closed(_)) {
-                    (pause, dials_at_once) = (limits::PEER_REFUSED, 0);
+                    (pause, immediate_dials) = (limits::PEER_REFUSED, 0);
                 }
                 error.to_string()
             }
@@ -96,10 +95,10 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
             pause = limits::PEER_REDIAL_MIN;
         }
         if was_open && !link.is_finishing() && began.elapsed() > limits::PEER_REDIAL_MIN {
-            dials_at_once = limits::PEER_DIALS_AT_ONCE;
+            immediate_dials = limits::PEER_DIALS_AT_ONCE;
         }
-        if dials_at_once > 0 {
-            dials_at_once -= 1;
+        if immediate_dials > 0 {
+            immediate_dials -= 1;
             continue;
         }
         wait(queue, pause).await;
@@ -117,7 +116,7 @@ async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Stream, DialErro
     }
 }
 
-/// Pauses between two dials, less long when the peer is heard meanwhile, but never so short as to spin.
+/// Waits between two dials. Ends early if the peer connects to this member, but never below the minimum backoff.
 async fn wait(queue: &Queue, pause: Duration) {
     sleep(limits::PEER_REDIAL_MIN).await;
     let rest = pause.saturating_sub(limits::PEER_REDIAL_MIN);
@@ -135,9 +134,9 @@ fn amnesia(local: &Local, reason: &str) -> String {
 
 type Reader = Box<dyn AsyncRead + Send + Unpin>;
 
-/// The half of a stream that goes to the peer.
+/// The write half of a stream.
 enum Writer {
-    /// The raft thread writes to it, too.
+    /// Shared with the Raft thread, which writes to it directly.
     Plain(Arc<OwnedWriteHalf>),
     Tls(WriteHalf<Stream>),
 }
@@ -156,7 +155,7 @@ fn halves(stream: Stream) -> (Reader, Writer) {
 }
 
 impl Writer {
-    /// Writes all; fails when not one byte left for `stall`.
+    /// Writes the whole buffer. Fails if there is no progress for `stall`.
     async fn write_all(&mut self, buffer: &mut BytesMut, stall: Duration) -> io::Result<()> {
         let late = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer does not read");
         while buffer.has_remaining() {
@@ -181,18 +180,18 @@ impl Writer {
         Ok(())
     }
 
-    /// Tells the peer that this was all.
+    /// Shuts down the write half.
     async fn finish(self, stall: Duration) {
         match self {
-            // The last of the writing half: dropping it says so.
+            // This is the last reference, so dropping it shuts down the write half.
             Self::Plain(stream) => drop(stream),
             Self::Tls(mut stream) => drop(timeout(stall, stream.shutdown()).await),
         }
     }
 }
 
-/// Uses an open stream until it ends, and says why it did.
-async fn carry(local: &Local, link: &Link, lane: Lane, stream: Stream) -> String {
+/// Runs an open stream until it ends, and returns the reason.
+async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> String {
     let queue = link.queue(lane).expect("only lanes with a queue are kept open");
     let (mut reader, mut writer) = halves(stream);
     let open = Open { link, lane };
@@ -214,7 +213,7 @@ async fn carry(local: &Local, link: &Link, lane: Lane, stream: Stream) -> String
     let why = if let Some(why) = why {
         why
     } else {
-        // Closing with a pong unread would reset the connection, and throw away what the peer has not read yet.
+        // Closing with an unread pong would reset the connection and discard data that the peer has not read.
         queue.hang_up();
         writer.finish(timeouts.stall(lane)).await;
         read_pongs(link, timeouts.silence(lane), &mut reader, epoch).await
@@ -224,7 +223,7 @@ async fn carry(local: &Local, link: &Link, lane: Lane, stream: Stream) -> String
     why
 }
 
-/// A lane that is connected; its queue closes with it, also when its task is aborted.
+/// A guard that closes a lane's queue on drop, even if its task is aborted.
 struct Open<'a> {
     link: &'a Link,
     lane: Lane,
@@ -236,7 +235,7 @@ impl Drop for Open<'_> {
     }
 }
 
-/// Ends well only when the queue has to close and all of it is written.
+/// Writes frames and pings. Returns `Ok` only once the queue is closing and fully written.
 async fn write_frames(
     link: &Link,
     lane: Lane,
@@ -264,7 +263,7 @@ async fn write_frames(
         loop {
             encode(&mut batch, &mut buffer);
             let bytes = buffer.len();
-            // Also between the writes of a long batch: its end may be further off than the peer's patience.
+            // Ping during a long batch too, which may outlast the peer's silence timeout.
             if bytes == 0 || pinged.elapsed() >= ping_every {
                 pinged = Instant::now();
                 let micros = (pinged - epoch).as_micros() as u64;
@@ -285,7 +284,7 @@ async fn write_frames(
     }
 }
 
-/// Moves frames into `buffer` until it is worth a write.
+/// Encodes frames into `buffer` until it holds `PEER_WRITE_BYTES` or the batch is empty.
 fn encode(batch: &mut VecDeque<PeerFrame>, buffer: &mut BytesMut) {
     while buffer.len() < limits::PEER_WRITE_BYTES
         && let Some(next) = batch.pop_front()
@@ -294,7 +293,7 @@ fn encode(batch: &mut VecDeque<PeerFrame>, buffer: &mut BytesMut) {
     }
 }
 
-/// Reads the only thing that comes back, and notices that nothing does.
+/// Reads pongs, the only frames that come back. Returns the reason when the stream fails or is silent too long.
 async fn read_pongs(link: &Link, silence: Duration, stream: &mut Reader, epoch: Instant) -> String {
     let mut buffer = BytesMut::new();
     loop {
@@ -304,11 +303,11 @@ async fn read_pongs(link: &Link, silence: Duration, stream: &mut Reader, epoch: 
                 body: Some(Body::Pong(micros)),
             })) => {
                 let now = epoch.elapsed();
-                // A peer that makes up pongs only spoils its own histogram.
+                // A bogus pong only distorts that peer's histogram.
                 let took = now.saturating_sub(Duration::from_micros(micros));
                 link.count(|counts| counts.round_trips.observe(took));
             }
-            Ok(Ok(_)) => return "something else than a pong came back".into(),
+            Ok(Ok(_)) => return "expected a pong, received another frame".into(),
             Ok(Err(error)) => return error.to_string(),
             Err(_) => return format!("no answer to a ping for {silence:?}"),
         }

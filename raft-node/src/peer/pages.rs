@@ -1,7 +1,7 @@
-//! The two pages that etcd serves on its peer port: `GET /version` and `GET /members`. Tools ask for them, and a member that
-//! joins a cluster asks who is in it.
+//! The HTTP endpoints that etcd serves on its peer port: `GET /version` and `GET /members`. Tools use them, and a
+//! joining member fetches the member list.
 //!
-//! One request, one answer, closed. Not here: any other method, keep-alive, what the pages say.
+//! Each connection serves one `GET` and is closed. The caller provides the response bodies.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -18,14 +18,14 @@ use tokio::{io::AsyncWriteExt, task::spawn_blocking};
 use super::{
     Pages,
     frame::{self, FrameError},
-    handshake::Place,
+    handshake::DialTarget,
 };
 use crate::limits;
 
-/// The header in which etcd says which cluster answers.
+/// etcd's response header for the cluster ID.
 const CLUSTER_ID: &str = "X-Etcd-Cluster-Id";
 
-/// What a member answered.
+/// A member's HTTP response.
 #[derive(Debug)]
 pub struct Page {
     /// The cluster that the member is in.
@@ -34,7 +34,7 @@ pub struct Page {
     pub body: String,
 }
 
-/// Asks the member at a peer URL for a page. Blocks, but not for long.
+/// Sends a `GET` to the member at a peer URL. Blocks, with short timeouts.
 pub fn ask(url: &str, path: &str, tls: Option<&Arc<Tls>>) -> Result<Page, String> {
     ask_within(url, path, tls, (limits::PEER_DIAL, host::limits::PEER_HANDSHAKE))
 }
@@ -46,7 +46,7 @@ pub fn ask_within(
     tls: Option<&Arc<Tls>>,
     (connect_timeout, io_timeout): (Duration, Duration),
 ) -> Result<Page, String> {
-    let Place { authority, tls } = Place::of(url, tls)?;
+    let DialTarget { authority, tls } = DialTarget::of(url, tls)?;
     let mut addresses = authority.to_socket_addrs().map_err(|error| error.to_string())?;
     let address = addresses.next().ok_or("its name has no address")?;
     let mut answer = String::new();
@@ -64,10 +64,10 @@ pub fn ask_within(
         stream.take(limits::PEER_PAGE_BYTES_MAX).read_to_string(&mut answer)
     });
     asked.map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it is silent".to_owned(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "timed out".to_owned(),
         _ => error.to_string(),
     })?;
-    read_page(&answer).ok_or_else(|| "what answers is no member of a dipper cluster".to_owned())
+    read_page(&answer).ok_or_else(|| "the server is not a member of a dipper cluster".to_owned())
 }
 
 fn read_page(answer: &str) -> Option<Page> {
@@ -84,7 +84,7 @@ fn read_page(answer: &str) -> Option<Page> {
     })
 }
 
-/// Answers a request whose first bytes, `GET `, are already read.
+/// Serves a request whose first bytes, `GET `, have already been read.
 pub(super) async fn answer(cluster_id: u64, pages: &Pages, mut stream: Stream) -> Result<(), FrameError> {
     let mut request = BytesMut::new();
     while !request.windows(4).any(|window| window == b"\r\n\r\n") {
@@ -97,7 +97,7 @@ pub(super) async fn answer(cluster_id: u64, pages: &Pages, mut stream: Stream) -
         frame::fill(&mut stream, &mut request).await?;
     }
     let page = match path(&request).map(str::to_owned) {
-        // Some take a while to make, and this thread has heartbeats to send.
+        // Some responses are slow to build, and this thread must keep sending heartbeats.
         Some(path) => spawn_blocking({
             let pages = Arc::clone(pages);
             move || pages(&path)
@@ -112,7 +112,7 @@ pub(super) async fn answer(cluster_id: u64, pages: &Pages, mut stream: Stream) -
     Ok(())
 }
 
-/// `/version` of `/version?x=y HTTP/1.1`.
+/// Extracts `/version` from `/version?x=y HTTP/1.1`.
 fn path(request: &[u8]) -> Option<&str> {
     let end = request.iter().position(|byte| matches!(byte, b' ' | b'?' | b'\r'))?;
     std::str::from_utf8(&request[..end]).ok()

@@ -1,11 +1,11 @@
-//! How far a snapshot is, in the log of both sides: long transfers say so every few seconds, short ones never.
+//! Logs the progress of a snapshot transfer every 5 s, on both sides. Shorter transfers log nothing.
 
 use std::time::{Duration, Instant};
 
 use proto::node::{FileHave, SnapshotFile};
 use slog::{Logger, info};
 
-const TOLD_EVERY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct Progress<'a> {
     logger: &'a Logger,
@@ -13,11 +13,11 @@ pub struct Progress<'a> {
     peer: u64,
     bytes: u64,
     done: u64,
-    told: Instant,
+    logged_at: Instant,
 }
 
 impl<'a> Progress<'a> {
-    /// Of files that the receiver has in part.
+    /// Starts tracking `files`, counting the bytes that the receiver already has.
     pub fn new(logger: &'a Logger, doing: &'static str, peer: u64, files: &[SnapshotFile], have: &[FileHave]) -> Self {
         Self {
             logger,
@@ -25,21 +25,21 @@ impl<'a> Progress<'a> {
             peer,
             bytes: files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes)),
             done: have.iter().fold(0, |sum, have| sum.saturating_add(have.bytes)),
-            told: Instant::now(),
+            logged_at: Instant::now(),
         }
     }
 
     pub fn add(&mut self, bytes: usize) {
         self.done = self.done.saturating_add(bytes as u64);
-        if self.told.elapsed() >= TOLD_EVERY {
-            self.told = Instant::now();
+        if self.logged_at.elapsed() >= LOG_INTERVAL {
+            self.logged_at = Instant::now();
             info!(self.logger, "{}", self.doing; "peer" => format!("{:x}", self.peer), "percent" => self.percent(),
                 "bytes" => self.done, "of" => self.bytes);
         }
     }
 
     fn percent(&self) -> u64 {
-        // In `u128`: a peer says how many bytes there are.
+        // Uses `u128` because the sizes come from a peer and could overflow.
         let percent = u128::from(self.done) * 100 / u128::from(self.bytes.max(1));
         percent.min(100) as u64
     }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_receiver_has_counts() {
+    fn percentage_includes_resumed_bytes() {
         let file = |bytes| SnapshotFile {
             bytes,
             ..SnapshotFile::default()

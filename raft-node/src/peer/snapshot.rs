@@ -1,22 +1,21 @@
-//! A snapshot on its way: the files of a checkpoint directory, on a connection of their own.
+//! Sends a snapshot, the files of a checkpoint directory, over a dedicated connection.
 //!
 //! ```text
 //!   sender                                          receiver (snapshot_receiver.rs)
 //!   Offer{id, index, term, names and sizes, install} -> busy with another one? then REFUSED
-//!                                                       part-<id>/ is made, or what it holds is looked at
-//!      per file: from which byte on                  <- Have
+//!                                                       part-<id>/ is created or inspected
+//!      per file: offset to resume                    <- Have
 //!   Part{file, offset, 256 KiB} ...                  -> <name>.part, synced every 16 MiB
 //!   Part{.., last, XXH3 of the whole file}           -> verified, synced, renamed to <name>
 //!                                                       all files: directories synced, part-<id> -> snap-<id>
 //!      done                                          <- Verdict{RECEIVED}; the sink has snap-<id>
 //! ```
-//! TCP is the window, and another connection than the appends' keeps the two apart. A connection that breaks is
-//! dialled again and goes on from Have; the transfer fails when several dials in a row bring nothing new.
-//! Files are read and written by threads of their own, never by the peer thread: heartbeats do not wait for
-//! a disk. A transfer's task owns a handle of its socket and shuts it down when it is aborted, which ends the
-//! thread at its next read or write.
+//! TCP provides flow control, and the separate connection keeps appends from queueing behind the snapshot. A broken
+//! connection is redialled and resumes from the receiver's Have. The transfer fails after several attempts without
+//! progress. Dedicated threads do the file I/O, so heartbeats never wait for a disk. When a transfer's task is aborted
+//! it shuts down the socket, which ends the thread at its next read or write.
 //!
-//! Not here: making the checkpoint, and installing what was received.
+//! The driver makes the checkpoint and installs the received snapshot.
 
 use std::{
     fs::{self, File},
@@ -51,7 +50,7 @@ use crate::limits;
 /// A checkpoint to send. Nothing in its directory may change until `PeerSink::snapshot_sent`.
 #[derive(Clone, Debug)]
 pub struct SnapshotSource {
-    /// Never used for two checkpoints: a receiver resumes by it.
+    /// Unique per checkpoint, because the receiver uses it to resume a transfer.
     pub id: u64,
     pub index: u64,
     pub term: u64,
@@ -73,41 +72,41 @@ pub struct ReceivedSnapshot {
 /// How one connection of a transfer ended.
 enum Outcome {
     Received,
-    /// The receiver will not have it.
+    /// The receiver rejected the snapshot.
     Refused(String),
-    /// The connection ended; the receiver had this many bytes when it began.
+    /// The connection broke. `had` is the number of bytes that the receiver had when it was opened.
     Broken {
         had: u64,
         why: String,
     },
 }
 
-/// A second handle of a transfer's socket, for who has to end the transfer from outside its thread.
+/// A second handle to a transfer's socket, for ending the transfer from another thread.
 #[derive(Clone)]
-pub(super) struct Cut(Arc<StdTcpStream>);
+pub(super) struct ShutdownHandle(Arc<StdTcpStream>);
 
-impl Cut {
-    pub fn new(handle: StdTcpStream) -> Cut {
-        Cut(Arc::new(handle))
+impl ShutdownHandle {
+    pub fn new(handle: StdTcpStream) -> ShutdownHandle {
+        ShutdownHandle(Arc::new(handle))
     }
 
     /// Ends the transfer: its thread's reads and writes fail from now on.
-    pub fn cut(&self) {
-        // Fails only if the other side was first.
+    pub fn shut_down(&self) {
+        // Fails only if the peer has already closed the connection.
         let _closed = self.0.shutdown(Shutdown::Both);
     }
 }
 
-/// Cuts when the task that owns the transfer is aborted.
-pub(super) struct CutOnDrop(pub Cut);
+/// Shuts down the socket when the task that owns the transfer ends or is aborted.
+pub(super) struct ShutdownOnDrop(pub ShutdownHandle);
 
-impl Drop for CutOnDrop {
+impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
-        self.0.cut();
+        self.0.shut_down();
     }
 }
 
-/// Sends a snapshot, over as many connections as it takes, and reports how it ended.
+/// Sends a snapshot, reconnecting as needed, and reports the result to the sink.
 pub(super) async fn send(local: Arc<Local>, link: Arc<Link>, source: SnapshotSource) {
     let peer = format!("{:x}", link.id);
     info!(local.logger, "sending a snapshot"; "peer" => &peer, "index" => source.index, "term" => source.term);
@@ -150,7 +149,7 @@ async fn send_until_received(local: &Arc<Local>, link: &Arc<Link>, source: &Snap
     }
 }
 
-/// One connection.
+/// Attempts the transfer over one connection.
 async fn send_once(local: &Arc<Local>, link: &Arc<Link>, source: &SnapshotSource) -> Outcome {
     let broken = |why: String| Outcome::Broken { had: 0, why };
     let stream = match handshake::dial(local, link, Lane::Snapshot, handshake::Greeting::Plain).await {
@@ -158,8 +157,8 @@ async fn send_once(local: &Arc<Local>, link: &Arc<Link>, source: &SnapshotSource
         Err(DialError::Unreachable(why) | DialError::Closed(why)) => return broken(why),
         Err(error) => return Outcome::Refused(error.to_string()),
     };
-    let (stream, _cut) = match handshake::into_blocking(stream) {
-        Ok((stream, cut)) => (stream, CutOnDrop(cut)),
+    let (stream, _guard) = match handshake::into_blocking(stream) {
+        Ok((stream, handle)) => (stream, ShutdownOnDrop(handle)),
         Err(error) => return broken(error.to_string()),
     };
     let (local, link, source) = (local.clone(), link.clone(), source.clone());
@@ -168,7 +167,7 @@ async fn send_once(local: &Arc<Local>, link: &Arc<Link>, source: &SnapshotSource
         .unwrap_or_else(|error| broken(error.to_string()))
 }
 
-/// The thread of one connection.
+/// Runs the blocking part of one attempt.
 fn transfer(local: &Local, link: &Link, mut stream: Box<dyn Duplex>, source: &SnapshotSource) -> Outcome {
     let files = match list(&source.directory) {
         Ok(files) => files,
@@ -205,7 +204,7 @@ fn offer_and_send(
     let have = match read_frame(stream)? {
         Body::Have(have) if have.files.len() == files.len() => have.files,
         Body::Verdict(verdict) => return Ok(verdict),
-        _ => return Err(unexpected("neither what it has nor a verdict came back")),
+        _ => return Err(unexpected("expected the receiver's offsets or a verdict")),
     };
     *had = have.iter().fold(0, |sum, have| sum.saturating_add(have.bytes));
     let mut progress = Progress::new(&local.logger, "sending a snapshot", link.id, files, &have);
@@ -216,11 +215,11 @@ fn offer_and_send(
     }
     match read_frame(stream)? {
         Body::Verdict(verdict) => Ok(verdict),
-        _ => Err(unexpected("no verdict came back")),
+        _ => Err(unexpected("expected a verdict")),
     }
 }
 
-/// Sends a file from where the receiver has it, with the checksum of all of it.
+/// Sends a file from the receiver's offset, followed by the checksum of the whole file.
 fn send_file(
     link: &Link,
     stream: &mut dyn Duplex,
@@ -261,7 +260,7 @@ fn send_file(
     }
 }
 
-/// Feeds the first `bytes` of a file to `hash` and leaves the reader behind them.
+/// Reads the first `bytes` of a file into `hash`, leaving the reader positioned after them.
 pub(super) fn hash_prefix(reader: &mut impl Read, bytes: u64, hash: &mut Xxh3) -> io::Result<()> {
     let mut left = bytes;
     let mut buffer = vec![0; limits::SNAPSHOT_PART_BYTES];
@@ -274,7 +273,7 @@ pub(super) fn hash_prefix(reader: &mut impl Read, bytes: u64, hash: &mut Xxh3) -
     Ok(())
 }
 
-/// A directory's files by name, so that every connection offers them in one order.
+/// Lists a directory's files sorted by name, so that every attempt offers them in the same order.
 fn list(directory: &Path) -> io::Result<Vec<SnapshotFile>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {

@@ -1,19 +1,19 @@
-//! Where a snapshot arrives. The conversation is drawn in `snapshot.rs`.
+//! Receives snapshots. `snapshot.rs` has a diagram of the protocol.
 //!
-//! One snapshot is received at a time: the first keeps the place while its connection makes progress, and
-//! others are refused. What a crash, or a break of the connection, leaves behind:
+//! One snapshot is received at a time. The first holds the slot while its connection makes progress, and other
+//! snapshots are rejected. Recovery after a crash or a broken connection:
 //!
 //! ```text
-//!   broken while                   on disk                      goes on with
+//!   interrupted when               on disk                      resumes from
 //!   a file is received             part-<id>/<name>.part        its length; all of it is verified at its end
 //!   a file was verified            part-<id>/<name>             the next file; this one is not sent again
 //!   renamed, the sink not told     snap-<id>/                   start renames it back; all files are there
 //!   the sink told, not installed   snap-<id>/                   as above, unless boot has installed it before
 //!   another snapshot begins        part-<other id>/             removed before a byte of the new one is written
 //! ```
-//! A `.part` whose bytes were lost with the page cache fails its checksum and is sent again from its start.
+//! A `.part` file that lost bytes with the page cache fails its checksum and is sent again from the start.
 //!
-//! Not here: what is done with `snap-<id>`, which belongs to the sink once it was told.
+//! The sink owns `snap-<id>` once it has been notified.
 
 use std::{
     collections::BTreeSet,
@@ -39,7 +39,7 @@ use super::{
     Local, ReceivedSnapshot, handshake,
     link::Link,
     progress::Progress,
-    snapshot::{Cut, CutOnDrop, hash_prefix, read_frame, write_frame},
+    snapshot::{ShutdownHandle, ShutdownOnDrop, hash_prefix, read_frame, write_frame},
 };
 use crate::limits;
 
@@ -47,22 +47,22 @@ const PARTIAL: &str = "part-";
 const COMPLETE: &str = "snap-";
 const UNVERIFIED: &str = ".part";
 
-/// The directory for snapshots that arrive, and which one does.
+/// The directory for incoming snapshots, and the transfer in progress.
 pub(super) struct SnapshotReceiver {
     incoming: PathBuf,
-    place: Mutex<Place>,
+    transfer_slot: Mutex<TransferSlot>,
 }
 
 #[derive(Default)]
-struct Place {
-    /// With a handle of its connection.
-    receiving: Option<(u64, Cut)>,
-    /// The last one that the sink was told of: its verdict may have been lost on the way back.
+struct TransferSlot {
+    /// ID and socket handle of the transfer in progress.
+    receiving: Option<(u64, ShutdownHandle)>,
+    /// ID of the last snapshot passed to the sink. Its verdict may not have reached the sender.
     received: Option<u64>,
 }
 
 impl SnapshotReceiver {
-    /// Keeps the newest interrupted transfer, to go on with it, and removes all others.
+    /// Keeps the newest interrupted transfer for resuming, and removes the rest.
     pub fn open(incoming: PathBuf) -> Result<SnapshotReceiver, String> {
         let named = |error: io::Error| format!("snapshots cannot arrive in {}: {error}", incoming.display());
         let mut partial = Vec::new();
@@ -82,30 +82,30 @@ impl SnapshotReceiver {
         }
         Ok(SnapshotReceiver {
             incoming,
-            place: Mutex::default(),
+            transfer_slot: Mutex::default(),
         })
     }
 
-    fn place(&self) -> MutexGuard<'_, Place> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+    fn transfer_slot(&self) -> MutexGuard<'_, TransferSlot> {
+        self.transfer_slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the only place, or says what the sender is to be told.
-    fn take_place(&self, id: u64, cut: &Cut) -> Result<Taken<'_>, (Verdict, String)> {
-        let mut place = self.place();
-        if place.received == Some(id) {
+    /// Takes the single transfer slot, or returns the verdict for the sender.
+    fn take_slot(&self, id: u64, shutdown: &ShutdownHandle) -> Result<SlotGuard<'_>, (Verdict, String)> {
+        let mut transfer_slot = self.transfer_slot();
+        if transfer_slot.received == Some(id) {
             return Err((Verdict::Received, String::new()));
         }
-        match &place.receiving {
+        match &transfer_slot.receiving {
             Some((other, _)) if *other != id => Err((Verdict::Refused, "another snapshot is being received".into())),
             Some((_, older)) => {
-                // Its sender has given it up, or it would not dial again; it may not have noticed.
-                older.cut();
+                // The sender redialled, so it has abandoned the older connection, whose thread may not have noticed.
+                older.shut_down();
                 Err((Verdict::Again, "an older connection is not over yet".into()))
             }
             None => {
-                place.receiving = Some((id, cut.clone()));
-                Ok(Taken(self))
+                transfer_slot.receiving = Some((id, shutdown.clone()));
+                Ok(SlotGuard(self))
             }
         }
     }
@@ -118,7 +118,7 @@ impl SnapshotReceiver {
         self.incoming.join(format!("{COMPLETE}{id:016x}"))
     }
 
-    /// Removes what other snapshots left.
+    /// Removes the partial files of other snapshots.
     fn clear_others(&self, id: u64) -> io::Result<()> {
         let own = self.partial(id);
         for entry in fs::read_dir(&self.incoming)? {
@@ -131,12 +131,12 @@ impl SnapshotReceiver {
     }
 }
 
-/// The place, until the connection is over.
-struct Taken<'a>(&'a SnapshotReceiver);
+/// Holds the transfer slot until dropped.
+struct SlotGuard<'a>(&'a SnapshotReceiver);
 
-impl Drop for Taken<'_> {
+impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        self.0.place().receiving = None;
+        self.0.transfer_slot().receiving = None;
     }
 }
 
@@ -145,7 +145,7 @@ fn has_prefix(path: &Path, prefix: &str) -> bool {
         .is_some_and(|name| name.to_string_lossy().starts_with(prefix))
 }
 
-/// A leftover as an interrupted transfer: one that was complete but never installed becomes one again.
+/// Returns a leftover as a partial transfer. A complete snapshot that was never installed is renamed back to one.
 fn as_partial(incoming: &Path, path: PathBuf) -> io::Result<Option<PathBuf>> {
     let name = path
         .file_name()
@@ -166,39 +166,44 @@ fn as_partial(incoming: &Path, path: PathBuf) -> io::Result<Option<PathBuf>> {
     Ok(Some(partial))
 }
 
-/// One accepted connection of the snapshot lane.
+/// Handles one accepted connection of the snapshot lane.
 pub(super) async fn receive(local: Arc<Local>, link: Arc<Link>, stream: Stream) {
     let (shared, from) = (local.clone(), link.clone());
     let result = match handshake::into_blocking(stream) {
-        Ok((stream, cut)) => {
-            let _cut = CutOnDrop(cut.clone());
-            let landed = spawn_blocking(move || land(&shared, &from, stream, &cut));
-            landed.await.unwrap_or(Ok(()))
+        Ok((stream, shutdown)) => {
+            let _guard = ShutdownOnDrop(shutdown.clone());
+            let finished = spawn_blocking(move || receive_blocking(&shared, &from, stream, &shutdown));
+            finished.await.unwrap_or(Ok(()))
         }
         Err(error) => Err(error.to_string()),
     };
     if let Err(error) = result {
         link.count(|counts| counts.snapshot_receive_failures += 1);
-        warn!(local.logger, "a snapshot has not arrived"; "peer" => format!("{:x}", link.id), "error" => error);
+        warn!(local.logger, "cannot receive a snapshot"; "peer" => format!("{:x}", link.id), "error" => error);
     }
 }
 
-/// The thread of one connection.
-fn land(local: &Local, link: &Link, mut stream: Box<dyn Duplex>, cut: &Cut) -> Result<(), String> {
+/// Runs the blocking part of one connection.
+fn receive_blocking(
+    local: &Local,
+    link: &Link,
+    mut stream: Box<dyn Duplex>,
+    shutdown: &ShutdownHandle,
+) -> Result<(), String> {
     let offer = match read_frame(&mut *stream) {
         Ok(Body::Offer(offer)) => offer,
-        Ok(_) => return Err("no offer came first".into()),
+        Ok(_) => return Err("the first frame is not a snapshot offer".into()),
         Err(error) => return Err(error.to_string()),
     };
     let taken = check(&offer)
         .map_err(|reason| (Verdict::Refused, reason))
-        .and_then(|()| local.snapshot_receiver.take_place(offer.snapshot_id, cut));
+        .and_then(|()| local.snapshot_receiver.take_slot(offer.snapshot_id, shutdown));
     let began = Instant::now();
     let (verdict, reason) = match taken {
         Ok(_taken) => match receive_files(local, link, &mut *stream, &offer) {
             Ok(directory) => {
                 link.count(|counts| counts.snapshot_receives.observe(began.elapsed()));
-                // Before the verdict: a sender that was told of it may remove its checkpoint.
+                // Hand over before sending the verdict, after which the sender may remove its checkpoint.
                 hand_over(local, link, offer, directory);
                 (Verdict::Received, String::new())
             }
@@ -218,7 +223,7 @@ fn land(local: &Local, link: &Link, mut stream: Box<dyn Duplex>, cut: &Cut) -> R
 }
 
 fn hand_over(local: &Local, link: &Link, offer: SnapshotOffer, directory: PathBuf) {
-    local.snapshot_receiver.place().received = Some(offer.snapshot_id);
+    local.snapshot_receiver.transfer_slot().received = Some(offer.snapshot_id);
     link.count(|counts| counts.snapshots_received += 1);
     info!(local.logger, "received a snapshot"; "peer" => format!("{:x}", link.id), "index" => offer.index);
     let SnapshotOffer {
@@ -235,7 +240,7 @@ fn hand_over(local: &Local, link: &Link, offer: SnapshotOffer, directory: PathBu
     );
 }
 
-/// Only plain names, each once: nothing is ever written outside the snapshot's directory.
+/// Accepts only plain, unique file names, so that nothing is written outside the snapshot's directory.
 fn check(offer: &SnapshotOffer) -> Result<(), String> {
     if offer.files.is_empty() || offer.files.len() > limits::SNAPSHOT_FILES_MAX {
         return Err(format!("a snapshot of {} files", offer.files.len()));
@@ -253,7 +258,7 @@ fn check(offer: &SnapshotOffer) -> Result<(), String> {
     Ok(())
 }
 
-/// Receives what is missing and returns the complete directory.
+/// Receives the missing data and returns the complete directory.
 fn receive_files(
     local: &Local,
     link: &Link,
@@ -265,12 +270,12 @@ fn receive_files(
     let failed = |error: io::Error| format!("{}: {error}", partial.display());
     snapshot_receiver.clear_others(offer.snapshot_id).map_err(failed)?;
     fs::create_dir_all(&partial).map_err(failed)?;
-    let have = look(&partial, &offer.files).map_err(failed)?;
+    let have = scan_partial(&partial, &offer.files).map_err(failed)?;
     write_frame(link, stream, Body::Have(SnapshotHave { files: have.clone() })).map_err(|error| error.to_string())?;
     let mut progress = Progress::new(&local.logger, "receiving a snapshot", link.id, &offer.files, &have);
     for (position, (file, have)) in offer.files.iter().zip(have).enumerate() {
         if !have.verified {
-            let arriving = Arriving::open(&partial, file, have.bytes).map_err(failed)?;
+            let arriving = IncomingFile::open(&partial, file, have.bytes).map_err(failed)?;
             receive_file(link, stream, position as u32, arriving, &mut progress)?;
         }
     }
@@ -282,8 +287,8 @@ fn receive_files(
     Ok(complete)
 }
 
-/// What is there of each file; whatever is not of this offer goes.
-fn look(partial: &Path, files: &[SnapshotFile]) -> io::Result<Vec<FileHave>> {
+/// Returns how much of each file is present, and removes files that are not in the offer.
+fn scan_partial(partial: &Path, files: &[SnapshotFile]) -> io::Result<Vec<FileHave>> {
     let names: BTreeSet<&str> = files.iter().map(|file| file.name.as_str()).collect();
     for entry in fs::read_dir(partial)? {
         let entry = entry?;
@@ -297,7 +302,7 @@ fn look(partial: &Path, files: &[SnapshotFile]) -> io::Result<Vec<FileHave>> {
         Some(bytes) if bytes == file.bytes => FileHave { bytes, verified: true },
         _ => {
             let bytes = length(&format!("{}{UNVERIFIED}", file.name)).unwrap_or(0);
-            // Longer than offered: not what was offered.
+            // A file longer than offered must be a different file, so start over.
             FileHave {
                 bytes: if bytes > file.bytes { 0 } else { bytes },
                 verified: false,
@@ -308,7 +313,7 @@ fn look(partial: &Path, files: &[SnapshotFile]) -> io::Result<Vec<FileHave>> {
 }
 
 /// A file that is being written.
-struct Arriving<'a> {
+struct IncomingFile<'a> {
     offered: &'a SnapshotFile,
     unverified: PathBuf,
     verified: PathBuf,
@@ -318,8 +323,8 @@ struct Arriving<'a> {
     unsynced: usize,
 }
 
-impl Arriving<'_> {
-    fn open<'a>(partial: &Path, offered: &'a SnapshotFile, have: u64) -> io::Result<Arriving<'a>> {
+impl IncomingFile<'_> {
+    fn open<'a>(partial: &Path, offered: &'a SnapshotFile, have: u64) -> io::Result<IncomingFile<'a>> {
         let verified = partial.join(&offered.name);
         let unverified = partial.join(format!("{}{UNVERIFIED}", offered.name));
         let mut file = OpenOptions::new()
@@ -331,7 +336,7 @@ impl Arriving<'_> {
         file.set_len(have)?;
         let mut hash = Xxh3::new();
         hash_prefix(&mut file, have, &mut hash)?;
-        Ok(Arriving {
+        Ok(IncomingFile {
             offered,
             unverified,
             verified,
@@ -372,13 +377,13 @@ fn receive_file(
     link: &Link,
     stream: &mut dyn Duplex,
     position: u32,
-    mut arriving: Arriving,
+    mut arriving: IncomingFile,
     progress: &mut Progress,
 ) -> Result<(), String> {
     loop {
         let part = match read_frame(stream) {
             Ok(Body::Part(part)) => part,
-            Ok(_) => return Err("something else than a part came".into()),
+            Ok(_) => return Err("expected a snapshot part, received another frame".into()),
             Err(error) => return Err(error.to_string()),
         };
         let SnapshotPart {
@@ -399,7 +404,7 @@ fn receive_file(
             .append(&data)
             .and_then(|()| if last { arriving.finish(checksum, link) } else { Ok(()) });
         if let Err(error) = written {
-            // What a failed sync leaves in the page cache is not what is on disk: never build on it.
+            // After a failed fsync the page cache may differ from the disk, so never resume from this file.
             let _removed = fs::remove_file(&arriving.unverified);
             return Err(format!("{}: {error}", arriving.unverified.display()));
         }
