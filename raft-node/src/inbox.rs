@@ -1,10 +1,9 @@
-//! What stands between threads: a bounded queue that is drained whole.
+//! A bounded queue between threads that the consumer drains in batches.
 //!
-//! A receiver takes everything that queued while it was busy, which is where batches come from, and may say
-//! what it would rather sleep through, because waking a thread costs as much as much of the work; a sender
-//! never waits. For the same reason whoever brings something while the receiver sleeps may do its work for it
-//! ([`InlineRunner`]). When a queue is full the item comes back, and the caller decides: a client is refused, a
-//! peer's message is dropped. There is no unbounded way in.
+//! The consumer takes everything that was queued while it was busy. Producers never block. Waking a thread costs about
+//! as much as the work itself, so the consumer can say which items need not wake it, and a producer may do a sleeping
+//! consumer's work ([`InlineRunner`]). A full queue returns the item to the caller, which rejects the client's request
+//! or drops the peer's message. Items that bypass the capacity are bounded by their producer.
 
 use std::{
     sync::{
@@ -19,29 +18,29 @@ pub struct Inbox<T> {
     capacity: usize,
     items: Mutex<Items<T>>,
     arrived: Condvar,
-    /// Held by the consumer that sleeps: two threads may be consumers in turn.
+    /// Held by the sleeping consumer, because two threads may alternate as the consumer.
     seat: Mutex<()>,
     inline_runner: OnceLock<Weak<dyn InlineRunner>>,
     refused: AtomicU64,
 }
 
-/// What can do a sleeping consumer's work on the thread that would have to wake it.
+/// Runs a sleeping consumer's work on the thread that would otherwise wake it.
 pub trait InlineRunner: Send + Sync {
-    /// Takes what waits, works, and says [`Inbox::plan_sleep`] again; false when somebody else is at it.
+    /// Processes the queued items and calls [`Inbox::plan_sleep`]. Returns false if another thread is already doing so.
     fn run_inline(&self) -> bool;
 }
 
-/// What a consumer may sleep through: items with which it could do nothing yet.
+/// Specifies the items that do not wake the consumer, because it could not act on them yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WakePolicy {
-    /// Less than this weight of what came by [`Inbox::push_deferrable`].
+    /// Total weight of [`Inbox::push_deferrable`] items that wakes the consumer.
     pub weight_min: usize,
-    /// Everything that came by [`Inbox::push_quietly`] and [`Inbox::offer_quietly`].
+    /// Whether to sleep through items from [`Inbox::push_quietly`] and [`Inbox::offer_quietly`].
     pub ignores_quiet: bool,
 }
 
 impl WakePolicy {
-    /// Whatever arrives wakes the consumer.
+    /// Every item wakes the consumer.
     pub const NONE: Self = Self {
         weight_min: 1,
         ignores_quiet: false,
@@ -50,16 +49,16 @@ impl WakePolicy {
 
 struct Items<T> {
     waiting: Vec<T>,
-    /// Of the deferrable ones.
+    /// Total weight of the deferrable items.
     weight: usize,
-    /// One was pushed quietly.
+    /// Whether a quiet item is queued.
     is_quiet: bool,
-    /// One was pushed in another way.
+    /// Whether an item is queued that is neither quiet nor deferrable.
     is_urgent: bool,
     policy: WakePolicy,
-    /// Until when the consumer may sleep if nothing arrives that its policy does not cover.
+    /// Deadline of the consumer's sleep, unless an item wakes it earlier.
     until: Option<Instant>,
-    /// It does, and has not been woken: until when it sleeps.
+    /// Deadline of the current sleep. `None` if the consumer is awake or has been notified.
     asleep: Option<Instant>,
 }
 
@@ -70,7 +69,7 @@ impl<T> Items<T> {
 }
 
 impl<T> Inbox<T> {
-    /// An empty queue.
+    /// Creates an empty queue.
     pub fn new(capacity: usize) -> Self {
         let items = Items {
             waiting: Vec::new(),
@@ -91,47 +90,46 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Lets `runner` work whenever something is announced while the consumer sleeps.
+    /// Sets the runner that [`Self::announce`] uses while the consumer sleeps.
     pub fn set_inline_runner(&self, runner: Weak<dyn InlineRunner>) {
-        // The first one stays; there is one.
+        // Only one runner is ever set.
         drop(self.inline_runner.set(runner));
     }
 
-    /// How many items found no place.
+    /// Returns how many items were rejected because the queue was full.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// How many items wait.
+    /// Returns the number of queued items.
     pub fn len(&self) -> usize {
         self.lock().waiting.len()
     }
 
-    /// Whether nothing waits.
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an item, or gives it back when the queue is full.
+    /// Adds an item, or returns it if the queue is full.
     pub fn push(&self, item: T) -> Result<(), T> {
         self.push_unannounced(item)?;
         self.announce();
         Ok(())
     }
 
-    /// As [`Self::push`], but the consumer hears of it at the next [`Self::announce`] only: whoever brings
-    /// many items one by one says so once, when there are no more for now.
+    /// Like [`Self::push`], but does not wake the consumer. Call [`Self::announce`] once after a series of items.
     pub fn push_unannounced(&self, item: T) -> Result<(), T> {
         self.push_bounded(item, |items| items.is_urgent = true)
     }
 
-    /// As [`Self::push_unannounced`], and lets a consumer sleep whose policy covers it: something that is on
-    /// its way will wake it, or enough of such items, and until then it could only let the item wait.
+    /// Like [`Self::push_unannounced`], but the consumer may sleep until the total weight reaches its policy's minimum.
+    /// For items that it could not act on before an event that it already expects.
     pub fn push_deferrable(&self, item: T, weight: usize) -> Result<(), T> {
         self.push_bounded(item, |items| items.weight += weight)
     }
 
-    /// If something waits for which the consumer is to be woken, does its work here, or wakes it.
+    /// Runs the sleeping consumer's work inline, or wakes it, if any queued item is due.
     pub fn announce(&self) {
         let is_wanted = {
             let items = self.lock();
@@ -142,7 +140,7 @@ impl<T> Inbox<T> {
         }
         let runner = self.inline_runner.get().and_then(Weak::upgrade);
         if !runner.is_some_and(|runner| runner.run_inline()) {
-            // Whoever is at it may have taken what waited before this came.
+            // The thread that is running may have drained the queue before this item arrived.
             self.wake(self.lock());
         }
     }
@@ -154,8 +152,8 @@ impl<T> Inbox<T> {
         self.wake(items);
     }
 
-    /// Adds an item whose number is bounded by its sender: a completion of work that this queue's owner
-    /// gave out, or one of a fixed set of signals. Refusing one would lose it.
+    /// Adds an item even if the queue is full. For items that must not be lost and are bounded by their producer:
+    /// completions of the consumer's own requests, or a fixed set of signals.
     pub fn push_completion(&self, item: T) {
         let mut items = self.lock();
         items.waiting.push(item);
@@ -163,7 +161,7 @@ impl<T> Inbox<T> {
         self.wake(items);
     }
 
-    /// As [`Self::push_completion`], for what only matters to a consumer that waits for it.
+    /// Like [`Self::push_completion`], but does not wake a consumer that ignores quiet items.
     pub fn push_quietly(&self, item: T) {
         let mut items = self.lock();
         items.waiting.push(item);
@@ -171,24 +169,23 @@ impl<T> Inbox<T> {
         self.wake(items);
     }
 
-    /// As [`Self::push_unannounced`], for what only matters to a consumer that waits for it.
+    /// Like [`Self::push_unannounced`], but does not wake a consumer that ignores quiet items.
     pub fn offer_quietly(&self, item: T) -> Result<(), T> {
         self.push_bounded(item, |items| items.is_quiet = true)
     }
 
-    /// Moves everything that waits into `out`; waits for something that `policy` does not cover, but no
-    /// longer than `wait`.
+    /// Waits up to `wait` for an item that is due under `policy`, then moves all queued items into `out`.
     pub fn drain(&self, out: &mut Vec<T>, wait: Duration, policy: WakePolicy) {
         self.plan_sleep(Instant::now() + wait, policy);
         self.sleep();
         self.take(out);
     }
 
-    /// Says how the consumer may sleep from now on: `until` then, as far as its `policy` covers what arrives.
+    /// Sets the deadline and the wake policy of the consumer's current or next sleep.
     pub fn plan_sleep(&self, until: Instant, policy: WakePolicy) {
         let mut items = self.lock();
         (items.until, items.policy) = (Some(until), policy);
-        // It sleeps by what was said before.
+        // The consumer may be sleeping with a later deadline.
         let is_late = items.asleep.is_some_and(|planned| until < planned);
         if is_late {
             drop(items);
@@ -202,7 +199,7 @@ impl<T> Inbox<T> {
     pub fn sleep(&self) {
         let _seat = self.seat.lock().unwrap_or_else(PoisonError::into_inner);
         let mut items = self.lock();
-        // Work that another thread did inline may have put off what there was to wake for.
+        // An inline run on another thread may have postponed the deadline.
         while let Some(until) = items.until
             && !items.are_due()
         {
@@ -217,7 +214,7 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Moves everything that waits into `out`.
+    /// Moves all queued items into `out`.
     pub fn take(&self, out: &mut Vec<T>) {
         let mut items = self.lock();
         (items.weight, items.is_quiet, items.is_urgent) = (0, false, false);
@@ -239,7 +236,7 @@ impl<T> Inbox<T> {
         Ok(())
     }
 
-    /// Once per sleep: the consumer takes all that waits.
+    /// Wakes the consumer if an item is due. Once per sleep is enough, because it takes all items.
     fn wake(&self, mut items: MutexGuard<'_, Items<T>>) {
         let wakes = items.asleep.is_some() && items.are_due();
         if wakes {
@@ -252,7 +249,7 @@ impl<T> Inbox<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Items<T>> {
-        // A panic aborts the process, so a poisoned lock is never seen; it need not be a second panic.
+        // A panic aborts the process, so the lock is never seen poisoned.
         self.items.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -265,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_gives_back_and_drain_takes_all() {
+    fn full_queue_rejects_and_drain_takes_all() {
         let inbox = Inbox::new(2);
         assert_eq!(inbox.push(1), Ok(()));
         assert_eq!(inbox.push(2), Ok(()));
@@ -280,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn patience_covers_what_it_names_and_nothing_else() {
+    fn wake_policy_defers_only_matching_items() {
         let policy = WakePolicy {
             weight_min: 3,
             ignores_quiet: true,
@@ -292,7 +289,7 @@ mod tests {
             items.policy = policy;
             items.are_due()
         };
-        let defer = |inbox: &Inbox<u8>, weight| inbox.push_deferrable(0, weight).expect("there is room");
+        let defer = |inbox: &Inbox<u8>, weight| inbox.push_deferrable(0, weight).expect("the queue has capacity");
         assert!(!is_due(&|_| {}));
         assert!(!is_due(&|inbox| defer(inbox, 2)));
         assert!(is_due(&|inbox| defer(inbox, 3)));
@@ -301,12 +298,14 @@ mod tests {
             defer(inbox, 1);
         }));
         assert!(!is_due(&|inbox| inbox.push_quietly(0)));
-        assert!(!is_due(&|inbox| inbox.offer_quietly(0).expect("there is room")));
+        assert!(!is_due(&|inbox| inbox
+            .offer_quietly(0)
+            .expect("the queue has capacity")));
         assert!(is_due(&|inbox| inbox.push_completion(0)));
-        assert!(is_due(&|inbox| inbox.push(0).expect("there is room")));
+        assert!(is_due(&|inbox| inbox.push(0).expect("the queue has capacity")));
     }
 
-    /// Takes what waits, if it may, and lets the consumer sleep for as long as it says.
+    /// An inline runner that, if `is_free`, drains the queue and extends the consumer's sleep.
     struct Helper {
         inbox: Arc<Inbox<u8>>,
         is_free: bool,
@@ -347,39 +346,39 @@ mod tests {
     }
 
     #[test]
-    fn whoever_announces_does_the_work_and_the_consumer_sleeps_on() {
+    fn push_runs_inline_without_waking_consumer() {
         let (inbox, helper, sleeper) = with_helper(true);
-        inbox.push(1).expect("there is room");
-        inbox.push(2).expect("there is room");
+        inbox.push(1).expect("the queue has capacity");
+        inbox.push(2).expect("the queue has capacity");
         assert_eq!(*helper.took.lock().unwrap(), [1, 2]);
         assert!(inbox.lock().asleep.is_some() && !sleeper.is_finished());
-        // What nobody announces is the sleeper's.
+        // A completion is not run inline, so it wakes the consumer.
         inbox.push_completion(3);
-        assert_eq!(sleeper.join().expect("it does not panic"), [3]);
+        assert_eq!(sleeper.join().expect("the consumer does not panic"), [3]);
     }
 
     #[test]
-    fn the_consumer_wakes_when_nobody_can_do_its_work() {
+    fn consumer_wakes_if_inline_runner_is_unavailable() {
         let (inbox, helper, sleeper) = with_helper(false);
-        inbox.push(1).expect("there is room");
-        assert_eq!(sleeper.join().expect("it does not panic"), [1]);
+        inbox.push(1).expect("the queue has capacity");
+        assert_eq!(sleeper.join().expect("the consumer does not panic"), [1]);
         assert!(helper.took.lock().unwrap().is_empty());
-        // Nor when it is gone.
+        // The consumer also wakes if the runner has been dropped.
         let (inbox, helper, sleeper) = with_helper(true);
         drop(helper);
-        inbox.push(1).expect("there is room");
-        assert_eq!(sleeper.join().expect("it does not panic"), [1]);
+        inbox.push(1).expect("the queue has capacity");
+        assert_eq!(sleeper.join().expect("the consumer does not panic"), [1]);
     }
 
     #[test]
-    fn the_sleeper_keeps_to_what_was_said_last() {
+    fn earlier_deadline_shortens_current_sleep() {
         let (inbox, _helper, sleeper) = with_helper(true);
         inbox.plan_sleep(Instant::now() + Duration::from_millis(20), WakePolicy::NONE);
-        assert_eq!(sleeper.join().expect("it does not panic"), [0; 0]);
+        assert_eq!(sleeper.join().expect("the consumer does not panic"), [0; 0]);
     }
 
     #[test]
-    fn a_sleeper_wakes_for_what_is_due_and_takes_the_rest_with_it() {
+    fn urgent_item_wakes_consumer_with_deferred_items() {
         let inbox = Arc::new(Inbox::new(9));
         let sleeper = std::thread::spawn({
             let inbox = inbox.clone();
@@ -396,11 +395,11 @@ mod tests {
         while inbox.lock().asleep.is_none() {
             std::thread::yield_now();
         }
-        inbox.push_deferrable(1, 1000).expect("there is room");
+        inbox.push_deferrable(1, 1000).expect("the queue has capacity");
         inbox.announce();
         inbox.push_quietly(2);
         assert!(inbox.lock().asleep.is_some());
         inbox.push_completion(3);
-        assert_eq!(sleeper.join().expect("it does not panic"), [1, 2, 3]);
+        assert_eq!(sleeper.join().expect("the consumer does not panic"), [1, 2, 3]);
     }
 }

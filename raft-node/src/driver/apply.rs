@@ -1,17 +1,17 @@
 //! The apply thread: the only writer of the state machine.
 //!
-//! A batch is everything that was committed while the last one was applied. After its write and before any
-//! reply it publishes the View, so that whoever was answered reads what was written, and wakes the watches.
+//! A batch is everything that was committed while the previous batch was applied. After writing it and before
+//! responding, the thread publishes the `View` and wakes the watches, so that clients can read their own writes.
 //!
-//! Files are the flush thread's (`flusher.rs`). Here is only decided what it does, and one thing at a time:
+//! This thread schedules the file work of the flush thread (`flusher.rs`), one job at a time:
 //!
 //! ```text
-//!   under way                      what the raft thread is told                        since
-//!   a flush                        Flushed, as far as the disk says                    the log is not needed for that
-//!   a checkpoint for members       nothing until it is made, then Flushed and          the log must still go on where
+//!   in progress                    reported to the Raft thread                         reason
+//!   a flush                        Flushed, at the durable index                       the log can be truncated there
+//!   a checkpoint for members       nothing until it is made, then Flushed and          the log must continue where
 //!   that lag                       SnapshotMade, both at the checkpoint's last entry   the checkpoint ends
-//!   nothing, but one was just      of later flushes a moment later                     the same, until it is on its way:
-//!   made                                                                               then the replica sees to it
+//!   nothing, but one was just      later flushes, after a delay                        the same, until sending starts;
+//!   made                                                                               then the replica keeps the log
 //! ```
 
 use std::{
@@ -43,30 +43,30 @@ use crate::{
     limits,
 };
 
-/// What raft has to know of an installed state.
+/// The parts of an installed state that the Raft thread needs.
 pub struct Installed {
     /// (id, TTL).
     pub leases: Vec<(i64, i64)>,
     pub members: Arc<Membership>,
 }
 
-/// An order to the apply thread. What waits is bounded by the replica: see `UNAPPLIED_BYTES_MAX`.
+/// A task for the apply thread. The replica bounds the queue: see `UNAPPLIED_BYTES_MAX`.
 pub enum ApplyTask {
     Entries(Vec<Committed<Waiter>>, Instant),
     /// Make a checkpoint in this directory.
     Checkpoint(PathBuf),
-    /// Remove a checkpoint that nobody needs any more.
+    /// Remove a checkpoint that is no longer needed.
     Remove(PathBuf),
-    /// Remove a state that arrived and is of no use.
+    /// Remove a received snapshot that is stale.
     Forget(EntryId),
-    /// Go on with the state of the snapshot that ends at this entry.
+    /// Switch to the state of the snapshot that ends at this entry.
     Install(EntryId, mpsc::SyncSender<Installed>),
     Stop,
 }
 
 pub struct ApplyThread {
     store: Store<RocksEngine>,
-    /// As the raft thread knows it.
+    /// The member table last reported to the Raft thread.
     members: Arc<Membership>,
     state_directory: StateDirectory,
     format: FormatFile,
@@ -77,37 +77,37 @@ pub struct ApplyThread {
     snapshot_count: u64,
     slow: Slow,
     tracer: Tracer,
-    /// Since when the flush thread has a flush or a checkpoint to make.
+    /// Start of the flush or checkpoint in progress.
     flushing_since: Option<Instant>,
-    /// What a crash would leave, as far as is known here.
+    /// Highest index known to be durable.
     flushed: u64,
     unflushed_bytes: usize,
-    /// When the last flush was noticed, and the revision then.
+    /// Time and revision at which the last flush was noticed.
     flushed_at: Instant,
     flushed_revision: i64,
-    /// What the flush under way took along.
+    /// Bytes covered by the flush in progress.
     flushing_bytes: usize,
     asked_at: Instant,
-    /// Applied since then.
+    /// Bytes applied since `asked_at`, the last poll of the durable index.
     unasked_bytes: usize,
     applied_at: Instant,
-    /// Applied since memory was last given back.
+    /// Bytes applied since memory was last released.
     burst_bytes: usize,
     checkpoint: Checkpoint,
     unreported: UnreportedFlush,
     logger: Logger,
 }
 
-/// A flush that the raft thread has not been told of. It truncates the log up to there.
+/// A flush not yet reported to the Raft thread, which will truncate the log up to it.
 #[derive(Default)]
 struct UnreportedFlush {
     flushed: Option<EntryId>,
-    /// When a checkpoint was made.
+    /// When the last checkpoint was made.
     made_at: Option<Instant>,
 }
 
 impl UnreportedFlush {
-    /// What can be told by now.
+    /// Takes the flush, unless a recent checkpoint still needs the log.
     fn take(&mut self, now: Instant) -> Option<EntryId> {
         let is_held = |made_at: Instant| now.saturating_duration_since(made_at) < limits::CHECKPOINT_LEAVES_WITHIN;
         if self.made_at.is_some_and(is_held) {
@@ -117,14 +117,14 @@ impl UnreportedFlush {
     }
 }
 
-/// A checkpoint for members that lag.
+/// State of the checkpoint for lagging members.
 enum Checkpoint {
-    /// Nobody waits for one.
+    /// No checkpoint is requested.
     Unwanted,
-    /// It is to be made in this directory, from this time on.
+    /// Requested in this directory, to start no earlier than this time.
     Wanted(PathBuf, Instant),
-    /// The flush thread makes it, since this time.
-    InTheMaking(PathBuf, Instant),
+    /// In progress on the flush thread since this time.
+    InProgress(PathBuf, Instant),
 }
 
 impl ApplyThread {
@@ -191,7 +191,7 @@ impl ApplyThread {
                     }
                     ApplyTask::Install(at, done) => {
                         let installed = self.install(at);
-                        // The log thread waits for it; it cannot be gone.
+                        // The log thread is blocked on this response, so the send cannot fail.
                         drop(done.send(installed));
                     }
                     ApplyTask::Remove(directory) => self.flusher.remove(directory),
@@ -201,7 +201,7 @@ impl ApplyThread {
                     }
                     ApplyTask::Stop => {
                         drop(self.flusher.wait());
-                        // Void files go after the next start: a stop does not wait for that.
+                        // Obsolete files are deleted after the next start, so that they do not delay the stop.
                         return drop(self.store.begin_flush().run());
                     }
                     ApplyTask::Entries(..) => {}
@@ -214,12 +214,12 @@ impl ApplyThread {
         }
     }
 
-    /// Applies in slices, so that the first outcomes do not wait for the last write.
+    /// Applies the batch in slices, so that the first responses do not wait for the last write.
     fn apply(&mut self, batch: &mut Vec<Committed<Waiter>>, committed_at: Instant) {
         let mut batch = std::mem::take(batch).into_iter().peekable();
         while batch.peek().is_some() {
             let (mut entries, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
-            // A change of members comes alone, see `Store::apply`.
+            // A membership change gets its own slice: see `Store::apply`.
             let is_alone = |next: &Committed<Waiter>, entries: &[LogEntry]| {
                 entries.is_empty() || !(next.entry.changes_members || entries.iter().any(|entry| entry.changes_members))
             };
@@ -258,7 +258,7 @@ impl ApplyThread {
         self.applied_at = Instant::now();
         let (mut lease_changes, mut outcomes) = (Vec::new(), Outcomes::default());
         let (mut proposals, mut traced) = (SlowHistogram::new(), Vec::new());
-        // When the oldest request arrived, and its entry.
+        // Arrival time and entry index of the oldest request.
         let mut oldest: Option<(Instant, u64)> = None;
         for (outcome, waiters) in applied.into_iter().zip(waiters) {
             for (position, trace) in outcome.traces {
@@ -268,7 +268,7 @@ impl ApplyThread {
             let mut results: Vec<_> = outcome.results.into_iter().map(Some).collect();
             for (offset, waiter) in waiters {
                 let result = results.get_mut(offset).and_then(Option::take);
-                let result = result.expect("a write waits at the position of its own command, alone");
+                let result = result.expect("each command has a result and at most one waiter");
                 proposals.observe(waiter.since.elapsed());
                 if oldest.is_none_or(|(since, _)| waiter.since < since) {
                     oldest = Some((waiter.since, outcome.index));
@@ -303,7 +303,7 @@ impl ApplyThread {
         }
     }
 
-    /// Tells where the time of a request went, in the words of its trace.
+    /// Logs a slow request's latency by phase, with the phase names of its trace.
     fn warn_of_slow(&self, times: &Times, since: Instant) {
         let mut took = BTreeMap::new();
         for (phase, from, to) in times.phases() {
@@ -317,7 +317,7 @@ impl ApplyThread {
             "index" => times.index);
     }
 
-    /// The table of members, if the raft thread does not know it.
+    /// Returns the member table if it changed since it was last reported.
     fn new_members(&mut self) -> Option<Arc<Membership>> {
         let members = self.store.membership();
         if Arc::ptr_eq(&self.members, members) {
@@ -338,7 +338,7 @@ impl ApplyThread {
         }
     }
 
-    /// Says what the state will take from its disk in any case.
+    /// Publishes the disk space that the state needs even without new writes.
     fn update_owed_bytes(&self) {
         let view = self.store.view();
         let unflushed = (self.unflushed_bytes + self.flushing_bytes) as u64;
@@ -346,11 +346,11 @@ impl ApplyThread {
         self.published.owed_bytes.store(owed, Ordering::Relaxed);
     }
 
-    /// Removes what is left of all that a compaction has forgotten, until there is something else to do.
+    /// Deletes compacted records until another task arrives.
     fn sweep(&mut self) {
         let before = self.store.view();
         while self.inbox.is_empty() && self.store.sweep() {
-            // The room that they took is there once this is flushed.
+            // Their space is freed only by a flush, so schedule one.
             self.burst_bytes = self.burst_bytes.max(limits::SETTLE_BYTES);
         }
         let after = self.store.view();
@@ -359,7 +359,7 @@ impl ApplyThread {
         }
     }
 
-    /// Gives the flush thread what is due, if it has nothing to do.
+    /// Collects the flush thread's result and, if the thread is idle, starts the next job that is due.
     fn flush_if_due(&mut self) {
         if let Some(done) = self.flusher.take_done() {
             if let Some(since) = self.flushing_since.take() {
@@ -384,22 +384,25 @@ impl ApplyThread {
             self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
             self.flusher.checkpoint(&mut self.store, directory.clone());
             self.flushing_since = Some(Instant::now());
-            self.checkpoint = Checkpoint::InTheMaking(directory, Instant::now());
+            self.checkpoint = Checkpoint::InProgress(directory, Instant::now());
             return;
         }
         let unflushed = self.store.applied().index.saturating_sub(self.flushed);
-        let is_much = unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
+        let is_log_long =
+            unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
         let has_void = self.store.has_void();
-        // Deletes give their space back once they are flushed, and they are few bytes.
+        // Deletes free space only when flushed, and are too small to trigger a flush by size.
         let is_wanted = (unflushed > 0 || has_void) && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let is_many = self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
-        // All members apply a compaction at the same moment. If they all flushed then, no majority would be quick.
+        let has_many_revisions =
+            self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
+        // All members apply a compaction at the same time. If they all flushed then, every quorum would be slow.
         let has_paused = self.flushed_at.elapsed() >= self.state_directory.flush_pause();
-        let is_due = is_much || is_wanted || (has_paused && (is_many || has_void));
-        let is_over = self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
-        if is_due || is_over {
+        let is_due = is_log_long || is_wanted || (has_paused && (has_many_revisions || has_void));
+        let is_burst_over =
+            self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
+        if is_due || is_burst_over {
             self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
-            let after = if is_over {
+            let after = if is_burst_over {
                 self.burst_bytes = 0;
                 After::Silence
             } else {
@@ -425,9 +428,9 @@ impl ApplyThread {
     }
 
     fn checkpoint_made(&mut self, made: Result<(Applied, Membership), String>) {
-        let Checkpoint::InTheMaking(directory, since) = std::mem::replace(&mut self.checkpoint, Checkpoint::Unwanted)
+        let Checkpoint::InProgress(directory, since) = std::mem::replace(&mut self.checkpoint, Checkpoint::Unwanted)
         else {
-            unreachable!("the flush thread makes a checkpoint when it is told to");
+            unreachable!("the flush thread made a checkpoint that was not requested");
         };
         match made {
             Ok((applied, members)) => {
@@ -469,7 +472,7 @@ impl ApplyThread {
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);
         self.published.flushed.store(at.index, Ordering::Relaxed);
-        // Nobody finds it any more: whoever drops it last closes it.
+        // The old engine is no longer published. It closes when its last reference is dropped.
         self.flusher
             .supersede(before, self.state_directory.place_of(&superseded));
         info!(self.logger, "installed a snapshot"; "index" => at.index, "revision" => view.revision());
@@ -493,7 +496,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_reaches_a_checkpoint_until_it_is_on_its_way() {
+    fn flush_report_is_delayed_after_a_checkpoint() {
         let made_at = Instant::now();
         let later = EntryId { index: 9, term: 1 };
         let mut unreported = UnreportedFlush {

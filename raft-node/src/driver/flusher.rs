@@ -1,14 +1,13 @@
-//! The flush thread: all file work of the state that takes as long as the disk does, while the apply thread goes on. It
-//! makes the state durable, makes checkpoints for members that lag, and removes what nobody needs any more.
+//! The flush thread, which does the state's slow disk work while the apply thread continues. It flushes the state,
+//! makes checkpoints for lagging members and deletes obsolete files.
 //!
-//! Once a burst of writes is over it also gives back the memory that the burst took. Files it removes bit by bit: all at
-//! once they keep the disk from the log's syncs for as long as their removal takes. Only when space is short they go at
-//! once, and before anything else is written.
+//! It also releases memory after a burst of writes. Files are deleted in small steps, because a large deletion stalls
+//! the log's fsyncs. Only when space is low are they deleted immediately, before anything else is written.
 //!
-//! A flush is megabytes and several syncs. Whoever waits for a write that is committed must not wait for them too;
-//! on a disk that hangs that was seconds, although the cluster had long had another leader.
+//! A flush writes megabytes and needs several fsyncs. Committed writes must not wait for it: on a stalled disk that
+//! would take seconds, even after the cluster has elected another leader.
 //!
-//! Not here: when a flush is due (`apply`).
+//! `apply` decides when to flush.
 
 use std::{
     io,
@@ -36,64 +35,64 @@ use crate::{
     limits,
 };
 
-/// What follows a flush.
+/// The load expected after a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum After {
-    /// More writes: what the flush has freed will be needed again.
+    /// More writes, which will reuse the freed memory.
     Writes,
-    /// Nothing for now.
+    /// No writes, so the freed memory is released.
     Silence,
 }
 
-/// Between two steps of a removal, of a mebibyte each: faster than events are written, and a step takes a tenth of it.
+/// Pause between deletion steps of 1 MiB. Deletion still outpaces event writes, and a step takes 10% of the pause.
 const REMOVE_PAUSE: Duration = Duration::from_millis(5);
-/// How often the thread looks whether a superseded state has had its time.
+/// Interval between checks whether a superseded state can be deleted.
 const SUPERSEDED_ASK_EVERY: Duration = Duration::from_secs(1);
-/// RocksDB says that a flush is over before it frees the memtables, on a thread of its own.
+/// Delay before memory is released. RocksDB reports a flush as done before its own thread frees the memtables.
 const GIVE_BACK_AFTER: Duration = Duration::from_secs(1);
-/// With nothing to do it sleeps until it is called.
+/// Sleep time when idle. A new task ends the sleep.
 const IDLE: Duration = Duration::from_hours(1);
 
-enum Order<E> {
-    /// Look how far the state is durable: RocksDB flushes by itself, too.
-    Look(E),
+enum Task<E> {
+    /// Read the durable index. RocksDB also flushes automatically.
+    ReadDurable(E),
     Flush(Flush<E>, E, After),
     /// Flush, and make a checkpoint in this directory.
     Checkpoint(Flush<E>, E, PathBuf),
     Remove(PathBuf),
-    /// Another state counts now. Close this one, which takes as long as a flush, unless a reader still holds it.
+    /// Close a replaced state, unless a reader still holds it. Closing takes as long as a flush.
     Supersede(E, PathBuf),
     End,
 }
 
-/// What the flush thread has done.
+/// The result of a job of the flush thread.
 #[derive(Debug, PartialEq)]
 pub enum Done {
     /// The state is durable up to this entry.
     Flushed(Applied),
-    /// The last entry in the checkpoint and the members in it, or why there is none.
+    /// The checkpoint's last entry and member table, or the error.
     Checkpoint(Result<(Applied, Membership), String>),
 }
 
-/// The apply thread's hold on the flush thread, which ends with it.
+/// The apply thread's handle to the flush thread. Dropping it stops the thread.
 pub struct Flusher<E> {
-    orders: Arc<Inbox<Order<E>>>,
+    tasks: Arc<Inbox<Task<E>>>,
     done: Receiver<Done>,
     is_busy: bool,
 }
 
 impl<E: Engine> Flusher<E> {
-    /// The flush thread calls `apply` when it has done something.
+    /// Starts the flush thread, which wakes `apply` whenever it finishes a job.
     pub fn start(
         apply: Arc<Inbox<ApplyTask>>,
         is_short_of_space: impl Fn() -> bool + Send + 'static,
         logger: Logger,
     ) -> io::Result<Self> {
-        let orders = Arc::new(Inbox::new(limits::REMOVALS_WAITING_MAX));
-        // One thing at a time.
+        let tasks = Arc::new(Inbox::new(limits::REMOVALS_WAITING_MAX));
+        // At most one job runs at a time.
         let (finished, done) = sync_channel(1);
         let worker = Worker {
-            orders: Arc::clone(&orders),
+            tasks: Arc::clone(&tasks),
             finished,
             apply,
             is_short_of_space: Box::new(is_short_of_space),
@@ -105,104 +104,104 @@ impl<E: Engine> Flusher<E> {
         let thread = thread::Builder::new().name("flush".to_owned());
         thread.spawn(move || worker.run())?;
         Ok(Self {
-            orders,
+            tasks,
             done,
             is_busy: false,
         })
     }
 
-    /// Whether something is under way; the next has to wait for its end.
+    /// Returns whether a job is in progress. No other job may start until it is done.
     pub fn is_busy(&self) -> bool {
         self.is_busy
     }
 
-    /// What is over since this was asked last.
+    /// Returns the result of the current job if it has finished.
     pub fn take_done(&mut self) -> Option<Done> {
         let done = self.done.try_recv().ok();
         self.is_busy &= done.is_none();
         done
     }
 
-    /// Looks how far the state is durable; nothing may be under way.
+    /// Starts reading the durable index. No job may be in progress.
     pub fn look(&mut self, store: &Store<E>) {
-        self.begin(Order::Look(store.engine().clone()));
+        self.begin(Task::ReadDurable(store.engine().clone()));
     }
 
-    /// Makes durable what is applied by now, at least; nothing may be under way.
+    /// Starts flushing at least everything applied so far. No job may be in progress.
     pub fn flush(&mut self, store: &mut Store<E>, after: After) {
-        self.begin(Order::Flush(store.begin_flush(), store.engine().clone(), after));
+        self.begin(Task::Flush(store.begin_flush(), store.engine().clone(), after));
     }
 
-    /// Makes a checkpoint of what is applied by now, at least; nothing may be under way.
+    /// Starts a checkpoint of at least everything applied so far. No job may be in progress.
     pub fn checkpoint(&mut self, store: &mut Store<E>, directory: PathBuf) {
-        self.begin(Order::Checkpoint(
-            store.begin_flush(),
-            store.engine().clone(),
-            directory,
-        ));
+        self.begin(Task::Checkpoint(store.begin_flush(), store.engine().clone(), directory));
     }
 
-    fn begin(&mut self, order: Order<E>) {
+    fn begin(&mut self, task: Task<E>) {
         assert!(!self.is_busy, "one flush or checkpoint at a time");
         self.is_busy = true;
-        self.orders.push_completion(order);
+        self.tasks.push_completion(task);
     }
 
-    /// Removes a directory that nobody needs any more.
+    /// Deletes an obsolete directory in the background.
     pub fn remove(&self, directory: PathBuf) {
-        // The next start finds what has no place here.
-        drop(self.orders.push(Order::Remove(directory)));
+        // If the queue is full, the next start deletes the directory.
+        drop(self.tasks.push(Task::Remove(directory)));
     }
 
-    /// Closes a state that does not count any more, and removes its directory when readers have had their time.
+    /// Closes a replaced state and deletes its directory after a grace period for readers.
     pub fn supersede(&self, engine: E, directory: PathBuf) {
-        self.orders.push_completion(Order::Supersede(engine, directory));
+        self.tasks.push_completion(Task::Supersede(engine, directory));
     }
 
-    /// Waits for what is under way.
+    /// Waits for the job in progress, if any.
     pub fn wait(&mut self) -> Option<Done> {
         let is_busy = std::mem::take(&mut self.is_busy);
-        is_busy.then(|| self.done.recv().expect("the flush thread outlives its orders"))
+        is_busy.then(|| {
+            self.done
+                .recv()
+                .expect("the flush thread runs until its handle is dropped")
+        })
     }
 }
 
 impl<E> Drop for Flusher<E> {
     fn drop(&mut self) {
-        self.orders.push_completion(Order::End);
+        self.tasks.push_completion(Task::End);
     }
 }
 
-/// What the flush thread has.
+/// State of the flush thread.
 struct Worker<E> {
-    orders: Arc<Inbox<Order<E>>>,
+    tasks: Arc<Inbox<Task<E>>>,
     finished: SyncSender<Done>,
     apply: Arc<Inbox<ApplyTask>>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
     voids: Vec<Void>,
-    /// Since when.
+    /// Replaced states, each with the time of its replacement.
     superseded: Vec<(Instant, PathBuf)>,
-    /// When the memory of a burst goes back to the kernel.
+    /// When to return the memory of a burst to the kernel.
     gives_back_at: Option<Instant>,
     logger: Logger,
 }
 
 impl<E: Engine> Worker<E> {
     fn run(mut self) {
-        let mut orders = Vec::new();
+        let mut tasks = Vec::new();
         loop {
-            self.orders.drain(&mut orders, self.pause(), WakePolicy::NONE);
-            for order in orders.drain(..) {
+            self.tasks.drain(&mut tasks, self.pause(), WakePolicy::NONE);
+            for task in tasks.drain(..) {
                 self.make_room_if_short();
-                match order {
-                    Order::Look(engine) => self.say(Done::Flushed(engine::flushed(&engine))),
-                    Order::Flush(flush, engine, after) => self.flush(flush, &engine, after),
-                    Order::Checkpoint(flush, engine, directory) => self.checkpoint(flush, &engine, &directory),
-                    Order::Remove(directory) => self.remove(&directory),
-                    Order::Supersede(engine, directory) => {
+                match task {
+                    Task::ReadDurable(engine) => self.report(Done::Flushed(engine::flushed(&engine))),
+                    Task::Flush(flush, engine, after) => self.flush(flush, &engine, after),
+                    Task::Checkpoint(flush, engine, directory) => self.checkpoint(flush, &engine, &directory),
+                    Task::Remove(directory) => self.remove(&directory),
+                    Task::Supersede(engine, directory) => {
                         drop(engine);
                         self.superseded.push((Instant::now(), directory));
                     }
-                    Order::End => return,
+                    Task::End => return,
                 }
             }
             if self.gives_back_at.take_if(|at| *at <= Instant::now()).is_some() {
@@ -238,20 +237,20 @@ impl<E: Engine> Worker<E> {
         if after == After::Silence {
             self.gives_back_at = Some(Instant::now() + GIVE_BACK_AFTER);
         }
-        self.say(Done::Flushed(engine::flushed(engine)));
+        self.report(Done::Flushed(engine::flushed(engine)));
     }
 
     fn checkpoint(&mut self, flush: Flush<E>, engine: &E, directory: &Path) {
         self.voids.push(flush.run());
-        // One that failed may have left some files.
+        // A failed checkpoint may have left files behind.
         let made = StateDirectory::remove(directory)
             .map_err(|error| format!("{}: {error}", directory.display()))
             .and_then(|()| engine::checkpoint(engine, directory));
-        self.say(Done::Checkpoint(made));
+        self.report(Done::Checkpoint(made));
     }
 
-    fn say(&self, done: Done) {
-        // The apply thread is gone only when this one ends, too.
+    fn report(&self, done: Done) {
+        // The send fails only during shutdown.
         drop(self.finished.send(done));
         self.apply.call();
     }
@@ -261,7 +260,7 @@ impl<E: Engine> Worker<E> {
             Ok(Some(void)) => self.voids.push(void),
             Ok(None) => {}
             Err(error) => {
-                warn!(self.logger, "cannot remove a directory that nobody needs"; "path" => %directory.display(),
+                warn!(self.logger, "cannot remove an obsolete directory"; "path" => %directory.display(),
                     "error" => %error);
             }
         }
@@ -292,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    /// A flush waits at its gate while the test holds that, and so does a checkpoint when its rows are copied.
+    /// An engine whose flushes, and checkpoints after copying their records, block while the test holds a mutex.
     #[derive(Clone, Default)]
     struct Gated {
         inner: MemoryEngine,
@@ -403,7 +402,7 @@ mod tests {
         assert_eq!(
             done,
             Some(Done::Flushed(both)),
-            "a flush takes along what came while it began"
+            "a flush includes entries applied while it was starting"
         );
     }
 
@@ -423,7 +422,7 @@ mod tests {
             thread::sleep(Duration::from_millis(1));
         }
         store.apply(&[entry(2)]);
-        // As RocksDB does by itself when a memtable is full.
+        // Simulates RocksDB's automatic flush of a full memtable.
         engine.inner.flush();
         assert_eq!((store.applied().index, store.flushed().index), (2, 2));
         assert!(flusher.take_done().is_none() && flusher.is_busy());
@@ -432,12 +431,12 @@ mod tests {
         assert_eq!(
             flusher.wait(),
             Some(Done::Checkpoint(Ok((first, Membership::default())))),
-            "it ends where its rows end"
+            "a checkpoint reports the last entry that it contains"
         );
     }
 
     #[test]
-    fn what_a_compaction_made_void_is_removed_whatever_flushes_come_between() {
+    fn obsolete_files_are_deleted_despite_further_flushes() {
         let directory = tempfile::tempdir().unwrap();
         let files: Vec<_> = (0..3).map(|number| directory.path().join(number.to_string())).collect();
         for file in &files {

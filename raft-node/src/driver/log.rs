@@ -1,15 +1,15 @@
-//! Writing the log: everything that queued while the last sync ran is one write and one sync. Truncation, the
-//! installation of a snapshot and MARK come between two writes.
+//! Writes the Raft log with group commit: everything queued during the previous fsync becomes one write and one fsync.
+//! Truncation, snapshot installation and updates of MARK (the durable-index file) run between writes.
 //!
 //! ```text
-//!   installing a snapshot            crash here is finished at boot by
-//!   1 files verified, in place       removing them: nothing points there yet
-//!   2 intent synced in raft/         doing 3 and 4 again
-//!   3 kv/ACTIVE switched             doing 4 again
-//!   4 log reset, intent cleared      nothing: it is done; the old state is removed
+//!   installing a snapshot            recovery after a crash here
+//!   1 files verified, in place       remove them: nothing references them yet
+//!   2 intent synced in raft/         redo 3 and 4
+//!   3 kv/ACTIVE switched             redo 4
+//!   4 log reset, intent cleared      none; the old state is removed
 //! ```
 //!
-//! Not here: which thread writes, see `scheduler.rs`.
+//! `scheduler.rs` decides which thread writes.
 
 use std::{
     sync::{Arc, atomic::Ordering, mpsc},
@@ -25,10 +25,10 @@ use replica::{
 use super::{ApplyTask, Published, RaftInbox, apply::Installed, scheduler::Writer};
 use crate::{allocator, inbox::Inbox, limits};
 
-/// MARK follows the synced log by no more than this under load.
+/// Maximum time by which MARK lags the fsynced log under load.
 const MARK_EVERY: Duration = Duration::from_millis(100);
 
-/// An order to whoever writes the log. Few wait at once: the replica bounds what is not yet persisted.
+/// A task for the log writer. The queue stays short because the replica bounds unpersisted entries.
 pub enum LogTask {
     Write(Write),
     Truncate(EntryId),
@@ -36,7 +36,7 @@ pub enum LogTask {
     Stop,
 }
 
-/// The log, and what a write of it is followed by.
+/// Writes the log and reports completed writes.
 pub struct LogWriter<L: Log> {
     pub log: L,
     pub raft: Arc<RaftInbox>,
@@ -45,7 +45,7 @@ pub struct LogWriter<L: Log> {
     pub marked_at: Instant,
     pub is_marked: bool,
     pub written_at: Instant,
-    /// Since the log settled.
+    /// Bytes written since the log's memtables were last flushed by `settle`.
     pub written_bytes: usize,
 }
 
@@ -81,7 +81,7 @@ impl<L: Log> Writer for LogWriter<L> {
             self.marked_at = Instant::now();
             self.is_marked = true;
         }
-        // Until then a write-ahead log keeps the room of entries that are long truncated.
+        // Until the log is flushed, its WAL holds on to the space of truncated entries.
         let is_short = self.written_bytes > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
         let is_over =
             self.written_bytes >= limits::SETTLE_BYTES && self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER;
@@ -94,7 +94,7 @@ impl<L: Log> Writer for LogWriter<L> {
 }
 
 impl<L: Log> LogWriter<L> {
-    /// One sync for all groups.
+    /// Writes all groups with one fsync.
     fn write(&mut self, groups: &mut Vec<LogWrite>, number: u64) {
         if groups.is_empty() {
             return;
@@ -133,15 +133,15 @@ impl<L: Log> LogWriter<L> {
         self.apply.push_completion(ApplyTask::Install(install.at, done));
         let Installed { leases, members } = switched
             .recv()
-            .expect("the apply thread outlives the log thread, and answers");
+            .expect("the apply thread outlives the log thread and always responds");
         let (number, at) = (install.number, install.at);
         let (hard_state, behind) = install.log();
         self.log.reset(at, &hard_state);
         if let Some(write) = behind {
             self.log.write(&[write]);
         }
-        // Counts of their own: the raft thread alone stores a Status, and would overwrite them. It does so as soon as it
-        // hears of the installation, and next after a second.
+        // These counters live outside `Status` because only the Raft thread stores that. Update them before notifying
+        // it: it publishes them immediately, and then not again for 1 s.
         self.published.installing.store(0, Ordering::Relaxed);
         self.published.installed.fetch_add(1, Ordering::Relaxed);
         self.raft.push_completion(Input::Installed {

@@ -1,4 +1,4 @@
-//! The threads that turn a replica: raft, log and apply, each with a bounded inbox and nothing shared.
+//! The threads that drive a replica: Raft, log and apply. Each has a bounded inbox, and they communicate by messages.
 //!
 //! ```text
 //!   grpc, peers --Input--> [raft] --LogTask----> [log]   --Persisted--> [raft]
@@ -6,10 +6,10 @@
 //!                            |                      |
 //!                            +--frames--> peers     +--View, wake-ups, outcomes--> grpc
 //! ```
-//! Consensus never waits for a sync or an apply: the raft thread writes what is written fast by itself, and the log
-//! thread stands in for it (`scheduler.rs`). An apply never waits for a flush (`flusher.rs`). What queued while a thread
-//! was busy is its next batch. Decisions are the replica's, also that a batch is worth a moment's wait; here is only
-//! carrying out.
+//! Consensus never waits for a slow fsync or for apply. The Raft thread does fast log writes itself, and the log thread
+//! takes over its event loop if one stalls (`scheduler.rs`). Apply never waits for a flush (`flusher.rs`). Everything
+//! queued while a thread was busy forms its next batch. The replica makes all decisions, including batching delays, and
+//! the driver only executes them.
 
 mod apply;
 mod flusher;
@@ -63,29 +63,29 @@ use crate::{
     peer::{PeerNet, PeerSink, ReceivedSnapshot},
 };
 
-/// The state machine's View, as this member keeps it.
+/// A `View` of the state machine on RocksDB.
 pub type View = kv::View<RocksEngine>;
 
-/// What the threads publish and everybody reads.
+/// State that the driver threads publish to the rest of the member.
 pub struct Published {
-    /// The engine of the state that counts; a snapshot brings another one.
+    /// The engine of the active state. Installing a snapshot replaces it.
     pub engine: ArcSwap<RocksEngine>,
     pub view: ArcSwap<View>,
     pub status: ArcSwap<Status>,
     pub leader: watch::Sender<u64>,
     pub serving: watch::Sender<bool>,
     pub watchers: Watchers,
-    /// Little is free on a disk: what gives space back is due now.
+    /// Whether a disk is low on space, so that work which frees space should run now.
     pub is_short_of_space: AtomicBool,
     /// See [`host::disks::owed_bytes`].
     pub owed_bytes: AtomicU64,
-    /// Why this member has to stop, when it has to.
+    /// The reason why this member must stop, if any.
     pub fatal: watch::Sender<Option<String>>,
-    /// Who says that this member is one no more.
+    /// Set when this member learns of its removal, to a text that says how it learned.
     pub removed: watch::Sender<Option<String>>,
-    /// The members, as raft counts on them.
+    /// The member table that Raft currently uses.
     pub members: watch::Sender<Arc<Membership>>,
-    /// Whether this member is a learner, or does not know yet that it is none. Asked with every request.
+    /// Whether this member is a learner or is not in its member table yet. Read on every request.
     pub has_no_vote: AtomicBool,
     timings: Mutex<Timings>,
     work: Mutex<Work>,
@@ -126,14 +126,14 @@ impl Published {
         }
     }
 
-    /// The members are others.
+    /// Publishes a changed member table.
     fn set_members(&self, members: Arc<Membership>) {
         let has_no_vote = has_no_vote(&members, self.status.load().member_id);
         self.has_no_vote.store(has_no_vote, Ordering::Relaxed);
         self.members.send_replace(members);
     }
 
-    /// What was done since the start.
+    /// Returns the work counters since startup.
     pub fn work(&self) -> Work {
         self.work.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -147,16 +147,16 @@ impl Published {
     }
 }
 
-/// Whether a member is a learner, or is not there yet.
+/// Returns whether member `own` is a learner or is missing from `members`.
 pub fn has_no_vote(members: &Membership, own: u64) -> bool {
     let own = members.members.iter().find(|member| member.id == own);
     own.is_none_or(|own| own.is_learner)
 }
 
-/// The way into the raft thread.
+/// The Raft thread's input queue.
 pub type RaftInbox = Inbox<Input<Waiter>>;
 
-/// What the driver is made from.
+/// Arguments of [`Driver::start`].
 pub struct DriverParts<L: Log> {
     pub replica: Replica<Waiter, L::Reader>,
     pub log: L,
@@ -169,7 +169,7 @@ pub struct DriverParts<L: Log> {
     pub clock: Instant,
     /// Entries between two flushes of the state.
     pub snapshot_count: u64,
-    /// From how long on an apply, and a request, is worth a line in the log.
+    /// Thresholds above which an apply or a request is logged as slow.
     pub slow: Slow,
     pub tracer: Tracer,
     pub logger: Logger,
@@ -249,13 +249,12 @@ impl Driver {
         })
     }
 
-    /// Stops in the order that loses nothing: no more turns, then every write synced, then the state flushed.
+    /// Stops the threads in an order that loses nothing: stop the event loop, fsync all log writes, then flush the
+    /// state.
     pub fn stop(self) {
         self.stop.send_replace(true);
         for thread in [self.raft, self.log, self.apply] {
-            thread
-                .join()
-                .expect("a panic on a thread ends the process, so it cannot be met here");
+            thread.join().expect("a panic on any thread aborts the process");
         }
     }
 }
@@ -264,7 +263,7 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHand
     thread::Builder::new().name(name.to_owned()).spawn(run)
 }
 
-/// What peers say goes into the raft thread's inbox; when that is full it is dropped, and raft asks again.
+/// Forwards peer events to the Raft thread's inbox. If that is full, frames are dropped and Raft retries.
 pub struct Sink {
     pub inbox: Arc<RaftInbox>,
     pub published: Arc<Published>,

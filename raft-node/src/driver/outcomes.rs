@@ -1,8 +1,8 @@
-//! How an outcome reaches the request that waits for it: in batches, one wake-up per runtime.
+//! Delivers outcomes to waiting requests in batches, with one wake-up per runtime.
 //!
-//! Waking a task of another thread's runtime costs a system call, and a batch of the apply thread answers
-//! dozens of requests at once. So the outcomes for one runtime are put into its [`Returns`] together, and
-//! one task of that runtime hands them out, where waking is only an entry in a list.
+//! Waking a task on another thread's runtime costs a system call, and one apply batch completes dozens of requests. The
+//! outcomes for a runtime are therefore collected in its [`Returns`]. One task on that runtime distributes them, where
+//! a wake-up is only a list insertion.
 //!
 //! ```text
 //!   apply, raft thread --Outcomes::add--> Returns of each runtime --one notify--> its task --> requests
@@ -21,42 +21,42 @@ use proto::Error;
 use replica::Answer;
 use tokio::sync::{Notify, oneshot};
 
-/// What a request is told.
+/// The result of a request.
 #[derive(Debug)]
 pub enum Outcome {
     Written(Result<Response, Error>),
     Answered(Answer),
 }
 
-/// Who waits for an input's outcome.
+/// The recipient of an input's outcome.
 pub struct Waiter {
     to: Address,
-    /// When the request asked.
+    /// When the request was submitted.
     pub since: Instant,
 }
 
 /// Where an outcome goes.
 enum Address {
     Request(oneshot::Sender<Outcome>, Arc<Returns>),
-    /// An operation of a stream, under its id.
+    /// An operation on a stream, with its ID.
     Stream(Arc<Mailbox>, u64),
 }
 
-/// Outcomes on their way to one runtime.
+/// Outcomes queued for one runtime.
 #[derive(Default)]
 struct Returns {
-    // Bounded by the requests that wait: each gets one outcome.
+    // Bounded by the number of waiting requests: each gets one outcome.
     outcomes: Mutex<Vec<(oneshot::Sender<Outcome>, Outcome)>>,
     arrived: Notify,
 }
 
 thread_local! {
-    /// The returns of the runtime that this thread drives.
+    /// The outcome queue of this thread's runtime.
     static OWN: RefCell<Option<Arc<Returns>>> = const { RefCell::new(None) };
 }
 
 impl Waiter {
-    /// For a request of the runtime that this runs on.
+    /// Creates a waiter for a request on the current runtime.
     pub fn new() -> (Self, oneshot::Receiver<Outcome>) {
         let returns = OWN.with_borrow_mut(|own| Arc::clone(own.get_or_insert_with(Returns::start)));
         let (waiter, outcome) = oneshot::channel();
@@ -65,7 +65,7 @@ impl Waiter {
         (Self { to, since }, outcome)
     }
 
-    /// For a write of a stream; it ends in the mailbox.
+    /// Creates a waiter for a write on a stream. The outcome goes to `mailbox`.
     pub fn to_stream(mailbox: Arc<Mailbox>, id: u64, since: Instant) -> Self {
         let to = Address::Stream(mailbox, id);
         Self { to, since }
@@ -81,7 +81,7 @@ impl Returns {
             loop {
                 handed_out.arrived.notified().await;
                 for (waiter, outcome) in handed_out.take() {
-                    // Whoever waited may have gone; that is their right.
+                    // The request may have been cancelled.
                     drop(waiter.send(outcome));
                 }
             }
@@ -95,7 +95,7 @@ impl Returns {
 }
 
 impl Outcome {
-    /// What became of a write.
+    /// Converts the outcome of a write to its result.
     pub fn written(self) -> Result<Response, Error> {
         match self {
             Self::Written(result) => result,
@@ -113,7 +113,7 @@ pub struct Outcomes {
 }
 
 impl Outcomes {
-    /// Adds one; it leaves with [`Self::send`].
+    /// Queues an outcome for delivery by [`Self::send`].
     pub fn add(&mut self, reply: Waiter, outcome: Outcome) {
         match reply.to {
             Address::Request(waiter, returns) => {
@@ -128,7 +128,7 @@ impl Outcomes {
         }
     }
 
-    /// Wakes each runtime and each stream that has something, once.
+    /// Wakes each runtime and stream that has outcomes, once.
     pub fn send(&mut self) {
         for returns in self.runtimes.drain(..) {
             returns.arrived.notify_one();
@@ -139,7 +139,7 @@ impl Outcomes {
     }
 }
 
-/// Notes a receiver, once. There are a handful at most: a search beats a map.
+/// Adds a receiver unless it is already listed. There are few, so a linear search beats a map.
 fn touch<T>(touched: &mut Vec<Arc<T>>, receiver: Arc<T>) {
     if !touched.iter().any(|own| Arc::ptr_eq(own, &receiver)) {
         touched.push(receiver);

@@ -1,6 +1,6 @@
-//! A turn of the raft thread: what happened goes into the replica's step, and what that decided is carried out.
+//! One iteration ("turn") of the Raft event loop: feeds the inputs to the replica's `step` and executes its output.
 //!
-//! Not here: which thread takes the turns, see `scheduler.rs`.
+//! `scheduler.rs` decides which thread runs the loop.
 
 use std::{
     sync::{Arc, PoisonError, atomic::Ordering},
@@ -26,10 +26,10 @@ use crate::{
     peer::{PeerNet, SnapshotSource},
 };
 
-/// The status is made anew so often at least.
+/// Maximum interval between status updates.
 const PUBLISH_EVERY: Duration = Duration::from_secs(1);
 
-/// The raft thread's work, one turn at a time.
+/// The Raft event loop.
 pub struct RaftLoop<R: LogReader> {
     pub replica: Replica<Waiter, R>,
     pub inbox: Arc<RaftInbox>,
@@ -49,7 +49,7 @@ pub struct RaftLoop<R: LogReader> {
 }
 
 impl<R: LogReader> EventLoop for RaftLoop<R> {
-    /// Everything that happened becomes everything there is to do. False when there are no more turns.
+    /// Runs one iteration. Returns false when the member is stopping.
     fn turn(&mut self) -> bool {
         if *self.stopping.borrow() {
             return false;
@@ -61,7 +61,7 @@ impl<R: LogReader> EventLoop for RaftLoop<R> {
         let output = self.replica.step(self.clock.elapsed(), self.inputs.drain(..));
         self.carry_out(output);
         self.publish();
-        // A refusal names the leader, who may be another one since this turn.
+        // Send after publishing: a rejection names the leader, which this iteration may have changed.
         self.outcomes.send();
         let idle = self.replica.idle();
         let policy = WakePolicy {
@@ -105,7 +105,7 @@ impl<R: LogReader> RaftLoop<R> {
         if sends {
             self.peers.flush();
         }
-        // What the last turn left there without a word, as this one does now.
+        // Wakes the apply thread for entries that the previous iteration queued without waking it.
         self.apply.announce();
         if !committed.is_empty() {
             let task = ApplyTask::Entries(committed, Instant::now());
@@ -143,7 +143,7 @@ impl<R: LogReader> RaftLoop<R> {
             self.published.set_members(members);
         }
         for at in output.discard_snapshots {
-            warn!(self.logger, "discarding a snapshot that is not news"; "index" => at.index);
+            warn!(self.logger, "ignoring stale snapshot"; "index" => at.index);
             self.apply.push_completion(ApplyTask::Forget(at));
         }
     }
@@ -176,7 +176,7 @@ impl<R: LogReader> RaftLoop<R> {
         }
         let led = (raft.leader, raft.term, raft.role, raft.serving);
         let was = (self.last.leader, self.last.term, self.last.role, self.last.serving);
-        // What others count beside it may be a second old, and the rest of it a tick.
+        // Other threads' counters may be up to 1 s stale, and Raft's own fields one tick. Role changes are not delayed.
         let now = self.clock.elapsed();
         let age = now.saturating_sub(self.published_at);
         if led == was && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
@@ -253,8 +253,9 @@ impl<R: LogReader> RaftLoop<R> {
     }
 }
 
-/// Whoever is woken may take this thread's processor. So the apply thread hears at once of what clients wait for; of the
-/// rest, where entries to write came with it, after the next turn: that one tells the leader that they are durable.
+/// Returns whether waking the apply thread can wait for the next iteration, which acknowledges the pending write to the
+/// leader. A woken thread may preempt this one, so it is woken immediately only if clients wait or nothing is being
+/// written.
 fn can_wait<W>(committed: &[Committed<W>], is_writing: bool) -> bool {
     is_writing && committed.iter().all(|entry| entry.waiters.is_empty())
 }
@@ -274,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_client_waits_for_is_applied_at_once() {
+    fn awaited_entries_wake_apply_immediately() {
         let entries = |waiters: &[Vec<(usize, ())>]| {
             let committed = waiters.iter().map(|waiters| Committed {
                 entry: LogEntry::default(),
@@ -287,7 +288,7 @@ mod tests {
         assert!(!can_wait(&awaited, true));
         assert!(
             !can_wait(&unawaited, false),
-            "nothing is written, so no turn need follow"
+            "without a write, no further iteration is guaranteed"
         );
     }
 }

@@ -1,24 +1,23 @@
-//! Which thread runs the event loop, and which writes the log. Either thread can do either work.
+//! Decides which thread runs the event loop and which writes the log. The Raft and log threads can each do both.
 //!
-//! Waking a thread costs as much as a turn does, so the raft thread writes by itself what its turn brought. The log
-//! thread does what takes long and must happen between two writes (truncation, the installation of a snapshot, MARK).
-//! When a sync lasts longer than [`STUCK_AFTER`], the log thread takes the turns until it ends, so that consensus never
-//! waits for a disk. Orders of these turns wait in the queue for the thread that writes next.
+//! Waking a thread costs as much as one event-loop iteration (a "turn"), so the Raft thread writes its own entries. The
+//! log thread does slow work that must run between writes: truncation, snapshot installation and MARK. When an fsync
+//! takes longer than [`STUCK_AFTER`], the log thread runs the event loop until it completes, so that consensus never
+//! waits for a disk. Log tasks from those iterations stay queued for the next writer.
 //!
 //! ```text
 //!   raft thread   turn -> write, sync -> turn -> write, sync ......................... -> turn
 //!   log thread    MARK ....... truncate ............... turn -> turn -> turn (it hangs) -> MARK
 //! ```
 //!
-//! For the same reason, when the raft thread sleeps, the thread that brings something takes the turn ([`InlineRunner`]): a
-//! request's own gRPC thread sends it to the peers, and the peers' thread counts their answers. It never writes; what
-//! it ordered the raft thread is called for.
+//! For the same reason, a thread that has input for the sleeping Raft thread runs the iteration itself
+//! ([`InlineRunner`]): a request's gRPC thread sends it to the peers, and the peer thread processes their responses.
+//! Such a thread never writes the log. It wakes the Raft thread for that.
 //!
-//! On a slow disk the log thread writes everything, and the raft thread takes turns meanwhile: writes are few there, and
-//! so are the wake-ups that they cost.
+//! On a slow disk the log thread does all writes while the Raft thread runs the event loop. Writes are infrequent
+//! there, so the extra wake-ups cost little.
 //!
-//! Orders are taken from the queue by whoever holds the writer and by nobody else, so they are carried out in
-//! their order.
+//! Only the holder of the writer lock takes tasks from the queue, so they run in order.
 
 use std::{
     sync::{
@@ -34,38 +33,38 @@ use host::priority;
 use super::log::LogTask;
 use crate::inbox::InlineRunner;
 
-/// A write that takes longer leaves the turns to the log thread: a tick, of which an election timeout has fifty.
+/// Write duration after which the log thread takes over the event loop: one tick, far below an election timeout.
 const STUCK_AFTER: Duration = Duration::from_millis(10);
-/// After a write that took longer the log thread writes the next one.
+/// Write duration above which the log thread does the next write.
 const SLOW: Duration = Duration::from_millis(2);
 /// How long the log thread sleeps when nothing is written.
-const NAP: Duration = Duration::from_secs(1);
+const IDLE_SLEEP: Duration = Duration::from_secs(1);
 
-/// The work of the raft thread.
+/// The Raft event loop.
 pub trait EventLoop {
-    /// One turn; its orders are in the [`LogQueue`] then. False when there are no more turns.
+    /// Runs one iteration and puts its log tasks in the [`LogQueue`]. Returns false when the loop has ended.
     fn turn(&mut self) -> bool;
 }
 
-/// Where the thread that runs the event loop sleeps between two turns.
+/// Parks the event loop's thread between iterations.
 pub trait Parker: Send + Sync {
-    /// Returns when there is something for a turn.
+    /// Blocks until there is work for an iteration.
     fn sleep(&self);
 
-    /// Ends the sleep of whoever does.
+    /// Wakes the thread that is in `sleep`.
     fn call(&self);
 }
 
-/// What carries out orders.
+/// An executor of log tasks.
 pub trait Writer {
-    /// Carries out all of them; false after [`LogTask::Stop`].
+    /// Executes all tasks. Returns false after [`LogTask::Stop`].
     fn carry_out(&mut self, tasks: Vec<LogTask>) -> bool;
 
-    /// Writes MARK when that is due; whether it says all there is to say.
+    /// Writes MARK if it is due. Returns whether MARK is up to date.
     fn mark_if_due(&mut self) -> bool;
 }
 
-/// Orders that wait, in their order.
+/// FIFO queue of log tasks.
 #[derive(Default)]
 pub struct LogQueue {
     // Bounded by the replica: it limits what is not yet persisted.
@@ -74,12 +73,12 @@ pub struct LogQueue {
 }
 
 impl LogQueue {
-    /// Adds an order.
+    /// Appends a task.
     pub fn push(&self, task: LogTask) {
         lock(&self.tasks).push(task);
     }
 
-    /// How many orders wait.
+    /// Returns the number of queued tasks.
     pub fn len(&self) -> usize {
         lock(&self.tasks).len()
     }
@@ -95,18 +94,18 @@ impl LogQueue {
     }
 }
 
-/// Where the log is written, by one thread at a time.
+/// Shares the event loop and the log writer between threads. Each is used by one thread at a time.
 pub struct Scheduler<W, T> {
     queue: Arc<LogQueue>,
     parker: Arc<dyn Parker>,
     writer: Mutex<W>,
     turns: Mutex<T>,
     clock: Instant,
-    /// Since when the raft thread is writing, in microseconds of `clock` and never 0; 0 when it is not.
+    /// Start of the Raft thread's current write, in microseconds since `clock`, or 0 if it is not writing.
     writing_since: AtomicU64,
-    /// The last write took long.
+    /// Whether the last write was slow.
     is_slow: AtomicBool,
-    /// The log thread looks whether the raft thread is stuck.
+    /// Whether the log thread is polling for a stalled write of the Raft thread.
     is_watched: AtomicBool,
 }
 
@@ -124,20 +123,20 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
         }
     }
 
-    /// The raft thread: turns, and the writes that they bring.
+    /// Runs the Raft thread: iterations of the event loop and their log writes.
     pub fn run_raft(&self) {
         priority::go_first();
         while lock(&self.turns).turn() {
             self.write_queued();
             self.parker.sleep();
-            // Turns that another thread took meanwhile have left orders.
+            // Iterations that ran inline on other threads may have queued tasks.
             self.write_queued();
         }
         self.queue.push(LogTask::Stop);
         self.queue.call_log_thread();
     }
 
-    /// Writes what waits, unless the log thread is writing or has to.
+    /// Writes the queued entries, or wakes the log thread if that should write them.
     fn write_queued(&self) {
         loop {
             let mut writer = {
@@ -156,13 +155,13 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
             if !self.is_watched.load(Ordering::SeqCst) {
                 self.queue.call_log_thread();
             }
-            // Whoever took the turns meanwhile may have left more; it is taken in the next round.
+            // The log thread may queue more tasks during this write. The next pass takes them.
             self.carry_out(&mut writer);
             self.writing_since.store(0, Ordering::Relaxed);
         }
     }
 
-    /// The log thread.
+    /// Runs the log thread.
     pub fn run_log(&self) {
         priority::go_first();
         self.queue.log_thread.get_or_init(thread::current);
@@ -170,13 +169,13 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
         loop {
             self.is_watched.store(is_watching, Ordering::SeqCst);
             is_watching |= self.writing_since.load(Ordering::SeqCst) != 0;
-            thread::park_timeout(if is_watching { STUCK_AFTER } else { NAP });
+            thread::park_timeout(if is_watching { STUCK_AFTER } else { IDLE_SLEEP });
             while self.is_stuck() && lock(&self.turns).turn() {
                 self.parker.sleep();
             }
             is_watching = true;
             let Ok(mut writer) = self.writer.try_lock() else {
-                // The raft thread has it, and calls when it leaves something.
+                // The Raft thread is writing. It wakes this thread if it leaves any tasks.
                 continue;
             };
             if !self.carry_out(&mut writer) {
@@ -245,18 +244,18 @@ mod tests {
         LogTask::Write(Write { number, group })
     }
 
-    /// Orders what the test sends, and says who took the turn.
+    /// An event loop that queues the tasks sent by the test and reports which thread ran the iteration.
     struct Scripted {
         script: Receiver<Vec<LogTask>>,
         queue: Arc<LogQueue>,
         taken: Sender<String>,
     }
 
-    fn me() -> String {
+    fn thread_name() -> String {
         thread::current().name().unwrap().to_owned()
     }
 
-    /// The script is what is waited for, in the turn itself.
+    /// Never sleeps, because `Scripted::turn` itself blocks on the script.
     struct NoParker;
 
     impl Parker for NoParker {
@@ -272,7 +271,7 @@ mod tests {
                 Err(RecvTimeoutError::Timeout) => return true,
                 Err(RecvTimeoutError::Disconnected) => return false,
             };
-            self.taken.send(me()).unwrap();
+            self.taken.send(thread_name()).unwrap();
             for task in tasks {
                 self.queue.push(task);
             }
@@ -280,7 +279,7 @@ mod tests {
         }
     }
 
-    /// Says who writes what, and returns when the test says so.
+    /// A writer that reports each write and its thread, then blocks until the test releases it.
     struct Gated {
         written: Sender<(String, Vec<u64>)>,
         gate: Receiver<()>,
@@ -295,7 +294,7 @@ mod tests {
             let numbers: Vec<u64> = numbers.collect();
             let goes_on = !tasks.iter().any(|task| matches!(task, LogTask::Stop));
             if !numbers.is_empty() {
-                self.written.send((me(), numbers)).unwrap();
+                self.written.send((thread_name(), numbers)).unwrap();
                 self.gate.recv().unwrap();
             }
             goes_on
@@ -306,7 +305,7 @@ mod tests {
         }
     }
 
-    struct Stage {
+    struct Harness {
         script: Option<Sender<Vec<LogTask>>>,
         taken: Receiver<String>,
         written: Receiver<(String, Vec<u64>)>,
@@ -314,7 +313,7 @@ mod tests {
         threads: Vec<thread::JoinHandle<()>>,
     }
 
-    impl Stage {
+    impl Harness {
         fn new() -> Self {
             let queue = Arc::new(LogQueue::default());
             let ((script, turns), (taken, takes)) = (channel(), channel());
@@ -359,55 +358,55 @@ mod tests {
     }
 
     #[test]
-    fn the_log_thread_takes_the_turns_while_a_write_hangs_and_gives_them_back() {
-        let stage = Stage::new();
-        assert_eq!(stage.turn(vec![write(1)]), "raft");
-        let (first, numbers) = stage.written();
+    fn log_thread_runs_event_loop_during_stalled_write() {
+        let harness = Harness::new();
+        assert_eq!(harness.turn(vec![write(1)]), "raft");
+        let (first, numbers) = harness.written();
         assert_eq!(numbers, [1]);
-        // The log thread may have held the writer to look after it; what hangs then is a write of its own.
+        // The log thread may have held the writer for MARK. In that case it did the stalled write itself.
         let other = if first == "raft" { "log" } else { "raft" };
-        assert_eq!(stage.turn(vec![]), other);
-        assert_eq!(stage.turn(vec![write(2)]), other);
-        assert_eq!(stage.turn(vec![write(3)]), other);
-        assert!(stage.written.try_recv().is_err(), "two writes at once");
-        stage.gate.send(()).unwrap();
+        assert_eq!(harness.turn(vec![]), other);
+        assert_eq!(harness.turn(vec![write(2)]), other);
+        assert_eq!(harness.turn(vec![write(3)]), other);
+        assert!(harness.written.try_recv().is_err(), "concurrent writes");
+        harness.gate.send(()).unwrap();
         let mut rest = Vec::new();
         while rest.len() < 2 {
-            rest.extend(stage.written().1);
-            stage.gate.send(()).unwrap();
+            rest.extend(harness.written().1);
+            harness.gate.send(()).unwrap();
         }
-        assert_eq!(rest, [2, 3], "in their order");
-        while stage.turn(vec![]) != "raft" {}
-        stage.end();
+        assert_eq!(rest, [2, 3], "writes are out of order");
+        while harness.turn(vec![]) != "raft" {}
+        harness.end();
     }
 
     #[test]
-    fn after_a_slow_write_the_log_thread_writes_until_one_is_fast() {
-        let stage = Stage::new();
-        stage.turn(vec![write(1)]);
-        stage.written();
+    fn log_thread_writes_after_slow_write() {
+        let harness = Harness::new();
+        harness.turn(vec![write(1)]);
+        harness.written();
         thread::sleep(SLOW);
-        stage.gate.send(()).unwrap();
-        stage.turn(vec![]);
-        stage.gate.send(()).unwrap();
-        stage.turn(vec![write(2)]);
-        assert_eq!(stage.written(), ("log".to_owned(), vec![2]));
-        stage.end();
+        harness.gate.send(()).unwrap();
+        harness.turn(vec![]);
+        harness.gate.send(()).unwrap();
+        harness.turn(vec![write(2)]);
+        assert_eq!(harness.written(), ("log".to_owned(), vec![2]));
+        harness.end();
     }
 
     #[test]
-    fn what_is_more_than_a_write_is_the_log_threads() {
-        let stage = Stage::new();
-        stage.gate.send(()).unwrap();
-        stage.turn(vec![LogTask::Truncate(EntryId::default()), write(1)]);
-        assert_eq!(stage.written(), ("log".to_owned(), vec![1]));
-        stage.end();
+    fn truncation_runs_on_log_thread() {
+        let harness = Harness::new();
+        harness.gate.send(()).unwrap();
+        harness.turn(vec![LogTask::Truncate(EntryId::default()), write(1)]);
+        assert_eq!(harness.written(), ("log".to_owned(), vec![1]));
+        harness.end();
     }
 
-    /// Orders one write a turn.
-    struct Orderly(Arc<LogQueue>);
+    /// An event loop that queues one write per iteration.
+    struct OneWritePerTurn(Arc<LogQueue>);
 
-    impl EventLoop for Orderly {
+    impl EventLoop for OneWritePerTurn {
         fn turn(&mut self) -> bool {
             self.0.push(write(1));
             true
@@ -426,19 +425,19 @@ mod tests {
     }
 
     #[test]
-    fn another_thread_takes_one_turn_and_leaves_the_writing_to_the_raft_thread() {
+    fn inline_iteration_leaves_writes_to_raft_thread() {
         let (queue, calls) = (Arc::new(LogQueue::default()), Arc::new(Calls::default()));
         let (written, writes) = channel();
         let writer = Gated {
             written,
             gate: channel().1,
         };
-        let scheduler = Scheduler::new(queue.clone(), calls.clone(), writer, Orderly(queue.clone()));
+        let scheduler = Scheduler::new(queue.clone(), calls.clone(), writer, OneWritePerTurn(queue.clone()));
         assert!(scheduler.run_inline());
         assert_eq!((queue.len(), calls.0.load(Ordering::Relaxed)), (1, 1));
-        assert!(writes.try_recv().is_err(), "it wrote");
+        assert!(writes.try_recv().is_err(), "an inline iteration wrote the log");
         let turn = lock(&scheduler.turns);
-        assert!(!scheduler.run_inline(), "somebody else is at it");
+        assert!(!scheduler.run_inline(), "another thread is running the event loop");
         drop(turn);
     }
 }

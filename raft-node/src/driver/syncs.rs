@@ -1,4 +1,4 @@
-//! When which entries were written to the log: looked up only for a request that was slow, or is traced.
+//! Timestamps of recent log writes. They are looked up only for slow or traced requests.
 
 use std::{
     collections::VecDeque,
@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-/// At a thousand syncs a second they reach back a second.
+/// Number of writes kept: 1 s of history at 1,000 fsyncs/s.
 const KEPT_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -19,7 +19,7 @@ struct Sync {
 }
 
 impl Syncs {
-    /// A write that ends now, with entries up to this one.
+    /// Records a write that has just completed, with entries up to `last_index`.
     pub fn add(&self, last_index: u64, began: Instant) {
         let mut syncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if syncs.len() == KEPT_MAX {
@@ -33,10 +33,10 @@ impl Syncs {
         });
     }
 
-    /// When an entry was written: beginning and end.
+    /// Returns the start and end of the write that contained an entry.
     pub fn of(&self, index: u64) -> Option<(Instant, Instant)> {
         let syncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Of those that are kept the first may have begun behind the entry.
+        // If older writes were evicted, the entry may precede the oldest one kept.
         let at = syncs.iter().position(|sync| sync.last_index >= index)?;
         let is_known = at > 0 || syncs.len() < KEPT_MAX;
         is_known.then(|| (syncs[at].began, syncs[at].ended))
