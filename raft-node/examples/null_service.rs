@@ -1,10 +1,9 @@
-//! A gRPC service that does nothing: the limit of what any store can serve on this machine.
+//! A no-op gRPC service that measures the upper bound on any store's throughput on this machine.
 //!
-//! It answers KV's Range, Put and Txn, and streams of operations, at once and alike: no Raft, no disk, no state. The
-//! runtimes, the codec and the settings of a connection are the member's; the benchmark gives it the loads that it
-//! gives to the systems.
+//! It serves KV's Range, Put and Txn, and operation streams, with fixed responses: no Raft, disk or state. It uses the
+//! same runtimes, codec and connection settings as a member, and the benchmark runs the same workloads against it.
 //!
-//! `null_service ADDRESS THREADS`, until it is killed.
+//! Usage: `null_service ADDRESS THREADS`. It runs until it is killed.
 
 use std::{io, net::SocketAddr, thread};
 
@@ -27,12 +26,12 @@ use tokio::{net::TcpStream, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-/// Of the value that every range finds.
+/// Size of the value that every range returns.
 const VALUE_BYTES: usize = 256;
-/// Connections that wait for their runtime.
+/// Maximum number of accepted connections queued for one runtime.
 const WAITING_MAX: usize = 1024;
 
-/// As the field holds it.
+/// Returns an `Option` because that is the type of the `header` field.
 #[allow(clippy::unnecessary_wraps)]
 fn header() -> Option<ResponseHeader> {
     Some(ResponseHeader {

@@ -1,19 +1,18 @@
-//! Memory: who allocates, and that memory given back is kept for a while.
+//! Tunes the allocators to keep freed memory for a while.
 //!
-//! A member under load frees and allocates megabytes a second (entries, frames, the ring, memtables). Both
-//! allocators hand freed memory to the kernel at once, which gives it back a moment later, a fault and a zeroed
-//! page at a time: a twelfth of a put's CPU.
+//! A member under load frees and allocates megabytes per second (entries, frames, the event cache, memtables). By
+//! default both allocators return freed memory to the kernel immediately and then fault it back in page by page, which
+//! costs about 8% of a put's CPU time.
 //!
-//! What is kept is given back when a burst of writes is over (`driver/flusher`). That mimalloc is the allocator is said
-//! by the binary (`main`).
+//! `driver/flusher` releases the retained memory when a burst of writes ends. `main` selects mimalloc as the allocator.
 //!
 //! | allocator | serves | kept |
 //! |---|---|---|
 //! | mimalloc | Rust | freed pages, for [`PURGE_DELAY_MS`] |
 //! | the C library's | RocksDB: memtables are most of it | up to [`KEPT_BYTES`] at the end of each thread's heap, while there are writes |
 //!
-//! Huge pages are declined: a member's memory grows by small pieces, and to clear 2 MiB for the first of them takes
-//! a millisecond, in which the raft or apply thread stands still (p99 of a put: 12 ms with them, 8 without).
+//! Transparent huge pages are disabled. A member's memory grows in small steps, and zeroing a 2 MiB page stalls the
+//! Raft or apply thread for 1 ms (put p99: 12 ms with huge pages, 8 ms without).
 
 use std::{
     ffi::{c_int, c_long, c_void},
@@ -22,26 +21,26 @@ use std::{
     thread::{self, ThreadId},
 };
 
-/// Longer than the pause between two batches, short enough that a burst of large requests is soon forgotten.
+/// Longer than the pause between two batches, but short enough to release memory soon after a burst of large requests.
 const PURGE_DELAY_MS: c_long = 1_000;
 /// Two full memtables, which is what a flush frees.
 const KEPT_BYTES: c_int = 64 << 20;
-/// Above a memtable's blocks (a mebibyte), so that they come from the heap and return to it.
+/// The mmap threshold. It exceeds a memtable's 1 MiB blocks, so that they are allocated from the heap and return to it.
 const MAPPED_BYTES: c_int = 32 << 20;
-/// What the heap grows by: a system call for a few blocks, not for each.
+/// Heap growth step, so that one system call serves several blocks.
 const GROWTH_BYTES: c_int = 4 << 20;
-/// The least whose release makes the C library look at the end of a heap.
+/// Smallest block whose `free` makes the C library trim the end of a heap.
 const ANCHOR_BYTES: usize = 64 << 10;
 
 /// mimalloc's `mi_option_purge_delay`, which its crate does not name.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// One for each thread that has written since memory was given back: at most the raft, the log and the apply thread.
+/// One anchor per thread that has written since memory was last released: at most the Raft, log and apply threads.
 static ANCHORS: Mutex<Vec<Anchor>> = Mutex::new(Vec::new());
 
-/// Sets both up; to be called before there are threads.
+/// Configures both allocators. Must be called before any thread is spawned.
 pub fn keep_freed_memory() {
-    // SAFETY: all of them only store numbers, and no other thread runs yet.
+    // SAFETY: these calls only store settings, and no other thread runs yet.
     #[allow(unsafe_code)]
     unsafe {
         libmimalloc_sys::mi_option_set(PURGE_DELAY, PURGE_DELAY_MS);
@@ -56,7 +55,7 @@ pub fn keep_freed_memory() {
     }
 }
 
-/// To be called by a thread before it fills a memtable: freed memory is kept again, and its heap can be found later.
+/// Resumes keeping freed memory and anchors the calling thread's heap. Call it before writing to a memtable.
 pub fn keep_for_writes() {
     let thread = thread::current().id();
     let mut anchors = ANCHORS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -69,26 +68,26 @@ pub fn keep_for_writes() {
     }
 }
 
-/// Gives back all that was kept, whenever and by whomever it was freed. Takes some milliseconds, and what is needed next comes
-/// from the kernel again: for when a burst is over.
+/// Returns all retained memory of all threads to the kernel. This takes a few milliseconds and makes the next
+/// allocations slower, so call it only after a burst.
 pub fn give_back_freed_memory() {
     let anchors = {
         let mut anchors = ANCHORS.lock().unwrap_or_else(PoisonError::into_inner);
         keep_at_heap_ends(GROWTH_BYTES);
         mem::take(&mut *anchors)
     };
-    // SAFETY: both only give pages without contents back to the kernel, and may be called by any thread at any time.
+    // SAFETY: both calls only return unused pages to the kernel, and any thread may make them at any time.
     #[allow(unsafe_code)]
     unsafe {
         libmimalloc_sys::mi_collect(true);
         libc::malloc_trim(0);
     }
-    // Last, because `malloc_trim` joins free blocks, which may make the free end of a heap longer.
+    // Last, because `malloc_trim` coalesces free blocks, which may extend the free end of a heap.
     drop(anchors);
 }
 
-/// A block in the heap of a thread. `malloc_trim` leaves the free end of such a heap alone: the C library gives it back only
-/// at the moment when a large block of that heap is freed. This is that block.
+/// A block in a thread's heap that is freed to trim that heap. `malloc_trim` does not release the free end of a
+/// per-thread heap. The C library does so only when a large block of that heap is freed.
 struct Anchor {
     thread: ThreadId,
     block: AtomicPtr<c_void>,
@@ -96,7 +95,7 @@ struct Anchor {
 
 impl Drop for Anchor {
     fn drop(&mut self) {
-        // SAFETY: it is what `malloc` returned, and nobody else has it.
+        // SAFETY: the pointer came from `malloc`, and this anchor is its only owner.
         #[allow(unsafe_code)]
         unsafe {
             libc::free(*self.block.get_mut());
@@ -105,7 +104,7 @@ impl Drop for Anchor {
 }
 
 fn keep_at_heap_ends(bytes: c_int) {
-    // SAFETY: it stores a number under the lock of the C library, and whoever reads it meanwhile may see either.
+    // SAFETY: this stores a number under the C library's lock. A concurrent reader may see either value.
     #[allow(unsafe_code)]
     unsafe {
         libc::mallopt(libc::M_TRIM_THRESHOLD, bytes);
@@ -118,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// The allocator is one for the process, so the test runs in a process of its own.
+    /// The allocator is global, so the test runs in its own process.
     const IS_ALONE: &str = "DIPPER_TEST_IS_ALONE";
 
     fn is_resident(address: usize) -> bool {
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_thread_freed_long_before_is_given_back() {
+    fn releases_memory_freed_earlier_by_another_thread() {
         if env::var_os(IS_ALONE).is_none() {
             let name = thread::current().name().unwrap().to_owned();
             let mut alone = Command::new(env::current_exe().unwrap());
@@ -142,7 +141,7 @@ mod tests {
         for burst in 0..2 {
             let fill_and_free = || {
                 keep_for_writes();
-                // Only the binary has mimalloc: here this comes from the C library, as a memtable does.
+                // Only the binary uses mimalloc. Here the C library allocates this, as it does a memtable.
                 let memtable = vec![1_u8; 24 << 20];
                 std::hint::black_box(&memtable)[20 << 20..].as_ptr().addr()
             };

@@ -1,10 +1,11 @@
 //! A member of a Dipper cluster: the library behind the binary `dipper`.
 //!
 //! ```text
-//!   driver/   the threads          api      (crate) wait and translate       replica  (crate) a member as a value, and its log
+//!   driver/   the threads          api      (crate) client API               replica  (crate) Raft logic and the log
 //!   peer/     member to member     host     (crate) directories, disks       kv       (crate) the state machine
 //! ```
-//! `node/` puts them together, as `config/` says, and `process` runs that from the flags to the exit code.
+//! `node/` assembles these parts according to `config/`. `process` runs the member, from parsing flags to the exit
+//! code.
 
 pub mod allocator;
 pub mod config;

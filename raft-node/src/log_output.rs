@@ -3,11 +3,11 @@
 //! ```text
 //! {"level":"info","ts":"2026-01-31T12:00:00.123Z","caller":"node.rs:41","msg":"ready to serve client requests"}
 //! ```
-//! With `--log-format=console` they have the same in words, with tabs in between, and the fields as JSON behind that.
+//! With `--log-format=console`, the same values are separated by tabs and followed by the fields as JSON.
 //!
-//! A line is formatted by the thread that logs it and written by a thread of its own: a stderr that blocks (a full
-//! pipe, a stopped terminal) must never stop a vote. The queue is bounded; what does not fit is dropped, counted and
-//! said with the next line that gets through. Not here: metrics, and what to log.
+//! The logging thread formats a line and a dedicated thread writes it, because a blocked stderr (a full pipe, a stopped
+//! terminal) must never delay a vote. The queue is bounded. Lines that do not fit are dropped, and their count is
+//! logged before the next line that is written.
 
 mod file;
 
@@ -25,7 +25,7 @@ use self::file::LogFile;
 use crate::config::{LogFormat, LogOutput, LogTo};
 use crate::limits::LOG_LINES_QUEUED_MAX;
 
-/// The lines' way out: what it dropped, its level, and how to wait for it before the process ends.
+/// A handle to the log output: its level, its count of dropped lines, and flushing before exit.
 #[derive(Clone)]
 pub struct LogLines {
     to_writer: SyncSender<ToWriter>,
@@ -39,7 +39,7 @@ enum ToWriter {
     Flush(SyncSender<()>),
 }
 
-/// Starts the writing thread; the logger is the root of all others.
+/// Starts the writer thread and returns the root logger.
 pub fn start_log(to: &LogTo) -> Result<(Logger, LogLines), StartError> {
     let mut outputs: Vec<Box<dyn Write + Send>> = Vec::new();
     for output in &to.outputs {
@@ -55,7 +55,7 @@ pub fn start_log(to: &LogTo) -> Result<(Logger, LogLines), StartError> {
     start_log_to(All(outputs), to.level, to.format)
 }
 
-/// Each line goes to all of them; one that fails holds up no other.
+/// Writes each line to all outputs. An error in one does not affect the rest.
 struct All(Vec<Box<dyn Write + Send>>);
 
 impl Write for All {
@@ -71,7 +71,7 @@ impl Write for All {
     }
 }
 
-/// As `start_log`, to any writer.
+/// Like `start_log`, but logs to `writer`.
 pub fn start_log_to(
     writer: impl Write + Send + 'static,
     level: Level,
@@ -80,7 +80,7 @@ pub fn start_log_to(
     let (to_writer, lines) = mpsc::sync_channel(LOG_LINES_QUEUED_MAX);
     let dropped = Arc::new(AtomicU64::new(0));
     let reported = dropped.clone();
-    // Owned by the channel: the thread ends when the last logger is gone.
+    // The thread exits when the last logger is dropped and the channel closes.
     thread::Builder::new()
         .name("log-output".to_owned())
         .spawn(move || write_lines(writer, &lines, &reported, format))
@@ -95,20 +95,20 @@ pub fn start_log_to(
 }
 
 impl LogLines {
-    /// Lines that were dropped because the output was too slow.
+    /// Returns the number of lines dropped because the output was too slow.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Changes the level of all loggers at once.
+    /// Sets the level of all loggers.
     pub fn set_level(&self, level: Level) {
         self.level.store(level_number(level), Ordering::Relaxed);
     }
 
-    /// Waits until all that was logged before is written, or for `wait_max`; says whether it is. For the way out.
+    /// Waits up to `wait_max` for all earlier lines to be written, and returns whether they were. Used before exit.
     pub fn flush(&self, wait_max: Duration) -> bool {
         let (done, written) = mpsc::sync_channel(1);
-        // A queue that is full now belongs to an output that does not move: nothing to wait for.
+        // A full queue means that the output is stuck, so do not wait.
         self.to_writer.try_send(ToWriter::Flush(done)).is_ok() && written.recv_timeout(wait_max).is_ok()
     }
 }
@@ -139,15 +139,15 @@ fn level_number(level: Level) -> u8 {
 }
 
 fn write_lines(mut writer: impl Write, lines: &Receiver<ToWriter>, dropped: &AtomicU64, format: LogFormat) {
-    let mut dropped_said = 0;
+    let mut dropped_reported = 0;
     for message in lines {
-        // A log that cannot be written (a closed pipe) is no reason to stop a member: its errors go nowhere.
+        // Write errors (a closed pipe) are ignored: they are no reason to stop a member.
         match message {
             ToWriter::Line(line) => {
                 let dropped_now = dropped.load(Ordering::Relaxed);
-                if dropped_now > dropped_said {
+                if dropped_now > dropped_reported {
                     let _ = writer.write_all(dropped_line(format, dropped_now).as_bytes());
-                    dropped_said = dropped_now;
+                    dropped_reported = dropped_now;
                 }
                 let _ = writer.write_all(line.as_bytes());
             }
@@ -181,7 +181,7 @@ fn format_line(format: LogFormat, now: SystemTime, record: &Record, values: &Own
         &caller,
         &record.msg().to_string(),
     );
-    // Values that fail to format are left out; the line itself is worth more.
+    // Values that fail to format are omitted, so that the line is still logged.
     let _ = values.serialize(record, &mut line);
     let _ = record.kv().serialize(record, &mut line);
     line.end()
@@ -199,7 +199,7 @@ fn level_name(level: Level) -> &'static str {
 
 struct Line {
     text: String,
-    /// What stands before the first field.
+    /// Text before the first field.
     opening: &'static str,
     has_fields: bool,
 }
@@ -250,7 +250,7 @@ fn quoted(text: &str) -> String {
     serde_json::to_string(text).expect("a string is always JSON")
 }
 
-// Numbers and booleans stay what they are in JSON; all else is text.
+// Numbers and booleans keep their JSON types. Everything else becomes a string.
 macro_rules! emit_plain {
     ($($emit:ident $type:ty),*) => {
         $(fn $emit(&mut self, key: Key, value: $type) -> slog::Result {
@@ -286,7 +286,7 @@ impl Serializer for Line {
     }
 }
 
-/// `2026-12-20T02:03:04.567Z`.
+/// Formats a time as `2026-12-20T02:03:04.567Z`.
 pub fn rfc3339(now: SystemTime) -> String {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let (days, in_day) = (since.as_secs() / 86_400, since.as_secs() % 86_400);
@@ -322,9 +322,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct Captured(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Page {
+    impl Write for Captured {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -334,7 +334,7 @@ mod tests {
         }
     }
 
-    impl Page {
+    impl Captured {
         fn lines(&self) -> Vec<serde_json::Value> {
             let text = String::from_utf8(self.0.lock().unwrap().clone()).unwrap();
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -342,13 +342,13 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_zaps_keys_and_the_fields() {
-        let page = Page::default();
-        let (logger, lines) = start_log_to(page.clone(), Level::Info, LogFormat::Json).unwrap();
+    fn json_line_has_zap_keys_and_fields() {
+        let captured = Captured::default();
+        let (logger, lines) = start_log_to(captured.clone(), Level::Info, LogFormat::Json).unwrap();
         let child = logger.new(slog::o!("member" => "8e9e05c52164694d"));
         slog::warn!(child, "slow \"{}\"\n", "request"; "took-ms" => 301_u64, "ok" => false, "path" => format_args!("a{}", 1));
         lines.flush(Duration::from_secs(10));
-        let line = &page.lines()[0];
+        let line = &captured.lines()[0];
         assert_eq!(
             (&line["level"], &line["msg"]),
             (&"warn".into(), &"slow \"request\"\n".into())
@@ -360,7 +360,7 @@ mod tests {
         assert_eq!(line["member"], "8e9e05c52164694d");
         let caller = line["caller"].as_str().unwrap();
         assert!(caller.starts_with("log_output.rs:"), "{caller}");
-        let text = String::from_utf8(page.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
         assert!(
             text.starts_with("{\"level\":\"warn\",\"ts\":\"20") && text.contains(",\"caller\":"),
             "{text}"
@@ -368,31 +368,31 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_people_has_tabs() {
-        let page = Page::default();
-        let (logger, lines) = start_log_to(page.clone(), Level::Info, LogFormat::Console).unwrap();
+    fn console_line_is_tab_separated() {
+        let captured = Captured::default();
+        let (logger, lines) = start_log_to(captured.clone(), Level::Info, LogFormat::Console).unwrap();
         slog::warn!(logger, "slow"; "took-ms" => 301_u64, "path" => "a");
         slog::info!(logger, "two\nlines");
         lines.flush(Duration::from_secs(10));
-        let text = String::from_utf8(page.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
         let columns: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
         assert_eq!(columns[0][1], "warn");
         assert_eq!(columns[0][3], "slow");
-        // slog hands its fields over last first.
+        // slog serializes fields in reverse order.
         assert_eq!(columns[0][4], r#"{"path":"a","took-ms":301}"#);
         assert_eq!(columns[1][3..], ["two\\nlines"]);
     }
 
     #[test]
     fn the_level_can_change() {
-        let page = Page::default();
-        let (logger, lines) = start_log_to(page.clone(), Level::Error, LogFormat::Json).unwrap();
+        let captured = Captured::default();
+        let (logger, lines) = start_log_to(captured.clone(), Level::Error, LogFormat::Json).unwrap();
         slog::info!(logger, "unheard");
         lines.set_level(Level::Debug);
         slog::debug!(logger, "heard");
         slog::crit!(logger, "last");
         lines.flush(Duration::from_secs(10));
-        let said: Vec<_> = page
+        let said: Vec<_> = captured
             .lines()
             .iter()
             .map(|line| (line["level"].clone(), line["msg"].clone()))
@@ -403,8 +403,8 @@ mod tests {
         );
     }
 
-    /// An output that does not move until it is let go.
-    struct Stuck(Receiver<()>, Page);
+    /// An output that blocks until the test releases it.
+    struct Stuck(Receiver<()>, Captured);
 
     impl Write for Stuck {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -417,10 +417,10 @@ mod tests {
     }
 
     #[test]
-    fn a_stuck_output_costs_lines_and_never_a_thread() {
-        let page = Page::default();
+    fn stuck_output_drops_lines_without_blocking() {
+        let captured = Captured::default();
         let (let_go, stuck) = mpsc::sync_channel(1);
-        let (logger, lines) = start_log_to(Stuck(stuck, page.clone()), Level::Info, LogFormat::Json).unwrap();
+        let (logger, lines) = start_log_to(Stuck(stuck, captured.clone()), Level::Info, LogFormat::Json).unwrap();
         for _ in 0..LOG_LINES_QUEUED_MAX + 100 {
             slog::info!(logger, "many");
         }
@@ -430,11 +430,11 @@ mod tests {
             lines.dropped()
         );
         drop(let_go);
-        // The queue drains now; lines after that are written, and the loss is said.
+        // The queue drains now. Later lines are written, and the number of dropped lines is logged.
         assert!((0..10_000_000).any(|_| lines.flush(Duration::from_secs(10))));
         slog::info!(logger, "again");
         lines.flush(Duration::from_secs(10));
-        let said = page.lines();
+        let said = captured.lines();
         assert!(
             said.iter().any(|line| line["dropped-total"].as_u64() >= Some(99)),
             "{:?}",

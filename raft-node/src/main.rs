@@ -1,6 +1,6 @@
-//! The binary `dipper`: one member of a cluster.
+//! The `dipper` binary, which runs one cluster member.
 
-/// Small allocations of many threads are most of what a member does with memory.
+/// mimalloc suits a member's workload of mostly small allocations on many threads.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -22,11 +22,12 @@ use crate::{
     node::{self, Ending},
 };
 
-/// All that `dipper` does; to be called before there are threads.
+/// Runs `dipper`. Must be called before any thread is spawned.
 pub fn main() -> ExitCode {
     signals::exit_on_signal();
     allocator::keep_freed_memory();
-    // A thread that broke an invariant must not leave the others answering. Not in the profile: see Cargo.toml.
+    // Abort on panic, so that no thread keeps serving after another broke an invariant. Cargo.toml explains why the
+    // profile does not set this.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
@@ -62,7 +63,7 @@ fn refuse(refusal: &StartError) -> ExitCode {
     ExitCode::from(refusal.exit_code() as u8)
 }
 
-/// Prints a line for each part of a start; the first refusal decides on the exit code.
+/// Runs the startup checks and prints a line for each. The first failure determines the exit code.
 fn check(config: &Config, notes: &[LogNote]) -> ExitCode {
     let (logger, lines) = match start_log_to(std::io::stderr(), slog::Level::Warning, LogFormat::Console) {
         Ok(started) => started,
@@ -108,7 +109,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         }
     }
     let mut config = config.clone();
-    // Only at the first start, as with etcd: addresses may change later.
+    // As in etcd, these run only at the first start, because addresses may change later.
     if !holds_member(&config.data_dir) {
         config.discover(|name| NameServers::of_system().srv(name), |host| look_up(host, logger))?;
         config.check_places(|host| look_up(host, logger))?;
@@ -119,7 +120,8 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         .map_err(|error| StartError::unusable("main".as_ref(), "starting its runtime", &error))?;
     let mut prepared = supervisor.attend(|| node::prepare(&mut config, logger))?;
     let unused = prepared.unused.take();
-    // Until here a signal ends the process at once. From here on the member may lead, and hands over first.
+    // Until now a signal exits immediately. From here on the member may be the leader and must transfer leadership
+    // first.
     let stops = {
         let _entered = runtime.enter();
         StopSignals::listen()
@@ -131,7 +133,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         (supervisor, stops),
         logger.clone(),
     ));
-    // What was not waited for still uses it, and a drop would wait for that, or panic. The process ends next.
+    // Detached tasks may still use the runtime, so dropping it could block or panic. The process is about to exit.
     std::mem::forget(runtime);
     Ok(code)
 }
@@ -155,7 +157,7 @@ async fn serve_until_stopped(
         None => return stop(running, stops, logger).await,
         Some(Ending::Dismissed) => return leave(running, supervisor, stops, logger).await,
         Some(Ending::GivenUp(reason)) => {
-            // Its clients find the others without a failed request.
+            // Stop gracefully, so that clients move to other members without a failed request.
             stop(running, stops, logger).await;
             eprintln!("dipper: {reason}");
             return ExitCode::FAILURE;
@@ -175,7 +177,7 @@ async fn serve_until_stopped(
     // After any other failure the directory keeps its incarnation, because peers may have accepted it.
     match unused.filter(|_| is_rejected) {
         Some(unused) => undo_first_start(running, unused, stops, logger).await,
-        // It has a runtime of its own, which must not be dropped on this one: the end of the process ends it.
+        // `running` owns a runtime, which must not be dropped inside this one. Process exit cleans it up.
         None => std::mem::forget(running),
     }
     code
@@ -190,32 +192,32 @@ async fn undo_first_start(running: node::Running, unused: UnusedDir, mut stops: 
     }
 }
 
-/// A member that is to leave goes when the others let it, or when it is told to stop.
+/// Waits until a draining member has been removed from the cluster, or until a stop signal.
 async fn leave(running: node::Running, mut supervisor: Supervisor, mut stops: StopSignals, logger: Logger) -> ExitCode {
     let member = running.member();
-    let told = logger.clone();
-    let left = tokio::spawn(async move { running.leave(&told).await });
+    let task_logger = logger.clone();
+    let left = tokio::spawn(async move { running.leave(&task_logger).await });
     tokio::select! {
         left = left => {
-            left.expect("a panic ends the process, so it cannot be met here");
+            left.expect("a panic in any task aborts the process");
             eprintln!("dipper: {}", StartError::removed(member, "it was dismissed, and has left"));
         }
-        () = stops.next() => info!(logger, "told to stop before the others have let this member go"),
+        () = stops.next() => info!(logger, "received a stop signal before this member was removed"),
         never = supervisor.wait_for_leave() => match never {},
     }
     ExitCode::SUCCESS
 }
 
 async fn stop(running: node::Running, mut stops: StopSignals, logger: Logger) -> ExitCode {
-    let told = logger.clone();
-    let stopped = tokio::spawn(async move { running.stop(&told).await });
+    let task_logger = logger.clone();
+    let stopped = tokio::spawn(async move { running.stop(&task_logger).await });
     tokio::select! {
         stopped = stopped => {
-            stopped.expect("a panic ends the process, so it cannot be met here");
+            stopped.expect("a panic in any task aborts the process");
             ExitCode::SUCCESS
         }
         () = tokio::time::sleep(crate::limits::STOP_MAX) => {
-            // Whatever hangs: what was acknowledged is on disk in any case.
+            // Exiting is safe whatever hangs, because acknowledged writes are already on disk.
             error!(logger, "not stopped in time: stopping at once");
             ExitCode::FAILURE
         }

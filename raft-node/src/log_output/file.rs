@@ -1,10 +1,10 @@
-//! A log file, which is put aside when it has grown large, as `--enable-log-rotation` wants it.
+//! A log file with size-based rotation (`--enable-log-rotation`).
 //!
 //! ```text
 //!   dipper.log                              written
-//!   dipper-2026-01-31T12-00-00.123.log      put aside then; with a .gz behind it when it was compressed
+//!   dipper-2026-01-31T12-00-00.123.log      rotated at that time; ends in .gz if compressed
 //! ```
-//! All of it happens on the thread that writes log lines. What fails there costs log files, and never a member.
+//! Rotation runs on the log writer thread. A failure may lose log files but never stops the member.
 
 use std::{
     ffi::OsStr,
@@ -25,12 +25,12 @@ pub struct LogFile {
     file: File,
     bytes: u64,
     rotation: Option<Rotation>,
-    /// When a file was put aside last.
-    aside_at: SystemTime,
+    /// Time of the last rotation.
+    rotated_at: SystemTime,
 }
 
 impl LogFile {
-    /// Goes on at its end.
+    /// Opens the file for appending.
     pub fn open(path: &Path, rotation: Option<Rotation>) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         Ok(Self {
@@ -38,15 +38,15 @@ impl LogFile {
             path: path.to_owned(),
             file,
             rotation,
-            aside_at: SystemTime::UNIX_EPOCH,
+            rotated_at: SystemTime::UNIX_EPOCH,
         })
     }
 
     fn rotate(&mut self, rotation: &Rotation) -> io::Result<()> {
-        // No two files have one name, and a later one has a later name, however fast they fill up or the clock goes back.
-        let earliest = self.aside_at + Duration::from_millis(1);
-        self.aside_at = SystemTime::now().max(earliest);
-        let aside = self.aside(self.aside_at);
+        // Keep names unique and increasing, even if files fill up within 1 ms or the clock goes back.
+        let earliest = self.rotated_at + Duration::from_millis(1);
+        self.rotated_at = SystemTime::now().max(earliest);
+        let aside = self.rotated_path(self.rotated_at);
         fs::rename(&self.path, &aside)?;
         self.file = OpenOptions::new().create(true).append(true).open(&self.path)?;
         self.bytes = 0;
@@ -56,14 +56,14 @@ impl LogFile {
         self.remove_old(rotation, &aside)
     }
 
-    fn aside(&self, now: SystemTime) -> PathBuf {
+    fn rotated_path(&self, now: SystemTime) -> PathBuf {
         let (before, behind) = self.around_time();
         let time = rfc3339(now).replace(':', "-");
         self.path
             .with_file_name(format!("{before}{}{behind}", time.trim_end_matches('Z')))
     }
 
-    /// What stands around the time in the names of the files that were put aside.
+    /// Returns the prefix and suffix around the timestamp in the names of rotated files.
     fn around_time(&self) -> (String, String) {
         let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
         let ending = self
@@ -74,8 +74,8 @@ impl LogFile {
     }
 
     fn remove_old(&self, rotation: &Rotation, newest: &Path) -> io::Result<()> {
-        let mut files = self.put_aside()?;
-        // Their names have the time in them.
+        let mut files = self.rotated_files()?;
+        // The names contain the time, so this sorts by age.
         files.sort();
         // Names that sort after the newest file date from before the clock was set back.
         let up_to_newest = files.partition_point(|file| file <= newest || file.with_extension("") == newest);
@@ -90,7 +90,7 @@ impl LogFile {
         Ok(())
     }
 
-    fn put_aside(&self) -> io::Result<Vec<PathBuf>> {
+    fn rotated_files(&self) -> io::Result<Vec<PathBuf>> {
         let (before, behind) = self.around_time();
         let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
         let mut found = Vec::new();
@@ -101,7 +101,7 @@ impl LogFile {
                 .strip_prefix(&before)
                 .map(|rest| rest.trim_end_matches(".gz"))
                 .and_then(|rest| rest.strip_suffix(&*behind));
-            // Not `dipper-old.log`, which is somebody else's.
+            // Skip unrelated files such as `dipper-old.log`.
             if time.is_some_and(|time| time.len() == "2026-01-31T12-00-00.123".len() && time.starts_with("20")) {
                 found.push(path);
             }
@@ -126,8 +126,8 @@ impl Write for LogFile {
             && self.bytes + line.len() as u64 > rotation.file_bytes_max
             && let Err(error) = self.rotate(&rotation)
         {
-            // Tried again with the next line; the lines go on in the file that is there.
-            eprintln!("dipper: cannot put the log file {} aside: {error}", self.path.display());
+            // Keep writing to the current file, and retry with the next line.
+            eprintln!("dipper: cannot rotate the log file {}: {error}", self.path.display());
         }
         let written = self.file.write(line)?;
         self.bytes += written as u64;
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_put_aside_and_only_the_newest_are_kept() {
+    fn rotates_full_file_and_keeps_newest() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("dipper-old.log"), "not ours").unwrap();
         let rotation = Rotation {
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_goes_on_where_it_ended() {
+    fn reopened_file_is_appended_to() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log.txt");
         for _ in 0..2 {

@@ -1,17 +1,17 @@
-//! The end of a process in which a member ran.
+//! Exits a member's process without running C++ destructors.
 //!
-//! Some of its threads may still use RocksDB: what need not be waited for is not. `exit` destroys the globals of C++ below them,
-//! and once in a while one of them then ends the process with a signal, after a clean stop.
+//! Detached threads may still be using RocksDB. `exit` would destroy its C++ globals under them, which occasionally
+//! crashes the process after a clean stop.
 
-#![allow(unsafe_code, reason = "the standard library always runs the destructors of C++")]
+#![allow(unsafe_code, reason = "the standard library always runs C++ destructors on exit")]
 
 use std::{io::Write as _, process::ExitCode};
 
-/// Ends the process without destructors. Everything that counts is on disk.
+/// Exits the process without running destructors. All durable data must already be on disk.
 pub fn end_process(code: ExitCode) -> ! {
-    // Whoever does not read it has no right to more.
+    // Ignore errors: the reader of stdout may be gone.
     drop(std::io::stdout().flush());
     let status = i32::from(code != ExitCode::SUCCESS);
-    // SAFETY: it reads no memory of ours, and does not return.
+    // SAFETY: `_exit` reads none of this process's memory and does not return.
     unsafe { libc::_exit(status) }
 }

@@ -1,18 +1,18 @@
-//! What systemd hears of this process, or another service manager that speaks its protocol (`sd_notify(3)`).
+//! Notifications to systemd, or to another service manager that implements `sd_notify(3)`.
 //!
 //! ```text
-//! EXTEND_TIMEOUT_USEC=...  a long start gets somewhere: it reads its files, receives the state or applies entries
+//! EXTEND_TIMEOUT_USEC=...  a slow start is making progress: reading files, receiving a snapshot or applying entries
 //! READY=1                  clients are served: when the log says "ready to serve client requests"
-//! STATUS=...               with all others, and when the leader changes: for `systemctl status`
-//! WATCHDOG=1               twice in WATCHDOG_USEC, as long as the raft thread and the apply thread work; having no leader
+//! STATUS=...               sent with most other messages, and when the leader changes: for `systemctl status`
+//! WATCHDOG=1               twice per WATCHDOG_USEC while the Raft and apply threads make progress; having no leader
 //!                          is no reason to be restarted
 //! STOPPING=1               the process stops
 //! ```
-//! A start that gets nowhere is not extended, not even where the member only waits for the others: whoever waits for
-//! `systemctl start` or for an upgrade must hear of it. The unit starts the member again.
+//! The timeout of a start that makes no progress is not extended, even if the member is only waiting for its peers: an
+//! operator waiting on `systemctl start` or on an upgrade must see the failure. The unit then restarts the member.
 //!
-//! Without NOTIFY_SOCKET nothing is said; what cannot be said is a line in the log. Rejected: the crate `sd-notify`,
-//! which does not know abstract sockets.
+//! Without `NOTIFY_SOCKET` nothing is sent. Send failures are logged. The `sd-notify` crate is not used because it does
+//! not support abstract sockets.
 
 use std::{
     convert::Infallible,
@@ -43,29 +43,29 @@ use crate::{
     node::{Progress, Running},
 };
 
-/// How long a message may wait for a supervisor that does not read.
+/// Send timeout, for a service manager that is not reading.
 const SEND_MAX: Duration = Duration::from_millis(100);
-/// A thread without work wakes once a second; on a busy machine it may be late.
+/// Minimum time without progress before a thread counts as hung. An idle thread wakes every 1 s, later under load.
 const STANDSTILL_MIN: Duration = Duration::from_secs(3);
-/// Between two reports on a start. A shorter one says nothing before READY.
+/// Interval between progress reports during startup. A faster start sends nothing before READY.
 const START_REPORTED_EVERY: Duration = Duration::from_secs(2);
-/// How long a start may go on after its last progress, if the unit does not allow more: what systemd allows a whole one.
-const START_GOES_ON: Duration = Duration::from_secs(90);
-/// Without these threads a member does nothing. The driver names them.
+/// Extension of the start timeout after each sign of progress. It equals systemd's default timeout for a whole start.
+const START_TIMEOUT_EXTENSION: Duration = Duration::from_secs(90);
+/// Names of the driver threads that the watchdog monitors.
 const THREADS: [&str; 2] = ["raft", "apply"];
 
-/// The way to whoever started this process and wants to hear of it.
+/// The connection to the service manager, if there is one.
 pub struct Supervisor {
     socket: Option<(UnixDatagram, SocketAddr)>,
-    /// It wants to hear something in every such interval.
+    /// The service manager's watchdog timeout.
     watchdog: Option<Duration>,
-    /// The last message did not arrive, and the log says so.
-    is_deaf: bool,
+    /// Whether the last send failed, so that repeated failures are logged once.
+    last_send_failed: bool,
     logger: Logger,
 }
 
 impl Supervisor {
-    /// The one that NOTIFY_SOCKET, WATCHDOG_USEC and WATCHDOG_PID tell of.
+    /// Configures the connection from `NOTIFY_SOCKET`, `WATCHDOG_USEC` and `WATCHDOG_PID`.
     pub fn from_variables(variable: impl Fn(&str) -> Option<OsString>, logger: &Logger) -> Self {
         let socket = variable("NOTIFY_SOCKET")
             .filter(|name| !name.is_empty())
@@ -82,17 +82,17 @@ impl Supervisor {
         Self {
             socket,
             watchdog: interval_us.map(Duration::from_micros),
-            is_deaf: false,
+            last_send_failed: false,
             logger: logger.clone(),
         }
     }
 
-    /// Runs what makes a running member of its files, and extends the start as long as that works.
+    /// Runs `start`, and extends the start timeout for as long as the calling thread makes progress.
     pub fn attend<T>(&mut self, start: impl FnOnce() -> T) -> T {
         if self.socket.is_none() {
             return start();
         }
-        // Which thread this is.
+        // The calling thread's directory in `/proc`.
         let own =
             fs::read_link("/proc/thread-self").map_or_else(|_| PathBuf::new(), |own| Path::new("/proc").join(own));
         let is_over = AtomicBool::new(false);
@@ -105,11 +105,11 @@ impl Supervisor {
                         return;
                     }
                     let now = runs(&own);
-                    self.say_starting(now.is_none() || now != before, "Reads its files");
+                    self.report_starting(now.is_none() || now != before, "Reads its files");
                     before = now;
                 }
             };
-            // Without a thread to spare the start says so itself.
+            // If the thread cannot be spawned, `start` will fail with its own error.
             let reports = thread::Builder::new().spawn_scoped(scope, report);
             let started = start();
             is_over.store(true, Ordering::Release);
@@ -120,49 +120,51 @@ impl Supervisor {
         })
     }
 
-    /// Reports on a member as long as it is polled. `election_timeout` is the longest sleep of a raft thread.
+    /// Reports the member's status and pings the watchdog while polled. `election_timeout` bounds the Raft thread's
+    /// sleep.
     pub async fn follow(&mut self, running: &Running, election_timeout: Duration) -> Infallible {
         let member = running.published();
         let (mut serving, mut leader) = (member.serving.subscribe(), member.leader.subscribe());
         let half = self.watchdog.map(|watchdog| watchdog / 2);
         let mut pings = half.map(interval);
         let standstill = half.unwrap_or_default().max(STANDSTILL_MIN).max(2 * election_timeout);
-        let mut work = Work::of(member);
+        let mut work = Liveness::of(member);
         let (mut reports, mut before) = (interval(START_REPORTED_EVERY), running.progress());
-        // Its first tick comes at once.
+        // Skip the first tick, which completes immediately.
         reports.tick().await;
-        self.say_standing(&member.status.load());
+        self.report_status(&member.status.load());
         loop {
             tokio::select! {
-                _ = serving.changed() => self.say_standing(&member.status.load()),
-                _ = leader.changed() => self.say_standing(&member.status.load()),
+                _ = serving.changed() => self.report_status(&member.status.load()),
+                _ = leader.changed() => self.report_status(&member.status.load()),
                 _ = reports.tick(), if !member.status.load().raft.serving => {
                     let now = running.progress();
-                    let is_nearer = (now.applied_index, now.received_bytes) != (before.applied_index, before.received_bytes);
-                    self.say_starting(is_nearer, &on_the_way(&before, &now));
+                    let advanced =
+                        (now.applied_index, now.received_bytes) != (before.applied_index, before.received_bytes);
+                    self.report_starting(advanced, &describe_progress(&before, &now));
                     before = now;
                 }
                 () = next(&mut pings) => match work.missing(member, standstill) {
-                    None => self.say("WATCHDOG=1"),
+                    None => self.notify("WATCHDOG=1"),
                     Some(thread) => error!(self.logger, "this member hangs: its watchdog hears nothing"; "thread" => thread),
                 },
             }
         }
     }
 
-    /// The process stops from now on.
+    /// Reports that the process is stopping.
     pub fn stopping(&mut self) {
-        self.say("STOPPING=1\nSTATUS=Stops");
+        self.notify("STOPPING=1\nSTATUS=Stops");
     }
 
-    /// The member leaves for good, and nobody is to start it again. For systemd a service that ends before it was READY has
-    /// failed, whatever its exit code, and would be restarted; etcd says READY here, too.
+    /// Reports that the member is leaving permanently and must not be restarted. Like etcd, this sends READY first,
+    /// because systemd treats an exit before READY as a failure whatever the exit code.
     pub fn leaving(&mut self) {
-        self.say("READY=1");
-        self.say("STOPPING=1\nSTATUS=Was removed from the cluster");
+        self.notify("READY=1");
+        self.notify("STOPPING=1\nSTATUS=Was removed from the cluster");
     }
 
-    /// Gives a member time to leave the cluster, as long as it is polled.
+    /// Keeps extending the timeout while polled, to give the member time to leave the cluster.
     pub async fn wait_for_leave(&mut self) -> Infallible {
         let mut reports = interval(START_REPORTED_EVERY);
         loop {
@@ -171,41 +173,41 @@ impl Supervisor {
         }
     }
 
-    fn say_starting(&mut self, gets_somewhere: bool, standing: &str) {
-        if gets_somewhere {
-            self.extend(standing);
+    fn report_starting(&mut self, is_progressing: bool, status_text: &str) {
+        if is_progressing {
+            self.extend(status_text);
         } else {
-            self.say(&format!("STATUS={standing}"));
+            self.notify(&format!("STATUS={status_text}"));
         }
     }
 
-    fn extend(&mut self, standing: &str) {
-        self.say(&format!(
-            "EXTEND_TIMEOUT_USEC={}\nSTATUS={standing}",
-            START_GOES_ON.as_micros()
+    fn extend(&mut self, status_text: &str) {
+        self.notify(&format!(
+            "EXTEND_TIMEOUT_USEC={}\nSTATUS={status_text}",
+            START_TIMEOUT_EXTENSION.as_micros()
         ));
     }
 
-    /// READY is repeated with each change, in case that it was lost.
-    fn say_standing(&mut self, status: &Status) {
+    /// Reports the status of a serving member. READY is repeated each time in case it was lost.
+    fn report_status(&mut self, status: &Status) {
         if status.raft.serving {
-            self.say(&format!("READY=1\nSTATUS=Serves clients, {}", standing(status)));
+            self.notify(&format!("READY=1\nSTATUS=Serves clients, {}", status_text(status)));
         }
     }
 
-    fn say(&mut self, message: &str) {
+    fn notify(&mut self, message: &str) {
         let Some((socket, address)) = &self.socket else { return };
         let sent = socket.send_to_addr(message.as_bytes(), address);
         if let Err(error) = &sent
-            && !self.is_deaf
+            && !self.last_send_failed
         {
             warn!(self.logger, "cannot notify the service manager"; "message" => message, "error" => %error);
         }
-        self.is_deaf = sent.is_err();
+        self.last_send_failed = sent.is_err();
     }
 }
 
-/// An absolute path, or `@` and an abstract name.
+/// Opens a socket to `name`, which is an absolute path or `@` followed by an abstract name.
 fn open(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
     let address = match name.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
@@ -217,8 +219,8 @@ fn open(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
     Ok((socket, address))
 }
 
-/// What a member does that does not serve yet.
-fn on_the_way(before: &Progress, now: &Progress) -> String {
+/// Describes the progress of a member that is not serving yet.
+fn describe_progress(before: &Progress, now: &Progress) -> String {
     if now.received_bytes != before.received_bytes {
         let broken_off = match now.broken_off {
             0 => String::new(),
@@ -235,7 +237,7 @@ fn on_the_way(before: &Progress, now: &Progress) -> String {
     }
 }
 
-fn standing(status: &Status) -> String {
+fn status_text(status: &Status) -> String {
     match status.raft.leader {
         0 => "has no leader".to_owned(),
         leader if leader == status.member_id => "leads".to_owned(),
@@ -250,16 +252,16 @@ async fn next(pings: &mut Option<Interval>) {
     }
 }
 
-/// Signs that a member works, with the times at which they last changed.
-struct Work {
-    /// The raft thread makes a new one every second, whatever happens: an endless turn makes none.
+/// Indicators of the member's progress, with the time at which each last changed.
+struct Liveness {
+    /// The Raft thread publishes a new status at least every 1 s, unless an iteration is stuck.
     status: Arc<Status>,
     published_at: Instant,
-    /// What each of `THREADS` has run.
+    /// Scheduler statistics of each of `THREADS`.
     ran: [(String, Instant); THREADS.len()],
 }
 
-impl Work {
+impl Liveness {
     fn of(member: &Published) -> Self {
         let now = Instant::now();
         Self {
@@ -269,8 +271,8 @@ impl Work {
         }
     }
 
-    /// The thread that has done nothing for longer than `standstill`, if there is one. That it runs is enough: a long
-    /// apply is work, too.
+    /// Returns a thread that has made no progress for longer than `standstill`, if any. Using CPU counts as progress,
+    /// so a long apply is not a hang.
     fn missing(&mut self, member: &Published, standstill: Duration) -> Option<&'static str> {
         let now = Instant::now();
         let status = member.status.load_full();
@@ -279,8 +281,8 @@ impl Work {
         }
         let mut missing = None;
         for (name, (seen, ran_at)) in THREADS.into_iter().zip(&mut self.ran) {
-            // A kernel that does not tell says nothing against the thread.
-            let ran = time_of(name).unwrap_or_default();
+            // If the kernel has no statistics, assume that the thread is running.
+            let ran = schedstat_by_name(name).unwrap_or_default();
             if ran.is_empty() || ran != *seen {
                 (*seen, *ran_at) = (ran, now);
             }
@@ -293,15 +295,15 @@ impl Work {
     }
 }
 
-/// The time of this process's thread `name` on a processor, its time in the queue for one, and how often it got there.
-/// Threads name themselves, so a new one may not be known yet.
-fn time_of(name: &str) -> Option<String> {
+/// Returns the `schedstat` of the thread `name`: CPU time, run-queue time and number of time slices. Threads set their
+/// own names, so a new one may not be found yet.
+fn schedstat_by_name(name: &str) -> Option<String> {
     let mut tasks = fs::read_dir("/proc/self/task").ok()?.flatten().map(|task| task.path());
     let is_it = |task: &PathBuf| fs::read_to_string(task.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
     runs(&tasks.find(is_it)?)
 }
 
-/// The same of the thread that has this directory in `/proc`.
+/// Returns the `schedstat` of the thread with this directory in `/proc`.
 fn runs(task: &Path) -> Option<String> {
     fs::read_to_string(task.join("schedstat")).ok()
 }
@@ -311,20 +313,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_is_extended_as_long_as_it_works() {
+    fn start_timeout_is_extended_only_during_progress() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
-        let ear = UnixDatagram::bind(&path).unwrap();
-        ear.set_nonblocking(true).unwrap();
+        let manager = UnixDatagram::bind(&path).unwrap();
+        manager.set_nonblocking(true).unwrap();
         let logger = Logger::root(slog::Discard, slog::o!());
         let variable = |name: &str| (name == "NOTIFY_SOCKET").then(|| path.clone().into_os_string());
         let mut supervisor = Supervisor::from_variables(variable, &logger);
         let heard = || {
             let mut bytes = [0; 256];
-            let length = ear.recv(&mut bytes).unwrap_or(0);
+            let length = manager.recv(&mut bytes).unwrap_or(0);
             String::from_utf8_lossy(&bytes[..length]).into_owned()
         };
-        // Two reports each: before the first one, the thread has begun at least.
+        // Long enough for two reports. Only the second is checked, because the thread always runs before the first.
         let long = START_REPORTED_EVERY * 5 / 2;
 
         supervisor.attend(|| thread::sleep(long));
@@ -336,6 +338,6 @@ mod tests {
         heard();
         assert_eq!(heard(), "EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Reads its files");
         supervisor.attend(|| {});
-        assert_eq!(heard(), "", "a short start says nothing");
+        assert_eq!(heard(), "", "a short start sends no notification");
     }
 }
