@@ -1,7 +1,7 @@
-//! Whether `--initial-cluster` and `--initial-advertise-peer-urls` name the same places for this member.
+//! Checks that `--initial-cluster` and `--initial-advertise-peer-urls` give this member the same addresses.
 //!
-//! One place can be written in several ways: a host name and its address, two spellings of an IPv6 address. Names are
-//! resolved only where the texts differ. Ids are not computed here, and come from the texts as given.
+//! One address has several spellings, such as a host name and its IP, or two forms of an IPv6 address. Names are
+//! resolved only if the texts differ. Member ids are computed elsewhere, from the texts as given.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs};
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use host::{Cause, StartError, Url};
 use slog::{Logger, warn};
 
-/// The resolver may not know a name yet while machines or pods start together; etcd asks as often and as long.
+/// Retry interval and timeout for DNS, as in etcd. A name may not exist yet while machines or pods start together.
 const RESOLVE_EVERY: Duration = Duration::from_secs(1);
 const RESOLVE_MAX: Duration = Duration::from_secs(30);
 
-/// Refuses `listed`, the URLs of `--initial-cluster`, unless they are the places of `own`, those of
-/// `--initial-advertise-peer-urls`.
+/// Fails unless `listed` (from `--initial-cluster`) and `own` (from `--initial-advertise-peer-urls`) refer to the same
+/// addresses.
 pub fn check_advertised(
     name: &str,
     listed: &[Url],
@@ -35,7 +35,7 @@ pub fn check_advertised(
     Err(StartError::new(Cause::AdvertiseDiffers, text))
 }
 
-/// Whether two lists of URLs name the same places; or why nobody can tell.
+/// Returns whether two lists of URLs refer to the same addresses. Fails if a host name cannot be resolved.
 pub fn are_same_places(
     some: &[Url],
     others: &[Url],
@@ -80,19 +80,19 @@ fn addresses(host: &str, resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> R
     Ok(found.iter().map(IpAddr::to_canonical).collect())
 }
 
-/// The addresses of a host name, by the system's resolver.
+/// Resolves a host name with the system's resolver.
 pub fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|address| address.ip()).collect())
 }
 
-/// The same. Blocks for half a minute at most, and logs each failure.
+/// Like [`resolve`], but retries for up to 30 s and logs each failure. Blocks.
 pub fn look_up(host: &str, logger: &Logger) -> io::Result<Vec<IpAddr>> {
     let ask = || resolve(host);
     let failed = |error: &io::Error| warn!(logger, "cannot resolve a host name yet"; "host" => host, "error" => %error);
-    insist(ask, failed, RESOLVE_EVERY, RESOLVE_MAX)
+    retry(ask, failed, RESOLVE_EVERY, RESOLVE_MAX)
 }
 
-fn insist<T>(
+fn retry<T>(
     ask: impl Fn() -> io::Result<T>,
     failed: impl Fn(&io::Error),
     every: Duration,
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use host::url::parse_advertised;
 
-    /// Two hosts, one of which has two addresses; asked for any other name, the resolver fails.
+    /// Resolves two hosts, one of which has two addresses, and fails for any other name.
     fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
         let texts: &[&str] = match host {
             "node-a" => &["10.0.0.1"],
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn one_place_may_be_written_in_two_ways() {
+    fn equivalent_urls_are_accepted() {
         for (listed, own) in [
             ("http://node-a:1", "http://10.0.0.1:1"),
             ("http://10.0.0.1:1", "http://node-a:1"),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn other_places_are_refused_with_the_reason() {
+    fn different_addresses_are_rejected() {
         for (listed, own, why) in [
             ("http://node-a:1", "http://10.0.0.2:1", ""),
             ("http://node-a:1", "http://10.0.0.1:2", ""),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_not_known_yet_is_asked_for_again() {
+    fn failed_dns_lookup_is_retried() {
         let asked = Cell::new(0);
         let ask = || {
             asked.set(asked.get() + 1);
@@ -180,9 +180,9 @@ mod tests {
             }
         };
         let soon = Duration::from_micros(1);
-        assert_eq!(insist(ask, |_| {}, soon, Duration::from_mins(1)).unwrap(), 3);
+        assert_eq!(retry(ask, |_| {}, soon, Duration::from_mins(1)).unwrap(), 3);
         asked.set(0);
-        assert_eq!(insist(ask, |_| {}, soon, soon).unwrap_err().to_string(), "not yet");
+        assert_eq!(retry(ask, |_| {}, soon, soon).unwrap_err().to_string(), "not yet");
         assert_eq!(asked.get(), 1);
     }
 }

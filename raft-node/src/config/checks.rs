@@ -1,6 +1,6 @@
-//! Which values go together: the refusals of a configuration that can be read but must not be run.
+//! Validates flag values and their combinations, after they have been parsed.
 //!
-//! The texts are etcd's where etcd has one; each names its flags.
+//! Each error names its flags, and uses etcd's text where there is one.
 
 use host::{Cause, StartError};
 use replica::limits::TICK;
@@ -8,12 +8,12 @@ use replica::limits::TICK;
 use super::flags::Value;
 use crate::limits::ELECTION_TIMEOUT_MAX;
 
-/// The refusal of a text that a flag cannot have.
+/// Returns the error for an invalid flag value.
 pub fn bad_value(value: &Value, why: &str) -> StartError {
     StartError::bad_value(&value.text, &value.origin, why)
 }
 
-/// Refuses a number beyond its bounds.
+/// Rejects a number outside `min..=max`.
 pub fn within(value: &Value, number: u64, min: u64, max: u64) -> Result<(), StartError> {
     if (min..=max).contains(&number) {
         return Ok(());
@@ -25,7 +25,7 @@ pub fn within(value: &Value, number: u64, min: u64, max: u64) -> Result<(), Star
     Err(StartError::new(Cause::OutOfBounds, text))
 }
 
-/// Refuses an empty list of URLs.
+/// Rejects an empty list of URLs.
 pub fn not_empty<T>(value: &Value, urls: Vec<T>) -> Result<Vec<T>, StartError> {
     if urls.is_empty() {
         Err(bad_value(value, "at least one URL is needed"))
@@ -34,20 +34,20 @@ pub fn not_empty<T>(value: &Value, urls: Vec<T>) -> Result<Vec<T>, StartError> {
     }
 }
 
-/// etcd's rule: whoever says where to listen must say what clients are told.
+/// Returns the error for `--listen-client-urls` without `--advertise-client-urls`, which etcd also rejects.
 pub fn advertise_missing() -> StartError {
     let text = "--advertise-client-urls is required when --listen-client-urls is set explicitly: clients are told these \
                 URLs, and dipper cannot guess which of its addresses they can reach";
     StartError::new(Cause::AdvertiseMissing, text)
 }
 
-/// Only one of them can say who the members are.
+/// Returns the error for setting both `--initial-cluster` and `--discovery-srv`.
 pub fn two_clusters() -> StartError {
     let text = "multiple discovery or bootstrap flags are set. Choose one of --initial-cluster or --discovery-srv";
     StartError::new(Cause::TwoClusters, text)
 }
 
-/// Refuses heartbeats and elections that could not keep a leader.
+/// Rejects a heartbeat interval and election timeout with which leadership would not be stable.
 pub fn intervals(heartbeat_ms: u64, election_ms: u64) -> Result<(), StartError> {
     let tick_ms = TICK.as_millis() as u64;
     let max_ms = ELECTION_TIMEOUT_MAX.as_millis() as u64;

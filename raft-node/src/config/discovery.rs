@@ -4,8 +4,8 @@
 //!   _etcd-server-ssl._tcp.example.com  SRV 0 0 2380 a.example.com   https://a.example.com:2380
 //!   _etcd-server._tcp.example.com      SRV 0 0 2380 b.example.com   http://b.example.com:2380
 //! ```
-//! Records have no names of members, and ids do not need them: the member that is at one's own advertised address has
-//! one's own name, and the others are numbered. Not here: how DNS is asked (`dns`).
+//! SRV records carry no member names, and member ids do not depend on names. The record that matches this member's
+//! advertised address gets its name, and the others are numbered. DNS queries are in `dns`.
 
 use std::{
     io,
@@ -17,11 +17,11 @@ use host::{Cause, StartError, Url, dns::Srv, initial_cluster};
 use super::Config;
 
 impl Config {
-    /// Learns the members of a new cluster, if the flags have a domain for them. `ask` gives the SRV records of a name, and
+    /// Discovers the initial members if `--discovery-srv` is set. `ask` returns the SRV records of a name, and
     /// `resolve` the addresses of a host.
     ///
-    /// etcd leaves out a member whose host it cannot resolve. That would found another cluster than the one meant, so it is
-    /// a refusal here.
+    /// etcd skips a member whose host does not resolve. That would bootstrap a different cluster than intended, so it
+    /// is an error here.
     pub fn discover(
         &mut self,
         ask: impl Fn(&str) -> io::Result<Vec<Srv>>,
@@ -37,7 +37,7 @@ impl Config {
             );
             StartError::new(Cause::Discovery, text)
         };
-        let places = |url: &Url| {
+        let addresses = |url: &Url| {
             let found =
                 resolve(url.host()).map_err(|error| refused(format!("cannot resolve {}: {error}", url.host())))?;
             let found = found
@@ -47,12 +47,13 @@ impl Config {
         };
         let mut own = Vec::new();
         for url in &self.initial_advertise_peer_urls {
-            own.push((url, places(url)?));
+            own.push((url, addresses(url)?));
         }
         let mut members: Vec<(String, Vec<Url>)> = Vec::new();
         for url in discovery.urls("etcd-server", ask).map_err(refused)? {
-            let found = places(&url)?;
-            let is_own = |(_, places): &&(&Url, Vec<SocketAddr>)| places.iter().any(|place| found.contains(place));
+            let found = addresses(&url)?;
+            let is_own =
+                |(_, addresses): &&(&Url, Vec<SocketAddr>)| addresses.iter().any(|place| found.contains(place));
             match own.iter().find(is_own) {
                 Some((advertised, _)) if advertised.is_tls() != url.is_tls() => {
                     return Err(refused(format!(
@@ -63,7 +64,7 @@ impl Config {
                     Some((_, urls)) => urls.push(url),
                     None => members.push((self.name.clone(), vec![url])),
                 },
-                // No name of a member has a comma in it.
+                // Member names contain no comma, so this placeholder cannot collide with one.
                 None => members.push((format!("{},", members.len()), vec![url])),
             }
         }
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_member_is_known_by_its_address() {
+    fn own_record_is_found_by_address() {
         for (flags, wanted) in [
             (
                 "--discovery-srv=example.com --initial-advertise-peer-urls=http://10.0.0.1:1",
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_cluster_is_none() {
+    fn incomplete_discovery_is_rejected() {
         for (flags, why) in [
             (
                 "--discovery-srv=nowhere --initial-advertise-peer-urls=http://10.0.0.1:1",

@@ -1,44 +1,44 @@
-//! A document of YAML, of which JSON is a part, as a tree whose parts know their lines.
+//! Parses YAML, and thus JSON, into a tree whose nodes carry line numbers.
 //!
-//! An alias is a second pointer to what its anchor holds, and never a copy: a document takes no more memory than a few
-//! times its text. Not here: what the keys mean (`file`).
+//! An alias shares its anchor's node instead of copying it, so a document takes at most a few times the memory of its
+//! text. The keys are interpreted in `file`.
 
 use std::{collections::BTreeMap, rc::Rc};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput};
 
-/// A configuration has two levels; what is deeper is no configuration.
+/// Maximum nesting depth. A valid configuration has 2 levels.
 const DEPTH_MAX: usize = 16;
 
-/// A part of a document.
+/// A YAML value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Node {
-    /// As written; `is_quoted` tells `"null"` from `null`.
+    /// The text as written. `is_quoted` distinguishes `"null"` from `null`.
     Scalar {
         text: String,
         is_quoted: bool,
     },
     List(Vec<Part>),
-    /// In the order of the document.
+    /// Entries in document order.
     Map(Vec<(String, Part)>),
 }
 
-/// A part and its line, from 1.
+/// A node and its 1-based line number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
     pub node: Rc<Node>,
     pub line: usize,
 }
 
-/// Why a text is no document.
+/// A syntax error.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct SyntaxError {
     pub line: usize,
     pub why: String,
 }
 
-/// Reads the first document of a text; an empty one is an empty map.
-pub fn read(text: &str) -> Result<Part, Broken> {
+/// Parses the first document in `text`. Empty text gives an empty map.
+pub fn read(text: &str) -> Result<Part, SyntaxError> {
     let mut reader = Reader {
         events: Parser::new_from_str(text),
         anchors: BTreeMap::new(),
@@ -52,7 +52,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn document(&mut self) -> Result<Part, Broken> {
+    fn document(&mut self) -> Result<Part, SyntaxError> {
         loop {
             match self.next()? {
                 (Event::StreamStart | Event::DocumentStart(_), _) => {}
@@ -65,8 +65,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn next(&mut self) -> Result<(Event<'a>, usize), Broken> {
-        let broken = |error: ScanError| Broken {
+    fn next(&mut self) -> Result<(Event<'a>, usize), SyntaxError> {
+        let broken = |error: ScanError| SyntaxError {
             line: error.marker().line(),
             why: error.info().to_owned(),
         };
@@ -78,8 +78,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn part(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Part, Broken> {
-        let broken = |why: String| Err(Broken { line, why });
+    fn part(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Part, SyntaxError> {
+        let broken = |why: String| Err(SyntaxError { line, why });
         if depth > DEPTH_MAX {
             return broken(format!("it is nested more than {DEPTH_MAX} deep"));
         }
@@ -96,20 +96,20 @@ impl<'a> Reader<'a> {
                         node: Rc::clone(node),
                         line,
                     }),
-                    None => broken("an alias stands within what it names".to_owned()),
+                    None => broken("an alias is inside its own anchor".to_owned()),
                 };
             }
             other => return broken(format!("a value is needed, not {other:?}")),
         };
         let node = Rc::new(node);
-        // 0 is none.
+        // 0 means that the node has no anchor.
         if anchor > 0 {
             self.anchors.insert(anchor, Rc::clone(&node));
         }
         Ok(Part { node, line })
     }
 
-    fn list(&mut self, depth: usize) -> Result<Node, Broken> {
+    fn list(&mut self, depth: usize) -> Result<Node, SyntaxError> {
         let mut parts = Vec::new();
         loop {
             let (event, line) = self.next()?;
@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn map(&mut self, depth: usize) -> Result<Node, Broken> {
+    fn map(&mut self, depth: usize) -> Result<Node, SyntaxError> {
         let mut entries = Vec::new();
         loop {
             let (event, line) = self.next()?;
@@ -128,16 +128,16 @@ impl<'a> Reader<'a> {
                 Event::MappingEnd => return Ok(Node::Map(entries)),
                 Event::Scalar(key, ScalarStyle::Plain, ..) if key == "<<" => {
                     let why = "maps are not merged with <<: write its keys here".to_owned();
-                    return Err(Broken { line, why });
+                    return Err(SyntaxError { line, why });
                 }
                 Event::Scalar(key, ..) if key.starts_with('\u{a0}') => {
                     let why = "a key begins with a no-break space".to_owned();
-                    return Err(Broken { line, why });
+                    return Err(SyntaxError { line, why });
                 }
                 Event::Scalar(key, ..) => key.into_owned(),
                 _ => {
                     let why = "a key is a word, and neither a list nor a map nor an alias".to_owned();
-                    return Err(Broken { line, why });
+                    return Err(SyntaxError { line, why });
                 }
             };
             let (event, line) = self.next()?;
@@ -146,9 +146,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Names what people overlook, because an editor does not show it.
-fn explained(text: &str, broken: Broken) -> Broken {
-    // A parser notices it at the line, or at the one behind.
+/// Rewrites a syntax error to name its likely cause, such as whitespace that editors do not show.
+fn explained(text: &str, broken: SyntaxError) -> SyntaxError {
+    // The parser reports the error at the faulty line or next to it.
     let lines = text.lines().enumerate().take(broken.line + 1);
     let indented_by = |letter: char| {
         let is_blank = |other: &char| other.is_whitespace();
@@ -158,12 +158,12 @@ fn explained(text: &str, broken: Broken) -> Broken {
     for (letter, name) in [('\t', "a tab"), ('\u{a0}', "a no-break space")] {
         if let Some((before, _)) = indented_by(letter) {
             let why = format!("the line begins with {name}, where YAML allows spaces only");
-            return Broken { line: before + 1, why };
+            return SyntaxError { line: before + 1, why };
         }
     }
     if broken.why.starts_with("simple key expect") {
         let why = "a key without ': ' behind it, here or in the line before".to_owned();
-        return Broken { why, ..broken };
+        return SyntaxError { why, ..broken };
     }
     broken
 }
@@ -174,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    /// `{a: [1, "2"]}`, with the line of each scalar.
+    /// Formats a tree like `{a: [1, "2"]}`, with the line number of each scalar.
     fn shown(part: &Part) -> String {
         let all = |parts: Vec<String>| parts.join(", ");
         match &*part.node {
@@ -208,14 +208,14 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named_with_its_line() {
+    fn syntax_errors_report_their_line() {
         for (text, line, why) in [
             ("a: 1\nb:\n\tc: 2\n", 3, "begins with a tab"),
             ("a: 1\n\tb: 2\n", 2, "begins with a tab"),
             ("a:\n  b: 1\n\u{a0} c: 2\n", 3, "begins with a no-break space"),
             ("a: 1\nb: 'x\n", 2, "quote"),
             ("a: 1\nb 2\nc: 3\n", 3, "a key without ': '"),
-            ("a: &x [*x]\n", 1, "within what it names"),
+            ("a: &x [*x]\n", 1, "inside its own anchor"),
             ("a: &x {b: 1}\nc:\n  <<: *x\n", 3, "not merged"),
             ("[x]: 1\n", 1, "a key is a word"),
             (&"[".repeat(100), 1, "deep"),
@@ -226,7 +226,7 @@ mod tests {
         }
     }
 
-    /// Ten lists of ten aliases each would be ten thousand million parts.
+    /// If aliases were copied, 10 levels of 10 aliases would expand to 10^10 nodes.
     #[test]
     fn aliases_take_no_memory() {
         let level = |level: usize| {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_is_too_strange() {
+    fn arbitrary_text_does_not_panic() {
         let seeded = Config {
             cases: 2000,
             rng_seed: RngSeed::Fixed(17),

@@ -1,13 +1,13 @@
-//! `--config-file`: etcd's configuration file, as values of flags.
+//! Reads `--config-file`, which has etcd's format, into flag values.
 //!
 //! ```text
 //!   name: a                        --name=a
 //!   client-transport-security:
 //!     cert-file: /tls/a.crt        --cert-file=/tls/a.crt
-//!   grpc-keepalive-interval: 10s   as 10000000000, which is how etcd wants it
+//!   grpc-keepalive-interval: 10s   as 10000000000, the form that etcd requires
 //! ```
-//! Every flag is a key; some of TLS and of sockets stand in maps. Whoever gives a file gives all of a member's
-//! configuration in it. Not here: how a file becomes a tree (`text`, `document`), and what the values mean.
+//! Every flag is a key, except that some TLS and socket flags are nested in sections. A file replaces all other flags
+//! and variables. Decoding and parsing are in `text` and `document`; values are interpreted in `config`.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ use super::{
 
 type Section = (&'static str, &'static [(&'static str, &'static str)]);
 
-/// Maps in the file: their keys, and the flags that these are.
+/// The file's sections, each with its keys and the flags that they set.
 const SECTIONS: &[Section] = &[
     (
         "client-transport-security",
@@ -65,14 +65,14 @@ const SECTIONS: &[Section] = &[
     ("discovery-config", &[("token", "discovery-token")]),
 ];
 
-/// What a file says.
+/// The flag values and log notes from a configuration file.
 #[derive(Debug, Default)]
 pub struct FromFile {
     pub values: flags::Given,
     pub notes: Vec<LogNote>,
 }
 
-/// Reads a file.
+/// Reads the configuration file at `path`.
 pub fn read(path: &Path) -> Result<FromFile, StartError> {
     let shown = path.display().to_string();
     let refused = |why: String| StartError::new(Cause::ConfigFile, format!("configuration file {shown}: {why}"));
@@ -133,10 +133,10 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The last one counts if a key is there twice, as with etcd.
+    /// Sets a flag. If a key is repeated, the last value wins, as in etcd.
     fn flag(&mut self, key: &str, flag: &'static Flag, part: &Part) -> Result<(), StartError> {
         let text = match &*part.node {
-            // etcd takes its default then.
+            // etcd uses the default for an empty value.
             node if is_absent(node) => return Ok(()),
             Node::Scalar { text, is_quoted } => scalar(flag, text, *is_quoted),
             Node::List(parts) if flag.kind() == Kind::List => self.list(key, parts)?,
@@ -179,8 +179,8 @@ impl Reader<'_> {
         });
     }
 
-    /// On a command line `--listen-client-urls` needs `--advertise-client-urls`. In a file it does not, and etcd's files
-    /// must do here.
+    /// Supplies the default for `advertise-client-urls`. On the command line `--listen-client-urls` requires that flag,
+    /// but in etcd's files it is optional, and those files must work here.
     fn advertise_as_etcd(&mut self) {
         let (listen, advertise) = ("listen-client-urls", "advertise-client-urls");
         let values = &mut self.given.values;
@@ -204,7 +204,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether there is a key and no value.
+/// Returns whether a value is empty or null.
 fn is_absent(node: &Node) -> bool {
     match node {
         Node::Scalar { text, is_quoted } => {
@@ -215,10 +215,10 @@ fn is_absent(node: &Node) -> bool {
     }
 }
 
-/// A value as its flag would be given.
+/// Converts a scalar to its command-line form.
 fn scalar(flag: &Flag, text: &str, is_quoted: bool) -> String {
     match flag.kind() {
-        // The words of YAML 1.1, which etcd's parser reads.
+        // The booleans of YAML 1.1, which etcd's parser accepts.
         Kind::Switch if !is_quoted => match text.to_ascii_lowercase().as_str() {
             "yes" | "y" | "on" => "true".to_owned(),
             "no" | "n" | "off" => "false".to_owned(),
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_of_a_map_is_a_flag() {
+    fn every_section_key_maps_to_a_flag() {
         for (section, keys) in SECTIONS {
             for (key, flag) in *keys {
                 assert!(FLAGS.iter().any(|known| known.name == *flag), "{section}.{key}: {flag}");
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_written_as_their_flags_want_them() {
+    fn scalars_are_converted_to_flag_syntax() {
         for (name, text, wanted) in [
             ("pre-vote", "off", "false"),
             ("pre-vote", "maybe", "maybe"),

@@ -1,6 +1,6 @@
-//! The values of all flags, as what they are: numbers, times, URLs, one of a few words.
+//! Typed access to flag values: numbers, durations, URLs and enumerations.
 //!
-//! A text that is none is refused here, with the name of the flag. Not here: which values go together (`checks`).
+//! A value that does not parse gives an error that names the flag. Combinations are validated in `checks`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +8,7 @@ use host::{Cause, ListenSocket, ListenUrl, StartError, Url, url};
 
 use super::{Effect, FLAGS, checks, flags::Value, nearest::meant, values};
 
-/// Flags that take unix sockets, too.
+/// Flags that also accept Unix sockets.
 const FOR_CLIENTS: [&str; 2] = ["listen-client-urls", "listen-client-http-urls"];
 
 /// One value for each flag of the table.
@@ -16,13 +16,11 @@ pub struct Values(pub BTreeMap<&'static str, Value>);
 
 impl Values {
     pub fn get(&self, name: &str) -> &Value {
-        self.0
-            .get(name)
-            .expect("every flag of the table has a value, and only those are asked for")
+        self.0.get(name).expect("every flag in the table has a value")
     }
 
-    /// The texts of those that a member acts on.
-    pub fn counting(&self) -> BTreeMap<&'static str, String> {
+    /// Returns the values of the flags that have an effect.
+    pub fn effective(&self) -> BTreeMap<&'static str, String> {
         let acted_on = FLAGS.iter().filter(|flag| flag.effect == Effect::Read);
         acted_on
             .map(|flag| (flag.name, self.text(flag.name).to_owned()))
@@ -38,7 +36,7 @@ impl Values {
         read(&value.text).map_err(|why| checks::bad_value(value, &why))
     }
 
-    /// One of a few words, or a refusal that has them all.
+    /// Parses one of `choices`. The error lists them all.
     pub fn choose<T: Copy>(&self, name: &str, choices: &[(&'static str, T)]) -> Result<T, StartError> {
         let value = self.get(name);
         let chosen = choices.iter().find(|(word, _)| *word == value.text);
@@ -74,13 +72,13 @@ impl Values {
         url::parse_listen(&urls, &value.origin)
     }
 
-    /// Where clients of this machine may connect without a network.
+    /// Returns the Unix sockets on which clients are served.
     pub fn sockets(&self) -> Vec<ListenSocket> {
         let of = |name: &&str| url::split_sockets(self.text(name), true).0;
         FOR_CLIENTS.iter().flat_map(of).collect()
     }
 
-    /// What clients are told.
+    /// Returns the advertised client URLs.
     pub fn client_urls(&self) -> Result<Vec<Url>, StartError> {
         let value = self.get("advertise-client-urls");
         let (sockets, urls) = url::split_sockets(&value.text, true);
@@ -90,14 +88,14 @@ impl Values {
         checks::not_empty(value, urls)
     }
 
-    /// What the other members are told.
+    /// Returns the advertised peer URLs.
     pub fn peer_urls(&self) -> Result<Vec<Url>, StartError> {
         let value = self.get("initial-advertise-peer-urls");
         checks::not_empty(value, url::parse_peers(&value.text, &value.origin)?)
     }
 }
 
-/// `debug, info or warn is needed`, and which of them was meant.
+/// Formats an error like `debug, info or warn is needed`, with a suggestion.
 fn one_of(given: &str, words: &[&str]) -> String {
     let needed = match words {
         [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),

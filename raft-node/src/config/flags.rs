@@ -1,7 +1,6 @@
-//! How command line and environment, or a configuration file instead of them, become one value per flag of the table.
+//! Merges the command line and environment, or reads a configuration file instead, to get one value per flag.
 //!
-//! What a member does not act on ends here: it becomes a note for the log, or a refusal. What the values of the others
-//! mean is read in `config::mod`.
+//! Flags without an effect become a log note or an error here. The other values are interpreted in `config`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -20,14 +19,14 @@ pub struct Value {
     pub text: String,
     /// `--name`, `ETCD_NAME`, `name (FILE, line 3)`, or the flag's name when the text is the default.
     pub origin: String,
-    /// Whether flag, variable or file set it.
+    /// Whether a flag, a variable or the configuration file set the value.
     pub given: bool,
 }
 
-/// By the names of the flags.
+/// Values by flag name.
 pub type Given = BTreeMap<&'static str, Value>;
 
-/// What the command line asks for.
+/// The action that the command line requests.
 pub enum ParsedArgs {
     Run { values: Given, notes: Vec<LogNote> },
     Check { values: Given, notes: Vec<LogNote> },
@@ -62,7 +61,7 @@ pub fn read(
     };
     for flag in FLAGS {
         if let Some(value) = given.get(flag.name) {
-            notes.extend(judge(flag, value)?);
+            notes.extend(check_effect(flag, value)?);
             continue;
         }
         let default = Value {
@@ -89,7 +88,7 @@ fn on_command_line(matches: &ArgMatches) -> Given {
     given.collect()
 }
 
-/// The configuration file, if there is one.
+/// Returns the path of the configuration file, if one is set.
 fn config_file(given: &Given, env: &[(String, String)]) -> Option<String> {
     let flag = given.get("config-file").map(|value| &value.text);
     let variable = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
@@ -97,7 +96,7 @@ fn config_file(given: &Given, env: &[(String, String)]) -> Option<String> {
     named.find(|path| !path.is_empty()).cloned()
 }
 
-/// What was set beside a configuration file, and does not count.
+/// Returns the flags and variables that are ignored because there is a configuration file.
 fn ignored(given: &Given, env: &[(String, String)]) -> Vec<String> {
     let flags = given.values().map(|value| &value.origin);
     let set = env.iter().filter(|(_, text)| !text.is_empty());
@@ -107,8 +106,8 @@ fn ignored(given: &Given, env: &[(String, String)]) -> Vec<String> {
         .collect()
 }
 
-/// What becomes of a flag that was given: nothing to say of it, a note, or a refusal.
-fn judge(flag: &Flag, value: &Value) -> Result<Option<LogNote>, StartError> {
+/// Returns a log note if a given flag has no effect, or an error if its value is unsupported.
+fn check_effect(flag: &Flag, value: &Value) -> Result<Option<LogNote>, StartError> {
     let is_default = if flag.is_switch() {
         let is_on = values::switch(&value.text).map_err(|why| checks::bad_value(value, &why))?;
         is_on.to_string() == flag.default
@@ -155,13 +154,13 @@ fn command() -> Command {
             Arg::new("check")
                 .long("check")
                 .action(ArgAction::SetTrue)
-                .help("Say what a start with these flags would refuse, change nothing, and end"),
+                .help("Report the errors that a start would hit, change nothing, and exit"),
         )
         .arg(
             Arg::new("version")
                 .long("version")
                 .action(ArgAction::SetTrue)
-                .help("Show the version and end"),
+                .help("Print the version and exit"),
         )
         .disable_version_flag(true)
         .args_override_self(true)

@@ -1,7 +1,7 @@
-//! `--feature-gates`: etcd's gates, by which it switches what it does not do by default.
+//! `--feature-gates`: etcd's switches for optional behaviour.
 //!
-//! One of them has a meaning for a member of ours; the others are known, so that a word that etcd does not know is refused
-//! here too.
+//! Only `InitialCorruptCheck` has an effect. The others are listed so that a name that etcd rejects is also rejected
+//! here.
 
 use super::{LogNote, nearest::meant, values::switch};
 
@@ -14,11 +14,11 @@ enum Stage {
 struct Gate {
     name: &'static str,
     stage: Stage,
-    /// Why it changes nothing; empty if it does.
+    /// Why the gate has no effect; empty if it has one.
     why: &'static str,
 }
 
-// A macro, because a table is read by its columns.
+// A macro keeps the table in columns.
 macro_rules! gates {
     ($($name:literal $stage:ident $why:expr;)*) => {
         &[$(Gate { name: $name, stage: Stage::$stage, why: $why }),*]
@@ -39,11 +39,11 @@ const GATES: &[Gate] = gates! {
     "TxnModeWriteWithSharedBuffer" Beta "transactions are applied one after the other";
 };
 
-/// What was said of gates, in that order.
+/// The gate settings, in the order given.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Gates(Vec<(String, bool)>);
 
-/// Reads `A=true,B=false`, where `AllAlpha` and `AllBeta` stand for all of a stage.
+/// Parses `A=true,B=false`. `AllAlpha` and `AllBeta` set all gates of a stage.
 pub fn read(text: &str) -> Result<Gates, String> {
     let mut said = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -68,7 +68,7 @@ pub fn read(text: &str) -> Result<Gates, String> {
 }
 
 impl Gates {
-    /// Whether a gate is on: as said of itself, or of all of its stage, or by default.
+    /// Returns whether a gate is enabled: by its own setting, else by that of its stage, else by default.
     pub fn is_on(&self, name: &str) -> bool {
         let stage = GATES.iter().find(|gate| gate.name == name).map(|gate| gate.stage);
         let all = match stage {
@@ -85,7 +85,7 @@ impl Gates {
         said(name).or_else(|| said(all)).unwrap_or(stage == Some(Stage::Beta))
     }
 
-    /// Those that were named and change nothing.
+    /// Returns a log note for each gate that was set but has no effect.
     pub fn notes(&self) -> impl Iterator<Item = LogNote> {
         let named = |gate: &&Gate| !gate.why.is_empty() && self.0.iter().any(|(name, _)| name == gate.name);
         GATES.iter().filter(named).map(|gate| LogNote::NoEffect {
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_is_on_where_it_or_its_stage_is() {
+    fn gate_setting_overrides_its_stage() {
         for (text, is_on) in [
             ("", false),
             ("LeaseCheckpoint=true", false),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_etcd_refuses_is_refused() {
+    fn invalid_gates_are_rejected_as_in_etcd() {
         for (text, why) in [
             (
                 "InitialCorruptChek=true",
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gate_without_a_meaning_is_noted() {
+    fn gate_without_effect_is_logged() {
         let gates = read("LeaseCheckpoint=true,InitialCorruptCheck=true").unwrap();
         let notes: Vec<_> = gates.notes().collect();
         let wanted = LogNote::NoEffect {

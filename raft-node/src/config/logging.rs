@@ -1,6 +1,6 @@
-//! The flags of the log: its level, its form, and where its lines go.
+//! The logging flags: level, format and outputs.
 //!
-//! Not here: how they get there (`log_output`).
+//! The log is written in `log_output`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,46 +10,46 @@ use slog::Level;
 
 use super::{checks::bad_value, flag_values::Values, nearest::meant, values::switch};
 
-/// Where log lines go.
+/// A destination of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogOutput {
     Stderr,
     Stdout,
-    /// At the end of a file.
+    /// Appends to a file.
     File(PathBuf),
 }
 
-/// What a log line looks like.
+/// The format of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     Json,
-    /// For people: the fields are JSON, the rest is text.
+    /// Human-readable text, with the fields in JSON.
     Console,
 }
 
-/// When a new log file is begun, and what becomes of the old ones.
+/// Settings for log file rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rotation {
     pub file_bytes_max: u64,
-    /// None: they are kept for ever.
+    /// Maximum age of rotated files; `None` is unlimited.
     pub age_max: Option<Duration>,
-    /// None: all are kept.
+    /// Maximum number of rotated files; `None` is unlimited.
     pub files_max: Option<usize>,
-    /// With gzip.
+    /// Whether rotated files are compressed with gzip.
     pub compresses: bool,
 }
 
-/// All that the flags say about the log.
+/// The logging configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogTo {
     pub level: Level,
     pub format: LogFormat,
     pub outputs: Vec<LogOutput>,
-    /// Of the only file among the outputs.
+    /// Applies to the single file in `outputs`.
     pub rotation: Option<Rotation>,
 }
 
-/// Above every line that a running member writes, except its last one.
+/// The level that suppresses everything but a member's final, fatal message.
 const LAST: Level = Level::Critical;
 
 const LEVELS: &[(&str, Level)] = &[
@@ -61,7 +61,7 @@ const LEVELS: &[(&str, Level)] = &[
     ("fatal", LAST),
 ];
 
-/// Reads the flags.
+/// Parses the logging flags.
 pub fn log_to(values: &Values) -> Result<LogTo, StartError> {
     let level = values.choose("log-level", LEVELS)?;
     let is_debug = values.read("debug", switch)? && !values.get("log-level").given;
@@ -91,11 +91,11 @@ fn outputs(text: &str) -> Result<Vec<LogOutput>, String> {
     let mut outputs = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let output = match part {
-            // systemd hands what a service writes there to its journal.
+            // systemd sends a service's stderr to the journal.
             "default" | "stderr" | "systemd/journal" => LogOutput::Stderr,
             "stdout" => LogOutput::Stdout,
             path if path.contains(['/', '.']) => LogOutput::File(path.into()),
-            // A slip in one of these words must not become a file.
+            // A misspelled keyword must not be taken for a file name.
             word => {
                 let needed = "default, stderr, stdout or the path of a file, with a / or a . in it, is needed";
                 return Err(format!("{needed}{}", meant(word, ["default", "stderr", "stdout"])));
@@ -111,7 +111,7 @@ fn outputs(text: &str) -> Result<Vec<LogOutput>, String> {
     Ok(outputs)
 }
 
-/// Reads `{"maxsize": 100, "maxage": 0, "maxbackups": 0, "compress": false}`: mebibytes, days, files.
+/// Parses `{"maxsize": 100, "maxage": 0, "maxbackups": 0, "compress": false}`. The units are MiB, days and files.
 fn rotation(text: &str) -> Result<Rotation, String> {
     let object = match serde_json::from_str(text) {
         Ok(Json::Object(object)) => object,

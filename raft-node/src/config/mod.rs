@@ -1,7 +1,7 @@
-//! What a member is told at start: etcd's flags and `ETCD_*` variables, or its configuration file, read once into one value.
+//! A member's configuration, parsed once from etcd's flags and `ETCD_*` variables, or from a configuration file.
 //!
-//! `Config::parse` opens nothing but the configuration file, resolves no name and prints nothing. What needs names to be
-//! resolved is judged by [`Config::check_places`], what the directories hold in `data_dir`.
+//! `Config::parse` opens only the configuration file, resolves no names and prints nothing. Checks that need DNS are in
+//! [`Config::check_places`], and checks of the directories are in `data_dir`.
 
 mod advertised;
 mod checks;
@@ -59,48 +59,48 @@ use crate::limits::{
 /// The version of etcd whose API is served; clients read it to decide what they may use.
 pub const ETCD_API_VERSION: &str = "3.7.1";
 
-/// Whether the first start founds a cluster or joins one.
+/// Whether the first start bootstraps a new cluster or joins one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// All members of `initial-cluster` start it together.
+    /// All members of `--initial-cluster` bootstrap the cluster together.
     New,
-    /// The cluster runs already.
+    /// The cluster is already running.
     Existing,
 }
 
 const CLUSTER_STATES: &[(&str, ClusterState)] = &[("new", ClusterState::New), ("existing", ClusterState::Existing)];
 
-/// Who may listen on a member's ports.
+/// Whether other processes may listen on the member's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ports {
-    /// This member alone.
+    /// The ports are exclusive.
     Own,
-    /// Others of the same user, who ask for it too.
+    /// Processes of the same user may share them (`SO_REUSEPORT`).
     Shared,
 }
 
-/// All that a member is told at start, checked.
-// Each switch is a flag of its own.
+/// A member's validated configuration.
+// Each `bool` is an independent flag.
 #[allow(clippy::struct_excessive_bools)]
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// All flags as they count, for those who want to know.
+    /// The effective flag values, for diagnostics.
     pub flags: BTreeMap<&'static str, String>,
     pub name: String,
     pub data_dir: PathBuf,
-    /// None: the log lies in the data directory.
+    /// With `None`, the WAL is in the data directory.
     pub wal_dir: Option<PathBuf>,
     pub listen_peer_urls: Vec<ListenUrl>,
     pub listen_client_urls: Vec<ListenUrl>,
-    /// Unix sockets beside them.
+    /// Unix sockets for clients.
     pub listen_client_sockets: Vec<ListenSocket>,
     pub listen_metrics_urls: Vec<ListenUrl>,
     pub listen_client_http_urls: Vec<ListenUrl>,
-    /// Who may use what is served over HTTP.
+    /// Features and access rules of the HTTP endpoints.
     pub web: Web,
     pub initial_advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
-    /// Whom to ask for the members of a new cluster.
+    /// The DNS domain from which the initial members are discovered.
     pub discovery: Option<Discovery>,
     /// Sorted by id; this member is among them.
     pub initial_cluster: Vec<InitialMember>,
@@ -112,57 +112,57 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
     pub snapshot_count: u64,
-    /// Entries that are kept for members that lag.
+    /// Log entries retained for lagging followers.
     pub snapshot_catchup_entries: u64,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
-    /// Requests at a time on one connection.
+    /// Maximum concurrent requests per connection.
     pub max_concurrent_streams: u32,
-    /// Between two pings to a client that is idle, and how long the answer may take; None: no pings.
+    /// Interval and timeout of pings to idle clients. `None` disables them.
     pub grpc_keepalive: Option<(Duration, Duration)>,
     pub ports: Ports,
-    /// None: no quota.
+    /// `None` disables the quota.
     pub quota_backend_bytes: Option<u64>,
-    /// None: history is never compacted by itself.
+    /// `None` disables automatic compaction.
     pub auto_compaction: Option<Retention>,
     pub watch_progress_notify_interval: Duration,
-    /// None: as often as it costs little.
+    /// Interval between integrity checks. With `None`, it adapts to keep their CPU cost low.
     pub corrupt_check_time: Option<Duration>,
     pub initial_corrupt_check: bool,
-    /// None: no backups by themselves.
+    /// `None` disables scheduled backups.
     pub backups: Option<Schedule>,
-    /// Where every change goes, and how long it is kept there; none: for ever.
+    /// The continuous archive and its retention. A retention of `None` is unlimited.
     pub archive: Option<(Archive, Option<Duration>)>,
-    /// For clients, and for those who scrape metrics.
+    /// TLS for the client and metrics listeners.
     pub client_tls: Option<TlsSettings>,
-    /// For the other members.
+    /// TLS between members.
     pub peer_tls: Option<TlsSettings>,
     pub auth_token: Signing,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
-    /// Whether histograms of each gRPC method are kept.
+    /// Whether each gRPC method gets histograms.
     pub extensive_metrics: bool,
     pub slow: Slow,
-    /// None: no traces are sent.
+    /// `None` disables tracing.
     pub tracing: Option<tracing::Settings>,
     pub log: LogTo,
 }
 
-/// What the command line asks for.
+/// The action that the command line requests.
 #[derive(Debug)]
 pub enum Parsed {
-    /// To run a member.
+    /// Run a member.
     Run { config: Box<Config>, notes: Vec<LogNote> },
-    /// To say what a start would refuse.
+    /// Report the errors that a start would hit.
     Check { config: Box<Config>, notes: Vec<LogNote> },
-    /// To print the help text.
+    /// Print the help text.
     Help(String),
-    /// To print the version.
+    /// Print the version.
     Version(String),
 }
 
 impl Config {
-    /// Reads command line (without the program's name) and environment.
+    /// Parses the command line (without the program name) and the environment.
     pub fn parse(
         args: impl Iterator<Item = OsString>,
         env: impl Iterator<Item = (String, String)>,
@@ -191,18 +191,18 @@ impl Config {
         Ok((config, notes))
     }
 
-    /// The id of the cluster that these flags found.
+    /// Returns the id of the cluster that these flags would bootstrap.
     pub fn cluster_id(&self) -> ClusterId {
         let ids: Vec<MemberId> = self.initial_cluster.iter().map(|member| member.id).collect();
         ClusterId::of_initial(&ids)
     }
 
-    /// This member's id in the cluster that these flags found.
+    /// Returns this member's id in the cluster that these flags would bootstrap.
     pub fn member_id(&self) -> MemberId {
         self.own().id
     }
 
-    /// Where `--initial-cluster` has this member.
+    /// Returns this member's URLs in `--initial-cluster`.
     pub fn own_peer_urls(&self) -> &[Url] {
         &self.own().peer_urls
     }
@@ -212,8 +212,8 @@ impl Config {
         own.expect("parse refuses an initial cluster without this member")
     }
 
-    /// Refuses a new cluster that has this member at other places than it advertises. `resolve` tells the addresses of
-    /// a host name; it is asked only where the texts differ.
+    /// Fails if `--initial-cluster` lists this member at other addresses than it advertises. `resolve` looks up a host
+    /// name, and is called only if the URLs differ as text.
     pub fn check_places(&self, resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<(), StartError> {
         advertised::check_advertised(
             &self.name,
@@ -239,7 +239,7 @@ impl Config {
         let peer_urls = values.peer_urls()?;
         let initial_cluster = initial_cluster(values, &name, &data_dir, &peer_urls)?;
         Ok(Self {
-            flags: values.counting(),
+            flags: values.effective(),
             data_dir,
             wal_dir,
             listen_peer_urls: checks::not_empty(values.get("listen-peer-urls"), values.listen("listen-peer-urls")?)?,
@@ -294,7 +294,7 @@ impl Config {
     }
 }
 
-/// Ports and sockets on which clients are served.
+/// Returns the URLs and Unix sockets on which clients are served.
 fn for_clients(values: &Values) -> Result<(Vec<ListenUrl>, Vec<ListenSocket>), StartError> {
     let given = values.get("listen-client-urls");
     let (urls, sockets) = (values.listen("listen-client-urls")?, values.sockets());
@@ -323,7 +323,7 @@ fn initial_cluster(
         alone()
     };
     match initial_cluster::with_ids(members, name, token) {
-        // It counts for the first start only.
+        // `--initial-cluster` matters only on the first start.
         Err(_) if holds_member(data_dir) => initial_cluster::with_ids(alone(), name, token),
         checked => checked,
     }
@@ -378,7 +378,7 @@ fn auto_compaction(values: &Values) -> Result<Option<Retention>, StartError> {
     let (mode, retention) = ("auto-compaction-mode", "auto-compaction-retention");
     let counts_revisions = values.choose(mode, &[("periodic", false), ("revision", true)])?;
     let interval = values.interval("auto-compaction-interval", COMPACTION_INTERVAL_MIN)?;
-    // What is kept by default is an hour, whatever is counted.
+    // The default retention is 1 hour in either mode.
     if counts_revisions && values.get(retention).given {
         return values.read(retention, |text| values::revisions(text, interval));
     }

@@ -1,15 +1,15 @@
-//! What somebody may have meant who wrote a word that nobody knows.
+//! Suggests a correction for a misspelled word.
 
-/// How alike two words must be, from 0 to 1: below it a suggestion leads astray.
+/// Minimum similarity, from 0 to 1. Below it, a suggestion would mislead.
 const LIKENESS_MIN: f64 = 0.6;
 
-/// The known word that is most like `word`, if one is.
+/// Returns the known word that is most similar to `word`, if any is similar enough.
 pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let likeness = |known: &str| {
         let known = known.to_lowercase();
         let likeness = strsim::normalized_damerau_levenshtein(&word, &known);
-        // `cert` for `cert-file`.
+        // A prefix also matches: `cert` suggests `cert-file`.
         let is_beginning = word.len() > 2 && known.starts_with(&word);
         if is_beginning {
             likeness.max(LIKENESS_MIN)
@@ -23,7 +23,7 @@ pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
         .map(|(_, known)| known)
 }
 
-/// What stands at the end of a refusal: `; did you mean ...?`, or nothing.
+/// Returns `; did you mean ...?` for the end of an error message, or an empty string.
 pub fn meant<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     nearest(word, known).map_or_else(String::new, |near| format!("; did you mean {near}?"))
 }
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_similar_word_is_meant_if_any_is_similar() {
+    fn suggests_the_most_similar_word() {
         let known = [
             "listen-client-urls",
             "listen-client-http-urls",

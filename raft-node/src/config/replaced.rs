@@ -1,7 +1,7 @@
-//! Numbers beyond their bounds that etcd replaces instead of refusing them: a configuration that starts etcd starts a member,
-//! and the log says what counts.
+//! Replaces the out-of-range values that etcd also replaces, and logs the value used. A configuration that starts etcd
+//! thus also starts Dipper.
 //!
-//! Not here: bounds whose breach is a refusal, as it is with etcd or for a reason of our own (`checks`).
+//! Bounds whose violation is an error are in `checks`.
 
 use super::{
     LogNote,
@@ -13,24 +13,24 @@ use crate::limits::WATCH_PROGRESS_INTERVAL_MIN;
 
 const PROGRESS: &str = "watch-progress-notify-interval";
 
-/// For these flags a number below the first or above the second one stands for the default.
+/// Flag, minimum and maximum. A value outside the range is replaced with the default.
 const BOUNDS: &[(&str, u64, u64)] = &[
     ("snapshot-count", 1, u64::MAX),
     ("snapshot-catchup-entries", 1, u64::MAX),
     ("auth-token-ttl", 1, u64::MAX),
     ("self-signed-cert-validity", 1, u64::MAX),
-    // Those of bcrypt.
+    // The range that bcrypt supports.
     ("bcrypt-cost", 4, 31),
 ];
 
-/// Replaces them, and says so.
+/// Replaces out-of-range values and returns a log note for each.
 pub fn replace(values: &mut Given) -> Vec<LogNote> {
     let mut notes = Vec::new();
     for (name, least, most) in BOUNDS {
         let Some(value) = values.get_mut(name) else { continue };
         if values::whole(&value.text).is_ok_and(|number| !(*least..=*most).contains(&number)) {
             notes.push(put(value, default(name)));
-            // Others may follow from it as long as it is not given.
+            // Treat it as unset, so that a default derived from other flags applies.
             value.given = false;
         }
     }

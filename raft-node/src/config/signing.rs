@@ -1,4 +1,4 @@
-//! `--auth-token`: how tokens are signed, as etcd spells it.
+//! Parses `--auth-token`, in etcd's syntax.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,7 +6,7 @@ use api::auth::{SignMethod, Signing};
 
 use super::values::duration;
 
-/// etcd's, for a JSON Web Token without a `ttl`.
+/// etcd's default `ttl` of a JSON Web Token.
 const JWT_TTL: Duration = Duration::from_mins(5);
 
 /// Reads `simple`, or `jwt,sign-method=...,pub-key=...,priv-key=...,ttl=...`.

@@ -1,7 +1,7 @@
-//! The table of flags: every flag of etcd 3.4 to 3.7, its default, one sentence, and what a member does with it.
+//! The flag table: every flag of etcd 3.4 to 3.7, with its default, description and effect.
 //!
-//! From it come the parser, the help text, the `ETCD_*` variables and the page on configuration. Not here: how the
-//! values are read from a command line (`flags`), and what they mean (`config::mod`).
+//! The parser, the help text, the `ETCD_*` variables and the configuration reference are generated from it. Values are
+//! read in `flags` and interpreted in `config`.
 
 use super::values::duration;
 
@@ -25,44 +25,43 @@ const LISTS: &[&str] = &[
     "host-whitelist",
 ];
 
-/// What a member does with a flag that is given.
+/// The effect of setting a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Acts on its value.
+    /// The value is used.
     Read,
-    /// Notes it in the log: the result is the same with every value.
+    /// The flag is only logged, because every value gives the same result.
     Nothing,
-    /// Notes it in the log if the value is the default or empty, and refuses any other: the result would not be what
-    /// was asked for.
+    /// The default or an empty value is logged. Any other is rejected, because the requested behaviour is unsupported.
     Refused,
 }
 
-/// A flag: etcd's name, the text in force when it is not given, and one sentence.
+/// A flag with its default and description.
 #[derive(Debug)]
 pub struct Flag {
     pub name: &'static str,
-    /// What older releases of etcd called it.
+    /// Its names in older etcd releases.
     pub older: &'static [&'static str],
-    /// For [`Effect::Read`] the default of Dipper, for others that of etcd.
+    /// Dipper's default for [`Effect::Read`], otherwise etcd's.
     pub default: &'static str,
-    /// What it sets, or why nothing needs to be set.
+    /// The help text, or the reason why the flag has no effect.
     pub about: &'static str,
     pub effect: Effect,
 }
 
-/// What the text of a flag is; a configuration file has other ways to write some of them.
+/// The type of a flag's value. A configuration file has additional syntax for some types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Switch,
-    /// A length of time, such as `10s`.
+    /// A duration, such as `10s`.
     Time,
-    /// Several texts with commas in between.
+    /// A comma-separated list.
     List,
     Text,
 }
 
 impl Flag {
-    /// What its text is.
+    /// Returns the type of the flag's value.
     pub fn kind(&self) -> Kind {
         // A number without a unit counts hours or revisions.
         let is_retention = self.name == "auto-compaction-retention";
@@ -77,7 +76,7 @@ impl Flag {
         }
     }
 
-    /// Whether it is a boolean, which stands alone or with `=`, and never takes the next word.
+    /// Returns whether the flag is a boolean. It takes a value only after `=`, never from the next argument.
     pub fn is_switch(&self) -> bool {
         ["true", "false"].contains(&self.default)
     }
@@ -87,13 +86,13 @@ impl Flag {
         self.name == "feature-gates"
     }
 
-    /// Its names, older ones first.
+    /// Returns the flag's names, older ones first.
     pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.older.iter().copied().chain([self.name])
     }
 }
 
-// A macro, because a table is read by its columns.
+// A macro keeps the table in columns.
 macro_rules! flags {
     ($($effect:ident $name:literal $(older $older:literal)? $default:literal $about:expr;)*) => {
         &[$(Flag {
@@ -117,107 +116,109 @@ const PEER_TIMEOUTS: &str = "connections between members have fixed timeouts";
 
 /// Every flag, in the order of the help text.
 pub const FLAGS: &[Flag] = flags! {
-    Read "config-file" "" "A file in YAML or JSON with all flags; no other flag or variable counts beside it";
+    Read "config-file" "" "YAML or JSON configuration file; all other flags and variables are then ignored";
     Read "name" "default" "Human-readable name of this member";
-    Read "data-dir" "${name}.dipper" "Directory of all that this member keeps";
-    Read "wal-dir" "" "Directory of the log, if it should lie on another disk than the data directory";
-    Read "listen-peer-urls" "http://localhost:2380" "Where to listen for the other members";
-    Read "listen-client-urls" "http://localhost:2379" "Where to listen for clients";
-    Read "listen-client-http-urls" "" "Where else to serve clients, for those who want a port for HTTP alone";
-    Read "listen-metrics-urls" "" "Where else to serve /metrics and /health";
-    Read "enable-grpc-gateway" "true" "Serve the API as JSON over HTTP, too, below /v3/";
-    Read "console" "true" "Serve a page for browsers at /console/: see docs/console";
-    Read "cors" "*" "Sites whose scripts may read what is served over HTTP: http://host:port,... or '*'";
-    Read "host-whitelist" "*" "Host names by which a client may call this member over HTTP without TLS, or '*'";
-    Read "initial-advertise-peer-urls" "http://localhost:2380" "Where the other members reach this one";
-    Read "advertise-client-urls" "http://localhost:2379" "Where clients reach this member";
+    Read "data-dir" "${name}.dipper" "Path to the data directory";
+    Read "wal-dir" "" "Path to a dedicated WAL directory, to put the log on another disk";
+    Read "listen-peer-urls" "http://localhost:2380" "URLs to listen on for peer traffic";
+    Read "listen-client-urls" "http://localhost:2379" "URLs to listen on for client traffic";
+    Read "listen-client-http-urls" "" "Additional URLs to serve clients on, for a separate HTTP port";
+    Read "listen-metrics-urls" "" "Additional URLs to serve /metrics and /health on";
+    Read "enable-grpc-gateway" "true" "Also serve the API as JSON over HTTP, under /v3/";
+    Read "console" "true" "Serve the web console at /console/; see docs/console";
+    Read "cors" "*" "Origins allowed to make cross-origin HTTP requests: http://host:port,... or '*'";
+    Read "host-whitelist" "*" "Host names accepted in HTTP requests without TLS, or '*'";
+    Read "initial-advertise-peer-urls" "http://localhost:2380" "Peer URLs to advertise to the other members";
+    Read "advertise-client-urls" "http://localhost:2379" "Client URLs to advertise to clients";
     Read "initial-cluster" "${name}=${initial-advertise-peer-urls}"
         "All members of a new cluster: name=url,name=url,...";
-    Read "discovery-srv" "" "Instead of that: the domain whose SRV records name the members of a new cluster";
-    Read "discovery-srv-name" "" "What stands behind a dash in the names of these records";
+    Read "discovery-srv" "" "DNS domain whose SRV records list the initial members; replaces --initial-cluster";
+    Read "discovery-srv-name" "" "Suffix of the SRV service name, appended after a dash";
     Read "initial-cluster-state" "new" "Whether the cluster is 'new' or 'existing'";
-    Read "initial-cluster-token" "etcd-cluster" "Keeps clusters apart that were started with the same URLs";
-    Read "strict-reconfig-check" "true" "Refuse changes of members that would leave no majority of those who are here";
-    Read "max-learners" older "experimental-max-learners" "1" "Learners that a cluster may have";
+    Read "initial-cluster-token" "etcd-cluster" "Token that distinguishes clusters bootstrapped with the same URLs";
+    Read "strict-reconfig-check" "true" "Reject membership changes that would leave no reachable quorum";
+    Read "max-learners" older "experimental-max-learners" "1" "Maximum number of learners in the cluster";
     Read "force-new-cluster" "false"
-        "Go on alone with what this member has, when the majority is gone for good; see docs/failures";
-    Read "heartbeat-interval" "30" "Milliseconds between two heartbeats of a leader";
+        "Force a one-member cluster from this member's data after permanent quorum loss; see docs/failures";
+    Read "heartbeat-interval" "30" "Interval between leader heartbeats, in milliseconds";
     Read "election-timeout" "500" "Milliseconds without a leader before an election";
-    Read "snapshot-count" "10000" "Committed entries between two snapshots";
+    Read "snapshot-count" "10000" "Committed entries between flushes of the state to disk";
     Read "snapshot-catchup-entries" older "experimental-snapshot-catchup-entries" "${snapshot-count}/2"
-        "Entries that are kept for members that lag";
-    Read "max-txn-ops" "128" "Operations that a transaction may have";
-    Read "max-request-bytes" "1572864" "Bytes that a client's request may have";
-    Read "max-concurrent-streams" "100000" "Requests that a client may have at a time on one connection";
-    Read "grpc-keepalive-interval" "2h" "Time after which a quiet client is pinged (0: never)";
-    Read "grpc-keepalive-timeout" "20s" "How long the answer to such a ping may take before the connection is closed (0: no pings)";
+        "Log entries retained for lagging followers";
+    Read "max-txn-ops" "128" "Maximum number of operations in a transaction";
+    Read "max-request-bytes" "1572864" "Maximum size of a client request, in bytes";
+    Read "max-concurrent-streams" "100000" "Maximum concurrent requests per client connection";
+    Read "grpc-keepalive-interval" "2h" "Idle time after which a client is pinged (0: never)";
+    Read "grpc-keepalive-timeout" "20s" "Time to wait for a ping response before closing the connection (0: no pings)";
     Read "socket-reuse-port" "false" "Let other processes listen on the same ports";
     Read "quota-backend-bytes" "0" "Bytes of live data before writes are refused (0: 2 GiB, negative: no quota)";
-    Read "auto-compaction-mode" "periodic" "What the retention counts: time (periodic) or revisions (revision)";
-    Read "auto-compaction-retention" "1h" "How much history is kept (no unit: hours, or revisions; 0: all)";
+    Read "auto-compaction-mode" "periodic" "Unit of the retention: time (periodic) or revisions (revision)";
+    Read "auto-compaction-retention" "1h" "History to keep (a bare number means hours, or revisions; 0: keep all)";
     Read "auto-compaction-interval" "5m" "Time between compactions when the retention counts revisions";
-    Read "backup-interval" "0s" "Time between two backups that this member writes by itself (0: none)";
-    Read "backup-dir" "" "Where they go";
-    Read "backup-keep" "7" "How many of them are kept";
-    Read "backup-to" "" "Directory or bucket (s3://, gs://, az://) for every change, to restore the cluster as of any second";
-    Read "backup-retention" "0s" "How old the oldest second there may become (0: all are kept)";
+    Read "backup-interval" "0s" "Interval between scheduled backups (0: disabled)";
+    Read "backup-dir" "" "Directory for scheduled backups";
+    Read "backup-keep" "7" "Number of scheduled backups to keep";
+    Read "backup-to" ""
+        "Directory or bucket (s3://, gs://, az://) to archive every change to, for point-in-time restore";
+    Read "backup-retention" "0s" "How far back the archive can restore (0: keep everything)";
     Read "corrupt-check-time" older "experimental-corrupt-check-time" "0s"
-        "Time between two looks at all keys (0: as often as a fiftieth of a processor allows)";
-    Read "feature-gates" "" "etcd's gates; 'InitialCorruptCheck=true' looks at all keys before the first client is served";
-    Read "experimental-initial-corrupt-check" "false" "Look at all keys before the first client is served";
+        "Interval between integrity checks of all keys (0: as often as 2% of one core allows)";
+    Read "feature-gates" "" "etcd's feature gates; 'InitialCorruptCheck=true' verifies all keys before serving clients";
+    Read "experimental-initial-corrupt-check" "false" "Verify all keys before serving clients";
     Read "watch-progress-notify-interval" older "experimental-watch-progress-notify-interval" "10m"
-        "Interval of progress notices on quiet watches";
-    Read "cert-file" "" "Certificate that clients are shown";
-    Read "key-file" "" "Its key";
-    Read "trusted-ca-file" "" "Who vouches for clients; with it each needs a certificate";
-    Read "client-cert-auth" "false" "A client is the user whom the common name of their certificate names";
-    Read "client-crl-file" "" "Certificates that are revoked";
-    Read "client-cert-allowed-cn" "" "Common names of which one must be in a client's certificate";
-    Read "client-cert-allowed-hostname" "" "Hosts of which one must be in a client's certificate";
-    Read "auto-tls" "false" "Make a certificate for clients at each start";
-    Read "peer-cert-file" "" "Certificate that other members are shown";
-    Read "peer-key-file" "" "Its key";
-    Read "peer-client-cert-file" "" "Certificate to show instead when this member connects to another one";
-    Read "peer-client-key-file" "" "Its key";
-    Read "peer-trusted-ca-file" "" "Who vouches for other members; with it each needs a certificate";
+        "Interval between progress notifications on idle watches";
+    Read "cert-file" "" "TLS certificate presented to clients";
+    Read "key-file" "" "Private key for --cert-file";
+    Read "trusted-ca-file" "" "CA file for client certificates; if set, every client needs a certificate";
+    Read "client-cert-auth" "false" "Authenticate a client as the user in its certificate's common name";
+    Read "client-crl-file" "" "Revocation list for client certificates";
+    Read "client-cert-allowed-cn" "" "Allowed common names in client certificates";
+    Read "client-cert-allowed-hostname" "" "Allowed host names in client certificates";
+    Read "auto-tls" "false" "Generate a self-signed certificate for client TLS at each start";
+    Read "peer-cert-file" "" "TLS certificate presented to peers";
+    Read "peer-key-file" "" "Private key for --peer-cert-file";
+    Read "peer-client-cert-file" "" "Certificate for outgoing peer connections, instead of --peer-cert-file";
+    Read "peer-client-key-file" "" "Private key for --peer-client-cert-file";
+    Read "peer-trusted-ca-file" "" "CA file for peer certificates; if set, every peer needs a certificate";
     Read "peer-client-cert-auth" "false" "Refuse members without a certificate; needs --peer-trusted-ca-file";
-    Read "peer-crl-file" "" "Certificates that are revoked";
-    Read "peer-cert-allowed-cn" "" "Common names of which one must be in another member's certificate";
-    Read "peer-cert-allowed-hostname" "" "Hosts of which one must be in another member's certificate";
+    Read "peer-crl-file" "" "Revocation list for peer certificates";
+    Read "peer-cert-allowed-cn" "" "Allowed common names in peer certificates";
+    Read "peer-cert-allowed-hostname" "" "Allowed host names in peer certificates";
     Read "peer-skip-client-san-verification" older "experimental-peer-skip-client-san-verification" "false"
-        "Let members connect from other addresses than their certificates name";
-    Read "peer-auto-tls" "false" "Make a certificate for other members at each start";
-    Read "self-signed-cert-validity" "1" "Years for which such a certificate is good";
-    Read "cipher-suites" "" "Cipher suites of TLS 1.2, by their names in etcd; all good ones if empty";
-    Read "tls-min-version" "TLS1.2" "TLS1.2 or TLS1.3";
-    Read "tls-max-version" "" "TLS1.2 or TLS1.3; the newest if empty";
+        "Allow peers to connect from addresses that their certificates do not list";
+    Read "peer-auto-tls" "false" "Generate a self-signed certificate for peer TLS at each start";
+    Read "self-signed-cert-validity" "1" "Validity of self-signed certificates, in years";
+    Read "cipher-suites" "" "TLS 1.2 cipher suites, named as in etcd; all supported ones if empty";
+    Read "tls-min-version" "TLS1.2" "Minimum TLS version: TLS1.2 or TLS1.3";
+    Read "tls-max-version" "" "Maximum TLS version: TLS1.2 or TLS1.3; the newest if empty";
     Read "auth-token" "simple" "How tokens are signed: 'simple', or 'jwt,sign-method=...,pub-key=...,priv-key=...,ttl=...'";
-    Read "auth-token-ttl" "300" "Seconds that a simple token lives after its last use";
-    Read "bcrypt-cost" "10" "How much work it takes to try a password: one more doubles it (4 to 31)";
+    Read "auth-token-ttl" "300" "Lifetime of a simple token after its last use, in seconds";
+    Read "bcrypt-cost" "10" "Cost of password hashing (4 to 31); each step doubles the work";
     Read "metrics" "basic" "'extensive' adds histograms of each gRPC method";
     Read "warning-apply-duration" older "experimental-warning-apply-duration" "100ms"
-        "From how long on an apply is named in the log";
+        "Log a warning if an apply takes longer than this";
     Read "warning-unary-request-duration" older "experimental-warning-unary-request-duration" "300ms"
-        "From how long on a request is named in the log, with its phases";
+        "Log a warning, with the time per phase, if a request takes longer than this";
     Read "enable-distributed-tracing" older "experimental-enable-distributed-tracing" "false"
         "Send traces of requests to a collector by OTLP";
     Read "distributed-tracing-address" older "experimental-distributed-tracing-address" "localhost:4317"
-        "Where the collector takes them, over gRPC";
+        "Address of the OTLP gRPC collector";
     Read "distributed-tracing-service-name" older "experimental-distributed-tracing-service-name" "etcd"
-        "What it calls this service";
+        "Service name in traces";
     Read "distributed-tracing-instance-id" older "experimental-distributed-tracing-instance-id" ""
-        "What it calls this member; must be unique";
+        "Instance id of this member in traces; must be unique";
     Read "distributed-tracing-sampling-rate" older "experimental-distributed-tracing-sampling-rate" "0"
-        "Of a million requests so many are traced, beside those whose client traces them";
-    Read "log-level" "info" "debug, info, warn, error, panic or fatal";
-    Read "debug" "false" "The same as --log-level=debug, which counts beside it";
-    Read "logger" "zap" "Only 'zap': lines with zap's keys";
-    Read "log-format" "json" "'json', or 'console' for people";
-    Read "log-outputs" older "log-output" "default" "'default' and 'stderr', 'stdout', or files";
-    Read "enable-log-rotation" "false" "Begin a new log file when the one that --log-outputs has is full";
+        "Requests traced per million, in addition to those that clients trace";
+    Read "log-level" "info" "Log level: debug, info, warn, error, panic or fatal";
+    Read "debug" "false" "Same as --log-level=debug; an explicit --log-level takes precedence";
+    Read "logger" "zap" "Only 'zap' is supported: log lines use zap's keys";
+    Read "log-format" "json" "Log format: 'json', or the human-readable 'console'";
+    Read "log-outputs" older "log-output" "default"
+        "Log destinations: 'default' (stderr), 'stderr', 'stdout' or file paths";
+    Read "enable-log-rotation" "false" "Rotate the log file given in --log-outputs";
     Read "log-rotation-config-json"
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#
-        "When that is, and what becomes of the old ones: MiB, days, files; 0 for the latter two: no limit";
+        "Log rotation limits: maxsize in MiB, maxage in days, maxbackups in files (last two: 0 is no limit)";
 
     Nothing "client-cert-file" "" "a member opens no connections to clients";
     Nothing "client-key-file" "" "a member opens no connections to clients";

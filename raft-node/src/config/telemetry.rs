@@ -1,4 +1,4 @@
-//! What a member tells of itself, and to whom: histograms, slow requests, traces, and who may ask over HTTP.
+//! The flags for HTTP access, slow-request logging and tracing.
 
 use api::{
     grpc::Web,
@@ -13,7 +13,7 @@ pub fn web(values: &Values) -> Result<Web, StartError> {
     let has_gateway = values.read("enable-grpc-gateway", values::switch)?;
     Ok(Web {
         has_gateway,
-        // Its scripts ask in JSON, too, which some do not want to be served.
+        // The console needs the JSON gateway, so disabling the gateway disables both.
         has_console: values.read("console", values::switch)? && has_gateway,
         origins: values::list(values.text("cors")),
         hosts: values::list(values.text("host-whitelist")),

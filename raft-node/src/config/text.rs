@@ -1,7 +1,6 @@
-//! The text of a configuration file, whatever editor saved it: UTF-8 or UTF-16, with or without a byte-order mark, and any
-//! line ends.
+//! Decodes a configuration file: UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings.
 //!
-//! Not here: what the text means (`document`).
+//! The text is parsed in `document`.
 
 use std::{
     fs::File,
@@ -13,7 +12,7 @@ use crate::limits::CONFIG_FILE_BYTES_MAX;
 
 const UTF8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
 
-/// Reads a file, or says why it is not the text of one.
+/// Reads and decodes a configuration file.
 pub fn read(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(CONFIG_FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -26,12 +25,12 @@ pub fn read(path: &Path) -> Result<String, String> {
     decode(&bytes)
 }
 
-/// Text with `\n` at the end of each line.
+/// Decodes `bytes` and normalizes line endings to `\n`.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // Without a mark: the first letter of a configuration is one of ASCII.
+        // UTF-16 without a byte-order mark: a configuration starts with an ASCII character.
         [_, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0, _, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes))?,
@@ -48,7 +47,7 @@ fn utf8(bytes: &[u8]) -> Result<String, String> {
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let broken = "it begins as UTF-16 and does not go on so: save the file as UTF-8";
+    let broken = "it begins as UTF-16 but is malformed: save the file as UTF-8";
     let (units, rest) = bytes.as_chunks::<2>();
     if !rest.is_empty() {
         return Err(broken.to_owned());
@@ -71,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_the_same_however_it_was_saved() {
+    fn all_encodings_decode_to_the_same_text() {
         let text = "name: bär 🐻\ndata-dir: /d\n";
         let mut marked = UTF8_MARK.to_vec();
         marked.extend(text.as_bytes());
@@ -91,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named() {
+    fn invalid_encoding_is_reported() {
         for (bytes, why) in [
             (&b"name: a\ndata-dir: b\xe4r\n"[..], "line 2 has a letter"),
             (b"\xff\xfea", "begins as UTF-16"),
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_are_too_strange() {
+    fn arbitrary_bytes_do_not_panic() {
         let seeded = Config {
             rng_seed: RngSeed::Fixed(16),
             failure_persistence: None,

@@ -1,4 +1,4 @@
-//! The flags of TLS, which are the same for clients and for the other members but for their names.
+//! The TLS flags. Those for clients and those for peers differ only in their names.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use super::{
     values::{list, switch},
 };
 
-/// What they say about one side; nothing if it has no certificate.
+/// Returns the TLS settings of one side, or `None` if it has no certificate.
 pub fn terms(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartError> {
     let flag = |client: &'static str, peer: &'static str| match side {
         Side::Clients => client,
@@ -55,16 +55,16 @@ pub fn terms(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartEr
         None if needs_certificate => {
             let own = flag("cert-file", "peer-cert-file");
             return Err(bad(&format!(
-                "--{auth} needs --{own}: nobody shows one where there is no TLS"
+                "--{auth} needs --{own}: certificates are only sent over TLS"
             )));
         }
         None => return no_certificate(values, side),
     };
     if needs_certificate && authorities.is_none() {
-        return Err(bad(&format!("--{auth} needs --{ca}: who vouches for them?")));
+        return Err(bad(&format!("--{auth} needs --{ca}: a CA must verify them")));
     }
     if side == Side::Peers && !is_given && authorities.is_some() {
-        let why = "nobody vouches for the certificates that --peer-auto-tls makes";
+        let why = "no CA signs the certificates that --peer-auto-tls generates";
         return Err(bad(&format!("--{ca} needs --peer-cert-file: {why}")));
     }
     Ok(Some(TlsSettings {
@@ -88,7 +88,7 @@ fn bad(why: &str) -> StartError {
     StartError::new(Cause::Certificate, format!("TLS: {why}"))
 }
 
-/// Without a certificate nobody can be served over TLS.
+/// Handles a side without a certificate: fails if any of its listeners needs TLS.
 fn no_certificate(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartError> {
     let (flags, what, wanted): (&[&str], _, _) = match side {
         Side::Clients => (
@@ -146,7 +146,7 @@ fn allowed(values: &Values, side: Side) -> Result<Allowed, StartError> {
 }
 
 fn versions(values: &Values) -> Result<Vec<&'static SupportedProtocolVersion>, StartError> {
-    // Places in `VERSIONS`, which begins with the newest.
+    // Indexes into `VERSIONS`, which starts with the newest.
     let oldest = values.choose("tls-min-version", &[("TLS1.2", 1), ("TLS1.3", 0), ("", 1)])?;
     let newest = values.choose("tls-max-version", &[("TLS1.2", 1), ("TLS1.3", 0), ("", 0)])?;
     if newest > oldest {
@@ -158,7 +158,8 @@ fn versions(values: &Values) -> Result<Vec<&'static SupportedProtocolVersion>, S
     Ok(VERSIONS[newest..=oldest].to_vec())
 }
 
-/// As etcd writes them. Those that are not served here are among them, for `Tls` to say so: etcd serves more, Go's unsafe ones.
+/// Parses cipher suites by their names in etcd. The result includes unsupported suites, so that `Tls` can report them:
+/// etcd also supports Go's insecure ones.
 fn suites(values: &Values) -> Result<Vec<String>, StartError> {
     let read = |text: &str| {
         let of_etcd = |name: String| match name.as_str() {

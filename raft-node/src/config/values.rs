@@ -1,6 +1,6 @@
-//! Numbers and durations as flags spell them, which is as Go spells them.
+//! Parses numbers, booleans and durations in Go's syntax.
 //!
-//! Only the texts are judged here; which values go together is judged in `checks`.
+//! Combinations of values are validated in `checks`.
 
 use std::{fmt, time::Duration};
 
@@ -30,7 +30,7 @@ pub fn switch(text: &str) -> Result<bool, String> {
     }
 }
 
-/// The parts of a list with commas.
+/// Splits a comma-separated list.
 pub fn list(text: &str) -> Vec<String> {
     let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
     names.map(ToOwned::to_owned).collect()
@@ -61,7 +61,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     Duration::try_from_secs_f64(seconds).map_err(|_| "value out of range".to_owned())
 }
 
-/// How much history is kept.
+/// The amount of history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     Time(Duration),

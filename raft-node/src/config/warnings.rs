@@ -1,38 +1,38 @@
-//! What is worth a log line about flags, variables and the configuration file, once there is a log.
+//! Log messages about flags, variables and the configuration file, deferred until the logger exists.
 //!
-//! Not here: refusals (`checks`).
+//! Errors are in `checks`.
 
-/// Something worth a log line once there is a log.
+/// A deferred log message about the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogNote {
     /// A variable that set a flag.
     UsedVariable { name: String, value: String },
-    /// A variable that looks like a flag and is none.
+    /// An `ETCD_*` variable that matches no flag.
     UnknownVariable { name: String, value: String },
-    /// A flag of etcd that changes nothing here, and why.
+    /// An etcd flag that has no effect here, and the reason.
     NoEffect { origin: String, why: &'static str },
-    /// A number that cannot count, and what does instead.
+    /// An out-of-range value and its replacement.
     Replaced {
         origin: String,
         given: String,
         used: String,
     },
-    /// The configuration file, and what was set beside it.
+    /// The configuration file, and the flags and variables that it overrides.
     ConfigFile { path: String, ignored: Vec<String> },
-    /// A key in it that is no flag.
+    /// An unknown key in the configuration file.
     UnknownKey {
         key: String,
         place: String,
         near: Option<&'static str>,
     },
-    /// It says where to listen for clients, and not what they are told.
+    /// The configuration file sets `listen-client-urls` but not `advertise-client-urls`.
     Advertised { urls: String },
-    /// A URL that clients are told has port 0, as etcd allows for those that know the real one.
+    /// An advertised client URL has port 0. etcd allows this, for clients that know the real port.
     NoPort { url: String },
 }
 
 impl LogNote {
-    /// Writes the line that etcd writes.
+    /// Logs the note, with etcd's text where there is one.
     pub fn log(&self, logger: &slog::Logger) {
         match self {
             LogNote::UsedVariable { name, value } => slog::info!(
