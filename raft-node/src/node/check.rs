@@ -1,7 +1,7 @@
-//! `dipper --check`: what a start would refuse, without a start.
+//! `dipper --check`: reports the errors that a start would hit, without starting.
 //!
-//! Each part of a start has a line, in the order in which a start would meet it. The others are not asked anything: whether
-//! they let this member join is for the start itself to find out.
+//! Each startup step gets one line, in startup order. Peers are not contacted, so only a real start shows whether they
+//! accept this member.
 
 use api::auth::Tokens;
 use host::{StartError, data_dir, dns::NameServers, open_files::raise_open_files};
@@ -10,10 +10,10 @@ use slog::Logger;
 use super::{Certificates, listen};
 use crate::config::{Config, resolve};
 
-/// What was looked at, and what was found: a few words, or the refusal.
+/// The name of a check, and its summary or error.
 pub type Finding = (&'static str, Result<String, StartError>);
 
-/// Looks at everything; a refusal holds up nothing.
+/// Runs all checks, even if some fail.
 pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     let directories = data_dir::check(&config.data_dir, config.wal_dir.as_deref());
     let is_first_start = matches!(directories, Ok(None));

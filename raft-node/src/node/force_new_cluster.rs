@@ -1,8 +1,8 @@
-//! `--force-new-cluster`: the majority is gone for good, and one member goes on with what it has.
+//! `--force-new-cluster`: after a permanent loss of quorum, one member continues alone with its data.
 //!
-//! Every entry of its log counts, committed or not: the others may have acknowledged it. What they acknowledged behind that is
-//! lost, and nobody can say how much it was. Their ids are removed, so that a machine that comes back after all is told to go
-//! instead of serving another truth.
+//! Its whole log is treated as committed, because other members may have acknowledged any entry. Writes acknowledged
+//! after its last entry are lost, and their number is unknown. The other members' ids are removed, so that one that
+//! returns is told to exit instead of serving a divergent history.
 
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ use slog::{Logger, warn};
 use super::joining::request_members;
 use crate::config::Config;
 
-/// Whether the flag counts in this start: not where it was carried out before and still stands there, which would throw away
-/// members that came since. Refused while the majority lives; nothing was changed by then.
+/// Returns whether this start must force a new cluster. A flag that is left over from an earlier forced start is
+/// ignored, because it would remove the members added since. Fails, before any change, if a quorum is reachable.
 pub fn is_due(
     config: &Config,
     data_dir: &DataDir,
@@ -39,14 +39,14 @@ pub fn is_due(
     Ok(true)
 }
 
-/// What the log holds, all of it committed.
+/// Returns the recovered log state with every entry marked as committed.
 pub fn all_committed(found: &Recovered) -> Recovered {
     let mut found = found.clone();
     found.hard_state.commit = found.last.index;
     found
 }
 
-/// Says what may be lost, and makes this member the only one.
+/// Makes this member the only one, and reports what may be lost.
 pub fn go_on(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger) -> Result<(), StartError> {
     let known = Arc::clone(store.membership());
     let others = known.members.iter().map(|member| MemberId(member.id));

@@ -1,7 +1,7 @@
-//! How a member joins a running cluster (`--initial-cluster-state existing`): the others know it already, by the places that
-//! its peer URLs name, and say who it is and who they are. All else comes with its first snapshot.
+//! Joins a running cluster (`--initial-cluster-state existing`). The member has already been added, so it finds its id
+//! and its peers by looking up its peer URLs in a peer's member list. Everything else arrives with the first snapshot.
 //!
-//! Not here: adding it (`member add`, `member replace`).
+//! Members are added with `member add` or `member replace`.
 
 use std::{
     io,
@@ -27,7 +27,7 @@ use crate::{
     peer::{Page, PeerUrls, ask_within},
 };
 
-/// What the others say.
+/// The cluster as a peer describes it.
 #[derive(Debug)]
 pub struct Cluster {
     pub id: ClusterId,
@@ -68,15 +68,15 @@ struct Listed {
     is_learner: bool,
 }
 
-/// The members that `--initial-cluster` names, by their URLs, and this one's.
+/// This member's peer URLs, and those of the other members in `--initial-cluster`.
 #[derive(Clone)]
-pub struct Places {
+pub struct JoinUrls {
     own: Vec<Url>,
     others: Vec<String>,
     tls: Option<Arc<Tls>>,
 }
 
-impl Places {
+impl JoinUrls {
     pub fn of(config: &Config, tls: Option<&Arc<Tls>>) -> Self {
         let own = config.own_peer_urls().to_vec();
         let members = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
@@ -162,9 +162,9 @@ pub(super) fn request_members(
     received.into_iter()
 }
 
-/// Asks the others who this member is. They may be out of reach for a moment, as this machine may be.
+/// Requests this member's identity from its peers. Retries, because the network may be down briefly on either side.
 pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<Cluster, StartError> {
-    let places = Places::of(config, tls);
+    let places = JoinUrls::of(config, tls);
     if places.others.is_empty() {
         let text = "cannot join the cluster: --initial-cluster names nobody but this member. Give it all members, as \
                     'dipperctl member add' and 'member replace' print them";
@@ -179,7 +179,7 @@ pub(super) fn find_if_reachable(
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<Option<Cluster>, StartError> {
-    let places = Places::of(config, tls);
+    let places = JoinUrls::of(config, tls);
     if places.others.is_empty() {
         return Ok(None);
     }
@@ -244,8 +244,9 @@ fn listed(body: &str) -> Option<Vec<Listed>> {
     members.as_array()?.iter().map(read).collect()
 }
 
-/// The members may change before this one has a state that says so: until then it connects to those that the others name.
-pub async fn follow(node: Arc<Node>, places: Places) {
+/// Polls the peers for the member list and connects to its members, until the first snapshot arrives. Membership may
+/// change in the meantime.
+pub async fn follow(node: Arc<Node>, places: JoinUrls) {
     while node.published.members.borrow().members.is_empty() {
         tokio::time::sleep(limits::JOIN_ASK_EVERY).await;
         let asked = places.clone();
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_is_known_by_its_urls_also_where_another_had_them() {
+    fn joining_member_is_found_by_reused_urls() {
         let body = r#"[{"id":18446744073709551615,"peerURLs":["http://a:1"],"name":"a","clientURLs":["http://a:2"]},
             {"id":2,"peerURLs":["http://b:1","http://b:3"],"name":"b","clientURLs":["http://b:2"]},
             {"id":3,"peerURLs":["http://b:3","http://b:1"],"name":"","clientURLs":[]}]"#;
@@ -304,7 +305,7 @@ mod tests {
                 [u64::MAX, 2]
             );
         }
-        // All of its URLs.
+        // All URLs of a member must match.
         assert_eq!(
             read(&page, &urls(&["http://b:1"]), resolve).unwrap_err(),
             "no member is known at http://b:1 (cannot resolve a: no such host)"

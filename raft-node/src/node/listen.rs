@@ -1,4 +1,4 @@
-//! The ports of a member: bound before anything else happens, so that one that is taken is a refusal to start.
+//! Binds a member's listeners. This happens first, so that a port in use fails the start before anything is changed.
 
 use std::{
     fs, io,
@@ -16,10 +16,10 @@ use rustix::{
 
 use crate::config::Ports;
 
-/// Connections that wait to be accepted; the system has a limit of its own, 4096 as a rule.
-const WAITING_MAX: i32 = 1024;
+/// The listen backlog. The kernel has its own limit, usually 4096.
+const BACKLOG: i32 = 1024;
 
-/// Binds every URL of a flag, or says which one cannot be bound. With `http://` and `https://` an address is one port for both.
+/// Binds every URL of a flag. An address listed with both `http://` and `https://` gets one listener for both.
 pub fn bind(
     flag: &'static str,
     urls: &[ListenUrl],
@@ -39,7 +39,7 @@ pub fn bind(
             continue;
         }
         let listener = socket(listen.addr, ports).and_then(|socket| {
-            net::listen(&socket, WAITING_MAX)?;
+            net::listen(&socket, BACKLOG)?;
             Ok(TcpListener::from(socket))
         });
         let listener = listener.map_err(|error| StartError::cannot_listen(flag, listen.url.as_str(), &error))?;
@@ -54,8 +54,8 @@ pub fn bind(
     Ok(bound.into_iter().map(|(_, listener)| listener).collect())
 }
 
-/// Binds sockets for clients of this machine. One that a former member has left is no obstacle. With `unix:` and `unixs:` a
-/// path is one socket for both.
+/// Binds the Unix sockets for clients, replacing stale socket files. A path listed with both `unix:` and `unixs:` gets
+/// one listener for both.
 pub fn sockets(sockets: &[ListenSocket], tls: Option<&Arc<Tls>>) -> Result<Vec<Listener<UnixListener>>, StartError> {
     let mut bound: Vec<(&ListenSocket, Listener<UnixListener>)> = Vec::new();
     for socket in sockets {
@@ -73,9 +73,9 @@ pub fn sockets(sockets: &[ListenSocket], tls: Option<&Arc<Tls>>) -> Result<Vec<L
             continue;
         }
         let path = &socket.path;
-        let is_left = UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-        if is_left {
-            // What cannot be removed is an error below.
+        let is_stale = UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+        if is_stale {
+            // If the removal fails, `bind` reports the error.
             drop(fs::remove_file(path));
         }
         let listener = UnixListener::bind(path)
@@ -91,7 +91,7 @@ pub fn sockets(sockets: &[ListenSocket], tls: Option<&Arc<Tls>>) -> Result<Vec<L
     Ok(bound.into_iter().map(|(_, listener)| listener).collect())
 }
 
-/// Says what [`bind`] would refuse. Nobody can connect meanwhile.
+/// Returns the error that [`bind`] would return, without accepting connections.
 pub fn check(flag: &'static str, urls: &[ListenUrl], ports: Ports) -> Result<(), StartError> {
     let mut bound: Vec<(&ListenUrl, OwnedFd)> = Vec::new();
     for listen in urls {
@@ -108,7 +108,7 @@ fn is_same_port(known: &ListenUrl, listen: &ListenUrl) -> bool {
     listen.addr.port() != 0 && known.addr == listen.addr && known.url.is_tls() != listen.url.is_tls()
 }
 
-/// A socket that is bound. An address in TIME_WAIT is no obstacle.
+/// Returns a bound socket. `SO_REUSEADDR` allows an address in `TIME_WAIT`.
 fn socket(address: SocketAddr, ports: Ports) -> io::Result<OwnedFd> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::INET,

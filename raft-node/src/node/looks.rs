@@ -1,6 +1,6 @@
-//! How all members are: this one asks the others at their peer ports, so that whoever looks needs to reach only one.
+//! Samples the status of all members over their peer ports, so that a client needs to reach only one member.
 //!
-//! Not here: what is wrong with what they tell (`doctor`).
+//! The samples are diagnosed in `doctor`.
 
 use std::{
     collections::VecDeque,
@@ -19,23 +19,23 @@ use tokio::{sync::Mutex, time::sleep};
 use super::{Node, others::Other};
 use crate::limits;
 
-/// The page of the peer port that is asked for.
+/// Path of the status page on the peer port.
 pub const PAGE: &str = "/looks";
-/// Which members of every release have.
+/// A path that every release serves.
 const VERSION: &str = "/version";
 
-/// The latest looks, oldest first.
+/// The latest status samples, oldest first.
 #[derive(Default)]
-pub struct Looks(Mutex<VecDeque<Look>>);
+pub struct Looks(Mutex<VecDeque<Sample>>);
 
-struct Look {
+struct Sample {
     at: Instant,
     cluster: Arc<Cluster>,
 }
 
 impl Looks {
-    /// What is compared with now.
-    fn before(looks: &VecDeque<Look>, member: u64) -> Metrics {
+    /// Returns a member's metrics in the oldest sample, which is the baseline for the current ones.
+    fn before(looks: &VecDeque<Sample>, member: u64) -> Metrics {
         let first = looks.front().and_then(|look| {
             let known = look.cluster.members.iter().find(|known| known.id == member)?;
             known.told.as_ref().ok()
@@ -45,7 +45,7 @@ impl Looks {
 }
 
 impl Node {
-    /// How all members are, and were some seconds ago. All who ask share one look.
+    /// Returns the status of all members, now and a few seconds ago. Concurrent callers share one sample.
     pub async fn everyone(&self) -> Arc<Cluster> {
         let mut looks = self.looks.0.lock().await;
         if let Some(last) = looks.back().filter(|last| last.at.elapsed() < limits::LOOKS_EVERY) {
@@ -58,11 +58,11 @@ impl Node {
             looks.pop_front();
         }
         if looks.is_empty() {
-            let first = self.look_at_all(&looks).await;
+            let first = self.sample_all(&looks).await;
             looks.push_back(first);
             sleep(limits::FIRST_LOOK_LASTS).await;
         }
-        let last = self.look_at_all(&looks).await;
+        let last = self.sample_all(&looks).await;
         let cluster = Arc::clone(&last.cluster);
         looks.push_back(last);
         if looks.len() > limits::LOOKS_MAX {
@@ -71,10 +71,10 @@ impl Node {
         cluster
     }
 
-    async fn look_at_all(&self, looks: &VecDeque<Look>) -> Look {
+    async fn sample_all(&self, looks: &VecDeque<Sample>) -> Sample {
         let (view, at) = (self.latest(), Instant::now());
         let own = read(&self.look_page(), unix_ms());
-        let mut told = self.ask_others(look_at).await;
+        let mut told = self.ask_others(sample_peer).await;
         told.insert(self.identity.member_id, own);
         let described = |member: Member| {
             let told = told.remove(&member.id);
@@ -99,7 +99,7 @@ impl Node {
         members.sort_by(|a, b| a.name.cmp(&b.name));
         let watched = looks.front().map_or(Duration::ZERO, |first| at - first.at);
         let alarms = view.alarms().clone();
-        Look {
+        Sample {
             at,
             cluster: Arc::new(Cluster {
                 members,
@@ -109,7 +109,7 @@ impl Node {
         }
     }
 
-    /// What this member tells of itself.
+    /// Returns this member's status page.
     pub fn look_page(&self) -> String {
         let facts = self.facts();
         let status = Status {
@@ -130,7 +130,7 @@ impl Node {
     }
 }
 
-fn look_at(other: &Other<'_>) -> Result<Told, String> {
+fn sample_peer(other: &Other<'_>) -> Result<Told, String> {
     let sent = unix_ms();
     match other.page(PAGE) {
         Ok(page) => read(&page, sent),

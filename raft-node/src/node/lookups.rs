@@ -1,9 +1,9 @@
-//! Reads of a few blocks that memory could not answer: one thread takes all that wait, one after the other.
+//! Runs point reads that missed the cache. One thread drains the queue.
 //!
-//! A thread each would be woken for each of them, and they would stand in each other's way: among ten million keys
-//! that was half of a read. More threads come when many wait, as on a disk that takes its time.
+//! A thread per read costs wakeups and contention: with 10 million keys, that was 50% of a read's cost. More threads
+//! start when the queue grows, for example on a slow disk.
 //!
-//! Not here: reads that may take long, behind which others would wait (`Member::blocking`).
+//! Reads that may take long would block the queue, so they use `Member::blocking`.
 
 use std::{
     collections::VecDeque,
@@ -30,7 +30,7 @@ pub struct Lookups {
 }
 
 impl Lookups {
-    /// On the blocking threads of a runtime.
+    /// Creates a queue that runs on the blocking pool of a runtime.
     pub fn new(pool: Handle) -> Self {
         Self {
             waiting: Arc::default(),
@@ -38,7 +38,7 @@ impl Lookups {
         }
     }
 
-    /// Runs it soon.
+    /// Queues a read, and starts a thread if needed.
     pub fn add(&self, lookup: impl FnOnce() + Send + 'static) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.lookups.push_back(Box::new(lookup));
@@ -57,7 +57,7 @@ impl Lookups {
     }
 }
 
-/// `None` ends the thread that asks.
+/// Takes the next read. After `None` the calling thread is no longer counted, and must exit.
 fn next(waiting: &Mutex<Waiting>) -> Option<Lookup> {
     let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
     let lookup = waiting.lookups.pop_front();
@@ -67,7 +67,7 @@ fn next(waiting: &Mutex<Waiting>) -> Option<Lookup> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "a test knows how much it sends")]
+    #![allow(clippy::disallowed_methods, reason = "tests send a bounded number of messages")]
 
     use std::{
         collections::BTreeSet,
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_share_a_thread_and_keep_their_order() {
+    fn short_queue_runs_in_order_on_one_thread() {
         let (_runtime, lookups) = lookups();
         let (answer, answered) = channel();
         let gate = Arc::new(Barrier::new(2));
@@ -112,7 +112,7 @@ mod tests {
         }
         assert!(
             answered.recv_timeout(Duration::from_millis(100)).is_err(),
-            "one waits for the other"
+            "queued reads wait for the blocked one"
         );
         gate.wait();
         let answers = answers(&answered, limits::LOOKUPS_PER_THREAD - 1);
@@ -123,10 +123,10 @@ mod tests {
     }
 
     #[test]
-    fn many_get_more_threads_but_not_all() {
+    fn long_queue_starts_threads_up_to_the_limit() {
         let (_runtime, lookups) = lookups();
         let (answer, answered) = channel();
-        // Nothing goes on before as many run as may.
+        // Blocks until the maximum number of threads is running.
         let gate = Arc::new(Barrier::new(limits::LOOKUP_THREADS + 1));
         for _ in 0..limits::LOOKUP_THREADS {
             let held = Arc::clone(&gate);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_comes_when_the_thread_has_ended_is_run() {
+    fn lookup_runs_after_the_thread_has_exited() {
         let (_runtime, lookups) = lookups();
         let (answer, answered) = channel();
         for number in 0..1000 {

@@ -1,4 +1,4 @@
-//! The running node, as the gRPC services see it.
+//! Implements the gRPC services' `Member` trait for the running node.
 
 use std::{
     future::Future,
@@ -79,11 +79,11 @@ impl Member for Node {
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send + 'static {
-        let place = Arc::clone(&self.blocking_places).try_acquire_owned();
-        let run = place.map(|place| {
+        let permit = Arc::clone(&self.blocking_permits).try_acquire_owned();
+        let run = permit.map(|permit| {
             self.blocking.spawn_blocking(move || {
                 let answer = read();
-                drop(place);
+                drop(permit);
                 answer
             })
         });
@@ -97,15 +97,15 @@ impl Member for Node {
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send {
-        let place = Arc::clone(&self.blocking_places).try_acquire_owned();
+        let permit = Arc::clone(&self.blocking_permits).try_acquire_owned();
         let lookups = self.lookups.clone();
         async move {
-            let place = place.map_err(|_| Error::RequestTooManyRequests)?;
+            let permit = permit.map_err(|_| Error::RequestTooManyRequests)?;
             let (answer, answered) = oneshot::channel();
             lookups.add(move || {
-                // Nobody takes it if the call was cancelled.
+                // The receiver is gone if the request was canceled.
                 drop(answer.send(read()));
-                drop(place);
+                drop(permit);
             });
             answered.await.map_err(|_| Error::Stopped)
         }
@@ -182,7 +182,7 @@ impl Member for Node {
     }
 
     fn is_learner(&self) -> bool {
-        // Raft counts on a promotion a little later than the state tells of it.
+        // Raft learns of a promotion slightly later than the state machine.
         self.published.has_no_vote.load(Ordering::Relaxed)
             && has_no_vote(self.latest().membership(), self.identity.member_id)
     }

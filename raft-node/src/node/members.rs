@@ -1,5 +1,4 @@
-//! What a member does about changes of the members beside proposing them: it leaves when it is dismissed, and it hears that it was
-//! removed.
+//! A member's own removal: it leaves the cluster after draining, and detects that it has been removed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,21 +12,21 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Node;
 use crate::limits;
 
-/// Between two attempts of a dismissed member to remove itself.
+/// Interval between a draining member's attempts to remove itself.
 const LEAVE_EVERY: Duration = Duration::from_millis(200);
 /// Interval between checks whether the other clients have disconnected.
 const DRAIN_POLL_EVERY: Duration = Duration::from_millis(5);
 
-/// Why a member's process ends by itself.
+/// The reason why a member exits without being signaled.
 #[derive(Debug)]
 pub enum Ending {
-    /// It cannot go on.
+    /// A fatal error occurred.
     Broken(String),
-    /// It is a member no more, as this one says.
+    /// The member was removed. The text names the source of that information.
     Removed(String),
-    /// It is to leave the cluster.
+    /// The member must drain and leave the cluster.
     Dismissed,
-    /// Its state is wrong, and the others go on without it.
+    /// The member's state is corrupt, and the others continue without it.
     GivenUp(String),
 }
 
@@ -36,9 +35,9 @@ impl Node {
         members.member(self.identity.member_id)
     }
 
-    /// Resolves when this member knows that it was removed and nobody has told it. Until another member has, its vote may be
-    /// needed: by one that has forgotten in a crash that the removal is committed.
-    pub async fn removed_long_ago(&self) {
+    /// Resolves a grace period after this member applied its own removal. Until a peer confirms the removal, this
+    /// member's vote may be needed by a peer that crashed and forgot that the removal is committed.
+    pub async fn removal_grace_elapsed(&self) {
         let mut members = self.published.members.subscribe();
         let is_removed = |members: &Arc<Membership>| members.removed.contains(&self.identity.member_id);
         if members.wait_for(is_removed).await.is_err() {
@@ -47,7 +46,7 @@ impl Node {
         sleep(limits::REMOVAL_TOLD_WITHIN).await;
     }
 
-    /// Resolves when this member is to leave the cluster.
+    /// Resolves when this member is marked as draining and must leave the cluster.
     pub async fn dismissed(&self) {
         let mut members = self.published.members.subscribe();
         let is_dismissed = |members: &Arc<Membership>| self.own(members).is_some_and(|own| own.is_dismissed);

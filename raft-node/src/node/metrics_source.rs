@@ -1,4 +1,4 @@
-//! What a member tells about itself: to health checks, to Prometheus, to its process, and on the peer port.
+//! A member's status for health checks, Prometheus, its own process and the peer port.
 
 use std::{
     collections::BTreeMap,
@@ -28,16 +28,16 @@ use crate::driver::{Published, View};
 /// etcd's name of the alarm.
 const CORRUPT: &str = "CORRUPT";
 
-/// The node, as the HTTP pages see it.
+/// The node, as the data source of the HTTP endpoints.
 pub struct Source(pub Arc<Node>);
 
-/// What changes as long as a member that does not serve yet gets nearer to it.
+/// Counters that advance while a member that is not serving yet catches up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     pub applied_index: u64,
-    /// Of snapshots.
+    /// Snapshot bytes received.
     pub received_bytes: u64,
-    /// Snapshots that did not arrive.
+    /// Failed snapshot transfers.
     pub broken_off: u64,
 }
 
@@ -50,7 +50,7 @@ impl HealthSource for Source {
         let view = self.0.latest();
         let alarms = view.alarms();
         let names = alarms.iter().filter_map(|alarm| alarm_name(alarm.alarm));
-        // One member whose state is wrong is no reason to end those that go on without it.
+        // One corrupt member must not fail the health checks of the members that continue without it.
         names.filter(|name| *name != CORRUPT || view.is_stopped()).collect()
     }
 
@@ -94,7 +94,7 @@ impl Node {
         })
     }
 
-    /// What the member's metrics show.
+    /// Collects the values of the member's metrics.
     pub fn facts(&self) -> Facts {
         let view = self.latest();
         let stats = self.peers.stats();
@@ -143,17 +143,17 @@ impl Node {
 }
 
 impl Running {
-    /// Who it is.
+    /// Returns the member's id.
     pub fn member(&self) -> MemberId {
         MemberId(self.node.identity.member_id)
     }
 
-    /// What the member's threads publish.
+    /// Returns the state that the member's threads publish.
     pub fn published(&self) -> &Published {
         &self.node.published
     }
 
-    /// How far the member has come.
+    /// Returns the member's catch-up progress.
     pub fn progress(&self) -> Progress {
         let stats = self.node.peers.stats();
         Progress {
@@ -184,7 +184,7 @@ impl Node {
     }
 }
 
-/// `GET` pages of the peer port. There is no node before the member has started.
+/// Serves `GET` requests on the peer port. `node` is `None` until the member has started.
 pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<String> {
     match path {
         page if page.starts_with(usage::PAGE) => usage::page(&*node?, view, page),

@@ -1,12 +1,11 @@
-//! A member put together: from a configuration to running threads, and back.
+//! Assembles a running member from a configuration, and shuts it down.
 //!
 //! ```text
 //!   start   data directory -> log -> state -> replay -> replica -> driver -> peers -> gRPC and HTTP
 //!   stop    hand leadership over -> no new connections, streams end -> drain requests -> driver (sync, flush) -> close
 //! ```
-//! The log is replayed into the state *before* the replica exists: raft-rs would otherwise load everything
-//! that is unapplied at its first election. Listeners are bound first, so that a port in use is a refusal to
-//! start and nothing else has happened yet.
+//! The log is replayed into the state *before* the replica is created, or raft-rs would load all unapplied entries at
+//! its first election. Listeners are bound first, so that a port in use fails the start before anything is changed.
 
 pub mod check;
 mod force_new_cluster;
@@ -63,7 +62,7 @@ use crate::{
     peer::PeerNet,
 };
 
-/// What everything that serves clients holds of a member.
+/// The member state that request handlers and background tasks share.
 pub struct Node {
     identity: Identity,
     flags: BTreeMap<&'static str, String>,
@@ -72,21 +71,21 @@ pub struct Node {
     clock: Instant,
     published: Arc<Published>,
     stopping: watch::Sender<bool>,
-    /// Once the member list has this member as its flags say: one that answers reads is in it, as with etcd.
+    /// Set once the member list has this member's name and client URLs. As in etcd, reads wait for that.
     introduced: SetOnce<()>,
-    /// Free space is so low that growing writes must be refused.
+    /// Whether free space is so low that writes that add data must be rejected.
     disk_full: watch::Sender<bool>,
-    /// Since the alarm was thought about last, a write was refused because of it.
+    /// Whether the quota has rejected a write since the alarm was last evaluated.
     quota_is_reached: AtomicBool,
     disk_bytes: AtomicU64,
     lease_ids: AtomicU64,
     blocking: tokio::runtime::Handle,
-    blocking_places: Arc<Semaphore>,
+    blocking_permits: Arc<Semaphore>,
     lookups: Lookups,
     peers: Arc<PeerNet>,
     looks: Looks,
     lookers: Lookers,
-    /// Known once the server runs.
+    /// Set once the server is running.
     traffic: ArcSwapOption<Traffic>,
     counters: Arc<RpcCounters>,
     tokens: Tokens,
@@ -94,7 +93,7 @@ pub struct Node {
     backups: Backups,
     backup_history: tasks::backups::History,
     archive_progress: tasks::archive::Progress,
-    /// The directory of the state.
+    /// The state directory.
     state_root: PathBuf,
     certificates: Certificates,
     logger: Logger,
@@ -111,7 +110,7 @@ pub struct Running {
 }
 
 impl Node {
-    /// Deadlines of requests in the replica's time.
+    /// Converts a deadline to the replica's clock.
     fn time(&self, deadline: tokio::time::Instant) -> Time {
         deadline.into_std().saturating_duration_since(self.clock)
     }
@@ -121,18 +120,19 @@ impl Node {
         deadline: tokio::time::Instant,
         input: impl FnOnce(Waiter, Time) -> Input<Waiter>,
     ) -> Result<Outcome, Error> {
-        // Also while stopping: a client may have asked before it heard that this connection closes, and a write that is
-        // refused then is one whose outcome it cannot know. Streams and new connections end; the drain bounds the rest.
+        // Accept requests even while stopping. The client may have sent this one before it saw the connection close,
+        // and could not know the outcome of a rejected write. Streams and new connections are closed, and the drain
+        // timeout bounds the rest.
         let (reply, outcome) = Waiter::new();
         let input = input(reply, self.time(deadline));
-        // The runtime announces what its requests pushed when it rests: one wake-up for all of them.
+        // The runtime wakes the Raft thread when it parks, so a batch of requests costs one wakeup.
         let pushed = match input {
             Input::Propose { .. } => self.inbox.push_deferrable(input, 1),
             Input::Read { .. } | Input::LeaseRenew { .. } => self.inbox.push_unannounced(input),
             _ => self.inbox.push(input),
         };
         pushed.map_err(|_| Error::RequestTooManyRequests)?;
-        // No timer of its own: the replica ends it at its deadline.
+        // No timer is needed: the replica fails the request at its deadline.
         outcome.await.map_err(|_| Error::Stopped)
     }
 
@@ -157,7 +157,7 @@ impl Node {
         self.ask(deadline, propose).await?.written()
     }
 
-    /// Waits until the member list has this member.
+    /// Waits until the member list has this member's name and client URLs.
     async fn introduced(&self, deadline: tokio::time::Instant) -> Result<(), Error> {
         if self.introduced.initialized() {
             return Ok(());
@@ -166,39 +166,39 @@ impl Node {
         introduced.map(drop).map_err(|_| Error::Timeout)
     }
 
-    /// Replicates a command of this member's own.
+    /// Replicates a command that this member issues itself.
     async fn propose_own(&self, mut command: Command) -> Result<kv::Response, Error> {
         (command.user, command.auth_revision) = (Principal::MEMBER.name, Principal::MEMBER.revision);
         let deadline = tokio::time::Instant::now() + self.limits.request_timeout;
         self.write(command, deadline).await
     }
 
-    /// The state as it was published last.
+    /// Returns the latest published view of the state.
     pub fn latest(&self) -> Arc<View> {
         self.published.view.load_full()
     }
 }
 
 impl Running {
-    /// Resolves when the process has to end, with the reason.
+    /// Resolves with the reason when the process must exit.
     pub async fn ending(&self) -> Ending {
         let published = &self.node.published;
         tokio::select! {
             reason = told(&published.fatal) => Ending::Broken(reason),
             reason = told(&published.removed) => Ending::Removed(reason),
-            () = self.node.removed_long_ago() => Ending::Removed("its own state says so".to_owned()),
+            () = self.node.removal_grace_elapsed() => Ending::Removed("its own state says so".to_owned()),
             () = self.node.dismissed() => Ending::Dismissed,
             () = integrity::is_given_up(&self.node) => Ending::GivenUp(integrity::given_up()),
         }
     }
 
-    /// Stops within [`limits::STOP_MAX`]: everything acknowledged is on disk, and another member leads.
+    /// Stops within [`limits::STOP_MAX`]. Acknowledged writes are on disk, and leadership is transferred.
     pub async fn stop(self, logger: &Logger) {
         self.end(logger, false).await;
     }
 
-    /// Stops as [`Self::stop`] does; between its clients' end and its own the member leaves the cluster, which takes as long as
-    /// the others need to go on without it.
+    /// Like [`Self::stop`], but leaves the cluster after draining its clients. That takes until the other members can
+    /// continue without this one.
     pub async fn leave(self, logger: &Logger) {
         info!(logger, "this member was dismissed: it leaves the cluster");
         self.end(logger, true).await;
@@ -238,18 +238,18 @@ impl Running {
     }
 }
 
-/// Resolves when there is a reason.
+/// Resolves once `reason` is set.
 async fn told(reason: &watch::Sender<Option<String>>) -> String {
     let mut reason = reason.subscribe();
     match reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
         Ok(Some(reason)) => reason,
-        // Only while everything is dropped.
+        // Happens only during shutdown.
         Ok(None) | Err(_) => std::future::pending().await,
     }
 }
 
 impl Node {
-    /// Gives leadership away, if this member has it; whether it had. Requests go on meanwhile: nobody needs to fail.
+    /// Transfers leadership, and returns whether this member was the leader. Requests are served meanwhile.
     async fn hand_over(&self, logger: &Logger) -> bool {
         let status = self.published.status.load_full();
         if !status.is_leader() || status.raft.voters.len() < 2 {
@@ -269,7 +269,7 @@ impl Node {
     }
 }
 
-/// What is needed for handshakes with either side.
+/// The TLS configurations for clients and peers.
 #[derive(Clone, Default)]
 struct Certificates {
     clients: Option<Arc<Tls>>,
@@ -308,7 +308,7 @@ impl Certificates {
     }
 }
 
-/// The bounds on requests that the flags set.
+/// Derives the request limits from the configuration.
 fn request_limits(config: &Config) -> Limits {
     let election = config.election_timeout;
     Limits {

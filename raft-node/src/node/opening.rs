@@ -1,4 +1,4 @@
-//! What a member finds on its disk when it starts: log and state, put in order and brought together.
+//! Opens the log and the state at startup, recovers them, and replays the log into the state.
 
 use std::{
     io,
@@ -30,7 +30,7 @@ use crate::{
     peer::PeerUrls,
 };
 
-/// What the disk gave back.
+/// The recovered storage and the replica built from it.
 pub(super) struct Opened {
     pub(super) data_dir: DataDir,
     pub(super) log: RocksLog,
@@ -40,7 +40,7 @@ pub(super) struct Opened {
     pub(super) disks: Disks,
     /// The other members.
     pub(super) others: Vec<PeerUrls>,
-    /// The cluster begins now.
+    /// Whether this start bootstrapped the cluster.
     pub(super) has_founded: bool,
 }
 
@@ -88,7 +88,7 @@ impl Storage {
         let cluster = if self.store.is_empty() {
             Some(joining::find(config, tls, logger)?)
         } else {
-            // The initial members may all be here, before their first election. One of them has to start.
+            // These may be the initial members before their first election. One of them has to start.
             joining::find_if_reachable(config, tls, logger)?
         };
         match (unused, cluster) {
@@ -168,7 +168,7 @@ pub(super) fn open(
     })
 }
 
-/// Refuses a state that is known to be wrong, or is found to be.
+/// Rejects a state that is marked as corrupt or fails the initial corruption check.
 fn check_state(config: &Config, data_dir: &DataDir, store: &Store<RocksEngine>) -> Result<(), StartError> {
     let view = store.view();
     if view.is_given_up(data_dir.member.0) {
@@ -185,7 +185,7 @@ fn check_state(config: &Config, data_dir: &DataDir, store: &Store<RocksEngine>) 
     Ok(())
 }
 
-/// Opens the log and the state below it, and finishes what a crash has interrupted between the two.
+/// Opens the log and the state directory, and finishes a snapshot installation that a crash interrupted.
 fn open_files(
     config: &Config,
     data_dir: &DataDir,
@@ -214,14 +214,14 @@ fn open_files(
         info!(logger, "finishing the installation of a snapshot"; "index" => at.index);
         state_directory.finish(&directory).map_err(StartError::of_state)?;
         log.reset(at, &hard_state);
-        // What was found at the first open does not hold any more.
+        // Reopen the log, because the reset invalidated its recovered state.
         drop(log);
         log = open_log()?;
     }
     Ok((log, state_directory))
 }
 
-/// Who a member is says its directory. Flags that are those of another member of the same cluster are a mistake, though.
+/// Rejects flags that belong to another member of the same cluster. Otherwise the data directory decides the identity.
 fn check_flags(config: &Config, dir: &DataDir, known: &Membership, logger: &Logger) -> Result<(), StartError> {
     let flags = config.member_id();
     if flags != dir.member && known.members.iter().any(|member| member.id == flags.0) {
@@ -236,7 +236,7 @@ fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
     others.map(|member| (member.id, member.peer_urls.clone())).collect()
 }
 
-/// Removes what is not needed any more before anything is opened, which may need the room.
+/// Removes obsolete files before the databases are opened, which may need the space.
 fn make_room(data_dir: &DataDir) -> Result<Disks, StartError> {
     let refused =
         |error: io::Error| StartError::refused(&FileError::refused(&data_dir.kv, "making room in it", &error));
@@ -248,7 +248,7 @@ fn make_room(data_dir: &DataDir) -> Result<Disks, StartError> {
     Ok(disks)
 }
 
-/// The cluster as the flags describe it, for a first start.
+/// Returns the initial membership that the flags describe.
 fn membership(config: &Config) -> Membership {
     founding(
         config.cluster_id().0,
@@ -271,6 +271,6 @@ fn replica_config(member: MemberId, config: &Config, logger: &Logger) -> Replica
 
 fn random() -> u64 {
     let mut bytes = [0; 8];
-    getrandom::fill(&mut bytes).expect("the system has a source of randomness once it runs programs");
+    getrandom::fill(&mut bytes).expect("the OS provides random bytes");
     u64::from_le_bytes(bytes)
 }

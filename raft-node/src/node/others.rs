@@ -1,4 +1,4 @@
-//! What the other members tell this one, on pages of their peer ports.
+//! Sends HTTP requests to the peer ports of the other members.
 
 use std::{
     collections::BTreeMap,
@@ -13,16 +13,16 @@ use proto::node::Member;
 use super::Node;
 use crate::peer::ask;
 
-/// Another member, to be asked.
+/// A peer to send requests to.
 pub struct Other<'a> {
     member: &'a Member,
     tls: Option<&'a Arc<Tls>>,
 }
 
 impl Other<'_> {
-    /// What the first of its URLs that answers has to say. Blocks, but not for long.
+    /// Fetches `path` from the first peer URL that responds. Blocks, with a short timeout.
     pub fn page(&self, path: &str) -> Result<String, String> {
-        let mut why = "it has told nobody where members reach it".to_owned();
+        let mut why = "it has no peer URLs".to_owned();
         for url in &self.member.peer_urls {
             match ask(url, path, self.tls) {
                 Ok(page) => return Ok(page.body),
@@ -34,7 +34,7 @@ impl Other<'_> {
 }
 
 impl Node {
-    /// Asks all of them at once: one that hangs holds up no other.
+    /// Runs `question` for all peers concurrently, so that one that hangs does not delay the other requests.
     pub async fn ask_others<T: Send + 'static>(
         &self,
         question: impl Fn(&Other<'_>) -> Result<T, String> + Send + Sync + 'static,

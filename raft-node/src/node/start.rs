@@ -1,4 +1,4 @@
-//! How a member starts: everything between the flags and the first turn.
+//! Member startup, from the configuration to the first iteration of the Raft loop.
 
 use std::{
     os::unix::net::UnixListener,
@@ -53,13 +53,13 @@ use crate::{
 struct Listeners {
     peer: Vec<Listener>,
     client: Vec<Listener>,
-    /// Served as the others are.
+    /// Served in the same way as `client`.
     client_http: Vec<Listener>,
     client_sockets: Vec<Listener<UnixListener>>,
     pages: Vec<Listener>,
 }
 
-/// A member that has read its files, and takes part in nothing yet.
+/// A member that has opened its storage but does not take part in the cluster yet.
 pub struct Prepared {
     identity: Identity,
     listeners: Listeners,
@@ -70,7 +70,7 @@ pub struct Prepared {
     pub unused: Option<UnusedDir>,
 }
 
-/// Prepares the member that `config` describes. It may take long, and may be ended at any moment.
+/// Prepares the member that `config` describes. This may take long, and the process may be killed at any point.
 pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartError> {
     let certificates = Certificates::read(config, logger)?;
     let (clients, peers) = (certificates.clients.as_ref(), certificates.peers.as_ref());
@@ -118,7 +118,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
 }
 
 impl Prepared {
-    /// Begins to take part: from now on the member may lead.
+    /// Starts the member. From here on it may become leader.
     pub fn start(self, config: &Config, logger: &Logger) -> Result<Running, StartError> {
         let Self {
             identity,
@@ -140,7 +140,7 @@ impl Prepared {
             .build()
             .map_err(|error| unusable("threads", &error))?;
         let node = Arc::new(core.node(config, identity, &background, logger)?);
-        drop(core.itself.set(Arc::downgrade(&node)));
+        drop(core.node_slot.set(Arc::downgrade(&node)));
         let addresses = listeners
             .client
             .iter()
@@ -206,21 +206,21 @@ impl Running {
     }
 }
 
-/// The member, for connections between members, which are there before it. They do not keep it.
-type Itself = OnceLock<Weak<Node>>;
+/// A weak reference to the node for the peer listeners, which start before the node exists.
+type NodeSlot = OnceLock<Weak<Node>>;
 
-/// The threads that make a member, before anybody is served, and the disks that they write to.
+/// The member's threads and disks, before clients are served.
 struct Core {
     driver: Driver,
     peers: Arc<PeerNet>,
     published: Arc<Published>,
-    itself: Arc<Itself>,
+    node_slot: Arc<NodeSlot>,
     inbox: Arc<RaftInbox>,
     clock: Instant,
     disks: Disks,
     certificates: Certificates,
     tracer: Tracer,
-    /// The directory of the state.
+    /// The state directory.
     state_root: PathBuf,
 }
 
@@ -260,8 +260,8 @@ impl Core {
             member: data_dir.member,
         };
         let (format, state_root) = (data_dir.format.clone(), data_dir.kv.clone());
-        let itself = Arc::new(Itself::new());
-        let told = (Arc::clone(&published), Arc::clone(&itself));
+        let node_slot = Arc::new(NodeSlot::new());
+        let told = (Arc::clone(&published), Arc::clone(&node_slot));
         let mut peer_config = peer_config(config, others, identity, data_dir, &state_directory, listeners, told);
         peer_config.tls.clone_from(&certificates.peers);
         let peers = PeerNet::start(peer_config, logger.clone(), sink).map_err(|why| unusable("peer streams", &why))?;
@@ -286,7 +286,7 @@ impl Core {
             driver,
             peers,
             published,
-            itself,
+            node_slot,
             inbox,
             clock,
             disks,
@@ -316,10 +316,10 @@ impl Core {
             disk_full: watch::Sender::new(false),
             quota_is_reached: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
-            // Unique over restarts and members: time in the high bits, member in the middle ones.
+            // Unique across restarts and members: time in the high bits, member id in the middle bits.
             lease_ids: AtomicU64::new((seconds_since_epoch() << 31) ^ ((identity.member_id & 0xffff) << 15)),
             blocking: background.handle().clone(),
-            blocking_places: Arc::new(Semaphore::new(limits::BLOCKING_WAITING_MAX)),
+            blocking_permits: Arc::new(Semaphore::new(limits::BLOCKING_WAITING_MAX)),
             lookups: Lookups::new(background.handle().clone()),
             peers: Arc::clone(&self.peers),
             looks: Looks::default(),
@@ -375,10 +375,10 @@ fn unusable(what: &str, why: &dyn std::fmt::Display) -> StartError {
     StartError::new(Cause::Unusable, format!("cannot use {what}: {why}"))
 }
 
-/// Remembers incarnations in the data directory.
-struct Memory(KnownPeers);
+/// Persists the peers' incarnations in the data directory.
+struct StoredIncarnations(KnownPeers);
 
-impl Incarnations for Memory {
+impl Incarnations for StoredIncarnations {
     fn learn(&mut self, id: u64, incarnation: [u8; 16]) -> Result<(), OtherIncarnation> {
         self.0
             .learn(MemberId(id), Incarnation(incarnation))
@@ -398,7 +398,7 @@ fn peer_config(
     data_dir: DataDir,
     state_directory: &StateDirectory,
     listeners: Vec<Listener>,
-    (published, itself): (Arc<Published>, Arc<Itself>),
+    (published, node_slot): (Arc<Published>, Arc<NodeSlot>),
 ) -> PeerConfig {
     let table = Arc::clone(&published.members.borrow());
     PeerConfig {
@@ -410,14 +410,14 @@ fn peer_config(
         peers: others,
         table,
         election_timeout: config.election_timeout,
-        known: Box::new(Memory(data_dir.peers)),
-        // Not this member's max_request_bytes: another one may admit larger requests, and what is in the log must arrive.
+        known: Box::new(StoredIncarnations(data_dir.peers)),
+        // Not this member's `max_request_bytes`: a peer may accept larger requests, and every entry must replicate.
         frame_bytes_max: limits::PEER_FRAME_BYTES_MAX + limits::REQUEST_BYTES_MAX as usize,
         urgent_bytes_max: limits::PEER_URGENT_BYTES_MAX,
         bulk_bytes_max: limits::PEER_BULK_BYTES_MAX,
         incoming: state_directory.incoming(),
         pages: Arc::new(move |path| {
-            let node = itself.get().and_then(Weak::upgrade);
+            let node = node_slot.get().and_then(Weak::upgrade);
             super::metrics_source::peer_page(path, &published.view.load(), node)
         }),
     }

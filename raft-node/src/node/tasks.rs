@@ -1,8 +1,10 @@
-//! What a member does by itself, so that nobody has to: it publishes its name and URLs, compacts history (`compaction`),
-//! watches its free space (`space`), raises the version of the cluster (`version`), gives a restored one a key
-//! (`token_key`), finishes replacements (`replacement`), takes new certificates (`certificates`), writes backups
-//! (`backups`), looks for states that are wrong (`integrity`), and reads its files again before a reader meets a flipped
-//! bit. It also exchanges the clocks that measure the age of tokens (`token_clocks`).
+//! A member's background tasks.
+//!
+//! Submodules compact history (`compaction`), monitor free space (`space`), raise the cluster version (`version`),
+//! generate a restored cluster's token key (`token_key`), exchange token clocks (`token_clocks`), finish member
+//! replacements (`replacement`), reload certificates (`certificates`), write backups (`backups`, `archive`) and detect
+//! corruption (`integrity`). This module publishes the member's name and URLs, maintains the NOSPACE alarm, and scrubs
+//! files to find bit rot before a read does.
 
 pub mod archive;
 pub mod backups;
@@ -40,21 +42,21 @@ use tokio::{
 
 use super::{
     Node,
-    joining::{self, Places},
+    joining::{self, JoinUrls},
 };
 use crate::{config::Config, limits};
 
-/// What the start has found out for them.
+/// The results of startup that the tasks need.
 pub struct Found {
     pub disks: Disks,
     pub log: RocksReader,
-    /// The cluster began with this start.
+    /// Whether this start bootstrapped the cluster.
     pub has_founded: bool,
-    /// Where clients reach it; differs from the flags where those say port 0.
+    /// The bound client addresses. They differ from the flags if those specify port 0.
     pub client_addresses: Vec<SocketAddr>,
 }
 
-/// Starts all tasks; they end with the runtime.
+/// Starts all tasks. They stop with the runtime.
 pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Found) {
     let Found {
         disks,
@@ -80,7 +82,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Found)
     if node.published.members.borrow().members.is_empty() {
         runtime.spawn(joining::follow(
             Arc::clone(node),
-            Places::of(config, node.certificates.peers.as_ref()),
+            JoinUrls::of(config, node.certificates.peers.as_ref()),
         ));
     }
     runtime.spawn(version::raise(Arc::clone(node), has_founded));
@@ -101,7 +103,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Found)
     }
 }
 
-/// Waits until clients are served; false when that will not be.
+/// Waits until the member serves clients. Returns `false` if it shuts down first.
 async fn serves(node: &Node) -> bool {
     let mut serving = node.published.serving.subscribe();
     serving.wait_for(|serving| *serving).await.is_ok()
@@ -140,17 +142,17 @@ async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<
     }
 }
 
-/// Raises the NOSPACE alarm when the quota refuses a write or a disk is nearly full, and clears it by itself.
+/// Raises the NOSPACE alarm when the quota rejects a write or a disk is nearly full, and clears it automatically.
 async fn keep_alarm(node: Arc<Node>) {
     let mut ticks = interval(limits::SPACE_ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_full = false;
     let mut disk_full = node.disk_full.subscribe();
-    // When the quota refused a write, and how much there was.
+    // The time of the last quota rejection, and the live bytes at that time.
     let mut refused: Option<(Instant, u64)> = None;
     let mut was_raised = false;
     loop {
-        // The leader looks at its own disk only: that of a follower is full before the next tick.
+        // The leader checks only its own disk, so a follower's disk could fill up before the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
             () = fills(&mut disk_full) => {}
@@ -162,7 +164,7 @@ async fn keep_alarm(node: Arc<Node>) {
             .iter()
             .any(|row| row.member_id == member_id && row.alarm == AlarmType::Nospace as i32);
         if was_raised && !is_raised {
-            // An operator has disarmed it: only another refusal counts from now on.
+            // An operator disarmed the alarm. Only a new rejection counts from now on.
             refused = None;
         }
         was_raised = is_raised;
@@ -171,7 +173,7 @@ async fn keep_alarm(node: Arc<Node>) {
         }
         let is_refusing = refused
             .is_some_and(|(at, bytes)| at.elapsed() < limits::QUOTA_ALARM_MIN && view.live_bytes() > bytes / 100 * 95);
-        // Hysteresis: a cluster that hovers at the bound would flip the alarm with every write.
+        // Hysteresis: at the limit, the alarm would otherwise flip with every write.
         let quota_max = node
             .limits
             .quota_bytes
@@ -199,18 +201,18 @@ async fn keep_alarm(node: Arc<Node>) {
     }
 }
 
-/// Completes when the disk becomes full. Room that comes back is no hurry.
+/// Resolves when the disk becomes full. Freed space can wait for the next tick.
 async fn fills(disk_full: &mut watch::Receiver<bool>) {
     while disk_full.changed().await.is_ok() {
         if *disk_full.borrow_and_update() {
             return;
         }
     }
-    // The node is gone, and whoever waits here with it.
+    // The node was dropped, so this task is about to be canceled.
     std::future::pending::<()>().await;
 }
 
-/// Gives the log a file to write over, a little at a time; a disk that is slow or nearly full is spared.
+/// Preallocates a WAL file for recycling, in small steps. Gives up on a slow or nearly full disk.
 async fn make_spare_wal(node: Arc<Node>, log: RocksReader) {
     if !serves(&node).await {
         return;
@@ -225,7 +227,7 @@ async fn make_spare_wal(node: Arc<Node>, log: RocksReader) {
             if step < limits::SPARE_WAL_STEPS {
                 log.lengthen_wal(log.memtable_bytes() / limits::SPARE_WAL_STEPS);
             } else {
-                // Away from it, and back.
+                // The last two steps switch away from the file and back to it.
                 log.change_wal();
             }
         })
@@ -237,7 +239,7 @@ async fn make_spare_wal(node: Arc<Node>, log: RocksReader) {
     }
 }
 
-/// Reads every file's checksums, soon after the start and then once in a while.
+/// Verifies the checksums of all files, soon after startup and then periodically.
 async fn scrub_files(node: Arc<Node>, log: RocksReader) {
     sleep(limits::SCRUB_AFTER).await;
     loop {
@@ -259,7 +261,7 @@ async fn scrub_files(node: Arc<Node>, log: RocksReader) {
     }
 }
 
-/// All files once. The state's may be many: they are read in small steps with long rests, so that clients do not notice.
+/// Verifies all files once. The state may be large, so it is read in small steps with long pauses to protect latency.
 async fn scrub(node: &Node, log: RocksReader) -> Result<(), FileError> {
     blocking(move || log.verify_checksums()).await?;
     let mut next = Some(Verified::default());
@@ -272,21 +274,21 @@ async fn scrub(node: &Node, log: RocksReader) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Runs what reads the disk on a thread that may block.
+/// Runs disk I/O on the blocking pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
-        // Cancelled: the runtime ends, and whoever waits here with it.
+        // The runtime is shutting down, so this task is about to be canceled.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Keeps the size of the state's files at hand for Status and metrics, and has them rewritten where much in them is gone.
+/// Refreshes the state's size on disk for `Status` and metrics, and rewrites files that hold much garbage.
 async fn measure(node: Arc<Node>) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
-        node.lookers.forget_those_who_left();
+        node.lookers.expire_idle();
         let engine = node.published.engine.load_full();
         node.disk_bytes.store(engine.disk_bytes(), Ordering::Relaxed);
         let gone_min = if *node.disk_full.borrow() {

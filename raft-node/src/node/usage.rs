@@ -1,5 +1,5 @@
-//! Who asks the other members for what. Each counts for those who look, and tells what it has counted since it was asked last:
-//! so the first answer is empty, and a member that nobody asks for some seconds counts no more.
+//! Collects usage statistics from the other members. A member counts per subscriber and reports the counts since the
+//! previous request, so the first response is empty. It stops counting after a few seconds without a request.
 
 use std::{
     collections::BTreeMap,
@@ -18,29 +18,30 @@ use proto::usage::{Order, TopRequest, TopResponse};
 use super::Node;
 use crate::{driver::View, limits};
 
-/// The page of the peer port that is asked for. Behind it stand the id of the member that asks, for which of those who look
-/// there, and what comes first: `/usage/1f/7/0`.
+/// Path prefix on the peer port. It is followed by the requesting member's id, the subscriber's number on that member,
+/// and the sort order: `/usage/1f/7/0`.
 pub const PAGE: &str = "/usage/";
 
-/// Those who look at other members, and since when they have been told nothing.
+/// The subscribers on other members, each with the time of its last report.
 #[derive(Debug, Default)]
-pub struct Lookers(Mutex<BTreeMap<Far, (Looker, Instant)>>);
+pub struct Lookers(Mutex<BTreeMap<SubscriberId, (Looker, Instant)>>);
 
-/// The member where they look, and their number there.
-type Far = (u64, u64);
+/// A subscriber's member id, and its number on that member.
+type SubscriberId = (u64, u64);
 
 impl Lookers {
-    pub fn forget_those_who_left(&self) {
+    pub fn expire_idle(&self) {
         self.all()
             .retain(|_, (_, since)| since.elapsed() < limits::LOOKER_SILENCE);
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<Far, (Looker, Instant)>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<SubscriberId, (Looker, Instant)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What this member has to say to the one that the path names. When too many look, the last ones see their own member only.
+/// Returns the report for the subscriber that `path` names. Subscribers beyond the limit get none, and see only their
+/// own member's usage.
 pub fn page(node: &Node, view: &View, path: &str) -> Option<String> {
     let (member, rest) = path.strip_prefix(PAGE)?.split_once('/')?;
     let (looker, order) = rest.split_once('/')?;
@@ -71,7 +72,8 @@ fn read(page: &str) -> Result<TopResponse, String> {
 }
 
 impl Node {
-    /// What the others have counted for `looker` since this one asked last. One that does not answer is seen in the overview.
+    /// Returns the peers' counts for subscriber `looker` since the last request. Skips unreachable peers, which the
+    /// overview shows.
     pub async fn ask_for_usage(&self, looker: u64, order: Order) -> Vec<TopResponse> {
         let path = format!("{PAGE}{:x}/{looker}/{}", self.identity.member_id, order as i32);
         let told = self.ask_others(move |other| read(&other.page(&path)?)).await;

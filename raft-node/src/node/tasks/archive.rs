@@ -1,10 +1,10 @@
-//! The archive (`--backup-to`): every change goes to a directory or a bucket, a moment after it was made. The leader writes it, and
-//! whoever leads next goes on where it ends. No client waits for it: changes are read from the state, where they stay as long as
-//! history does.
+//! The continuous archive (`--backup-to`), which copies every change to a directory or bucket shortly after it is
+//! applied. The leader writes it, and the next leader continues at its end. Clients never wait for it: changes are read
+//! from the state, which keeps them until they are compacted.
 //!
 //! ```text
-//!   changes    1   2   3   .   5   6   7      4 is left out: the storage was away for longer than history is kept
-//!   snapshots  ^               ^              so a state can be made as of any second but those in between
+//! changes    1   2   3   .   5   6   7      4 is missing: it was compacted while the storage was unavailable
+//! snapshots  ^               ^              any second outside that gap can be restored
 //! ```
 
 use std::{
@@ -29,17 +29,17 @@ use tokio::{
 use super::{blocking, serves};
 use crate::{limits, node::Node};
 
-/// How far the archive is behind.
+/// The archive's lag and failure count.
 #[derive(Debug)]
 pub struct Progress {
     is_kept: bool,
-    /// When the first change was made that is not there, in milliseconds since 1970; 0: all are.
+    /// Unix time in ms of the oldest change that is not archived yet; 0 if there is none.
     behind_since_ms: AtomicU64,
     failures: AtomicU64,
 }
 
 impl Progress {
-    /// Of a member that has just started; `is_kept` if it has an archive.
+    /// Creates the initial progress. `is_kept` is whether an archive is configured.
     pub fn new(is_kept: bool) -> Self {
         Self {
             is_kept,
@@ -48,7 +48,7 @@ impl Progress {
         }
     }
 
-    /// For metrics.
+    /// Returns the metrics, if an archive is configured.
     pub fn facts(&self) -> Option<BackupFacts> {
         let since = self.behind_since_ms.load(Ordering::Relaxed);
         self.is_kept.then(|| BackupFacts {
@@ -70,7 +70,7 @@ fn now_ms() -> u64 {
     unix_ms() as u64
 }
 
-/// Writes whenever this member leads.
+/// Writes the archive whenever this member is the leader.
 pub async fn write(node: Arc<Node>, archive: Archive, retention: Option<Duration>) {
     let mut leader = node.published.leader.subscribe();
     loop {
@@ -91,21 +91,21 @@ pub async fn write(node: Arc<Node>, archive: Archive, retention: Option<Duration
     }
 }
 
-/// Writes as long as this member leads.
+/// Writes the archive until this member loses leadership.
 async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) -> Result<(), Error> {
-    // What it does is in the archive of the cluster that it follows. Its own begins when it takes writes.
+    // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
     if node.latest().membership().follows {
         sleep(limits::ARCHIVE_EVERY).await;
         return Ok(());
     }
     let mut line = Line::find(archive, node.identity.cluster_id).await?;
     let mut snapshots = Snapshots::behind(&line);
-    // With all that the leader before has committed.
+    // Wait for everything that the previous leader committed.
     let Ok(view) = node.read_index(Instant::now() + node.limits.request_timeout).await else {
         sleep(limits::ARCHIVE_EVERY).await;
         return Ok(());
     };
-    // As --force-new-cluster leaves it behind.
+    // This happens after `--force-new-cluster`.
     let is_of_another_history = line.last().is_some_and(|last| !view.has_entry(last));
     if line.place().is_none() || is_of_another_history {
         begin_anew(node, &mut line, &mut snapshots);
@@ -122,18 +122,18 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
                     Err(Error::Overtaken) => return Ok(()),
                     appended => appended?,
                 };
-                snapshots.behind_bytes += bytes;
+                snapshots.change_bytes += bytes;
                 if bytes >= limits::ARCHIVE_PIECE_BYTES {
                     continue;
                 }
             }
             Err(Gap) => {
-                warn!(node.logger, "history was compacted before the archive had it: there is a gap behind a revision";
+                warn!(node.logger, "history was compacted before the archive had it: there is a gap after this revision";
                     "revision" => place.revision);
                 begin_anew(node, &mut line, &mut snapshots);
             }
         }
-        snapshots.see_to_it(node, archive, &line, retention).await;
+        snapshots.start_if_due(node, archive, &line, retention).await;
         sleep(limits::ARCHIVE_EVERY).await;
     }
     node.archive_progress.is_behind_since(0);
@@ -145,14 +145,14 @@ fn begin_anew(node: &Node, line: &mut Line, snapshots: &mut Snapshots) {
     snapshots.is_wanted = true;
 }
 
-/// When the next snapshot is due: as soon as what came behind the last one is more than it, since all of that is read for a
-/// restore.
+/// Schedules the archive's snapshots. One is due when the changes since the last snapshot exceed its size, because a
+/// restore must read them all.
 struct Snapshots {
     is_wanted: bool,
     last_bytes: usize,
-    behind_bytes: usize,
+    change_bytes: usize,
     begun_at: Instant,
-    under_way: Option<JoinHandle<Result<usize, String>>>,
+    in_progress: Option<JoinHandle<Result<usize, String>>>,
 }
 
 impl Snapshots {
@@ -160,14 +160,14 @@ impl Snapshots {
         Self {
             is_wanted: !line.has_snapshot(),
             last_bytes: 0,
-            behind_bytes: 0,
+            change_bytes: 0,
             begun_at: Instant::now(),
-            under_way: None,
+            in_progress: None,
         }
     }
 
-    async fn see_to_it(&mut self, node: &Arc<Node>, archive: &Archive, line: &Line, retention: Option<Duration>) {
-        if let Some(done) = self.under_way.take_if(|task| task.is_finished()) {
+    async fn start_if_due(&mut self, node: &Arc<Node>, archive: &Archive, line: &Line, retention: Option<Duration>) {
+        if let Some(done) = self.in_progress.take_if(|task| task.is_finished()) {
             match done.await {
                 Ok(Ok(bytes)) => self.last_bytes = bytes,
                 Ok(Err(why)) => {
@@ -175,26 +175,26 @@ impl Snapshots {
                     warn!(node.logger, "cannot write a snapshot to the archive, trying again"; "error" => why);
                     self.is_wanted = true;
                 }
-                // The runtime ends.
+                // The runtime is shutting down.
                 Err(_) => return,
             }
         }
-        let is_much = self.behind_bytes > self.last_bytes.max(limits::ARCHIVE_SNAPSHOT_BYTES_MIN);
-        let is_old = self.begun_at.elapsed() > limits::ARCHIVE_SNAPSHOT_EVERY && self.behind_bytes > 0;
-        let may_begin = self.under_way.is_none();
+        let is_much = self.change_bytes > self.last_bytes.max(limits::ARCHIVE_SNAPSHOT_BYTES_MIN);
+        let is_old = self.begun_at.elapsed() > limits::ARCHIVE_SNAPSHOT_EVERY && self.change_bytes > 0;
+        let may_begin = self.in_progress.is_none();
         if may_begin && (self.is_wanted || is_much || is_old) {
-            (self.is_wanted, self.behind_bytes, self.begun_at) = (false, 0, Instant::now());
+            (self.is_wanted, self.change_bytes, self.begun_at) = (false, 0, Instant::now());
             let task = save(Arc::clone(node), archive.clone(), line.next(), retention);
-            self.under_way = Some(tokio::spawn(task));
+            self.in_progress = Some(tokio::spawn(task));
         }
     }
 }
 
-/// Writes a snapshot, reads it again, and removes what is too old then.
+/// Uploads and verifies a snapshot, then removes objects older than `retention`.
 async fn save(node: Arc<Node>, archive: Archive, number: u64, retention: Option<Duration>) -> Result<usize, String> {
     let (cluster, published) = (node.identity.cluster_id, Arc::clone(&node.published));
-    let patient = Instant::now() + limits::ARCHIVE_SNAPSHOT_WAITS_MAX;
-    let begun = node.backups.begin(move || published.view.load_full(), patient).await;
+    let deadline = Instant::now() + limits::ARCHIVE_SNAPSHOT_WAITS_MAX;
+    let begun = node.backups.begin(move || published.view.load_full(), deadline).await;
     let mut outgoing = begun.map_err(|error| error.to_string())?;
     let (place, bytes): (Place, _) = (outgoing.place, outgoing.bytes_left);
     let upload = archive.begin_snapshot(cluster, (number, place, now_ms()), bytes).await;

@@ -1,5 +1,5 @@
-//! Backups that nobody has to ask for (`--backup-interval`): each is read again before it gets its name, and then the oldest
-//! ones go.
+//! Scheduled backups (`--backup-interval`). Each is verified before it gets its final name, and then the oldest ones
+//! are removed.
 //!
 //! The schedule and the age metric use the monotonic clock. Only a restart has to estimate the newest backup's age from
 //! wall time. `files` names, orders and prunes the backups.
@@ -27,7 +27,7 @@ use self::files::BackupFiles;
 use super::{blocking, serves};
 use crate::{limits, node::Node};
 
-/// What became of them.
+/// The age of the last good backup, and the failure count.
 #[derive(Debug)]
 pub struct History {
     is_kept: bool,
@@ -37,7 +37,7 @@ pub struct History {
 }
 
 impl History {
-    /// Of a member that has just started; `is_kept` if it writes backups by itself.
+    /// Creates the initial history. `is_kept` is whether scheduled backups are configured.
     pub fn new(is_kept: bool) -> Self {
         Self {
             is_kept,
@@ -46,7 +46,7 @@ impl History {
         }
     }
 
-    /// For metrics.
+    /// Returns the metrics, if scheduled backups are configured.
     pub fn facts(&self) -> Option<BackupFacts> {
         self.is_kept.then(|| BackupFacts {
             age_seconds: self.age_seconds(),
@@ -107,7 +107,7 @@ async fn back_up(node: &Node, path: PathBuf) -> Result<Head, String> {
     let published = Arc::clone(&node.published);
     let (directory, state) = (path.parent().map(Path::to_owned), node.state_root.clone());
     let admit = move |head: Head| {
-        // The member goes first: a backup on its own disk must not be what fills it.
+        // A backup on the member's own disk must not fill that disk.
         let room = directory
             .as_deref()
             .and_then(|directory| room_beside(directory, &state));

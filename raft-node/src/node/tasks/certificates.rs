@@ -1,4 +1,4 @@
-//! Looks whether the files of TLS have changed, and says when a certificate ends soon.
+//! Reloads TLS files when they change, and warns when a certificate expires soon.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,23 +11,23 @@ use tokio::{
 
 use crate::{limits, node::Node};
 
-/// How often somebody is told that a certificate ends.
-const TELL_EVERY: Duration = Duration::from_hours(24);
+/// Interval between expiry warnings.
+const WARN_EVERY: Duration = Duration::from_hours(24);
 
-/// Ends at once where there is no TLS.
+/// Monitors the certificates. Returns immediately if TLS is not configured.
 pub async fn watch(node: Arc<Node>) {
-    let mut told: Option<Instant> = None;
+    let mut warned_at: Option<Instant> = None;
     while node.certificates.iter().next().is_some() {
         let looked = Arc::clone(&node);
-        // A directory of certificates may be on a network.
+        // The files may be on a network file system, so reading them can block.
         drop(spawn_blocking(move || looked.certificates.iter().for_each(|tls| tls.refresh())).await);
-        if told.is_none_or(|told| told.elapsed() > TELL_EVERY) {
+        if warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARN_EVERY) {
             for tls in node.certificates.iter() {
                 let left = tls.ends() - seconds_since_1970();
                 if left < api::limits::CERTIFICATE_ENDS_SOON {
                     warn!(node.logger, "a certificate ends soon: replace its files, which are read again by themselves";
                         "side" => tls.side().name(), "hours_left" => left / 3600);
-                    told = Some(Instant::now());
+                    warned_at = Some(Instant::now());
                 }
             }
         }

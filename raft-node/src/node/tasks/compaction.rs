@@ -1,4 +1,4 @@
-//! History is kept for a while, or for so many revisions, and then forgotten: the leader compacts.
+//! Automatic compaction. The leader compacts history older than a given time or number of revisions.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -11,9 +11,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{config::Retention, node::Node};
 
-/// Keeps history for as long as `retention` says.
+/// Periodically compacts the history that exceeds `retention`.
 pub(super) async fn keep(node: Arc<Node>, retention: Retention) {
-    // As etcd: ten samples a period, and a compaction every period but at least every hour.
+    // As in etcd, take 10 samples per period, with the period capped at 1 hour.
     let look_every = match retention {
         Retention::Time(time) => (time / 10).clamp(Duration::from_millis(10), Duration::from_mins(6)),
         Retention::Revisions { interval, .. } => interval,

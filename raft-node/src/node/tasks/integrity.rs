@@ -1,12 +1,12 @@
-//! Finds a member whose state is wrong, and ends it.
+//! Detects a member whose state is corrupt, and makes it exit.
 //!
 //! ```text
-//!   each member      reads all of its keys now and then, and compares them with the sum that apply keeps
-//!   the leader       asks the others for the hashes of their states behind the same entries
-//!   who is wrong     the alarm CORRUPT names the member; it hands over and ends, and the others go on
-//!   nobody knows     the alarm names member 0: all stop serving
+//! each member        periodically reads all keys and compares them with the checksum that apply maintains
+//! the leader         compares the members' state hashes at the same log index
+//! culprit known      the CORRUPT alarm names it; it transfers leadership and exits, and the others continue
+//! culprit unknown    the alarm names member 0, and all members stop serving
 //! ```
-//! Not here: damaged blocks of files, which are found by their checksums (`tasks`).
+//! Damaged file blocks are detected separately, by their checksums (`tasks`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,51 +30,54 @@ use tokio::{sync::oneshot, time::sleep};
 use super::serves;
 use crate::{driver::View, limits, node::Node};
 
-/// The page of the peer port that the leader asks for.
+/// Path of the state hashes on the peer port.
 pub const PAGE: &str = "/hashes";
-/// Of what is hashed: those of another one say nothing.
-const HASHED: u64 = 1;
+/// Version of the hashed content. Hashes of different versions are not comparable.
+const HASH_VERSION: u64 = 1;
 
-/// What this member has to say on that page.
+/// Returns this member's state hashes as JSON.
 pub fn page(view: &View) -> String {
     let hashes = view.agreed_hashes();
     let hashes: Vec<_> = hashes
         .iter()
         .map(|(index, hash)| json!([index, format!("{hash:x}")]))
         .collect();
-    json!({"of": HASHED, "hashes": hashes}).to_string()
+    json!({"of": HASH_VERSION, "hashes": hashes}).to_string()
 }
 
 fn read_page(body: &str) -> Option<Vec<Agreed>> {
     let page: Value = serde_json::from_str(body).ok()?;
-    if page["of"].as_u64() != Some(HASHED) {
+    if page["of"].as_u64() != Some(HASH_VERSION) {
         return None;
     }
     let read = |pair: &Value| Some((pair[0].as_u64()?, u64::from_str_radix(pair[1].as_str()?, 16).ok()?));
     page["hashes"].as_array()?.iter().map(read).collect()
 }
 
-/// What the hashes of all members say.
+/// The result of comparing the members' hashes.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Nobody is known to differ.
+    /// No mismatch was found.
     Same,
-    /// These differ from a majority behind this entry.
+    /// At this log index, these members differ from the quorum.
     Differ(u64, Vec<u64>),
-    /// No state is that of a majority.
+    /// At this log index, the hashes differ and none has a quorum.
     Unclear(u64),
 }
 
-/// Looks at the entry of which most voters have told.
-fn judge(told: &BTreeMap<u64, Vec<Agreed>>, voters: &BTreeSet<u64>) -> Verdict {
-    let mut behind: BTreeMap<u64, BTreeMap<u64, u64>> = BTreeMap::new();
-    for (member, hashes) in told {
+/// Compares the hashes at the log index that the most voters have reported.
+fn compare_hashes(reports: &BTreeMap<u64, Vec<Agreed>>, voters: &BTreeSet<u64>) -> Verdict {
+    let mut by_index: BTreeMap<u64, BTreeMap<u64, u64>> = BTreeMap::new();
+    for (member, hashes) in reports {
         for (index, hash) in hashes {
-            behind.entry(*index).or_default().insert(*member, *hash);
+            by_index.entry(*index).or_default().insert(*member, *hash);
         }
     }
-    let told_by = |hashes: &BTreeMap<u64, u64>| hashes.keys().filter(|member| voters.contains(member)).count();
-    let Some((index, hashes)) = behind.iter().max_by_key(|(index, hashes)| (told_by(hashes), **index)) else {
+    let voter_count = |hashes: &BTreeMap<u64, u64>| hashes.keys().filter(|member| voters.contains(member)).count();
+    let Some((index, hashes)) = by_index
+        .iter()
+        .max_by_key(|(index, hashes)| (voter_count(hashes), **index))
+    else {
         return Verdict::Same;
     };
     let mut agreeing: BTreeMap<u64, usize> = BTreeMap::new();
@@ -93,7 +96,7 @@ fn judge(told: &BTreeMap<u64, Vec<Agreed>>, voters: &BTreeSet<u64>) -> Verdict {
     }
 }
 
-/// Compares the members' states as long as this one runs. Only the leader asks.
+/// Periodically compares the members' state hashes while this member is the leader.
 pub async fn compare(node: Arc<Node>) {
     let mut unclear = 0;
     loop {
@@ -104,8 +107,8 @@ pub async fn compare(node: Arc<Node>) {
             unclear = 0;
             continue;
         }
-        let told = ask_all(&node).await;
-        let verdict = judge(&told, &view.membership().voters().map(|voter| voter.id).collect());
+        let reports = ask_all(&node).await;
+        let verdict = compare_hashes(&reports, &view.membership().voters().map(|voter| voter.id).collect());
         unclear = if matches!(verdict, Verdict::Unclear(_)) {
             unclear + 1
         } else {
@@ -120,7 +123,7 @@ pub async fn compare(node: Arc<Node>) {
                     raise_alarm(&node, member).await;
                 }
             }
-            // Whoever is missing may be back in a moment, and make a majority.
+            // An unreachable member may return soon and complete a quorum.
             Verdict::Unclear(index) if unclear < limits::STATES_UNCLEAR_MAX => {
                 warn!(node.logger, "the states of members differ, and no majority agrees"; "index" => index);
             }
@@ -133,14 +136,14 @@ pub async fn compare(node: Arc<Node>) {
 }
 
 async fn ask_all(node: &Node) -> BTreeMap<u64, Vec<Agreed>> {
-    let told =
+    let reports =
         node.ask_others(|other| read_page(&other.page(PAGE)?).ok_or_else(|| "no hashes of this kind".to_owned()));
-    let told = told
+    let reports = reports
         .await
         .into_iter()
-        .filter_map(|(member, told)| Some((member, told.ok()?)));
+        .filter_map(|(member, reports)| Some((member, reports.ok()?)));
     let own = (node.identity.member_id, node.latest().agreed_hashes());
-    told.chain([own]).collect()
+    reports.chain([own]).collect()
 }
 
 async fn raise_alarm(node: &Node, member: u64) {
@@ -154,7 +157,7 @@ async fn raise_alarm(node: &Node, member: u64) {
     }
 }
 
-/// Reads all keys again and again: as often as asked for, or as a small part of a processor allows.
+/// Verifies all keys repeatedly: at the interval `every`, or else as often as a small CPU budget allows.
 pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     if !serves(&node).await {
         return;
@@ -168,7 +171,7 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     };
     loop {
         let began = Instant::now();
-        // What is wrong stays wrong: a second look tells a state from a slip of the machine.
+        // Corruption persists, so a second pass distinguishes it from a transient hardware error.
         if !reader.are_sound(node.latest()).await && !reader.are_sound(node.latest()).await {
             error!(
                 node.logger,
@@ -188,10 +191,10 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     }
 }
 
-/// The thread that reads all keys; it ends when this is dropped.
+/// The thread that verifies all keys. It exits when this is dropped.
 ///
-/// One thread does all checks. The C library gives new threads its heaps in turn, and a heap keeps what was freed in it: with a
-/// thread for each check, every heap would come to keep the megabytes that a check reads ahead.
+/// One thread runs all checks. The C library assigns its malloc arenas to new threads round-robin, and an arena retains
+/// freed memory. With a thread per check, every arena would retain megabytes of readahead buffers.
 struct RowReader(mpsc::SyncSender<(Arc<View>, oneshot::Sender<bool>)>);
 
 impl RowReader {
@@ -211,33 +214,35 @@ impl RowReader {
     async fn are_sound(&self, view: Arc<View>) -> bool {
         let (verdict, is_sound) = oneshot::channel();
         let asked = self.0.try_send((view, verdict));
-        assert!(asked.is_ok(), "the thread has taken the last check, and waits for more");
-        is_sound.await.expect("the thread answers: a panic ends the process")
+        assert!(asked.is_ok(), "the previous check has finished");
+        is_sound
+            .await
+            .expect("the thread replies, or its panic aborts the process")
     }
 }
 
 fn read_rows(view: &View) -> bool {
     let mut began = Instant::now();
     view.are_rows_sound(|| {
-        // The disk and the processor are for clients.
+        // Sleep as long as the step took, to leave disk and CPU time for clients.
         thread::sleep(began.elapsed());
         began = Instant::now();
     })
 }
 
-/// Resolves when the others go on without this member's state.
+/// Resolves when the CORRUPT alarm names this member, and the others continue without it.
 pub async fn is_given_up(node: &Node) {
     while !node.latest().is_given_up(node.identity.member_id) {
         sleep(limits::ALARM_ASK_EVERY).await;
     }
 }
 
-/// What such a member says when it ends, and when it is started again.
+/// Returns the error with which a corrupt member exits and refuses to restart.
 pub fn given_up() -> String {
     format!("the state of this member is damaged (alarm CORRUPT): the others go on without it. {REMEDY}")
 }
 
-/// What is left to do for a member whose state is wrong.
+/// The advice to the operator of a corrupt member.
 pub const REMEDY: &str =
     "Keep a copy of the directory if you want to know why, check memory and disk, and replace the member";
 
@@ -246,33 +251,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_majority_is_right() {
-        let judge = |told: &[(u64, &[Agreed])], voters: &[u64]| {
-            let told = told.iter().map(|(member, hashes)| (*member, hashes.to_vec()));
-            judge(&told.collect(), &voters.iter().copied().collect())
+    fn quorum_hash_identifies_corrupt_members() {
+        let compare_hashes = |reports: &[(u64, &[Agreed])], voters: &[u64]| {
+            let reports = reports.iter().map(|(member, hashes)| (*member, hashes.to_vec()));
+            compare_hashes(&reports.collect(), &voters.iter().copied().collect())
         };
         let three = [1, 2, 3];
-        assert_eq!(judge(&[], &three), Verdict::Same);
-        assert_eq!(judge(&[(1, &[(256, 7)])], &three), Verdict::Same);
+        assert_eq!(compare_hashes(&[], &three), Verdict::Same);
+        assert_eq!(compare_hashes(&[(1, &[(256, 7)])], &three), Verdict::Same);
         assert_eq!(
-            judge(&[(1, &[(256, 7), (300, 1)]), (2, &[(256, 7), (310, 2)])], &three),
+            compare_hashes(&[(1, &[(256, 7), (300, 1)]), (2, &[(256, 7), (310, 2)])], &three),
             Verdict::Same
         );
         let one_lags: [(u64, &[Agreed]); 3] =
             [(1, &[(256, 7), (512, 8)]), (2, &[(256, 7), (512, 9)]), (3, &[(256, 7)])];
-        assert_eq!(judge(&one_lags, &three), Verdict::Same, "what all know counts");
-        let all: [(u64, &[Agreed]); 4] = [(1, &[(256, 7)]), (2, &[(256, 8)]), (3, &[(256, 7)]), (4, &[(256, 9)])];
-        assert_eq!(judge(&all, &three), Verdict::Differ(256, vec![2, 4]), "a learner, too");
-        assert_eq!(judge(&all[..2], &three), Verdict::Unclear(256));
         assert_eq!(
-            judge(&[(1, &[(5, 7)]), (4, &[(5, 8)])], &[1]),
+            compare_hashes(&one_lags, &three),
+            Verdict::Same,
+            "the index that most voters reported decides"
+        );
+        let all: [(u64, &[Agreed]); 4] = [(1, &[(256, 7)]), (2, &[(256, 8)]), (3, &[(256, 7)]), (4, &[(256, 9)])];
+        assert_eq!(
+            compare_hashes(&all, &three),
+            Verdict::Differ(256, vec![2, 4]),
+            "learners are compared too"
+        );
+        assert_eq!(compare_hashes(&all[..2], &three), Verdict::Unclear(256));
+        assert_eq!(
+            compare_hashes(&[(1, &[(5, 7)]), (4, &[(5, 8)])], &[1]),
             Verdict::Differ(5, vec![4])
         );
-        assert_eq!(judge(&[(1, &[(5, 7)]), (2, &[(5, 8)])], &[1, 2]), Verdict::Unclear(5));
+        assert_eq!(
+            compare_hashes(&[(1, &[(5, 7)]), (2, &[(5, 8)])], &[1, 2]),
+            Verdict::Unclear(5)
+        );
     }
 
     #[test]
-    fn hashes_of_another_kind_say_nothing() {
+    fn hashes_of_another_version_are_ignored() {
         assert_eq!(read_page(r#"{"of":1,"hashes":[[256,"ff"]]}"#), Some(vec![(256, 255)]));
         assert_eq!(read_page(r#"{"of":2,"hashes":[[256,"ff"]]}"#), None);
         assert_eq!(read_page("404"), None);

@@ -1,12 +1,12 @@
-//! Finishes what `member replace` has begun, on whoever leads:
+//! Finishes, on the leader, a replacement that `member replace` started:
 //!
 //! ```text
-//!   the learner has served nobody yet, or lags     it is waited for
-//!   it has caught up                               the member in whose place it comes is removed
-//!   that member is gone                            the learner gets its vote
+//! the learner has not served yet, or lags    wait
+//! the learner has caught up                  remove the member that it replaces
+//! that member is removed                     promote the learner
 //! ```
-//! So there are never more voters than before, and never a vote that nobody casts. What is done is in the table of members:
-//! another leader goes on where this one stopped.
+//! The number of voters therefore never grows, and no absent member becomes a voter. Progress is recorded in the
+//! replicated membership, so a new leader can continue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,18 +24,18 @@ use tokio::time::{Instant, sleep};
 
 use crate::{limits, node::Node};
 
-/// How often a member looks whether it leads and something is to be finished.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// After a step that was refused.
+/// Polling interval while a replacement is pending.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+/// Delay after a rejected step.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// Ends with its runtime.
+/// Finishes pending replacements until the runtime shuts down.
 pub async fn finish(node: Arc<Node>) {
     let mut table = node.published.members.subscribe();
     let is_wanted = |members: &Arc<Membership>| members.members.iter().any(|member| member.replaces != 0);
-    // Most of the time there is nothing to do, and nobody is woken for it.
+    // Usually no replacement is pending, so wait for one instead of polling.
     while table.wait_for(is_wanted).await.is_ok() {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
         if !node.published.status.load().is_leader() {
             continue;
         }
@@ -57,12 +57,12 @@ async fn step(node: &Node, learner: &Member, replaced: Option<&Member>) -> Resul
     let caller = Caller::member(Instant::now() + node.limits.request_timeout);
     let (new, old) = (MemberId(learner.id), MemberId(learner.replaces));
     if replaced.is_some() {
-        info!(node.logger, "a member has caught up: the one in whose place it comes is removed"; "member" => %new,
+        info!(node.logger, "replacement has caught up: removing the old member"; "member" => %new,
             "replaces" => %old);
         remove(node, learner.replaces, &caller).await
     } else {
         reconfigure(node, Change::Promote(learner.id), &caller).await?;
-        info!(node.logger, "a member has taken the place of another"; "member" => %new, "replaces" => %old);
+        info!(node.logger, "promoted the replacement member"; "member" => %new, "replaces" => %old);
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
-//! Ends growing writes while little is free on a disk of this member, and keeps or gives up its reserve files.
+//! Rejects writes that add data while one of this member's disks is nearly full, and manages the reserve files.
 //!
-//! Not here: how much is enough (`host::disks`), and the alarm that tells the other members.
+//! The thresholds are in `host::disks`. The alarm that informs the other members is in `tasks`.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::blocking;
 use crate::{limits, node::Node};
 
-/// Ends growing writes while little is free, and keeps or gives up the reserve files.
+/// Monitors free space, updates `disk_full`, and allocates or releases the reserve files.
 pub async fn watch(node: Arc<Node>, mut disks: Disks) {
     let mut full_since = None;
     loop {
@@ -29,19 +29,19 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
             })
             .await;
         }
-        // Whoever hears this writes what makes room. While somebody else fills the disk, that would meet the end of it before
-        // the reserve is given up.
+        // This flag triggers writes that reclaim space. It is delayed because, if another process is filling the disk,
+        // those writes could run out of space before the reserve is released.
         full_since = (left == 0).then(|| full_since.unwrap_or_else(Instant::now));
         let is_short = full_since.is_some_and(|since: Instant| since.elapsed() >= limits::ROOM_IS_MADE_AFTER);
         node.published.is_short_of_space.store(is_short, Ordering::Relaxed);
-        // Sooner than the fastest disk is full.
+        // Check again before even the fastest disk could fill up.
         let full_in = Duration::from_millis(left / limits::DISK_BYTES_PER_MS_MAX);
         sleep(full_in.clamp(limits::SPACE_ASK_EVERY_MIN, limits::SPACE_ASK_EVERY)).await;
     }
 }
 
-/// What is on its way to the state: on a leader, writes that it has admitted, as large as values are here; on a follower,
-/// entries that it has not applied as fast as the others.
+/// Estimates the bytes not yet written to the state: on a leader, admitted proposals at the average value size; on a
+/// follower, unapplied entries.
 fn pending_bytes(node: &Node) -> u64 {
     let (view, status) = (node.latest(), node.published.status.load());
     let value_bytes = view.live_bytes() / view.keys_total().max(1);

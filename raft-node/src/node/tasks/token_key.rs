@@ -1,5 +1,5 @@
-//! Gives a cluster that was restored from a backup a key to sign tokens with: none is in the backup, where whoever reads it
-//! could be anybody. Until then nobody can log in.
+//! Generates a token signing key for a cluster that was restored from a backup. Logins fail until then. Backups omit
+//! the key, because it would let their readers impersonate any user.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::node::Node;
 
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Ends when there is a key, or none is needed.
+/// Proposes a key while this member is the leader. Returns once the cluster has a key or needs none.
 pub async fn make(node: Arc<Node>) {
     while is_missing(&node) {
         sleep(ASK_EVERY).await;

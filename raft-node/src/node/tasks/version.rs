@@ -1,9 +1,9 @@
-//! Raises the version of the cluster when all members run a release that knows the new one. What it allows is listed in
-//! `proto/src/version.rs`.
+//! Raises the cluster version once all members run a release that supports it. `proto/src/version.rs` lists what each
+//! version enables.
 //!
-//! Members that are gone hold this up, because they may come back with their release of before. There are three exceptions:
-//! a founder that never came has no release of before, one that was lost while the cluster began had this one, and a member
-//! that is to be removed will not come back.
+//! Unreachable members block this, because they may return with an older release. There are three exceptions: an
+//! initial member that never started, one that ran this release and was lost during bootstrap, and one that is being
+//! removed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,12 +16,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::node::Node;
 
-/// How often a member looks whether it leads and all others have answered.
+/// Interval at which a member checks whether it leads and knows all peers' versions.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// The founders of a new cluster are seldom started at the same moment.
+/// How long to wait for the initial members, which rarely start at the same moment.
 const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
 
-/// Ends when there is nothing to raise. `has_founded`: the cluster is as old as this process.
+/// Raises the cluster version to that of this release. `has_founded` is whether this process bootstrapped the cluster.
 pub async fn raise(node: Arc<Node>, has_founded: bool) {
     let mut leads_since = None;
     while node.latest().membership().version < CLUSTER_VERSION {
@@ -46,7 +46,7 @@ pub async fn raise(node: Arc<Node>, has_founded: bool) {
     }
 }
 
-/// Raises it as far as changes of the members need, if nobody but `gone` is in the way of that.
+/// Raises the version enough to allow membership changes, if only the unreachable member `gone` blocks that.
 pub async fn raise_without(node: &Node, gone: u64) -> Result<(), Error> {
     let version = MEMBERS_CHANGE_FROM;
     let is_due = node.latest().membership().version < version
