@@ -46,7 +46,7 @@ impl TokenClocks {
     /// Starts the clock of this process.
     pub(super) fn start() -> Self {
         Self {
-            own_id: getrandom::u64().expect("the system has a source of randomness once it runs programs"),
+            own_id: getrandom::u64().expect("the OS provides random bytes"),
             started: Instant::now(),
             others: Mutex::default(),
         }

@@ -1,5 +1,5 @@
-//! JSON Web Tokens as text: signed and checked with the methods that etcd serves, and with keys as openssl writes them.
-//! What a token says, and until when it counts, is the business of `tokens`.
+//! Signs and verifies JSON Web Tokens, with the methods that etcd supports and keys in the formats that OpenSSL writes.
+//! Claims and expiry are handled in `tokens`.
 
 use aws_lc_rs::{
     hmac,
@@ -15,17 +15,17 @@ use x509_parser::pem::Pem;
 
 macro_rules! sign_methods {
     ($($name:ident)*) => {
-        /// How tokens are signed, by its name in their headers.
+        /// A signing algorithm, named as in a token's header.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum SignMethod {
             $(#[doc = stringify!($name)] $name,)*
         }
 
         impl SignMethod {
-            /// Each that is served.
+            /// All supported methods.
             pub const ALL: &'static [Self] = &[$(Self::$name),*];
 
-            /// As the option and the header of a token spell it.
+            /// Returns the name used in `--auth-token` and in a token's header.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => stringify!($name),)*
@@ -37,7 +37,7 @@ macro_rules! sign_methods {
 
 sign_methods! { HS256 HS384 HS512 RS256 RS384 RS512 PS256 PS384 PS512 ES256 ES384 ES512 EdDSA }
 
-/// What a method takes from the cryptographic library.
+/// The cryptographic primitives of a signing method.
 enum Scheme {
     Hmac(hmac::Algorithm),
     Rsa(&'static dyn RsaEncoding, &'static dyn VerificationAlgorithm),
@@ -66,11 +66,11 @@ impl SignMethod {
     }
 }
 
-/// The keys of one method.
+/// The signing and verification keys of one method.
 pub struct Keys {
     method: SignMethod,
     private: Option<Private>,
-    /// None where the private key is the only one.
+    /// `None` for HMAC, which has only a secret key.
     public: Option<ParsedPublicKey>,
 }
 
@@ -82,7 +82,7 @@ enum Private {
 }
 
 impl Keys {
-    /// The key that signs and checks by itself.
+    /// Creates an HS256 key, which both signs and verifies.
     pub fn of_secret(secret: &[u8]) -> Self {
         Self {
             method: SignMethod::HS256,
@@ -91,7 +91,7 @@ impl Keys {
         }
     }
 
-    /// Reads what the files of the keys hold. Without the private one only others can sign.
+    /// Parses the contents of the key files. Without a private key, tokens can be verified but not issued.
     pub fn read(method: SignMethod, public: Option<&[u8]>, private: Option<&[u8]>) -> Result<Self, String> {
         let scheme = method.scheme();
         let pair = private.map(|file| Private::read(&scheme, file)).transpose();
@@ -110,7 +110,7 @@ impl Keys {
         keys.check_pair().map(|()| keys)
     }
 
-    /// Refuses keys that do not belong together: nobody could log in, and nobody would know why.
+    /// Rejects a mismatched key pair, with which every login would fail without an explanation.
     fn check_pair(&self) -> Result<(), String> {
         if self.private.is_none() {
             return Ok(());
@@ -122,12 +122,12 @@ impl Keys {
             .ok_or_else(|| "public and private keys don't match".to_owned())
     }
 
-    /// Whether they can sign.
+    /// Returns whether there is a private key.
     pub fn can_sign(&self) -> bool {
         self.private.is_some()
     }
 
-    /// A token that says `claims`.
+    /// Returns a signed token with `claims`.
     pub fn sign(&self, claims: &Value) -> Option<String> {
         let header = json!({"alg": self.method.name(), "typ": "JWT"});
         let part = |json: &Value| URL_SAFE_NO_PAD.encode(json.to_string());
@@ -136,12 +136,12 @@ impl Keys {
         Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// What a token says, if these keys have signed it.
+    /// Returns a token's claims if its signature is valid.
     pub fn claims(&self, token: &[u8]) -> Option<Value> {
         let (text, signature) = std::str::from_utf8(token).ok()?.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
         let read = |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
-        // By the method of the flag alone: a token that chooses another one could turn the public key into a secret.
+        // Accept only the configured method. A token that selects HMAC could use the public key as the secret.
         if read(header)?.get("alg")?.as_str()? != self.method.name() {
             return None;
         }
@@ -209,7 +209,7 @@ fn public_key(scheme: &Scheme, der: &[u8]) -> Result<ParsedPublicKey, String> {
     read.map_err(|why| format!("pub-key is no key for the sign-method: {why}"))
 }
 
-/// A certificate will do for the key in it.
+/// Returns the public key in DER. The file may also be a certificate.
 fn public_der(file: &[u8]) -> Result<Vec<u8>, String> {
     let wrong = |why: String| format!("pub-key is no key for the sign-method: {why}");
     let block = key_block(file).map_err(wrong)?;
@@ -220,7 +220,8 @@ fn public_der(file: &[u8]) -> Result<Vec<u8>, String> {
     Ok(certificate.public_key().raw.to_vec())
 }
 
-/// The first block that may hold a key: `openssl ecparam -genkey` writes the name of the curve in front of it.
+/// Returns the first PEM block that may hold a key. Skips the curve parameters that `openssl ecparam -genkey` writes
+/// before it.
 fn key_block(file: &[u8]) -> Result<Pem, String> {
     for block in Pem::iter_from_buffer(file) {
         let block = block.map_err(|why| why.to_string())?;

@@ -1,4 +1,4 @@
-//! Work that waits in lines: a thread takes one piece from each line in turn, so that a long line holds up only itself.
+//! Round-robin job queues. Workers take one job from each queue in turn, so a long queue delays only its own jobs.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -11,65 +11,65 @@ use crate::limits::{PASSWORD_LINES_MAX, PASSWORDS_WAITING_MAX};
 
 pub type Job = Box<dyn FnOnce() + Send>;
 
-/// Queues of which each thread serves one after the other.
+/// Named queues that worker threads serve round-robin.
 #[derive(Default)]
-pub struct Lines {
+pub struct FairQueues {
     waiting: Mutex<Waiting>,
     changed: Condvar,
 }
 
 #[derive(Default)]
 struct Waiting {
-    /// None is empty.
-    lines: HashMap<Bytes, VecDeque<Job>>,
-    /// Each line once, the next one first.
-    turns: VecDeque<Bytes>,
+    /// Contains no empty queue.
+    queues: HashMap<Bytes, VecDeque<Job>>,
+    /// The name of each queue, in service order.
+    rotation: VecDeque<Bytes>,
     is_closed: bool,
 }
 
-impl Lines {
-    /// Puts a piece of work at the end of its line, unless that is full or there are too many.
-    pub fn push(&self, line: Bytes, job: Job) -> bool {
+impl FairQueues {
+    /// Appends a job to the named queue. Returns `false` if that queue is full or there are too many queues.
+    pub fn push(&self, queue: Bytes, job: Job) -> bool {
         let mut waiting = self.lock();
-        let lines = waiting.lines.len();
-        if let Some(jobs) = waiting.lines.get_mut(&line) {
+        let queues = waiting.queues.len();
+        if let Some(jobs) = waiting.queues.get_mut(&queue) {
             if jobs.len() >= PASSWORDS_WAITING_MAX {
                 return false;
             }
             jobs.push_back(job);
         } else {
-            if lines >= PASSWORD_LINES_MAX {
+            if queues >= PASSWORD_LINES_MAX {
                 return false;
             }
-            waiting.lines.insert(line.clone(), VecDeque::from([job]));
-            waiting.turns.push_back(line);
+            waiting.queues.insert(queue.clone(), VecDeque::from([job]));
+            waiting.rotation.push_back(queue);
         }
         drop(waiting);
         self.changed.notify_one();
         true
     }
 
-    /// Waits for the next piece of work; nothing once they are closed.
+    /// Waits for the next job. Returns `None` once the queues are closed.
     pub fn next(&self) -> Option<Job> {
         let mut waiting = self.lock();
-        while waiting.turns.is_empty() && !waiting.is_closed {
+        while waiting.rotation.is_empty() && !waiting.is_closed {
             waiting = self.changed.wait(waiting).unwrap_or_else(PoisonError::into_inner);
         }
         if waiting.is_closed {
             return None;
         }
-        let line = waiting.turns.pop_front()?;
-        let jobs = waiting.lines.get_mut(&line)?;
+        let queue = waiting.rotation.pop_front()?;
+        let jobs = waiting.queues.get_mut(&queue)?;
         let job = jobs.pop_front();
         if jobs.is_empty() {
-            waiting.lines.remove(&line);
+            waiting.queues.remove(&queue);
         } else {
-            waiting.turns.push_back(line);
+            waiting.rotation.push_back(queue);
         }
         job
     }
 
-    /// Ends the threads that take from them.
+    /// Closes the queues, so that the worker threads exit.
     pub fn close(&self) {
         self.lock().is_closed = true;
         self.changed.notify_all();
@@ -86,19 +86,19 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn lines_take_turns() {
-        let (lines, (said, heard)) = (Lines::default(), mpsc::sync_channel(6));
+    fn queues_are_served_round_robin() {
+        let (queues, (sender, receiver)) = (FairQueues::default(), mpsc::sync_channel(6));
         let job = |word: &'static str| {
-            let said = said.clone();
-            Box::new(move || said.send(word).unwrap())
+            let sender = sender.clone();
+            Box::new(move || sender.send(word).unwrap())
         };
         for word in ["a1", "a2", "a3", "b1", "b2", "c1"] {
-            assert!(lines.push(Bytes::from(&word[..1]), job(word)));
+            assert!(queues.push(Bytes::from(&word[..1]), job(word)));
         }
-        (0..6).for_each(|_| lines.next().unwrap()());
-        let order: Vec<_> = heard.try_iter().collect();
+        (0..6).for_each(|_| queues.next().unwrap()());
+        let order: Vec<_> = receiver.try_iter().collect();
         assert_eq!(order, ["a1", "b1", "c1", "a2", "b2", "a3"]);
-        lines.close();
-        assert!(lines.next().is_none());
+        queues.close();
+        assert!(queues.next().is_none());
     }
 }

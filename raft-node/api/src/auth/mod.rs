@@ -1,4 +1,4 @@
-//! How clients prove who they are: with a password once, and with a token from then on. What they may do is `kv::auth`'s.
+//! Client authentication: a password at login, then a token. Authorization is in `kv::auth`.
 
 mod clocks;
 mod keys;

@@ -1,14 +1,13 @@
-//! Passwords and bcrypt, which takes some 50 ms of a core by design. Whatever somebody sends, the store must not wait for that
-//! arithmetic, and a login must not wait for a machine that is never idle.
+//! Password hashing with bcrypt, which by design takes about 50 ms of CPU. Hashing must not delay the store, whatever
+//! clients send, and logins must make progress on a machine that is never idle.
 //!
 //! ```text
-//!   is_right --- was right before? ------------------------------------> yes
-//!                no -> a line for each user -> threads, which take turns
-//!                                              between the lines and rest -> yes, no
+//! is_right --- cached? ----------------------------------------------> true
+//!                 no -> per-user queue -> round-robin worker threads -> true or false
 //! ```
-//! Guesses of one user's password so wait in that user's line, and hold up nobody else's login. The threads have the priority
-//! of any other work, because the lowest one gets nothing from a machine whose cores are all busy; instead they
-//! [rest](host::priority::Pace).
+//! Guesses at one user's password wait in that user's queue and delay no other login. The threads run at normal
+//! priority, because the lowest priority starves when all cores are busy. They [throttle
+//! themselves](host::priority::Pace) instead.
 
 use std::{
     collections::HashMap,
@@ -23,65 +22,66 @@ use host::priority::Pace;
 use proto::Error;
 use tokio::sync::oneshot;
 
-use super::lines::Lines;
+use super::lines::FairQueues;
 use crate::limits::PASSWORDS_KNOWN_MAX;
 
-/// bcrypt reads no more of a password, so a new one that is longer is refused.
+/// Maximum password length. bcrypt ignores further bytes, so longer new passwords are rejected.
 const BYTES_MAX: usize = 72;
 const TOO_LONG: Error = Error::InvalidArgument("bcrypt: password length exceeds 72 bytes");
 
-/// Not etcd's `too many requests`: its Go client ends a watch whose login fails in words that it knows.
+/// The error for a full queue. It avoids etcd's `too many requests`, because etcd's Go client closes a watch whose
+/// login fails with an error text that it recognizes.
 pub const TOO_MANY: Error = Error::Unavailable("auth: too many passwords wait to be checked, try again");
 
-/// The line of passwords that are new. Each other one is named by the hash that its passwords are compared with.
+/// Name of the queue for hashing new passwords. Every other queue is named by the hash that it verifies against.
 const NEW: Bytes = Bytes::new();
 
-/// Hashes and compares passwords, on threads of its own.
+/// Hashes and verifies passwords on dedicated threads.
 pub struct Passwords {
     cost: u32,
-    /// Of a password that nobody knows: who asks for an unknown user waits as long as everybody.
-    nobody: Bytes,
-    known: Arc<Known>,
-    lines: Arc<Lines>,
+    /// Hash of a random password. Unknown users are verified against it, so that timing does not reveal them.
+    dummy_hash: Bytes,
+    cache: Arc<VerifiedCache>,
+    queues: Arc<FairQueues>,
 }
 
-/// Passwords that were right, so that a client that comes again costs no bcrypt. They are kept as digests, by a key that is
-/// nowhere else.
-struct Known {
+/// Cache of verified passwords, so that repeated logins skip bcrypt. It stores HMAC digests, under a key that exists
+/// only in this process.
+struct VerifiedCache {
     key: hmac::Key,
     digests: RwLock<HashMap<Bytes, hmac::Tag>>,
 }
 
 impl Passwords {
-    /// Starts the threads, which end with this value.
+    /// Starts the worker threads. They exit when this value is dropped.
     pub fn start(cost: u32) -> io::Result<Self> {
-        let lines = Arc::<Lines>::default();
+        let queues = Arc::<FairQueues>::default();
         let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
         for _ in 0..cores.div_ceil(2) {
-            let lines = Arc::clone(&lines);
+            let queues = Arc::clone(&queues);
             thread::Builder::new()
                 .name("passwords".to_owned())
-                .spawn(move || work(&lines))?;
+                .spawn(move || work(&queues))?;
         }
         let no_randomness = || io::Error::other("the system has no randomness");
         let mut secret = [0; 32];
         getrandom::fill(&mut secret).map_err(|_| no_randomness())?;
-        let nobody = hashed(secret, cost).map_err(|error| io::Error::other(error.text().to_owned()))?;
+        let dummy_hash = hashed(secret, cost).map_err(|error| io::Error::other(error.text().to_owned()))?;
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).map_err(|_| no_randomness())?;
-        let known = Arc::new(Known {
+        let cache = Arc::new(VerifiedCache {
             key,
             digests: RwLock::default(),
         });
-        let nobody = nobody.into();
+        let dummy_hash = dummy_hash.into();
         Ok(Self {
             cost,
-            nobody,
-            known,
-            lines,
+            dummy_hash,
+            cache,
+            queues,
         })
     }
 
-    /// The hash of a new password.
+    /// Hashes a new password.
     pub async fn hash(&self, password: String) -> Result<String, Error> {
         if password.len() > BYTES_MAX {
             return Err(TOO_LONG);
@@ -90,40 +90,40 @@ impl Passwords {
         self.run(NEW, move || hashed(password, cost)).await?
     }
 
-    /// Whether a password is the one that was hashed; without a hash it is not, after as long a time.
+    /// Returns whether `password` matches `hash`. Without a hash it returns `false`, but takes just as long.
     pub async fn is_right(&self, password: String, hash: Option<Bytes>) -> Result<bool, Error> {
-        // No longer than what is read, or those that wait could fill the memory.
+        // Keep only the bytes that bcrypt reads, or queued passwords could exhaust memory.
         let password = password.as_bytes()[..password.len().min(BYTES_MAX)].to_vec();
         let Some(hash) = hash else {
-            let hash = self.nobody.clone();
+            let hash = self.dummy_hash.clone();
             let compare = move || matches(&password, &hash);
-            return self.run(self.nobody.clone(), compare).await.map(|_| false);
+            return self.run(self.dummy_hash.clone(), compare).await.map(|_| false);
         };
-        if self.known.has(&hash, &password) {
+        if self.cache.has(&hash, &password) {
             return Ok(true);
         }
-        // Another one is surely wrong where the right one is known, and still costs a hash: guesses must not be cheap.
-        let (known, line) = (Arc::clone(&self.known), hash.clone());
+        // A password that differs from the cached one is wrong, but is still hashed: guesses must not be cheap.
+        let (cache, queue) = (Arc::clone(&self.cache), hash.clone());
         let compare = move || {
-            // Another client of the same user may have come first.
-            let is_right = known.has(&hash, &password) || matches(&password, &hash);
+            // Another login of the same user may have filled the cache meanwhile.
+            let is_right = cache.has(&hash, &password) || matches(&password, &hash);
             if is_right {
-                known.add(hash, &password);
+                cache.add(hash, &password);
             }
             is_right
         };
-        self.run(line, compare).await
+        self.run(queue, compare).await
     }
 
-    async fn run<T: Send + 'static>(&self, line: Bytes, job: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    async fn run<T: Send + 'static>(&self, queue: Bytes, job: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let (answer, answered) = oneshot::channel();
         let job = move || {
-            // Whoever has given up costs nothing any more.
+            // Skip the work if the request was canceled.
             if !answer.is_closed() {
                 drop(answer.send(job()));
             }
         };
-        if !self.lines.push(line, Box::new(job)) {
+        if !self.queues.push(queue, Box::new(job)) {
             return Err(TOO_MANY);
         }
         answered.await.map_err(|_| Error::Stopped)
@@ -132,11 +132,11 @@ impl Passwords {
 
 impl Drop for Passwords {
     fn drop(&mut self) {
-        self.lines.close();
+        self.queues.close();
     }
 }
 
-impl Known {
+impl VerifiedCache {
     fn has(&self, hash: &Bytes, password: &[u8]) -> bool {
         let digests = self.digests.read().unwrap_or_else(PoisonError::into_inner);
         let digest = digests.get(hash);
@@ -146,7 +146,7 @@ impl Known {
     fn add(&self, hash: Bytes, password: &[u8]) {
         let mut digests = self.digests.write().unwrap_or_else(PoisonError::into_inner);
         if digests.len() >= PASSWORDS_KNOWN_MAX {
-            // Those that are still in use come again.
+            // Passwords that are still in use are cached again at the next login.
             digests.clear();
         }
         digests.insert(hash, hmac::sign(&self.key, password));
@@ -162,9 +162,9 @@ fn matches(password: &[u8], hash: &[u8]) -> bool {
     bcrypt::verify(password, hash).unwrap_or(false)
 }
 
-fn work(lines: &Lines) {
+fn work(queues: &FairQueues) {
     let mut pace = Pace::default();
-    while let Some(job) = lines.next() {
+    while let Some(job) = queues.next() {
         pace.keep(job);
     }
 }
@@ -175,11 +175,11 @@ mod tests {
     use crate::limits::PASSWORDS_WAITING_MAX;
 
     #[tokio::test]
-    async fn a_password_is_right_or_not_and_too_many_are_refused() {
+    async fn verifies_passwords_and_rejects_when_queue_is_full() {
         let passwords = Passwords::start(4).unwrap();
         let hash = Bytes::from(passwords.hash("secret".to_owned()).await.unwrap());
         let is_right = |password: &str, hash: &Bytes| passwords.is_right(password.to_owned(), Some(hash.clone()));
-        // Twice, because the second time it is known.
+        // The second round uses the cache.
         for _ in 0..2 {
             assert!(is_right("secret", &hash).await.unwrap());
             assert!(!is_right("Secret", &hash).await.unwrap());
@@ -198,12 +198,12 @@ mod tests {
             refused += usize::from(now.await == std::task::Poll::Ready(Err(TOO_MANY)));
         }
         assert!(refused >= PASSWORDS_WAITING_MAX / 2, "{refused}");
-        // The others wait in another line.
+        // Other users have their own queues.
         let other = Bytes::from(hashed("other", 4).unwrap());
         assert!(is_right("other", &other).await.unwrap());
         assert!(asked.iter_mut().any(|attempt| {
-            let mut nobody = std::task::Context::from_waker(std::task::Waker::noop());
-            attempt.as_mut().poll(&mut nobody).is_pending()
+            let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+            attempt.as_mut().poll(&mut context).is_pending()
         }));
     }
 }

@@ -1,11 +1,11 @@
-//! Tokens: JSON Web Tokens with etcd's claims. Nothing is written for one, and every member can check it.
+//! Authentication tokens: JSON Web Tokens with etcd's claims. They are not stored, and every member can verify them.
 //!
 //! ```text
-//!   --auth-token simple    signed with the key that the state holds; it lives on as long as it is used
-//!   --auth-token jwt,...   signed with the keys of the flag; its end is fixed
+//! --auth-token simple    signed with the cluster's replicated key; every use extends its expiry
+//! --auth-token jwt,...   signed with the keys in the flag; its expiry is fixed
 //! ```
-//! A token names the revision of users and roles as of which its user proved who they are: once they have got another password, or
-//! is gone, it is void.
+//! A token records the auth revision at which its user logged in. It becomes invalid when the user's password changes
+//! or the user is deleted.
 //!
 //! A token states its expiry twice. The claim `dipper` refers to the monotonic clock of the issuing process (see
 //! `clocks`), and decides wherever that clock is known. The standard claim `exp` refers to wall time, and decides
@@ -34,12 +34,12 @@ use super::{
 };
 use crate::limits::TOKENS_KNOWN_MAX;
 
-/// What `--auth-token` says.
+/// The value of `--auth-token`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Signing {
-    /// With the cluster's own key.
+    /// Signs with the cluster's replicated key.
     Simple,
-    /// With these keys. Without the private one only others can make tokens.
+    /// Signs with the given keys. Without a private key, tokens can be verified but not issued.
     Jwt {
         method: SignMethod,
         public_key: Option<PathBuf>,
@@ -48,26 +48,26 @@ pub enum Signing {
     },
 }
 
-/// A key for a cluster to sign its tokens with.
+/// Generates a token signing key for a cluster.
 pub fn new_token_key() -> Bytes {
     let mut key = [0; 32];
-    getrandom::fill(&mut key).expect("the system has a source of randomness once it runs programs");
+    getrandom::fill(&mut key).expect("the OS provides random bytes");
     Bytes::copy_from_slice(&key)
 }
 
-/// Makes and checks tokens.
+/// Issues and verifies tokens.
 pub struct Tokens {
-    /// Those of the flag; without them the cluster's own key counts.
+    /// The keys from `--auth-token`. With `None`, the cluster's key is used.
     given: Option<Keys>,
     ttl: Duration,
     clocks: Arc<TokenClocks>,
-    /// Tokens that were checked, so that most requests cost no cryptography.
-    known: RwLock<HashMap<Bytes, Known>>,
+    /// Cache of verified tokens, so that most requests need no cryptography.
+    known: RwLock<HashMap<Bytes, CachedToken>>,
 }
 
-struct Known {
+struct CachedToken {
     principal: Principal,
-    /// The cluster's key by which it was good.
+    /// The cluster's key at the time of verification.
     key: Bytes,
     clock: Clock,
     /// Expiry by `clock`. Every use of a simple token extends it.
@@ -109,7 +109,7 @@ impl Issued {
 }
 
 impl Tokens {
-    /// Reads the keys.
+    /// Loads the keys that `signing` names.
     pub fn new(signing: &Signing, ttl: Duration) -> Result<Self, StartError> {
         let (given, ttl) = match signing {
             Signing::Simple => (None, ttl),
@@ -137,7 +137,7 @@ impl Tokens {
         &self.clocks
     }
 
-    /// A token for a user who has proved who they are.
+    /// Issues a token for an authenticated user.
     pub fn make(&self, auth: &Auth, user: &str) -> Result<String, Error> {
         let issued = Issued {
             clock_id: self.clocks.own_id(),
@@ -151,7 +151,7 @@ impl Tokens {
             Issued::CLAIM: issued.to_json(),
         });
         let token = match &self.given {
-            // A cluster that was restored makes one with its first leader.
+            // A restored cluster has no key until its first leader generates one.
             None if auth.token_key().is_empty() => return Err(Error::NoLeader),
             None => Keys::of_secret(auth.token_key()).sign(&claims),
             Some(keys) if !keys.can_sign() => return Err(VERIFY_ONLY),
@@ -160,7 +160,7 @@ impl Tokens {
         token.ok_or(CANNOT_SIGN)
     }
 
-    /// Who shows a token.
+    /// Verifies a token and returns its user.
     pub fn principal(&self, auth: &Auth, token: &[u8]) -> Result<Principal, Error> {
         let principal = match self.known(auth, token) {
             Some(principal) => principal,
@@ -191,7 +191,7 @@ impl Tokens {
 
     fn check(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
         let claims = match &self.given {
-            // Everybody could have signed with none.
+            // An attacker could sign with the empty key.
             None if auth.token_key().is_empty() => return None,
             None => Keys::of_secret(auth.token_key()).claims(token)?,
             Some(keys) => keys.claims(token)?,
@@ -209,7 +209,7 @@ impl Tokens {
             let (key, principal) = (auth.token_key().clone(), principal.clone());
             known.insert(
                 Bytes::copy_from_slice(token),
-                Known {
+                CachedToken {
                     principal,
                     key,
                     clock,
@@ -252,7 +252,8 @@ const CANNOT_SIGN: Error = Error::InvalidArgument("auth: cannot sign a token wit
 const VERIFY_ONLY: Error =
     Error::InvalidArgument("auth: token signing attempted with verify-only key: --auth-token names no private key");
 
-/// The second that a claim names. 0 and no claim are `otherwise`, and what is no number makes the token void: all as in etcd.
+/// Returns a time claim in seconds. As in etcd, 0 or a missing claim gives `otherwise`, and a claim that is not a
+/// number invalidates the token.
 fn second(claims: &Value, name: &str, otherwise: u64) -> Option<u64> {
     let second = claims.get(name).map_or(Some(0.0), Value::as_f64)?;
     Some(if second == 0.0 { otherwise } else { second as u64 })

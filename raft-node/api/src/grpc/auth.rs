@@ -1,5 +1,5 @@
-//! The Auth service: users, roles, and tokens for those who know their password. Passwords are hashed here, before anything is
-//! replicated. What is read is as new as the last acknowledged change.
+//! The Auth service: users, roles and login. Passwords are hashed here, before they are replicated. Reads are
+//! linearizable.
 
 use bytes::Bytes;
 use kv::{Response as Applied, View};
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::auth::{TOO_MANY, new_token_key};
 
-/// RPCs that are replicated as they come.
+/// Defines the RPCs whose requests are replicated unchanged.
 macro_rules! changes {
     ($($name:ident $request:ident => $change:ident, $response:ident;)*) => {
         $(pub async fn $name<M: Member>(
@@ -83,7 +83,7 @@ pub async fn user_add<M: Member>(
     Ok(AuthUserAddResponse { header })
 }
 
-/// Without a password the request brings the hash of one, from another cluster.
+/// Changes a password. A request without a password carries a hash instead, copied from another cluster.
 pub async fn user_change_password<M: Member>(
     member: &M,
     mut request: AuthUserChangePasswordRequest,
@@ -101,8 +101,9 @@ async fn hashed<M: Member>(member: &M, password: &mut String) -> Result<String, 
     Ok(kv::auth::encoded(&hash))
 }
 
-/// Not in etcd's words: its Go client ends a watch for good whose login fails in words that it knows, whatever their code.
-fn in_other_words(error: Error) -> Error {
+/// Replaces etcd's `Unavailable` texts. etcd's Go client permanently closes a watch whose login fails with a text that
+/// it recognizes, whatever the status code.
+fn reword_unavailable(error: Error) -> Error {
     match error.code() {
         Code::Unavailable => Error::Unavailable("auth: this member cannot confirm who its users are now, try again"),
         _ => error,
@@ -114,7 +115,7 @@ pub async fn authenticate<M: Member>(
     request: AuthenticateRequest,
     caller: &Caller,
 ) -> Result<AuthenticateResponse, Error> {
-    let view = member.read_index(caller.deadline).await.map_err(in_other_words)?;
+    let view = member.read_index(caller.deadline).await.map_err(reword_unavailable)?;
     if !view.auth().is_enabled() {
         return Err(Error::AuthNotEnabled);
     }
@@ -125,11 +126,11 @@ pub async fn authenticate<M: Member>(
     if !checked.map_err(|_| TOO_MANY)?? {
         return Err(Error::AuthFailed);
     }
-    // As of the state that has the hash: if the password has changed since, the token is void.
+    // Use the view that had the hash, so that the token is invalid if the password has changed since.
     let token = member
         .tokens()
         .make(view.auth(), &request.name)
-        .map_err(in_other_words)?;
+        .map_err(reword_unavailable)?;
     Ok(AuthenticateResponse {
         header: Some(header(member, view.revision())),
         token,
@@ -149,7 +150,7 @@ pub async fn auth_status<M: Member>(
     })
 }
 
-/// Everybody may ask for themselves.
+/// Returns a user's roles. Users may look up themselves without being an administrator.
 pub async fn user_get<M: Member>(
     member: &M,
     request: AuthUserGetRequest,
@@ -166,7 +167,7 @@ pub async fn user_get<M: Member>(
     })
 }
 
-/// Everybody may ask for their own roles.
+/// Returns a role's permissions. Users may look up their own roles without being an administrator.
 pub async fn role_get<M: Member>(
     member: &M,
     request: AuthRoleGetRequest,

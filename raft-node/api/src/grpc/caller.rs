@@ -1,27 +1,27 @@
-//! Who asks, and for how long an answer is of use.
+//! The identity and deadline of a request's sender.
 
 use crate::tracing::Trace;
 use bytes::Bytes;
 use kv::Principal;
 use tokio::time::Instant;
 
-/// What goes with a request to everybody who works on it.
+/// The context that accompanies a request through all handlers.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// When the answer is of no use any more.
+    /// The time at which the request times out.
     pub deadline: Instant,
-    /// Whether an error is wanted rather than an answer from a member without a leader.
+    /// Whether the request must fail if this member has no leader.
     pub requires_leader: bool,
-    /// Nobody while authentication is off.
+    /// The authenticated user. Empty while authentication is disabled.
     pub principal: Principal,
-    /// The span of what they ask for.
+    /// The request's tracing span.
     pub trace: Trace,
-    /// Where they are, in words.
+    /// The client's address, as text.
     pub client: Bytes,
 }
 
 impl Caller {
-    /// A member that does something by itself.
+    /// Returns the caller for a request that the member issues itself.
     pub fn member(deadline: Instant) -> Self {
         Self {
             deadline,

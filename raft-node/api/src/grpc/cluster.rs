@@ -1,6 +1,6 @@
-//! The Cluster service: who is in the cluster, and how that changes. Headers have revision 0 here, as etcd's do.
+//! The Cluster service, which lists and changes members. As in etcd, its response headers have revision 0.
 //!
-//! Not here: how a change is made (`membership`), and why one is refused (`replica/src/change_rules.rs`, `kv/src/members.rs`).
+//! Changes are carried out in `membership`, and validated in `replica/src/change_rules.rs` and `kv/src/members.rs`.
 
 use super::{caller::Caller, header::header, member::Member, membership};
 use host::Url;
@@ -99,7 +99,7 @@ pub async fn member_update<M: Member>(
     Ok(MemberUpdateResponse { header, members })
 }
 
-/// Sorted, as etcd keeps them.
+/// Validates peer URLs and returns them sorted, as etcd stores them.
 fn peer_urls(given: &[String]) -> Result<Vec<String>, Error> {
     let read = |url: &String| Url::parse(url, "a request").map(|url| url.as_str().to_owned());
     let mut urls: Vec<String> = given
@@ -122,7 +122,7 @@ fn listed<M: Member>(member: &M) -> (Option<ResponseHeader>, Vec<etcdserverpb::M
     (Some(header(member, 0)), members)
 }
 
-/// A member that has not published itself yet has no name and no client URLs.
+/// Converts a member to etcd's message. It has no name or client URLs until it has published them.
 fn to_etcd(member: &NodeMember) -> etcdserverpb::Member {
     etcdserverpb::Member {
         id: member.id,

@@ -1,5 +1,7 @@
-//! One watch of a stream: a range, where it has got to, and what its client asked for. It holds no event; a page
-//! of events goes through it to become responses.
+//! One watch of a stream: its range, position and options. A cursor stores no events. It turns pages of events into
+//! responses.
+//!
+//! The watcher index *marks* a watch when an event falls into its range, and the watch then pulls the events.
 
 use super::events_response::{EventsResponse, Outbox};
 use crate::watchers::{Encodings, Registration, SharedEvents, Stream, Watchers};
@@ -10,16 +12,16 @@ use proto::{
 };
 use std::sync::Arc;
 
-/// One watch.
+/// The state of one watch.
 pub struct Cursor {
     registration: Arc<Registration>,
     watch_id: i64,
-    /// As asked; for one "from now" the revision at which it was opened.
+    /// The requested start revision. For a watch "from now", the revision at which it was opened.
     start: i64,
     phase: Phase,
-    /// The first revision that it has not seen, unless the index vouches for more.
+    /// The first revision that the watch has not seen. The index may show that later ones had no matching event.
     next: i64,
-    /// Whether it must pull. Otherwise it has seen everything that left no mark.
+    /// Whether the watch must pull events. If not, it has seen all events except those of a pending mark.
     behind: bool,
     wants: Wants,
     /// Whether it had events since the last progress tick.
@@ -35,14 +37,14 @@ enum Phase {
     Live,
 }
 
-/// What its client asked for.
+/// The options from the create request.
 struct Wants {
     form: Form,
     fragment: bool,
     progress: bool,
 }
 
-/// Which events a watch gets of its range, and in which form.
+/// A watch's event filters and `prev_kv` option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Form {
     puts: bool,
@@ -50,29 +52,29 @@ pub struct Form {
     prev_kv: PrevKv,
 }
 
-/// A page in the form that a watch gets it. Watches with the same range, place and form get the same one.
+/// A page of events, filtered and encoded. Watches with the same range, position and `Form` share it.
 #[derive(Clone)]
 pub struct EncodedPage {
     events: SharedEvents,
     next_revision: i64,
-    /// The revision of the View that it was pulled from.
+    /// The revision of the view that the page was read from.
     revision: i64,
 }
 
 impl EncodedPage {
-    /// Whether there was nothing for the watch in it.
+    /// Returns whether the page has no events for the watch.
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()
     }
 }
 
 impl Form {
-    /// Whether with what the events replaced.
+    /// Returns whether events include the previous value.
     pub fn prev_kv(self) -> PrevKv {
         self.prev_kv
     }
 
-    /// The events of a page pulled from a View of `revision`.
+    /// Filters and encodes a page that was read from a view at `revision`.
     pub fn encode(self, page: &EventsPage, revision: i64, encodings: &Encodings) -> EncodedPage {
         let wanted = |event: &&Event| {
             if event.record.is_some() {
@@ -89,8 +91,8 @@ impl Form {
     }
 }
 
-/// The range that a request asks for; unlike Range, an empty key is the smallest one. The key is copied: a slice
-/// would keep the whole frame it came in.
+/// Returns the range of a create request. Unlike in `Range`, an empty key means the smallest key. The key is copied,
+/// because a slice would keep its whole HTTP/2 frame alive.
 pub fn requested_range(request: &WatchCreateRequest) -> KeyRange {
     let copy = |bytes: &[u8]| bytes::Bytes::copy_from_slice(bytes);
     let key = if request.key.is_empty() {
@@ -102,7 +104,8 @@ pub fn requested_range(request: &WatchCreateRequest) -> KeyRange {
 }
 
 impl Cursor {
-    /// Registers a watch, and returns the revision at which it did. From here on nothing is missed: what the index does not mark is pulled.
+    /// Registers a watch, and returns it with the current revision. No later event is missed: the watch pulls the
+    /// events that are too early for the index to mark.
     pub fn open(
         watchers: &Watchers,
         published: impl FnOnce() -> i64,
@@ -112,7 +115,7 @@ impl Cursor {
         request: &WatchCreateRequest,
     ) -> Result<(Self, i64), Error> {
         let (registration, unmarked_to) = watchers.register(stream, watch_id, range)?;
-        // After registering, so that it is at least as new as what the index vouches for.
+        // Read after registering, so that it covers every revision that the index will not mark.
         let revision = published();
         let form = Form {
             puts: !request.filters.contains(&(FilterType::Noput as i32)),
@@ -145,13 +148,13 @@ impl Cursor {
         ))
     }
 
-    /// Takes it out of the index.
+    /// Removes the watch from the index.
     pub fn close(&self, watchers: &Watchers) {
         watchers.unregister(&self.registration);
     }
 
-    /// Follows a mark; whether it now has to pull and had not before. While it is behind a mark tells nothing
-    /// new: its last pull looks at a View at least as new as the mark.
+    /// Consumes a pending mark, and returns whether the watch has just fallen behind. A watch that is already behind
+    /// ignores the mark, because its last pull uses a view at least as new.
     pub fn follow_mark(&mut self) -> bool {
         let Some(revision) = self.registration.take_mark() else {
             return false;
@@ -164,43 +167,43 @@ impl Cursor {
         true
     }
 
-    /// Whether it must pull.
+    /// Returns whether the watch has events to pull.
     pub fn is_behind(&self) -> bool {
         self.behind
     }
 
-    /// What is watched.
+    /// Returns the watched range.
     pub fn range(&self) -> &KeyRange {
         self.registration.range()
     }
 
-    /// How it wants its events.
+    /// Returns the watch's filters and `prev_kv` option.
     pub fn form(&self) -> Form {
         self.wants.form
     }
 
-    /// The first revision to pull.
+    /// Returns the first revision to pull.
     pub fn next(&self) -> i64 {
         self.next
     }
 
-    /// The revision at which it was opened, if it began there and its client has had no event yet.
+    /// Returns the revision at which a watch "from now" was opened, if it has had no event yet.
     pub fn unheard_since(&self) -> Option<i64> {
         (self.phase == Phase::Unheard).then_some(self.start)
     }
 
-    /// Whether its client wants to hear of progress by itself.
+    /// Returns whether the client requested periodic progress notifications.
     pub fn wants_progress(&self) -> bool {
         self.wants.progress
     }
 
-    /// The revision that must have been notified before progress can be told; `None` while it has to pull.
+    /// Returns the revision that the index must reach before progress can be reported, or `None` if events are pending.
     pub fn progress_from(&self) -> Option<i64> {
         let caught_up = (!self.behind && !self.registration.is_marked()) || kv::mutants::is("progress-not-synced");
         caught_up.then(|| self.start.max(self.next - 1))
     }
 
-    /// Whether it was quiet since the last call.
+    /// Returns whether the watch has had no events since the last call.
     pub fn take_quiet(&mut self) -> bool {
         !std::mem::take(&mut self.active)
     }
@@ -219,7 +222,7 @@ impl Cursor {
         }
     }
 
-    /// Takes a page and adds the responses; whether there is more to pull.
+    /// Advances past `page` and queues its responses. Returns whether there is more to pull.
     pub fn take_page(
         &mut self,
         page: &EncodedPage,

@@ -1,11 +1,11 @@
-//! One response of a watch stream on its way to HTTP/2: what is its own (header, watch id, flags), and the events it
-//! shares with every other stream that is told of them.
+//! Encodes watch responses for HTTP/2. A response has its own fields (header, watch id, flags), and events that it
+//! shares with all other streams that receive them.
 //!
 //! ```text
 //!   on the wire    0, length | header, watch_id, ...  | event | event | ...
 //!                  own bytes, copied                    shared bytes
 //! ```
-//! A message of protobuf is the concatenation of its fields, so the events need no copy to become part of it.
+//! A protobuf message is the concatenation of its fields, so the events can be appended without a copy.
 
 use crate::{
     limits::WATCH_TURN_BYTES,
@@ -17,15 +17,15 @@ use proto::etcdserverpb::WatchResponse;
 use std::{collections::VecDeque, mem, ops::Range, sync::Arc};
 use tonic::Status;
 
-/// gRPC's prefix: not compressed, length.
+/// Size of gRPC's message prefix: compression flag and length.
 const PREFIX_BYTES: usize = 5;
 
-/// One response.
+/// A watch response with shared events.
 pub struct EventsResponse {
-    /// Without events.
+    /// All fields except the events.
     own: WatchResponse,
     events: SharedEvents,
-    /// Those of the events that are in this response.
+    /// The part of `events` that belongs to this response.
     range: Range<usize>,
     bytes: usize,
 }
@@ -37,7 +37,7 @@ impl From<WatchResponse> for EventsResponse {
 }
 
 impl EventsResponse {
-    /// A response with all of these events.
+    /// Creates a response with all of `events`.
     pub fn new(own: WatchResponse, events: SharedEvents) -> Self {
         let range = 0..events.len();
         Self::with_range(own, events, range)
@@ -55,12 +55,12 @@ impl EventsResponse {
         }
     }
 
-    /// How many events are in it.
+    /// Returns the number of events.
     pub fn events(&self) -> usize {
         self.range.len()
     }
 
-    /// The message, as a client gets it.
+    /// Returns the encoded message, as a client receives it.
     pub fn message(&self) -> Vec<u8> {
         let mut message = self.own.encode_to_vec();
         for event in &self.events[self.range.clone()] {
@@ -69,8 +69,8 @@ impl EventsResponse {
         message
     }
 
-    /// Splits it between events so that no piece reaches `bytes_max`, unless one event does by itself. All pieces but
-    /// the last say that more follows.
+    /// Splits the response between events into fragments below `bytes_max`, unless a single event is larger. All but
+    /// the last have `fragment` set.
     pub fn fragments(self, bytes_max: usize, out: &mut Outbox) {
         if self.bytes < bytes_max || self.range.len() < 2 {
             out.push(self);
@@ -94,7 +94,7 @@ impl EventsResponse {
     }
 }
 
-/// What a stream has to say and has not handed over.
+/// A stream's responses that have not been passed to its body yet.
 #[derive(Default)]
 pub struct Outbox {
     replies: VecDeque<EventsResponse>,
@@ -109,42 +109,42 @@ impl Outbox {
         self.replies.push_back(reply);
     }
 
-    /// Whether there is enough for one turn.
+    /// Returns whether the byte limit of one iteration is reached.
     pub fn is_full(&self) -> bool {
         self.bytes >= WATCH_TURN_BYTES
     }
 
-    /// Whether there is nothing to say.
+    /// Returns whether no response is queued.
     pub fn is_empty(&self) -> bool {
         self.replies.is_empty()
     }
 
-    /// Everything in it, in order.
+    /// Removes and returns all responses, in order.
     pub fn take(&mut self) -> VecDeque<EventsResponse> {
         self.bytes = 0;
         mem::take(&mut self.replies)
     }
 }
 
-/// What goes to HTTP/2 next.
+/// A piece of the response body.
 pub enum Chunk {
-    /// Small pieces, copied together.
+    /// Small pieces, copied into one buffer.
     Copied(BytesMut),
-    /// One event.
+    /// One large event, passed by reference.
     Shared(Bytes),
 }
 
-/// Responses on their way into chunks.
+/// Converts queued responses into chunks.
 #[derive(Default)]
 pub struct Chunks {
     replies: VecDeque<EventsResponse>,
-    /// How many events of the first response have left; `None` before its own bytes have.
+    /// Events of the first response that have been written; `None` until its own fields have been.
     sent: Option<usize>,
     copied: BytesMut,
 }
 
 impl Chunks {
-    /// Adds responses behind the others.
+    /// Appends responses to the queue.
     pub fn extend(&mut self, replies: VecDeque<EventsResponse>) {
         if self.replies.is_empty() {
             self.replies = replies;
@@ -153,8 +153,8 @@ impl Chunks {
         }
     }
 
-    /// The next chunk that is full: one that holds `chunk_bytes`, or an event of that size. `None` when more
-    /// responses fit into the chunk that is begun, see [`Chunks::rest`].
+    /// Returns the next full chunk: `chunk_bytes` of copied data, or one event of at least that size. Returns `None` if
+    /// the current chunk has space for more responses; see [`Chunks::rest`].
     pub fn next_full(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, Status> {
         while let Some(reply) = self.replies.front() {
             if self.copied.len() >= chunk_bytes {
@@ -191,13 +191,13 @@ impl Chunks {
         })
     }
 
-    /// The chunk that is begun.
+    /// Returns the partly filled chunk, if any.
     pub fn rest(&mut self) -> Option<Chunk> {
         (!self.copied.is_empty()).then(|| Chunk::Copied(mem::take(&mut self.copied)))
     }
 }
 
-/// Room for exactly what will be copied into one chunk: an unsent one must not hold more than it says.
+/// Returns the exact capacity for the next chunk, so that an unsent chunk holds no more memory than its length.
 fn room(replies: &VecDeque<EventsResponse>, chunk_bytes: usize) -> usize {
     let mut room = 0;
     for reply in replies {
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_of_any_size_are_the_messages_one_after_the_other() {
+    fn chunks_concatenate_to_the_messages() {
         let replies = || {
             SIZES
                 .iter()

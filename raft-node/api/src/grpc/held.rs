@@ -1,8 +1,8 @@
-//! Answers that are made whole before they are sent: lists that are sorted, of the past, or read by a transaction. A hundred megabytes each, as many at once
-//! as clients like would take all memory. So a few are made at a time, and none while much is not sent yet: who wants more of
-//! them waits.
+//! Bounds the memory of large responses that are built in full before they are sent: ranges that are sorted,
+//! historical, or part of a transaction. Each can take 100 MB. Only a few are built concurrently, and none while too
+//! many bytes are unsent; further requests wait.
 //!
-//! Not here: other lists, which are encoded while they are sent.
+//! Other ranges are encoded while they are sent, and need no such limit.
 
 pub(super) mod encoding;
 
@@ -23,11 +23,11 @@ use self::encoding::{Large, PIECE_BYTES};
 use super::response_body::Pieces;
 use crate::limits::{ROOM_ASK_EVERY, WHOLE_ANSWERS_BYTES_MAX, WHOLE_ANSWERS_MADE_MAX, WHOLE_FROM_ROWS};
 
-/// Of pieces that wait to be sent.
+/// Total unsent bytes of these responses.
 static BYTES: AtomicUsize = AtomicUsize::new(0);
-static PLACES: Semaphore = Semaphore::const_new(WHOLE_ANSWERS_MADE_MAX);
+static PERMITS: Semaphore = Semaphore::const_new(WHOLE_ANSWERS_MADE_MAX);
 
-/// A piece of an answer, counted until nobody has it any more.
+/// A piece of a response that counts as unsent until its last reference is dropped.
 struct Held(Bytes);
 
 impl AsRef<[u8]> for Held {
@@ -42,7 +42,7 @@ impl Drop for Held {
     }
 }
 
-/// The same piece, counted.
+/// Wraps `piece` so that it counts as unsent.
 pub(super) fn held(piece: Bytes) -> Bytes {
     BYTES.fetch_add(piece.len(), Ordering::Relaxed);
     Bytes::from_owner(Held(piece))
@@ -79,22 +79,22 @@ pub(super) fn body(response: impl Large) -> Result<Pieces, Status> {
     Pieces::with_others(&(), Vec::new(), bytes, Some(Box::pin(tokio_stream::iter(pieces))))
 }
 
-/// To be held until the answer is there.
+/// A permit to build a large response. It is held until the response is built.
 pub(super) type Place = SemaphorePermit<'static>;
 
-/// Whether the answer may be long. Pages are not.
+/// Returns whether the response may be large. A request with a small limit is not.
 pub(super) fn is_long(request: &RangeRequest) -> bool {
     let is_page = (1..=WHOLE_FROM_ROWS).contains(&request.limit);
     !request.range_end.is_empty() && !request.count_only && !request.keys_only && !is_page
 }
 
-/// A place among those for whom such an answer is made, if this one is long and cannot be encoded while it is sent.
+/// Waits for a permit if the response may be large and cannot be encoded while it is sent.
 pub(super) async fn place(request: &RangeRequest, deadline: Instant) -> Result<Option<Place>, Error> {
     let is_sorted = request.sort_order != i32::from(SortOrder::None);
     place_if(is_long(request) && (is_sorted || request.revision > 0), deadline).await
 }
 
-/// The same for all that a transaction reads.
+/// Waits for a permit if any range of the transaction may be large.
 pub(super) async fn place_of_txn(request: &TxnRequest, deadline: Instant) -> Result<Option<Place>, Error> {
     place_if(has_long(request), deadline).await
 }
@@ -110,7 +110,7 @@ async fn place_if(is_needed: bool, deadline: Instant) -> Result<Option<Place>, E
         return Ok(None);
     }
     let place = async {
-        let place = PLACES.acquire().await;
+        let place = PERMITS.acquire().await;
         while BYTES.load(Ordering::Relaxed) >= WHOLE_ANSWERS_BYTES_MAX {
             sleep(ROOM_ASK_EVERY).await;
         }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_wants_a_long_list_of_the_past_waits_for_room_and_others_do_not() {
+    async fn only_large_buffered_responses_wait_for_memory() {
         let list = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),

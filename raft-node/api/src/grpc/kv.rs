@@ -1,5 +1,5 @@
-//! The KV service. A write is checked, proposed, and answered with what applying it returned. A read waits for a
-//! View that is new enough, then reads it: inline when the answer is in memory, else on the blocking pool.
+//! The KV service. A write is validated and proposed, and its response is the result of applying it. A read waits for a
+//! recent enough view, then runs inline if the data is cached, or else on the blocking pool.
 
 use super::{
     call::{Context, catch_up, may_be_old},
@@ -31,14 +31,15 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-/// A Range: its rows go out as they were read, and those of a long answer while they are read.
+/// Handles `Range`. Records are sent in the encoding in which they were read, and a large response is sent while it is
+/// still being read.
 pub(super) async fn answer_range<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request: RangeRequest = decoded(message)?;
     let mut call = head.begin().await?;
     let member = &*head.context.member;
     if !request.serializable && member.is_learner() {
-        // Whoever promoted it may ask at once.
+        // A client may send a request right after promoting this member.
         catch_up(member, &call.caller).await;
         if member.is_learner() {
             return Err(call.refuse(&Error::NotSupportedForLearner));
@@ -48,7 +49,7 @@ pub(super) async fn answer_range<M: Member>(request: Request<M>) -> Result<Respo
     let result = match checked_view(member, &request, &call.caller).await {
         Ok(view) => {
             call.reads();
-            range_in_turn(member, view, request, &call.caller).await
+            range_with_permit(member, view, request, &call.caller).await
         }
         Err(error) => Err(error),
     };
@@ -62,7 +63,7 @@ pub(super) async fn answer_range<M: Member>(request: Request<M>) -> Result<Respo
     Pieces::with_others(&range.rest, range.pieces, tail_bytes, tail).map(ResponseBody::Pieces)
 }
 
-/// A RangeStream.
+/// Handles `RangeStream`.
 pub(super) async fn answer_range_stream<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request = decoded(message)?;
@@ -81,7 +82,7 @@ pub(super) async fn answer_range_stream<M: Member>(request: Request<M>) -> Resul
     }))
 }
 
-/// A Txn, whose depth is looked at before it is decoded.
+/// Handles `Txn`. Its nesting depth is checked before it is decoded.
 pub(super) async fn answer_txn<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request = proto::decode_txn(message).map_err(|error| Status::internal(error.to_string()))?;
@@ -111,7 +112,7 @@ pub(super) async fn answer_txn<M: Member>(request: Request<M>) -> Result<Respons
     }))
 }
 
-/// A DeleteRange, whose previous values are encoded while they are sent.
+/// Handles `DeleteRange`. Previous values are encoded while they are sent.
 pub(super) async fn answer_delete_range<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request = decoded(message)?;
@@ -198,7 +199,7 @@ pub(super) async fn txn_with<M: Member>(
 pub async fn write<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
     let mut step = caller.trace.step(|| tracing::of_write(&op));
     if may(member, &op, caller).is_err_and(|refusal| may_be_old(&refusal)) {
-        // It is judged below again, by whatever is known then.
+        // This member may lag behind a permission change. `admitted` authorizes the write again.
         catch_up(member, caller).await;
     }
     let mut command = admitted(member, op, caller)?;
@@ -209,13 +210,13 @@ pub async fn write<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<App
     result
 }
 
-/// Refuses what the caller has no right to do, as far as is known here.
+/// Authorizes a write against this member's current view.
 pub fn may<M: Member>(member: &M, op: &Op, caller: &Caller) -> Result<(), Error> {
-    // Which keys a lease has is looked at when it is applied.
+    // Permissions on a lease's keys are checked when the command is applied.
     member.view().auth().may(&caller.principal, op, &|_, _| true)
 }
 
-/// A write that may be proposed.
+/// Authorizes and validates a write, and returns the command to propose.
 pub fn admitted<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<Command, Error> {
     may(member, &op, caller)?;
     let command = Command {
@@ -262,8 +263,8 @@ async fn permit<'a>(permits: Option<&'a Semaphore>, caller: &Caller) -> Result<O
     permit.map(Result::ok).map_err(|_| Error::RequestTooManyRequests)
 }
 
-/// A range that waits for its turn if it has to be made whole, and is counted until it is sent.
-async fn range_in_turn<M: Member>(
+/// Reads a range. A response that must be built in full waits for a permit, and counts as unsent until it is sent.
+async fn range_with_permit<M: Member>(
     member: &M,
     view: Arc<View<M::Engine>>,
     request: RangeRequest,
@@ -277,7 +278,7 @@ async fn range_in_turn<M: Member>(
     Ok((range, place))
 }
 
-/// A range with its rows encoded as they were read.
+/// Reads a range and encodes its records as they are read.
 pub async fn range_encoded<M: Member>(
     member: &M,
     view: Arc<View<M::Engine>>,
@@ -296,12 +297,13 @@ pub async fn range_encoded<M: Member>(
     Ok(range)
 }
 
-/// One key as it is now: a few blocks. As it was, its versions are followed, however many.
+/// Returns whether this reads one key at the latest revision, which touches only a few blocks. A historical read may
+/// follow any number of versions.
 fn is_lookup(request: &RangeRequest) -> bool {
     request.range_end.is_empty() && request.revision == 0
 }
 
-/// A state that is new enough for a sound request, and in which the caller may read what they ask for.
+/// Validates and authorizes a range request, and returns a view that is recent enough for it.
 async fn checked_view<M: Member>(
     member: &M,
     request: &RangeRequest,
@@ -328,24 +330,24 @@ async fn range_stream<M: Member>(
     member.blocking(move || view.range_chunks(request)).await?
 }
 
-/// The rows of a long answer that are encoded while those before them are sent: one turn ahead, so that a client that
-/// does not read costs no more than that. Where there are many such answers, none is ahead.
+/// The remaining records of a large response. One batch is read ahead while the previous one is sent, which bounds the
+/// cost of a client that does not read. With many such responses, nothing is read ahead.
 pub struct Tail<M: Member> {
     member: Arc<M>,
-    /// Its end is `None`.
+    /// `None` after the last batch.
     next: Option<Next<M::Engine>>,
 }
 
 enum Next<E: Engine> {
     Rows(Box<RangeTail<E>>),
-    Turn(Turn<E>),
+    Batch(Batch<E>),
 }
 
-/// What it reads, and what is left for the next one.
-type Turn<E> = Pin<Box<dyn Future<Output = Result<(RangeTail<E>, Vec<Bytes>), Error>> + Send>>;
+/// A pending read of one batch. It yields the remaining range and the encoded pieces.
+type Batch<E> = Pin<Box<dyn Future<Output = Result<(RangeTail<E>, Vec<Bytes>), Error>> + Send>>;
 
 impl<M: Member> Tail<M> {
-    /// Begins to read.
+    /// Starts reading `rows`.
     pub fn new(member: Arc<M>, rows: RangeTail<M::Engine>) -> Self {
         let next = next(&*member, rows);
         Self { member, next }
@@ -357,12 +359,12 @@ fn next<M: Member>(member: &M, rows: RangeTail<M::Engine>) -> Option<Next<M::Eng
         if rows.is_one_of_many() {
             Next::Rows(Box::new(rows))
         } else {
-            Next::Turn(begun(member, rows))
+            Next::Batch(read_batch(member, rows))
         }
     })
 }
 
-fn begun<M: Member>(member: &M, mut rows: RangeTail<M::Engine>) -> Turn<M::Engine> {
+fn read_batch<M: Member>(member: &M, mut rows: RangeTail<M::Engine>) -> Batch<M::Engine> {
     Box::pin(member.blocking(move || {
         let pieces = rows.next_pieces();
         (rows, pieces)
@@ -373,22 +375,22 @@ impl<M: Member> Source for Tail<M> {
     type Item = Vec<Bytes>;
 
     async fn next(&mut self) -> Option<Result<Vec<Bytes>, Status>> {
-        let turn = match self.next.take()? {
-            Next::Rows(rows) => begun(&*self.member, *rows),
-            Next::Turn(turn) => turn,
+        let batch = match self.next.take()? {
+            Next::Rows(rows) => read_batch(&*self.member, *rows),
+            Next::Batch(batch) => batch,
         };
-        match turn.await {
+        match batch.await {
             Ok((rows, pieces)) => {
                 self.next = next(&*self.member, rows);
                 Some(Ok(pieces))
             }
-            // The message has begun: it breaks off, and so does its stream.
+            // Part of the message has been sent, so the error aborts both it and the stream.
             Err(error) => Some(Err(Status::new(Code::from_i32(error.code() as i32), error.text()))),
         }
     }
 }
 
-/// A RangeStream's chunks; the header's ids are in the last, with its revision.
+/// The chunks of a `RangeStream`. Only the last one has a header with ids and revision.
 pub struct Chunks<M: Member> {
     context: Context<M>,
     started: Started,

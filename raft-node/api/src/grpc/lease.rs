@@ -1,5 +1,5 @@
-//! The Lease service. Grants and revokes go through the log; the time that is left is the leader's to know, and
-//! the member asks it. Everything non-deterministic (the id, the effective TTL) is chosen here, before proposing.
+//! The Lease service. Grants and revocations go through the log. Only the leader tracks the remaining TTL, so other
+//! members query it. Non-deterministic values (the id, the effective TTL) are chosen here, before proposing.
 
 use super::{
     call::Context,
@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
 use tonic::{Code, Status, Streaming};
 
-/// A LeaseKeepAlive stream.
+/// Handles a `LeaseKeepAlive` stream.
 pub(super) async fn answer_keep_alives<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, requests) = request.messages()?;
     let call = head.begin().await?;
@@ -54,7 +54,7 @@ pub(super) async fn answer_keep_alives<M: Member>(request: Request<M>) -> Result
     }))
 }
 
-/// A lease tells of its keys: the list is for who may read all that have one.
+/// Lists all leases. A lease reveals information about its keys, so the caller must be able to read all leased keys.
 pub async fn leases<M: Member>(
     member: &M,
     _: LeaseLeasesRequest,
@@ -97,7 +97,7 @@ pub async fn grant<M: Member>(
                 });
             }
             Ok(other) => panic!("a grant was applied as {other:?}"),
-            // A client had given itself the id that we drew: draw again. It never saw ours.
+            // The generated id collides with one that a client chose. The caller never saw it, so try another.
             Err(Error::LeaseExist) if chosen_here && Instant::now() < caller.deadline => {}
             Err(error) => return Err(error),
         }
@@ -166,11 +166,11 @@ pub struct KeepAlives<M: Member> {
     trace: Trace,
     requests: Streaming<LeaseKeepAliveRequest>,
     ending: Ending,
-    /// Of the last round, not sent yet.
+    /// Unsent responses of the last round.
     answers: VecDeque<LeaseKeepAliveResponse>,
     /// Leases to request again in the next round, each with the number of responses that it is owed.
     undecided: BTreeMap<i64, usize>,
-    /// How the requests ended, behind the answers.
+    /// How the stream ends, once `answers` has been sent.
     end: Option<Result<(), Status>>,
 }
 
@@ -271,7 +271,7 @@ async fn renewed<M: Member>(
     principal: &Principal,
 ) -> Result<Vec<LeaseKeepAliveResponse>, Error> {
     let view = member.view();
-    // Who keeps a lease alive keeps its keys.
+    // Renewing a lease keeps its keys alive, so it requires write permission on them.
     if let Some(writable) = view.auth().writable(principal)? {
         let ids = ids.clone();
         let may = move || ids.iter().all(|id| view.is_attached_within(*id, &writable));

@@ -1,7 +1,7 @@
-//! What the services need of a member, as a trait: the running node is one, and the tests' single process that
-//! applies at once is another. Everything that waits takes the deadline of its request.
+//! The interface between the gRPC services and a member. The running node implements it, and so does a test member that
+//! applies commands immediately. Every method that waits takes its request's deadline.
 //!
-//! Not a second state machine: no method says what a command means.
+//! No method interprets commands. That is left to the state machine.
 
 use crate::{
     auth::{Passwords, Tokens},
@@ -18,7 +18,7 @@ use proto::{
 use std::{future::Future, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 
-/// Who answers: the ids in every response header.
+/// The ids in every response header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's id.
@@ -27,28 +27,28 @@ pub struct Identity {
     pub member_id: u64,
 }
 
-/// What the flags say about requests.
+/// Request limits, derived from the flags.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Operations in one branch of a transaction.
+    /// Maximum operations in one branch of a transaction.
     pub max_txn_ops: usize,
-    /// Bytes of one proposal.
+    /// Maximum bytes of one proposal.
     pub max_request_bytes: usize,
-    /// Connections of clients at a time.
+    /// Maximum concurrent client connections.
     pub connections_max: usize,
-    /// Requests at a time on one connection.
+    /// Maximum concurrent requests per connection.
     pub streams_per_connection_max: u32,
-    /// How long a client may be quiet until they are pinged, and how long their answer may take.
+    /// Idle time before a client is pinged, and the timeout of the ping.
     pub keep_alive: Option<(Duration, Duration)>,
-    /// Learners that the cluster may have.
+    /// Maximum number of learners.
     pub learners_max: u32,
-    /// Live bytes above which growing writes are refused; `None` is no quota.
+    /// Live bytes above which writes that add data are rejected. `None` disables the quota.
     pub quota_bytes: Option<u64>,
-    /// How often a quiet watch that asked for it reports progress.
+    /// Interval of progress notifications on idle watches that requested them.
     pub progress_interval: Duration,
-    /// How long a request without a deadline of its own waits.
+    /// Timeout of a request that has no deadline.
     pub request_timeout: Duration,
-    /// After how long without a leader a stream that requires one ends.
+    /// Time without a leader after which streams that require one are closed.
     pub require_leader_after: Duration,
     /// The value of `--election-timeout`.
     pub election_timeout: Duration,
@@ -61,45 +61,45 @@ impl Limits {
     }
 }
 
-/// What a member knows of the cluster at a moment.
+/// A member's current view of the cluster's status.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterStatus {
     /// The leader's id; 0 is none.
     pub leader: u64,
-    /// raft's term.
+    /// The Raft term.
     pub term: u64,
-    /// The last entry in this member's log.
+    /// Index of the last entry in this member's log.
     pub raft_index: u64,
-    /// The last entry in this member's state.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Whether the disk has so little free space that growing writes must be refused.
+    /// Whether free space is so low that writes that add data must be rejected.
     pub disk_full: bool,
-    /// Whether a current leader's commit index has been applied since the start: before that a local read
-    /// could go back behind what this member answered before it stopped.
+    /// Whether this member has applied a current leader's commit index since it started. Until then, a local read could
+    /// return older data than it did before the restart.
     pub serving: bool,
 }
 
 /// A member, as the services see it.
 pub trait Member: Send + Sync + 'static {
-    /// Where its state is kept.
+    /// The storage engine.
     type Engine: Engine;
 
-    /// Its ids.
+    /// Returns the cluster and member ids.
     fn identity(&self) -> Identity;
-    /// Its bounds on requests.
+    /// Returns the request limits.
     fn limits(&self) -> &Limits;
-    /// A write was refused because it would have exceeded the quota.
+    /// Records that the quota rejected a write.
     fn quota_is_reached(&self) {}
     /// Replicates and applies `command`; forwards it when another member leads.
     fn propose(&self, command: Command, deadline: Instant) -> impl Future<Output = Result<Response, Error>> + Send;
-    /// As [`Self::propose`], for many commands: each outcome arrives in `to`, under its command's id. The ids of those
-    /// that found no place are returned; they were not proposed.
+    /// Like [`Self::propose`] for a batch. Each outcome arrives in `to` under its command's id. Returns the ids of the
+    /// commands that were not proposed because the queue was full.
     fn submit(&self, commands: Vec<(u64, Command, Instant)>, to: &Arc<Mailbox>) -> Vec<u64>;
-    /// A View that holds every write that was acknowledged anywhere before the call.
+    /// Returns a view that includes every write that any member acknowledged before the call.
     fn read_index(&self, deadline: Instant) -> impl Future<Output = Result<Arc<View<Self::Engine>>, Error>> + Send;
-    /// The latest published View.
+    /// Returns the latest published view.
     fn view(&self) -> Arc<View<Self::Engine>>;
-    /// The latest published View, once this member serves.
+    /// Waits until this member is serving, then returns the latest published view.
     fn settled_view(&self, deadline: Instant) -> impl Future<Output = Result<Arc<View<Self::Engine>>, Error>> + Send {
         async move {
             if !self.cluster_status().serving {
@@ -110,57 +110,57 @@ pub trait Member: Send + Sync + 'static {
             Ok(self.view())
         }
     }
-    /// Runs a read that may touch the disk on the bounded pool; `RequestTooManyRequests` when that is full. It begins at
-    /// once, not when somebody waits for it.
+    /// Runs a read that may touch the disk on the bounded pool, or fails with `RequestTooManyRequests` if that is full.
+    /// The read starts immediately, not when the future is polled.
     fn blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send + 'static;
-    /// The same for a read of one key: it shares a thread with others that wait.
+    /// Like [`Self::blocking`] for a read of one key, which shares a thread with other queued reads.
     fn look_up<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send;
-    /// Begins a backup of the latest View.
+    /// Starts a backup of the latest view.
     fn back_up(&self, deadline: Instant) -> impl Future<Output = Result<Outgoing, Error>> + Send;
-    /// The member's latest published status.
+    /// Returns the member's latest published status.
     fn cluster_status(&self) -> ClusterStatus;
-    /// The leader's id as it changes; 0 is none.
+    /// Subscribes to the leader's id, which is 0 if there is no leader.
     fn leader(&self) -> watch::Receiver<u64>;
-    /// Whether the member has applied what a current leader had committed when it started.
+    /// Subscribes to [`ClusterStatus::serving`].
     fn serving(&self) -> watch::Receiver<bool>;
-    /// The members, each time when they are others; `is_learner` knows them before.
+    /// Subscribes to membership changes. `is_learner` reflects a change before subscribers are notified.
     fn members(&self) -> watch::Receiver<Arc<Membership>>;
-    /// Turns true when the member begins to stop.
+    /// Subscribes to a flag that is set when the member starts to shut down.
     fn stopping(&self) -> watch::Receiver<bool>;
-    /// Makes and checks tokens.
+    /// Returns the token issuer and verifier.
     fn tokens(&self) -> &Tokens;
-    /// Hashes passwords, and compares them.
+    /// Returns the password hasher.
     fn passwords(&self) -> &Passwords;
-    /// Who watches what on this member.
+    /// Returns the index of this member's watches.
     fn watchers(&self) -> &Watchers;
-    /// A lease id that no other call and no other member returns, positive.
+    /// Returns a positive lease id that is unique across calls and members.
     fn next_lease_id(&self) -> i64;
-    /// Renews leases on the leader, in one round: the TTL that each was granted, 0 when there is no such lease,
-    /// and `LEASE_UNDECIDED` for one that must be requested again.
+    /// Renews leases on the leader in one round. Returns for each its granted TTL, 0 if it does not exist, or
+    /// `LEASE_UNDECIDED` if it must be requested again.
     fn lease_renew(&self, ids: Vec<i64>, deadline: Instant) -> impl Future<Output = Result<Vec<i64>, Error>> + Send;
-    /// Seconds that a lease has left, by the leader's clock; -1 when there is no such lease.
+    /// Returns a lease's remaining seconds by the leader's clock, or -1 if it does not exist.
     fn lease_remaining(&self, id: i64, deadline: Instant) -> impl Future<Output = Result<i64, Error>> + Send;
-    /// Hands leadership to `target`, a voter, and waits until it leads. Only on the leader.
+    /// Transfers leadership to the voter `target` and waits until it leads. Works only on the leader.
     fn move_leader(&self, target: u64, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
-    /// Whether it takes part without a vote, or does not know yet that it has one.
+    /// Returns whether this member is a learner, or does not know of its promotion yet.
     fn is_learner(&self) -> bool;
-    /// Whether a member can be reached.
+    /// Returns whether `member` is reachable.
     fn is_here(&self, member: u64) -> bool;
-    /// Raises the cluster's version to one in which members can change, if only `gone` keeps it from that: a member that
-    /// cannot be reached, and is to be removed.
+    /// Raises the cluster version enough to allow membership changes, if only `gone` blocks that. `gone` is an
+    /// unreachable member that is being removed.
     fn raise_version_without(&self, gone: u64) -> impl Future<Output = Result<(), Error>> + Send;
     /// Removes this member, which is already draining, from the cluster. Succeeds only once the removal is committed.
     fn leave_cluster(&self, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
-    /// How all members are, which each of them has told this one.
+    /// Collects the status of all members.
     fn look(&self) -> impl Future<Output = Arc<doctor::Cluster>> + Send;
-    /// Who has asked the others for what since this member asked them last for the one that looks, the first by `order`.
+    /// Returns the peers' top usage by `order`, counted since the last call for subscriber `looker`.
     fn usage_of_others(&self, looker: u64, order: Order) -> impl Future<Output = Vec<TopResponse>> + Send;
-    /// A runtime has done all it could for now: what its requests asked for is worth waking somebody.
+    /// Wakes the Raft thread for the queued requests. A runtime calls this when it becomes idle.
     fn flush_inbox(&self);
 }

@@ -1,11 +1,11 @@
-//! How the members are changed, for the Cluster service and for the member itself.
+//! Membership changes, for the Cluster service and for background tasks.
 //!
 //! ```text
-//!   add, promote       one change of the replicated table
-//!   remove             a member that is here is dismissed: it sends its clients to the others, and removes itself
-//!   replace            a learner is added that names another member; whoever leads does the rest when it has caught up
+//! add, promote    one change to the replicated membership
+//! remove          a reachable member first drains its clients to the others, then removes itself
+//! replace         adds a learner that names the old member; the leader finishes once the learner has caught up
 //! ```
-//! Not here: whether a change is for now. The leader judges that, in `replica/src/change_rules.rs`.
+//! The leader decides whether a change is safe now, in `replica/src/change_rules.rs`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep};
 use super::{caller::Caller, kv::write, member::Member};
 use crate::limits::{DISMISSED_WITHIN, VERSION_WITHIN};
 
-/// Between two looks at a table that is about to change.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Polling interval while waiting for the membership to change.
+const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// The table alone: whoever waits for a change must not hold the View, and with it the state's files.
+/// Returns the membership without its view. A waiting request must not hold a view, which pins the state's files.
 fn members<M: Member>(member: &M) -> Arc<Membership> {
     Arc::clone(member.view().membership())
 }
@@ -39,7 +39,7 @@ pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) ->
     Ok(new)
 }
 
-/// Adds a learner that is to take the place of a voter; the one that was added for it before, if there is one.
+/// Adds a learner to replace voter `id`. If one has already been added, returns that one.
 pub async fn replace<M: Member>(
     member: &M,
     id: u64,
@@ -47,7 +47,7 @@ pub async fn replace<M: Member>(
     caller: &Caller,
 ) -> Result<NodeMember, Error> {
     let known = members(member);
-    // A learner has no vote to pass on: it is removed, and another one added.
+    // Only voters can be replaced. For a learner, remove it and add another.
     let replaced = known
         .voters()
         .find(|voter| voter.id == id)
@@ -83,28 +83,28 @@ pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(
             if members(member).member(id).is_none() {
                 return Ok(());
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
     }
     match reconfigure(member, Change::Remove(id), caller).await {
-        // It was faster.
+        // The member removed itself first.
         Err(Error::MemberNotFound) if is_dismissed => Ok(()),
         removed => removed,
     }
 }
 
-/// Changes who takes part.
+/// Proposes a Raft configuration change.
 pub async fn reconfigure<M: Member>(member: &M, to: Change, caller: &Caller) -> Result<(), Error> {
     change(member, Op::Reconfigure(Reconfigure { change: Some(to) }), caller).await
 }
 
-/// Changes the table of members.
+/// Proposes a change to the replicated membership.
 pub async fn change<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<(), Error> {
     write_since(MEMBERS_CHANGE_FROM, member, op, caller).await.map(drop)
 }
 
-/// Writes what is known since a version of the cluster. In a new cluster it waits for that one; where members run releases of
-/// different versions it does not come. The leader may hear later than this member that it has.
+/// Proposes a command that requires cluster version `version`. Retries briefly, because a new cluster is about to reach
+/// that version, and the leader may apply it later than this member. Fails if older members hold the version back.
 pub async fn write_since<M: Member>(version: u32, member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
     let until = caller
         .deadline
@@ -118,6 +118,6 @@ pub async fn write_since<M: Member>(version: u32, member: &M, op: Op, caller: &C
         if !matches!(written, Err(Error::NotCapable)) || Instant::now() >= until {
             return written;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }

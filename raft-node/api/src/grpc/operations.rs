@@ -1,13 +1,13 @@
-//! Many operations over one stream: Dipper's own service beside etcd's, see `proto/dipper/operations.proto`.
+//! Dipper's own service that multiplexes KV operations over one stream; see `proto/dipper/operations.proto`.
 //!
 //! ```text
 //!   request --+-- writes, checked --> Member::submit --> mailbox --+
-//!             +-- reads: a future each, as unary ones ------------+--> outcomes that are there --> response
+//!             +-- reads: a future each, as unary ones ------------+--> available outcomes --> response
 //! ```
-//! A write costs no task, no future and no wake-up of its own. What an operation does, and which errors it meets, is
-//! the KV service's. While much is in flight, or the client does not read, no request is read.
+//! A write needs no task, future or wakeup of its own. Operations have the same semantics and errors as in the KV
+//! service. For backpressure, no request is read while too much is in flight or the client does not read.
 //!
-//! A member that stops says so and goes on: everything that it was sent is answered, and the client half-closes.
+//! A stopping member announces that and keeps responding to every request, until the client half-closes.
 
 use super::{
     call::Context,
@@ -53,7 +53,7 @@ use std::{
 use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Code, Status, Streaming};
 
-/// A client's stream.
+/// Handles an operations stream.
 pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, requests) = request.messages()?;
     let call = head.begin().await?;
@@ -137,23 +137,23 @@ pub struct Session<M: Member> {
     context: Context<M>,
     started: Started,
     caller: Caller,
-    /// `None` once the client has been told.
+    /// `None` once the client has been told that the member is stopping.
     ending: Option<Ending>,
     /// `None` once the client has half-closed.
     requests: Option<Streaming<OperationsRequest>>,
     open: HashMap<u64, Open>,
-    /// Of all that are open.
+    /// Total request bytes of the operations in `open`.
     bytes: usize,
     mailbox: Arc<Mailbox>,
-    /// What came out of the mailbox.
+    /// Write results taken from the mailbox.
     written: VecDeque<Written>,
     reads: FuturesUnordered<Read>,
     long_reads: Arc<Semaphore>,
-    /// Operations that ended without any wait.
+    /// Outcomes that are ready to be sent.
     done: Vec<Outcome>,
 }
 
-/// An operation without an outcome.
+/// An operation in flight.
 struct Open {
     bytes: usize,
     is_wanted: bool,
@@ -218,7 +218,7 @@ async fn message(requests: &mut Option<Streaming<OperationsRequest>>) -> Result<
 }
 
 impl<M: Member> Session<M> {
-    /// The outcomes that are there, as many as one response takes.
+    /// Returns the available outcomes, up to the size limit of one response.
     fn collect(&mut self) -> Vec<Outcome> {
         self.written.extend(self.mailbox.take());
         let mut bytes = self.done.iter().map(Outcome::encoded_len).sum::<usize>();
@@ -236,7 +236,7 @@ impl<M: Member> Session<M> {
         std::mem::take(&mut self.done)
     }
 
-    /// Begins what a request asks for. Fails if the client has lost count of its own ids.
+    /// Starts a request's operations. Fails if the client reuses the id of an operation in flight.
     fn begin(&mut self, request: OperationsRequest) -> Result<(), Status> {
         for id in request.cancels {
             if let Some(open) = self.open.get_mut(&id) {
@@ -274,7 +274,7 @@ impl<M: Member> Session<M> {
         Ok(())
     }
 
-    /// For those who look.
+    /// Counts an operation in the usage statistics.
     fn note(&self, operation: &Operation) {
         let (method, key) = match &operation.op {
             Some(operation::Op::Put(request)) => ("Put", request.key.clone()),
@@ -321,11 +321,11 @@ impl<M: Member> Session<M> {
                 };
                 return Ok(Step::Read(Box::pin(read)));
             }
-            // A newer client's.
+            // The operation comes from a newer client.
             None => return Err(Error::Unimplemented("this member does not know the operation")),
         };
         if kv::may(&*member, &op, &caller).is_err() {
-            // As a call of its own, which waits for rights that are not known here yet.
+            // Take the unary path, which waits for permission changes that are not applied here yet.
             let written = async move {
                 let written = kv::write(&*member, op, &caller).await;
                 (id, written.map(|applied| reply(&*member, applied)))
@@ -335,9 +335,12 @@ impl<M: Member> Session<M> {
         Ok(Step::Write(kv::admitted(&*member, op, &caller)?, caller.deadline))
     }
 
-    /// An operation is over; its outcome goes out, unless nobody waits for it.
+    /// Completes an operation and queues its outcome, unless the client canceled it.
     fn end(&mut self, id: u64, result: Result<Outcomes, Error>) {
-        let open = self.open.remove(&id).expect("what ends had begun, and ends once");
+        let open = self
+            .open
+            .remove(&id)
+            .expect("an operation completes once, after it started");
         self.bytes -= open.bytes;
         if open.is_wanted {
             let result = result.unwrap_or_else(|error| {

@@ -1,14 +1,14 @@
-//! The Watch service: one session a client stream, pulled by the connection. Live tailing, catching up and
-//! recovering from lag are the same code, and nothing is queued per watch.
+//! The Watch service. Each client stream has one session, which the connection polls. Live tailing, catching up and
+//! recovering from lag use the same code, and no events are queued per watch.
 //!
 //! ```text
-//!   a turn:   a request | a mark | a tick | an end     then pages for watches that are behind, a page each
-//!   outbox:   what this turn has to say; it is empty before the next turn begins, so a page's fragments are
-//!             contiguous, `created` comes before the first event, and a client that does not read is not read
+//! iteration (`turn`):  wait for a request, mark, tick or shutdown, then pull one page for each lagging watch
+//! outbox:              the responses of one iteration. It is empty before the next one starts, so a page's fragments
+//!                      are contiguous, `created` precedes the first event, and a client that does not read
+//!                      responses has no further requests read
 //! ```
 //!
-//! Progress is claimed at the index's `notified` revision, after every watch that has a mark has pulled: see
-//! `watchers`.
+//! Progress is reported at the index's `notified` revision, after every marked watch has pulled; see `watchers`.
 
 use super::{
     call::Context,
@@ -48,15 +48,15 @@ use std::{
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Status, Streaming, body::Body};
 
-/// What a response says that is about no watch: an error at creation, or progress of all.
+/// The watch id of a response that refers to no single watch: a failed creation, or stream-wide progress.
 const NO_WATCH: i64 = -1;
 
-/// A Watch stream.
+/// Handles a `Watch` stream.
 pub(super) async fn answer<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, requests) = request.messages()?;
     let member = &*head.context.member;
     let call = head.begin().await?;
-    // A watch from "now" on a member that has just started would tell again what its client knows.
+    // On a member that has just restarted, a watch "from now" could repeat events that the client has seen.
     if let Err(error) = member.settled_view(call.caller.deadline).await {
         return Err(call.refuse(&error));
     }
@@ -74,23 +74,23 @@ pub struct Session<M: Member> {
     context: Context<M>,
     started: Started,
     trace: Trace,
-    /// `None` when the client has said everything; its watches go on.
+    /// `None` once the client has half-closed. Its watches continue.
     requests: Option<Streaming<WatchRequest>>,
     ending: Ending,
     viewer: Viewer,
-    /// How many streams there were when it opened: it keeps apart what all of them do.
+    /// The number of streams when this one opened. Used to stagger the streams' timers.
     number: usize,
     stream: Arc<Stream>,
     cursors: HashMap<i64, Cursor>,
-    /// Watches that a compaction ended: as in etcd their ids stay taken until the client cancels them.
+    /// Watches that a compaction canceled. As in etcd, their ids stay in use until the client cancels them.
     compacted: HashSet<i64>,
-    /// Ids of watches that are behind; ids that are not, or are gone, are skipped.
+    /// Ids of watches with events to pull. Entries that have since caught up or closed are skipped.
     behind: VecDeque<i64>,
     outbox: Outbox,
     next_id: i64,
     /// The revision at which the client asked for progress.
     progress_asked: Option<i64>,
-    /// Kept from turn to turn: setting a timer costs more than the rest of a turn.
+    /// The progress timer. It is reused, because creating a timer costs more than the rest of an iteration.
     tick: Pin<Box<Sleep>>,
     tick_interval: Duration,
 }
@@ -98,7 +98,7 @@ pub struct Session<M: Member> {
 impl<M: Member> Source for Session<M> {
     type Item = VecDeque<EventsResponse>;
 
-    /// What one turn has to say, or more of them that had nothing.
+    /// Runs iterations until one produces responses, and returns those.
     async fn next(&mut self) -> Option<Result<VecDeque<EventsResponse>, Status>> {
         let mut result = Ok(());
         while result.is_ok() && self.outbox.is_empty() {
@@ -166,17 +166,17 @@ impl<M: Member> Session<M> {
                 Err(status) => return Err(exact_status(status)),
             },
             () = self.stream.woken() => {}
-            () = &mut self.tick => self.tell_progress_of_quiet_watches(),
+            () = &mut self.tick => self.notify_idle_watches(),
             () = ready(()), if work_waits => {}
         }
-        if self.viewer.judge_again(&self.context) {
+        if self.viewer.refresh_auth(&self.context) {
             if self.viewer.must_log_in() {
-                self.tell_where_to_resume();
+                self.send_resume_revisions();
                 return Ok(());
             }
             self.end_denied();
         }
-        // Always, because a request may have come first and the wake-up be still unread.
+        // Check in every iteration: a request may have won the `select!` over a pending wakeup.
         self.follow_marks();
         self.pull().await;
         self.answer_progress();
@@ -189,7 +189,7 @@ impl<M: Member> Session<M> {
             Some(RequestUnion::CreateRequest(create)) => self.create(&create),
             Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.progress_asked = Some(self.context.member.view().revision()),
-            // Something that a newer client can ask: etcd ignores it.
+            // An unknown request from a newer client. etcd also ignores it.
             None => {}
         }
     }
@@ -210,7 +210,7 @@ impl<M: Member> Session<M> {
         });
     }
 
-    /// Opens a watch: its id, and the revision behind which it sees everything; or the reason why not.
+    /// Opens a watch. Returns its id and the current revision, or the reason for canceling it.
     fn open(&mut self, request: &WatchCreateRequest) -> Result<(i64, i64), String> {
         if request.start_revision < 0 {
             return Err(Error::Compacted.text().to_owned());
@@ -241,10 +241,10 @@ impl<M: Member> Session<M> {
         Ok((watch_id, revision))
     }
 
-    /// Ends the watches of who may not see their keys any more.
+    /// Cancels the watches whose keys the user may no longer read.
     fn end_denied(&mut self) {
         let revision = self.context.member.view().revision();
-        let denied = |(id, cursor): (&i64, &Cursor)| (!self.viewer.may_go_on(cursor.range())).then_some(*id);
+        let denied = |(id, cursor): (&i64, &Cursor)| (!self.viewer.may_continue(cursor.range())).then_some(*id);
         for watch_id in self.cursors.iter().filter_map(denied).collect::<Vec<_>>() {
             if let Some(cursor) = self.cursors.remove(&watch_id) {
                 cursor.close(self.context.member.watchers());
@@ -258,7 +258,7 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Ends a stream whose client has to log in. Each does so at a time of its own, or all logins would come at once.
+    /// Closes a stream whose client must log in. The delay differs per stream, to spread out the logins.
     async fn cut_off(&mut self) -> Status {
         let place = self.number % LOGIN_PLACES;
         let error = tokio::select! {
@@ -268,7 +268,7 @@ impl<M: Member> Session<M> {
         self.context.status(&error)
     }
 
-    fn tell_where_to_resume(&mut self) {
+    fn send_resume_revisions(&mut self) {
         for (watch_id, revision) in viewer::resumed_too_early(&self.context.member.view(), &self.cursors) {
             self.outbox.push(self.response(watch_id, revision));
         }
@@ -286,7 +286,7 @@ impl<M: Member> Session<M> {
         self.cursors.contains_key(&watch_id) || self.compacted.contains(&watch_id)
     }
 
-    /// An id that is not known gets no answer.
+    /// Cancels a watch. An unknown id gets no response.
     fn cancel(&mut self, watch_id: i64) {
         let cursor = self.cursors.remove(&watch_id);
         if let Some(cursor) = &cursor {
@@ -309,9 +309,9 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// A page for each of the watches that have waited longest, as long as that is quick and the outbox takes more.
+    /// Pulls one page for each lagging watch, longest waiting first, until the outbox is full or a pull is slow.
     async fn pull(&mut self) {
-        // At least as new as every mark that was followed, which is all that a watch needs to be done.
+        // This view is at least as new as every consumed mark, so a watch that reaches its revision has caught up.
         let view = self.context.member.view();
         let mut last = None;
         for _ in 0..WATCH_PAGES_PER_TURN {
@@ -321,7 +321,7 @@ impl<M: Member> Session<M> {
             let Some(cursor) = self.cursors.get(&watch_id).filter(|cursor| cursor.is_behind()) else {
                 continue;
             };
-            let place = Place::of(cursor);
+            let place = PageKey::of(cursor);
             let page = if let Some((_, page)) = last.take().filter(|(known, _)| *known == place) {
                 page
             } else {
@@ -333,7 +333,7 @@ impl<M: Member> Session<M> {
                 }
             };
             self.take_page(watch_id, &page);
-            // Whoever looked at much without finding anything has taken long enough.
+            // An empty page may have scanned many events, so end the iteration.
             if page.is_empty() || self.outbox.is_full() {
                 return;
             }
@@ -341,14 +341,14 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// A page from the disk.
+    /// Reads one page from disk.
     async fn catch_up(&mut self, watch_id: i64) {
         let Some(cursor) = self.cursors.get(&watch_id) else {
             return;
         };
-        let (view, place) = (self.context.member.view(), Place::of(cursor));
+        let (view, place) = (self.context.member.view(), PageKey::of(cursor));
         let encodings = Arc::clone(self.context.member.watchers().encodings());
-        // Encoded there, so that what waits for this stream is shared already.
+        // Encode on the blocking pool, so that the result already uses shared events while it waits for this stream.
         let read = move || {
             let page = view.events(&place.range, place.from, WATCH_CATCH_UP_BYTES, place.form.prev_kv())?;
             Ok(place.form.encode(&page, view.revision(), &encodings))
@@ -356,7 +356,7 @@ impl<M: Member> Session<M> {
         match self.context.member.blocking(read).await {
             Ok(Ok(page)) => self.take_page(watch_id, &page),
             Ok(Err(compacted)) => self.cancel_compacted(watch_id, compacted),
-            // The pool is full: nobody is refused for that, it only takes longer.
+            // The pool is full. Retry later instead of failing the watch.
             Err(_) => {
                 self.behind.push_back(watch_id);
                 sleep(BLOCKING_RETRY).await;
@@ -380,7 +380,8 @@ impl<M: Member> Session<M> {
         self.context.member.watchers().encodings()
     }
 
-    /// Its own message, behind `created`, with revision 0: clients tell it from an error by that.
+    /// Cancels a compacted watch. This is a separate response after `created`, with revision 0, by which clients
+    /// distinguish it from an error.
     fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
         if let Some(cursor) = self.cursors.remove(&watch_id) {
             cursor.close(self.context.member.watchers());
@@ -394,7 +395,7 @@ impl<M: Member> Session<M> {
         });
     }
 
-    /// Answers a request for progress once everything up to the revision at which it was asked has been sent.
+    /// Responds to a progress request once all events up to the revision of that request have been sent.
     fn answer_progress(&mut self) {
         let Some(asked) = self.progress_asked else { return };
         if self.cursors.is_empty() {
@@ -404,7 +405,7 @@ impl<M: Member> Session<M> {
         if !self.behind.is_empty() {
             return;
         }
-        // Read before the marks are looked at: what they say is then complete up to it.
+        // Read before checking the marks, so that they are complete up to this revision.
         let notified = self.context.member.watchers().notified();
         let needed = self
             .cursors
@@ -416,12 +417,12 @@ impl<M: Member> Session<M> {
                 self.outbox.push(self.response(NO_WATCH, notified));
             }
             Some(needed) => self.context.member.watchers().wake_after(&self.stream, needed),
-            // A mark that has not been followed yet has woken the stream, too.
+            // A watch has a pending mark, which has also woken the stream.
             None => {}
         }
     }
 
-    fn tell_progress_of_quiet_watches(&mut self) {
+    fn notify_idle_watches(&mut self) {
         self.tick.as_mut().reset(Instant::now() + self.tick_interval);
         let notified = self.context.member.watchers().notified();
         let mut quiet = Vec::new();
@@ -446,15 +447,15 @@ impl<M: Member> Session<M> {
     }
 }
 
-/// What decides which page a watch gets from a View.
+/// The inputs that determine which page a watch gets from a view.
 #[derive(PartialEq, Eq)]
-struct Place {
+struct PageKey {
     range: KeyRange,
     from: i64,
     form: Form,
 }
 
-impl Place {
+impl PageKey {
     fn of(cursor: &Cursor) -> Self {
         Self {
             range: cursor.range().clone(),
@@ -471,7 +472,7 @@ async fn next_request(requests: &mut Option<Streaming<WatchRequest>>) -> Result<
     }
 }
 
-/// Up to a tenth longer, different for streams opened one after the other, so that they do not all tick at once.
+/// Adds up to 10% of jitter that depends on the stream's number, so that streams do not all tick together.
 fn spread(interval: Duration, stream: usize) -> Duration {
     interval + interval * u32::try_from(stream % 11).expect("it is below 11") / 100
 }

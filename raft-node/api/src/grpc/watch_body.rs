@@ -1,8 +1,9 @@
-//! The body of a Watch's answer. tonic's own encodes each message into a buffer of each stream; this one hands HTTP/2
-//! the shared bytes of an event by reference, so that ten thousand clients that do not read hold one copy.
+//! The response body of a watch stream. tonic's body copies each message into a per-stream buffer. This one passes
+//! shared events to HTTP/2 by reference, so 10,000 clients that do not read hold one copy.
 //!
-//! The server asks for a chunk when the one before it has got flow control, so a client that does not read costs two
-//! small chunks and what its outbox refers to. Small messages are copied together: a frame costs more than a copy.
+//! The server polls for a chunk only after flow control has admitted the previous one, so a client that does not read
+//! costs 2 small chunks and the events in its outbox. Small messages are copied into one chunk, because a frame costs
+//! more than a copy.
 
 use super::{
     events_response::{Chunk, Chunks, EventsResponse},
@@ -21,18 +22,18 @@ use std::{
 use tokio_stream::Stream;
 use tonic::{Status, codegen::Body};
 
-/// The responses of one stream, and its status behind them.
+/// The responses of one stream, followed by its status.
 pub struct WatchBody<S: Source<Item = VecDeque<EventsResponse>>> {
     source: Pulled<S>,
     chunks: Chunks,
     encodings: Arc<Encodings>,
-    /// Known, and to be told when everything before it is.
+    /// The final status, which is sent after all responses.
     status: Option<Status>,
     has_ended: bool,
 }
 
 impl<S: Source<Item = VecDeque<EventsResponse>>> WatchBody<S> {
-    /// What `source` has to say.
+    /// Creates a body that sends the responses of `source`.
     pub fn new(source: S, encodings: Arc<Encodings>) -> Self {
         Self {
             source: Pulled::new(source),
