@@ -64,7 +64,7 @@ pub fn terms(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartEr
         return Err(bad(&format!("--{auth} needs --{ca}: a CA must verify them")));
     }
     if side == Side::Peers && !is_given && authorities.is_some() {
-        let why = "no CA signs the certificates that --peer-auto-tls generates";
+        let why = "no CA signs the certificates that --peer-auto-tls makes";
         return Err(bad(&format!("--{ca} needs --peer-cert-file: {why}")));
     }
     Ok(Some(TlsSettings {

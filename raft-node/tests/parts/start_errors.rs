@@ -87,15 +87,15 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     ),
     (
         "--peer-cert-file=p.crt --peer-key-file=p.key --peer-client-cert-auth",
-        "TLS: --peer-client-cert-auth needs --peer-trusted-ca-file: who vouches for them?",
+        "TLS: --peer-client-cert-auth needs --peer-trusted-ca-file: a CA must verify them",
     ),
     (
         "ETCD_CLIENT_CERT_AUTH=1",
-        "TLS: --client-cert-auth needs --cert-file: nobody shows one where there is no TLS",
+        "TLS: --client-cert-auth needs --cert-file: certificates are only sent over TLS",
     ),
     (
         "--peer-auto-tls --peer-trusted-ca-file=ca.crt",
-        "TLS: --peer-trusted-ca-file needs --peer-cert-file: nobody vouches for the certificates that --peer-auto-tls makes",
+        "TLS: --peer-trusted-ca-file needs --peer-cert-file: no CA signs the certificates that --peer-auto-tls makes",
     ),
     (
         "--auto-tls --tls-min-version=TLS1.3 --tls-max-version=TLS1.2",

@@ -128,7 +128,7 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
                 }
             }
             Err(Gap) => {
-                warn!(node.logger, "history was compacted before the archive had it: there is a gap after this revision";
+                warn!(node.logger, "history was compacted before the archive had it: there is a gap after a revision";
                     "revision" => place.revision);
                 begin_anew(node, &mut line, &mut snapshots);
             }
