@@ -1,18 +1,18 @@
-//! Named scenarios: worlds that a swarm would take long to draw, each for one row of the catalogue in CATALOGUE.md.
+//! Named scenarios: configurations that random seeds rarely produce, each for one row of CATALOGUE.md.
 //!
 //! | scenario | what must happen |
 //! |---|---|
-//! | calm | nothing goes wrong, so nothing may be found: the judge gives no false alarm |
-//! | unguarded-lock | a lock without a fence is *seen* to lose what it guards |
-//! | guarded-lock | the same with the fence loses nothing |
+//! | calm | no faults, and the checkers report no false positives |
+//! | unguarded-lock | the checkers detect lost updates under a lock without fencing |
+//! | guarded-lock | the same lock with fencing loses nothing |
 //! | moving-leader | leadership moves all the time, and no request fails |
 //! | single-member | one member, power lost again and again (etcd #14370) |
 //! | snapshot-and-watch | followers that are cut off until they need a snapshot, watchers on them (etcd #15271) |
 //! | compaction-and-watch | watches that begin where a compaction ends (etcd #18089, #19179) |
 //! | paused-leader | leaders that are paused while others write (etcd #20418) |
 //! | compacted-range | ranges at old revisions in transactions while they are compacted (etcd #18667) |
-//! | ring | five members of whom each sees its neighbours only |
-//! | rot | logs that rot while their members are down |
+//! | ring | 5 members, each connected only to its neighbours |
+//! | rot | logs are corrupted while their members are down |
 //! | renewals | leases renewed over changes of leaders and full disks (etcd #15247) |
 
 use crate::{
@@ -27,40 +27,40 @@ use crate::{
 use clap::Args;
 use std::{process::ExitCode, time::Duration};
 
-/// `jepsen scenarios`.
+/// Arguments of `jepsen scenarios`.
 #[derive(Args)]
 pub struct Scenarios {
-    /// Seeds of each.
+    /// Number of seeds per scenario.
     #[arg(long, default_value_t = 20)]
     seeds: u64,
-    /// Only this one.
+    /// Run only the scenario with this name.
     #[arg(long)]
     only: Option<String>,
 }
 
-/// What a scenario has to show.
+/// The expected result of a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shows {
-    /// Every seed keeps every promise.
+    /// No seed violates an invariant.
     Sound,
-    /// And no request failed or was left in doubt.
+    /// Like `Sound`, and no request fails or has an unknown outcome.
     Flawless,
-    /// Some seeds lose something, under exactly the first name: otherwise the judge is blind. The second is that of the
-    /// same flaw where it did no harm; there is nothing else.
+    /// Some seeds must report the first anomaly, which proves that the checkers can detect it. The second anomaly is
+    /// the same flaw without data loss, and is allowed. Any other anomaly fails the scenario.
     Anomaly(&'static str, &'static str),
 }
 
-/// A world with a name.
+/// A named simulator configuration and its expected result.
 pub struct Scenario {
     pub name: &'static str,
     pub shows: Shows,
     pub world: fn(&mut Swarm),
 }
 
-/// How long things go wrong in a scenario.
+/// Duration of a scenario's fault phase.
 pub const FAULTY: Duration = Duration::from_secs(20);
 
-/// All of them.
+/// All named scenarios.
 pub const ALL: &[Scenario] = &[
     Scenario {
         name: "calm",
@@ -154,7 +154,7 @@ pub const ALL: &[Scenario] = &[
         name: "rot",
         shows: Shows::Sound,
         world: |swarm| {
-            // Nobody else comes: who is lost for good is counted among these.
+            // No members are added, because the limit on damaged members is computed from these 5.
             (swarm.members, swarm.newcomers) = (5, 0);
             swarm.harms = vec![Harm::Rot, Harm::PowerLoss, Harm::SyncFails];
         },
@@ -176,7 +176,7 @@ pub const ALL: &[Scenario] = &[
     },
 ];
 
-/// A good network, a good disk, and nobody who breaks anything.
+/// Configures a reliable network, a fast disk and no faults.
 fn calm(swarm: &mut Swarm) {
     swarm.harms = Vec::new();
     (swarm.loss, swarm.duplicates, swarm.spike) = (0, 0, 0);
@@ -186,7 +186,7 @@ fn calm(swarm: &mut Swarm) {
 }
 
 impl Scenario {
-    /// One seed of it.
+    /// Runs the scenario with one seed.
     pub fn run(&self, seed: u64) -> Verdict {
         judged(&Plan {
             seed,
@@ -197,7 +197,7 @@ impl Scenario {
         })
     }
 
-    /// Whether some seeds show what they must.
+    /// Runs `seeds` seeds and checks them against the expected result.
     pub fn judge(&self, seeds: u64) -> Result<String, String> {
         let verdicts: Vec<(u64, Verdict)> = (0..seeds).map(|seed| (seed, self.run(seed))).collect();
         if let Shows::Anomaly(name, harmless) = self.shows {
@@ -209,7 +209,7 @@ impl Scenario {
             let others = others.next();
             return match others {
                 Some((seed, why)) => Err(format!("seed {seed}: {why}")),
-                _ if seen == 0 => Err(format!("none of {seeds} seeds shows it")),
+                _ if seen == 0 => Err(format!("the expected anomaly is in none of {seeds} seeds")),
                 _ => Ok(format!("seen in {seen} of {seeds} seeds")),
             };
         }
@@ -228,7 +228,7 @@ impl Scenario {
 }
 
 impl Scenarios {
-    /// Runs them and prints a line for each.
+    /// Runs the selected scenarios and prints one line for each.
     pub fn run(&self) -> ExitCode {
         let mut all_well = true;
         for scenario in ALL {

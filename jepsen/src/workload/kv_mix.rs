@@ -1,4 +1,4 @@
-//! Every operation of the KV service, with the arguments that have been somebody's bug; and the operator's.
+//! Workloads for every KV operation, with arguments that have caused bugs before, and for admin operations.
 
 use super::{Step, Values, end_of, get, list, put};
 use crate::{
@@ -8,13 +8,13 @@ use crate::{
 
 const KEYS: u64 = 8;
 
-/// Revisions that were seen, to read from.
+/// The newest revision that the client has seen, used to choose historical reads.
 #[derive(Clone, Debug, Default)]
-pub struct Past {
+pub struct SeenRevision {
     newest: i64,
 }
 
-impl Past {
+impl SeenRevision {
     pub fn next(&mut self, values: &mut Values, rng: &mut Rng) -> Step {
         let key = key(rng);
         let request = match rng.below(20) {
@@ -126,8 +126,8 @@ impl Past {
         })
     }
 
-    /// A transaction in a transaction: it compares what the outer one writes, and must not see that; the keys
-    /// that it writes are others, since no key may be written twice.
+    /// Builds a nested transaction. It compares the key that the outer one writes, and must not see that write. It
+    /// writes a different key, because a transaction may not write a key twice.
     fn inner(&self, outer: String, values: &mut Values, rng: &mut Rng) -> Request {
         let compares = vec![Compare {
             key: outer,

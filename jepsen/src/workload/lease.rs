@@ -1,4 +1,4 @@
-//! Leases: granted, kept alive or not, with keys that end with them.
+//! The lease workload: grants leases, attaches keys, and renews them or lets them expire.
 
 use super::{Step, Values, get};
 use crate::{
@@ -7,16 +7,16 @@ use crate::{
 };
 
 const KEYS: u64 = 6;
-/// A client keeps few leases, so that each is asked about often.
+/// Maximum leases per client. Small, so that each lease gets many requests.
 const OWNED_MAX: usize = 3;
 
-/// The leases that a client believes to have.
+/// The leases that a client believes it owns.
 #[derive(Clone, Debug, Default)]
-pub struct Owned {
+pub struct OwnedLeases {
     leases: Vec<i64>,
 }
 
-impl Owned {
+impl OwnedLeases {
     pub fn next(&mut self, values: &mut Values, rng: &mut Rng) -> Step {
         let key = format!("lease/{}", rng.below(KEYS));
         if self.leases.is_empty() || (self.leases.len() < OWNED_MAX && rng.permille(100)) {

@@ -1,12 +1,12 @@
-//! A lock on a lease, and a list of marks that only its holder writes.
+//! The lock workload: a lease-based lock protects a list of marks that only the holder may write.
 //!
 //! ```text
-//!   grant -> take the lock if nobody has it -> read the marks -> write them with one more -> ... -> revoke
+//!   grant -> take the lock if it is free -> read the marks -> append one -> ... -> revoke
 //! ```
-//! A lock of a lease is no mutex: the holder may be paused for longer than its lease lives, and write after the
-//! next one has begun. The guarded one compares the lock's own revision in the transaction that writes, and so
-//! never loses a mark; the unguarded one writes blindly and must be *seen* to lose some. It holds its lock
-//! longer than its lease lives now and then, as a paused process would.
+//! A lease-based lock does not give mutual exclusion: the holder may pause until its lease expires, and write after the
+//! next holder has begun. The guarded variant compares the lock's revision in the writing transaction, so it never
+//! loses a mark. The unguarded variant writes unconditionally, and the checkers must detect lost marks. The holder
+//! sometimes outlasts its lease, as a paused process would.
 //!
 //! The lock's value is its owner's name, new for every hold; a mark is `owner:number`.
 
@@ -17,11 +17,11 @@ use crate::{
 };
 
 const TTL_S: i64 = 2;
-/// Marks written under one lock before it is given back.
+/// Number of marks written before the lock is released.
 const MARKS_PER_HOLD: u32 = 5;
-/// The list is copied by every write: a holder that finds more begins a new one.
+/// Length at which the holder starts a new list, because every write copies the whole list.
 const MARKS_MAX: usize = 150;
-/// Lists that one run fills at most.
+/// Maximum number of lists in one run.
 pub const ROUNDS_MAX: u64 = 40;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,12 +30,12 @@ enum Phase {
     Granted(i64),
     /// The lease and the revision at which the lock was taken.
     Held(i64, i64),
-    /// And what the list was, to be written longer.
+    /// Like `Held`, plus the list as it was read.
     Read(i64, i64, String),
     Over(i64),
 }
 
-/// How far a client is with its lock.
+/// A client's progress through one lock cycle.
 #[derive(Clone, Debug)]
 pub struct Hold {
     guarded: bool,
@@ -46,12 +46,12 @@ pub struct Hold {
     owner: String,
 }
 
-/// The lock itself.
+/// Returns the key of the lock.
 pub fn key(guarded: bool) -> &'static str {
     if guarded { "lock/guarded" } else { "lock/unguarded" }
 }
 
-/// The list that it is for.
+/// Returns the key of the list that the lock protects.
 pub fn list(guarded: bool, round: u64) -> String {
     let kind = if guarded { "guarded" } else { "unguarded" };
     format!("marks/{kind}/{round}")
@@ -94,7 +94,7 @@ impl Hold {
             Phase::Held(..) => get(self.list()),
             Phase::Read(lease, taken, list) => {
                 if rng.permille(100) {
-                    // A pause in the worst place: what was read may be old by the time of the write.
+                    // Pause at the worst moment, so that the list may be stale when it is written.
                     self.rests = rng.below(8) as u32;
                 }
                 self.phase = Phase::Held(lease, taken);
@@ -171,7 +171,7 @@ impl Hold {
                 }
             }
             (Phase::Over(_) | Phase::Idle, ..) => Phase::Idle,
-            // Lost, or not known: the lease ends by itself.
+            // The request failed or its outcome is unknown: give up this lease.
             (Phase::Granted(lease) | Phase::Held(lease, _) | Phase::Read(lease, ..), ..) => Phase::Over(*lease),
         };
     }

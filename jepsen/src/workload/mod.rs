@@ -1,16 +1,15 @@
-//! What clients ask for: generators as values, the same in both worlds.
+//! Request generators, shared by the simulator and the real-process backend.
 //!
 //! ```text
-//!   Client::next(rng) -> Step ----> the world does it ----> Client::done(request, outcome)
+//!   Client::next(rng) -> Step ----> backend runs step ----> Client::done(request, outcome)
 //!        ^                                                        |
-//!        +---------------- what the client learnt ----------------+
+//!        +----------------- updated client state -----------------+
 //! ```
-//! A client is closed: it asks, waits for the outcome, and asks again. Every value that is written is written
-//! once in a run, so that whoever reads it knows who wrote it. Keys of different workloads never meet, so that
-//! several can share a cluster.
+//! Each client is a closed loop with one request in flight. Written values are unique within a run, so a read
+//! identifies the writer. Workloads use disjoint keys, so several can share a cluster.
 //!
-//! Not here: where a request goes and how long it may take (the worlds), and what is right (`checkers/`); a
-//! workload whose promise is of its own (a constant sum, exactly once) names it in `promises`.
+//! The backends choose the member and the timeout, and `checkers/` validates the history. A workload with its own
+//! invariant (a constant sum, exactly-once payments) declares it in `promises`.
 
 mod kv_mix;
 mod lease;
@@ -27,12 +26,12 @@ use crate::{
     rng::Rng,
 };
 
-/// What a client does next.
+/// A client's next action.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Asks and waits.
+    /// Sends a request and waits for its outcome.
     Ask(Request),
-    /// Opens a watch that goes on by itself.
+    /// Opens a watch that runs in the background.
     Watch(WatchRequest),
     /// Does nothing for a while.
     Rest,
@@ -43,7 +42,7 @@ pub enum Step {
 pub enum Kind {
     /// Reads, writes and compare-and-sets of independent registers.
     Register,
-    /// Elements added to one key by compare-and-set; all that were acknowledged must stay.
+    /// Adds elements to one key by compare-and-set. Acknowledged elements must not be lost.
     Set,
     /// Transactions that read lists and append to them.
     ListAppend,
@@ -51,26 +50,26 @@ pub enum Kind {
     RwTxn,
     /// Puts, ranges, deletes, limits, old revisions, nested transactions.
     KvMix,
-    /// What Kubernetes does: compare-and-set of objects, a list, then a watch from there.
+    /// Kubernetes' access pattern: compare-and-set of objects, a list, then a watch from the list's revision.
     Kubernetes,
-    /// Writes, and watches of all shapes.
+    /// Writes, and watches with random options.
     Watch,
     /// Grants, keep-alives, keys on leases, revocations and expiries.
     Lease,
-    /// A lock on a lease that guards its writes with the lock's own revision.
+    /// A lease-based lock whose writes compare the lock's revision.
     GuardedLock,
-    /// The same without the guard: it must be seen to lose updates.
+    /// The same lock without the comparison. The checkers must detect lost updates.
     UnguardedLock,
     /// Transfers between accounts; the sum never changes.
     Bank,
-    /// Payments with an id, retried until they are known to be done: each is done once.
+    /// Payments with an id, retried until confirmed. Each must be applied exactly once.
     Payments,
-    /// Compactions and planned changes of the leader, beside a few writes.
+    /// Compactions and leadership transfers, mixed with a few writes.
     Admin,
 }
 
 impl Kind {
-    /// All that must hold: everything but the unguarded lock.
+    /// The workloads that must pass the checkers: all except the unguarded lock.
     pub const SOUND: [Self; 12] = [
         Self::Register,
         Self::Set,
@@ -90,43 +89,43 @@ impl Kind {
 /// One client of a workload.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// What it does.
+    /// The client's workload.
     pub kind: Kind,
-    /// Which of the run's clients it is.
+    /// The client's index within the run.
     pub number: u32,
     written: u64,
-    memory: Memory,
+    memory: ClientState,
 }
 
-/// What a client remembers between two requests.
+/// The state that a client keeps between requests.
 #[derive(Clone, Debug)]
-enum Memory {
+enum ClientState {
     Nothing,
-    /// The last register that was read: its key, value and modification.
+    /// The last register read: its key, value and mod revision.
     Register(simple::Seen),
     Txns(txns::Lists),
-    KvMix(kv_mix::Past),
+    KvMix(kv_mix::SeenRevision),
     Kubernetes(simple::Objects),
-    Lease(lease::Owned),
+    Lease(lease::OwnedLeases),
     Lock(lock::Hold),
     Bank(money::Teller),
     Payments(money::Payer),
 }
 
 impl Client {
-    /// A client that has not asked for anything yet.
+    /// Creates a client in its initial state.
     pub fn new(kind: Kind, number: u32) -> Self {
         let memory = match kind {
-            Kind::Register | Kind::Set => Memory::Register(simple::Seen::default()),
-            Kind::ListAppend => Memory::Txns(txns::Lists::default()),
-            Kind::KvMix | Kind::Admin => Memory::KvMix(kv_mix::Past::default()),
-            Kind::Kubernetes => Memory::Kubernetes(simple::Objects::default()),
-            Kind::Lease => Memory::Lease(lease::Owned::default()),
-            Kind::GuardedLock => Memory::Lock(lock::Hold::new(true)),
-            Kind::UnguardedLock => Memory::Lock(lock::Hold::new(false)),
-            Kind::Bank => Memory::Bank(money::Teller::default()),
-            Kind::Payments => Memory::Payments(money::Payer::default()),
-            Kind::RwTxn | Kind::Watch => Memory::Nothing,
+            Kind::Register | Kind::Set => ClientState::Register(simple::Seen::default()),
+            Kind::ListAppend => ClientState::Txns(txns::Lists::default()),
+            Kind::KvMix | Kind::Admin => ClientState::KvMix(kv_mix::SeenRevision::default()),
+            Kind::Kubernetes => ClientState::Kubernetes(simple::Objects::default()),
+            Kind::Lease => ClientState::Lease(lease::OwnedLeases::default()),
+            Kind::GuardedLock => ClientState::Lock(lock::Hold::new(true)),
+            Kind::UnguardedLock => ClientState::Lock(lock::Hold::new(false)),
+            Kind::Bank => ClientState::Bank(money::Teller::default()),
+            Kind::Payments => ClientState::Payments(money::Payer::default()),
+            Kind::RwTxn | Kind::Watch => ClientState::Nothing,
         };
         Self {
             kind,
@@ -136,45 +135,45 @@ impl Client {
         }
     }
 
-    /// What it does next.
+    /// Returns the client's next action.
     pub fn next(&mut self, rng: &mut Rng) -> Step {
         let mut values = Values {
             client: self.number,
             written: &mut self.written,
         };
         match (&mut self.memory, self.kind) {
-            (Memory::Register(seen), Kind::Set) => seen.next_of_set(&mut values, rng),
-            (Memory::Register(seen), _) => seen.next_of_register(&mut values, rng),
-            (Memory::Txns(lists), _) => lists.next(&mut values, rng),
-            (Memory::KvMix(past), Kind::Admin) => past.next_of_admin(&mut values, rng),
-            (Memory::KvMix(past), _) => past.next(&mut values, rng),
-            (Memory::Kubernetes(objects), _) => objects.next(&mut values, rng),
-            (Memory::Lease(owned), _) => owned.next(&mut values, rng),
-            (Memory::Lock(hold), _) => hold.next(&mut values, rng),
-            (Memory::Bank(teller), _) => teller.next(&mut values, rng),
-            (Memory::Payments(payer), _) => payer.next(&mut values, rng),
-            (Memory::Nothing, Kind::RwTxn) => txns::read_and_write(&mut values, rng),
-            (Memory::Nothing, _) => simple::write_and_watch(&mut values, rng),
+            (ClientState::Register(seen), Kind::Set) => seen.next_of_set(&mut values, rng),
+            (ClientState::Register(seen), _) => seen.next_of_register(&mut values, rng),
+            (ClientState::Txns(lists), _) => lists.next(&mut values, rng),
+            (ClientState::KvMix(past), Kind::Admin) => past.next_of_admin(&mut values, rng),
+            (ClientState::KvMix(past), _) => past.next(&mut values, rng),
+            (ClientState::Kubernetes(objects), _) => objects.next(&mut values, rng),
+            (ClientState::Lease(owned), _) => owned.next(&mut values, rng),
+            (ClientState::Lock(hold), _) => hold.next(&mut values, rng),
+            (ClientState::Bank(teller), _) => teller.next(&mut values, rng),
+            (ClientState::Payments(payer), _) => payer.next(&mut values, rng),
+            (ClientState::Nothing, Kind::RwTxn) => txns::read_and_write(&mut values, rng),
+            (ClientState::Nothing, _) => simple::write_and_watch(&mut values, rng),
         }
     }
 
-    /// Takes in what came of its last request.
+    /// Updates the client's state with the outcome of its last request.
     pub fn done(&mut self, request: &Request, outcome: &Outcome) {
         match &mut self.memory {
-            Memory::Nothing => {}
-            Memory::Register(seen) => seen.done(request, outcome),
-            Memory::Txns(lists) => lists.done(request, outcome),
-            Memory::KvMix(past) => past.done(outcome),
-            Memory::Kubernetes(objects) => objects.done(outcome),
-            Memory::Lease(owned) => owned.done(request, outcome),
-            Memory::Lock(hold) => hold.done(request, outcome),
-            Memory::Bank(teller) => teller.done(request, outcome),
-            Memory::Payments(payer) => payer.done(request, outcome),
+            ClientState::Nothing => {}
+            ClientState::Register(seen) => seen.done(request, outcome),
+            ClientState::Txns(lists) => lists.done(request, outcome),
+            ClientState::KvMix(past) => past.done(outcome),
+            ClientState::Kubernetes(objects) => objects.done(outcome),
+            ClientState::Lease(owned) => owned.done(request, outcome),
+            ClientState::Lock(hold) => hold.done(request, outcome),
+            ClientState::Bank(teller) => teller.done(request, outcome),
+            ClientState::Payments(payer) => payer.done(request, outcome),
         }
     }
 }
 
-/// Values that nobody else writes, and ids that nobody else takes.
+/// A generator of values and lease ids that are unique within a run.
 struct Values<'a> {
     client: u32,
     written: &'a mut u64,
@@ -186,19 +185,19 @@ impl Values<'_> {
         *self.written
     }
 
-    /// As text: `client.number`.
+    /// Returns a unique value of the form `client.number`.
     fn next(&mut self) -> String {
         let number = self.number();
         format!("{}.{number}", self.client)
     }
 
-    /// As a lease id.
+    /// Returns a unique lease id.
     fn id(&mut self) -> i64 {
         i64::from(self.client + 1) * 1_000_000 + self.number() as i64
     }
 }
 
-/// A list with one element more: lists are text, with commas.
+/// Appends `element` to a comma-separated list.
 fn appended(list: &str, element: &str) -> String {
     if list.is_empty() {
         element.to_owned()
@@ -222,7 +221,7 @@ fn get(key: impl Into<String>) -> Request {
     })
 }
 
-/// Every key that begins with `prefix`, which ends in '/'.
+/// Returns a range over all keys under `prefix`, which must end in '/'.
 fn list(prefix: &str) -> Range {
     Range {
         key: prefix.to_owned(),
@@ -231,7 +230,7 @@ fn list(prefix: &str) -> Range {
     }
 }
 
-/// The end of the range of keys that begin with `prefix`, which ends in '/': the next letter is '0'.
+/// Returns the range end for `prefix`, which must end in '/'. The next byte after '/' is '0'.
 fn end_of(prefix: &str) -> String {
     let stem = prefix.strip_suffix('/').expect("prefixes of workloads end in a slash");
     format!("{stem}0")
@@ -246,7 +245,7 @@ fn equal(key: impl Into<String>, target: CompareTarget) -> Compare {
     }
 }
 
-/// Does `success` if the key was last changed at `modified`, else reads it.
+/// Builds a transaction that runs `success` if the key's mod revision is `modified`, and otherwise reads the key.
 fn if_unchanged(key: &str, modified: i64, success: Vec<Request>) -> Request {
     Request::Txn(Txn {
         compares: vec![equal(key, CompareTarget::Mod(modified))],
@@ -255,7 +254,7 @@ fn if_unchanged(key: &str, modified: i64, success: Vec<Request>) -> Request {
     })
 }
 
-/// The one key that a read found: value and modification, or nothing and 0.
+/// Returns the value and mod revision of the first key in `reply`, or `(None, 0)`.
 fn found(reply: &RangeReply) -> (Option<&str>, i64) {
     reply
         .kvs

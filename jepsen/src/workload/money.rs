@@ -6,9 +6,9 @@ use crate::{
     rng::Rng,
 };
 
-/// Accounts of the bank.
+/// Number of bank accounts.
 pub const ACCOUNTS: u64 = 8;
-/// What each holds at first.
+/// Initial balance of each account.
 pub const BALANCE: i64 = 100;
 
 /// One transfer: read two accounts, then write both if neither changed.
@@ -61,7 +61,7 @@ impl Teller {
         let (Request::Txn(txn), Outcome::Ok(Reply::Txn { replies, .. })) = (request, outcome) else {
             return;
         };
-        // Whether this one opened the accounts or found them open: they are.
+        // The accounts exist now, whether or not this client created them.
         self.is_open = true;
         let read = |at: usize| -> Option<(String, i64, i64)> {
             let (Some(Request::Range(range)), Some(Reply::Range(reply))) = (txn.success.get(at), replies.get(at))
@@ -77,7 +77,7 @@ impl Teller {
     }
 }
 
-/// Accounts that payments go between.
+/// Number of accounts in the payments workload.
 const PAYERS: u64 = 3;
 
 #[derive(Clone, Debug, Default)]
@@ -86,7 +86,7 @@ enum Paying {
     Nothing,
     /// A payment which may have been tried before.
     Owed(Payment),
-    /// And the two accounts as they were read: balance and modification.
+    /// A payment, with the balance and mod revision that were read for both accounts.
     Ready(Payment, [(i64, i64); 2]),
 }
 
@@ -98,7 +98,7 @@ struct Payment {
     amount: i64,
 }
 
-/// One payment at a time, tried until it is known to be done.
+/// A client that makes one payment at a time and retries it until it is confirmed.
 #[derive(Clone, Debug, Default)]
 pub struct Payer {
     is_open: bool,
@@ -129,8 +129,8 @@ impl Payer {
             });
         }
         let request = match &self.paying {
-            Paying::Ready(payment, read) => payment.done_once(read),
-            Paying::Owed(payment) => payment.look(),
+            Paying::Ready(payment, read) => payment.pay_once(read),
+            Paying::Owed(payment) => payment.read_state(),
             Paying::Nothing => return Step::Rest,
         };
         Step::Ask(request)
@@ -138,7 +138,7 @@ impl Payer {
 
     pub fn done(&mut self, _: &Request, outcome: &Outcome) {
         let Outcome::Ok(Reply::Txn { replies, succeeded, .. }) = outcome else {
-            // Not done, or not known: look again, and try the same id again.
+            // The request failed or its outcome is unknown: read again, and retry with the same id.
             if let Paying::Ready(payment, _) = std::mem::take(&mut self.paying) {
                 self.paying = Paying::Owed(payment);
             }
@@ -166,16 +166,16 @@ impl Payment {
         format!("payments/id/{}", self.id)
     }
 
-    /// Whether it was done, and what the accounts hold.
-    fn look(&self) -> Request {
+    /// Builds a read of the receipt and both balances.
+    fn read_state(&self) -> Request {
         Request::Txn(Txn {
             success: vec![get(self.receipt()), get(paid(self.from)), get(paid(self.to))],
             ..Txn::default()
         })
     }
 
-    /// The receipt is what makes it happen once; the balances must be those that were read.
-    fn done_once(&self, [from, to]: &[(i64, i64); 2]) -> Request {
+    /// Builds the payment transaction. The receipt makes it idempotent, and both accounts must be unchanged.
+    fn pay_once(&self, [from, to]: &[(i64, i64); 2]) -> Request {
         let Self {
             from: a, to: b, amount, ..
         } = self;

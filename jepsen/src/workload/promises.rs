@@ -1,9 +1,9 @@
-//! What each workload promises beyond the store's own rules, in the words that the checkers know.
+//! Declares each workload's own invariants for the checkers.
 
 use super::{Kind, lock, money};
 use crate::expectations::Promise;
 
-/// The promises of a workload. The unguarded lock makes one, too: it is seen to be broken.
+/// Returns the invariants of a workload. The unguarded lock has one too, which it is expected to violate.
 pub fn of(kind: Kind) -> Vec<Promise> {
     let lists = |prefix: &str| Promise::Lists {
         prefix: prefix.to_owned(),

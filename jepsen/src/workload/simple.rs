@@ -1,4 +1,4 @@
-//! Registers, a set, Kubernetes' objects, and writes for watchers to see.
+//! The register, set, Kubernetes and watch workloads.
 
 use super::{Step, Values, appended, end_of, found, get, if_unchanged, list, put};
 use crate::{
@@ -9,17 +9,17 @@ use crate::{
 const REGISTERS: u64 = 5;
 const OBJECTS: u64 = 6;
 const WATCHED: u64 = 6;
-/// A set grows by copies of itself: beyond this the next one is begun.
+/// Size at which a client starts a new set, because every addition copies the whole set.
 const SET_ELEMENTS_MAX: usize = 100;
 
-/// What a client last read of one key.
+/// The result of a client's last read of one key.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     key: String,
     value: Option<String>,
     modified: i64,
     known: bool,
-    /// Which set is added to.
+    /// Index of the set that currently receives elements.
     round: u64,
 }
 
@@ -84,7 +84,7 @@ impl Seen {
     }
 }
 
-/// What a controller knows of the objects it keeps.
+/// A controller's cache of its objects.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
     listed: Vec<(String, i64)>,
@@ -138,7 +138,7 @@ impl Objects {
         let Outcome::Ok(reply) = outcome else { return };
         match reply {
             Reply::Range(reply) => {
-                // A whole list is where a watch begins; a page or a single object is not.
+                // A watch starts only from a complete list, not from a page or a single object.
                 if !reply.more && reply.kvs.len() as i64 == reply.count && reply.count > 1 && self.listed.is_empty() {
                     self.watch_from = Some(reply.revision + 1);
                 }
@@ -161,7 +161,7 @@ impl Objects {
     }
 }
 
-/// Writes of few keys, with watches of every shape now and then.
+/// Returns a write to one of a few keys or, occasionally, a watch with random options.
 pub fn write_and_watch(values: &mut Values, rng: &mut Rng) -> Step {
     let key = format!("watch/{}", rng.below(WATCHED));
     match rng.below(100) {
@@ -173,7 +173,7 @@ pub fn write_and_watch(values: &mut Values, rng: &mut Rng) -> Step {
             ..DeleteRange::default()
         })),
         _ => {
-            // One revision of several events, one key of them twice removed from the others.
+            // Several events in one revision. The deleted key is outside the keys that are put.
             let other = format!("watch/{}", WATCHED + rng.below(WATCHED));
             let delete = Request::DeleteRange(DeleteRange {
                 key: other,

@@ -1,7 +1,7 @@
-//! Transactions over several keys, for the checker of cycles.
+//! Multi-key transactions for the cycle checker.
 //!
-//! etcd has no append: a list is a value, read by one transaction and written, longer, by a second one that
-//! compares what the first saw. `append/KEY` holds its elements with commas between them.
+//! etcd has no append operation. One transaction reads the list, and a second writes the longer list if the key is
+//! unchanged. `append/KEY` holds the comma-separated elements.
 
 use super::{Step, Values, appended, equal, found, get, put};
 use crate::{
@@ -11,14 +11,14 @@ use crate::{
 use std::collections::BTreeMap;
 
 const KEYS: u64 = 4;
-/// A list is copied by every append: beyond this a client appends to the next one.
+/// Length at which a client moves on to new lists, because every append copies the whole list.
 const ELEMENTS_MAX: usize = 60;
 
-/// What the first of two transactions read: value and modification by key.
+/// The value and mod revision of each key that the first of the two transactions read.
 #[derive(Clone, Debug, Default)]
 pub struct Lists {
     seen: BTreeMap<String, (String, i64)>,
-    /// Which generation of each list is appended to.
+    /// The generation of lists that currently receives appends.
     round: u64,
 }
 
@@ -84,7 +84,7 @@ fn reads(keys: &[String]) -> Request {
     })
 }
 
-/// Up to four reads and writes of registers, in one transaction.
+/// Returns a transaction with up to 4 register reads and writes.
 pub fn read_and_write(values: &mut Values, rng: &mut Rng) -> Step {
     let count = 1 + rng.below(4);
     let first = rng.below(KEYS);

@@ -1,6 +1,6 @@
-//! Transfers: the sum of all accounts is the same in every state and in every read.
+//! Checks that the sum of all accounts is the same at every revision and in every read.
 
-use super::{anomaly, whole_reads};
+use super::{anomaly, full_prefix_reads};
 use crate::checkers::Anomaly;
 use crate::checkers::canonical::Log;
 use crate::history::{KeyValue, Record};
@@ -8,25 +8,25 @@ use std::collections::BTreeMap;
 
 pub fn check(history: &[Record], log: &Log, prefix: &str, total: i64) -> Vec<Anomaly> {
     let mut anomalies: Vec<Anomaly> = states(log, prefix, total).into_iter().collect();
-    for (place, operation, reply) in whole_reads(history, prefix) {
+    for (index, operation, reply) in full_prefix_reads(history, prefix) {
         let accounts = reply.kvs.iter().filter(|kv| kv.key.starts_with(prefix));
         let balances: Option<Vec<i64>> = accounts.map(balance).collect();
         let is_open = balances.as_ref().is_none_or(|balances| !balances.is_empty());
         let sum = balances.map(|balances| balances.iter().sum::<i64>());
         if is_open && sum != Some(total) {
             let text = format!("process {} reads a sum of {sum:?}, not {total}", operation.process);
-            anomalies.push(anomaly("wrong total", text, &[place]));
+            anomalies.push(anomaly("wrong total", text, &[index]));
         }
     }
     anomalies
 }
 
-/// None: that is no amount of money.
+/// Returns the account's balance, or `None` if its value is not a number.
 fn balance(kv: &KeyValue) -> Option<i64> {
     kv.value.parse().ok()
 }
 
-/// The first state whose sum is another; those behind it follow from it.
+/// Reports the first revision with a wrong total. Later wrong totals follow from it.
 fn states(log: &Log, prefix: &str, total: i64) -> Option<Anomaly> {
     let mut balances: BTreeMap<&str, i64> = BTreeMap::new();
     let mut sum = 0;

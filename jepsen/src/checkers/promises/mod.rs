@@ -1,7 +1,7 @@
-//! What single workloads promise beyond etcd's own rules: sums, sets, payments and locks.
+//! Workload-specific invariants beyond etcd's own guarantees: bank totals, sets, payments and locks.
 //!
-//! Each is a small function from the canonical log and the reads to what breaks it. The conventions of keys and
-//! values are written at `Promise`. Lists and registers of transactions are in `cycles`.
+//! Each check maps the canonical log and the reads to anomalies. `Promise` documents the key and value conventions.
+//! Transactional lists and registers are checked in `cycles`.
 
 mod bank;
 mod lock;
@@ -25,18 +25,18 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
         Promise::Set { prefix } => set::check(history, log, prefix),
         Promise::Payments { receipts, accounts } => payments::check(history, log, claims, receipts, accounts),
         Promise::Lock { lock, resource } => lock::check(log, claims, lock, resource),
-        // Those of transactions.
+        // Checked in `cycles`.
         Promise::Lists { .. } | Promise::Registers { .. } => Vec::new(),
     });
     judged.flatten().collect()
 }
 
-fn anomaly(name: &str, text: String, places: &[usize]) -> Anomaly {
-    Anomaly::new(CHECKER, name, text, places)
+fn anomaly(name: &str, text: String, indexes: &[usize]) -> Anomaly {
+    Anomaly::new(CHECKER, name, text, indexes)
 }
 
-/// Acknowledged reads of everything under `prefix`, with all values.
-fn whole_reads<'a>(
+/// Returns the acknowledged reads that cover all keys under `prefix`, including their values.
+fn full_prefix_reads<'a>(
     history: &'a [Record],
     prefix: &'a str,
 ) -> impl Iterator<Item = (usize, &'a Operation, &'a RangeReply)> {
@@ -50,12 +50,12 @@ fn whole_reads<'a>(
         _ => false,
     };
     let reads = operations(history).filter(move |(_, operation)| is_whole(&operation.request));
-    reads.filter_map(|(place, operation)| match &operation.outcome {
-        Outcome::Ok(Reply::Range(reply)) => Some((place, operation, reply)),
+    reads.filter_map(|(index, operation)| match &operation.outcome {
+        Outcome::Ok(Reply::Range(reply)) => Some((index, operation, reply)),
         _ => None,
     })
 }
 
-fn is_present(operation: &Operation) -> bool {
+fn must_be_current(operation: &Operation) -> bool {
     is_linearizable(&operation.request)
 }

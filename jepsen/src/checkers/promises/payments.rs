@@ -1,4 +1,4 @@
-//! Payments: each id is paid once, by the amount on its receipt, and every acknowledged one is paid.
+//! Checks that each payment is applied once, with the amount on its receipt, and that no acknowledged payment is lost.
 //!
 //! ```text
 //!   revision 9   receipt 17 = "a:b:30"    a 100 -> 70    b 5 -> 35         together, or not at all
@@ -16,10 +16,10 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, receipts: &str, acc
     let mut paid: BTreeSet<&str> = BTreeSet::new();
     for (revision, events) in log.from(2) {
         let before = log.at(revision - 1);
-        let places: Vec<_> = claims.place_of(revision).into_iter().collect();
+        let indexes: Vec<_> = claims.place_of(revision).into_iter().collect();
         let mut wrong = |name: &str| {
             let text = format!("revision {revision}: {}", describe(events));
-            anomalies.push(anomaly(name, text, &places));
+            anomalies.push(anomaly(name, text, &indexes));
         };
         let mut owed: BTreeMap<String, i64> = BTreeMap::new();
         let mut is_payment = false;
@@ -63,17 +63,17 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, receipts: &str, acc
     anomalies
 }
 
-/// `from:to:amount`.
+/// Parses a receipt of the form `from:to:amount`.
 fn amounts(receipt: &str) -> Option<(&str, &str, i64)> {
     let mut parts = receipt.split(':');
     let (from, to, amount) = (parts.next()?, parts.next()?, parts.next()?.parse().ok()?);
     parts.next().is_none().then_some((from, to, amount))
 }
 
-/// Payments that a client was told of and that are nowhere.
+/// Reports acknowledged payments that are missing from the log.
 fn acknowledged(history: &[Record], receipts: &str, paid: &BTreeSet<&str>) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
-    for (place, operation) in operations(history) {
+    for (index, operation) in operations(history) {
         let (Request::Txn(txn), Outcome::Ok(Reply::Txn { succeeded: true, .. })) =
             (&operation.request, &operation.outcome)
         else {
@@ -84,8 +84,11 @@ fn acknowledged(history: &[Record], receipts: &str, paid: &BTreeSet<&str>) -> Ve
                 && put.key.starts_with(receipts)
                 && !paid.contains(put.key.as_str())
             {
-                let text = format!("process {} was told that {} is paid", operation.process, put.key);
-                anomalies.push(anomaly("lost payment", text, &[place]));
+                let text = format!(
+                    "process {} got an acknowledgement for the missing payment {}",
+                    operation.process, put.key
+                );
+                anomalies.push(anomaly("lost payment", text, &[index]));
             }
         }
     }

@@ -1,6 +1,6 @@
-//! A set: what was added is in every later read, and what was read once is read ever after.
+//! Checks a grow-only set: once an element is acknowledged or read, every later read must contain it.
 
-use super::{anomaly, is_present, whole_reads};
+use super::{anomaly, full_prefix_reads, must_be_current};
 use crate::checkers::Anomaly;
 use crate::checkers::canonical::Log;
 use crate::checkers::revision::operations;
@@ -14,14 +14,14 @@ pub fn check(history: &[Record], log: &Log, prefix: &str) -> Vec<Anomaly> {
             .iter()
             .filter(|event| event.is_delete && event.kv.key.starts_with(prefix))
         {
-            let text = format!("revision {revision} takes {} out", event.kv.key);
+            let text = format!("revision {revision} deletes {}", event.kv.key);
             anomalies.push(anomaly("lost element", text, &[]));
         }
     }
-    // By element: since when everybody must see it, and where that is shown.
+    // For each element: the time from which it must be visible, and the history index that proves it.
     let mut known: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
     let mut attempted: BTreeSet<&str> = BTreeSet::new();
-    for (place, operation) in operations(history) {
+    for (index, operation) in operations(history) {
         let Request::Put(put) = &operation.request else {
             continue;
         };
@@ -30,36 +30,36 @@ pub fn check(history: &[Record], log: &Log, prefix: &str) -> Vec<Anomaly> {
         }
         attempted.insert(&put.key);
         if matches!(operation.outcome, Outcome::Ok(_)) {
-            note(&mut known, &put.key, operation.returned, place);
+            note(&mut known, &put.key, operation.returned, index);
         }
     }
-    for (place, operation, reply) in whole_reads(history, prefix) {
+    for (index, operation, reply) in full_prefix_reads(history, prefix) {
         for kv in &reply.kvs {
-            note(&mut known, &kv.key, operation.returned, place);
+            note(&mut known, &kv.key, operation.returned, index);
         }
     }
-    for (place, operation, reply) in whole_reads(history, prefix) {
+    for (index, operation, reply) in full_prefix_reads(history, prefix) {
         let read: BTreeSet<&str> = reply.kvs.iter().map(|kv| kv.key.as_str()).collect();
         let under = read.iter().filter(|element| element.starts_with(prefix));
         for phantom in under.filter(|element| !attempted.contains(*element)) {
             let text = format!("process {} reads {phantom}, which nobody added", operation.process);
-            anomalies.push(anomaly("phantom element", text, &[place]));
+            anomalies.push(anomaly("phantom element", text, &[index]));
         }
         let lost = known
             .iter()
             .find(|(element, (since, _))| *since < operation.invoked && !read.contains(*element));
-        if let Some((element, (_, shown_by))) = lost.filter(|_| is_present(operation)) {
+        if let Some((element, (_, shown_by))) = lost.filter(|_| must_be_current(operation)) {
             let text = format!(
                 "process {} does not read {element}, which was there before",
                 operation.process
             );
-            anomalies.push(anomaly("lost element", text, &[*shown_by, place]));
+            anomalies.push(anomaly("lost element", text, &[*shown_by, index]));
         }
     }
     anomalies
 }
 
-fn note<'a>(known: &mut BTreeMap<&'a str, (u64, usize)>, element: &'a str, at: u64, place: usize) {
-    let since = known.entry(element).or_insert((at, place));
-    *since = (*since).min((at, place));
+fn note<'a>(known: &mut BTreeMap<&'a str, (u64, usize)>, element: &'a str, at: u64, index: usize) {
+    let since = known.entry(element).or_insert((at, index));
+    *since = (*since).min((at, index));
 }
