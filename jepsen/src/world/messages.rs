@@ -1,4 +1,4 @@
-//! Between the history's words and etcd's messages, for both worlds. Nothing is decided here.
+//! Converts between history records and etcd's protobuf messages, for both backends.
 
 use crate::history::{
     self, Compare, CompareResult, CompareTarget, Event, KeyValue, RangeReply, Reply, Request, WatchRequest,
@@ -16,7 +16,7 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Every workload writes text; damage that made something else of it must stay visible.
+/// Decodes UTF-8. Workloads write only text, so other bytes are corruption and are kept visible as hex.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap_or_else(|_| format!("not text: {bytes:02x?}"))
 }
@@ -161,7 +161,7 @@ fn operation_reply(reply: &ResponseOp) -> Reply {
     }
 }
 
-/// A watch as a client asks for it.
+/// Converts a recorded watch request to etcd's create request.
 pub fn watch(request: &WatchRequest) -> etcd::WatchCreateRequest {
     use etcd::watch_create_request::FilterType;
     let mut filters = Vec::new();

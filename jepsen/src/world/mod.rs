@@ -1,4 +1,4 @@
-//! Where workloads, faults and checkers meet a cluster: a simulated one (`sim`), or real processes.
+//! The backends that run workloads and faults against a cluster: the simulator (`sim`) and real processes (`process`).
 
 pub mod messages;
 pub mod process;

@@ -1,8 +1,8 @@
-//! One request of a history as a call of the client library, and its answer as an outcome.
+//! Executes a history request through the client library, and converts the response to an outcome.
 //!
-//! A client is pinned to one member, so that a history says whom it asked, and it asks with the product's own
-//! library: what that repeats or gives up is judged too. What is unknown stays unknown.
-//! Not here: the loop around it (`load`), and watches, whose resuming would hide what a server sent (`watcher`).
+//! A client is pinned to one member, so that the history shows which member served each request. It uses Dipper's own
+//! library, so the library's retries are checked too. An unknown outcome is recorded as unknown. The request loop is in
+//! `load`. Watches are in `watcher`, because the library's resumption would hide what the server sent.
 
 use std::time::Duration;
 
@@ -33,31 +33,31 @@ pub fn endpoint(member: usize) -> Endpoint {
     endpoint.tcp_nodelay(true)
 }
 
-/// A client of one member; must be made inside a runtime.
+/// Creates a client that is pinned to one member. Must be called inside a runtime.
 pub fn pinned(member: usize, access: &Access, call_deadline: Duration) -> Result<Client> {
-    connect(&[member], Writes::ToEndpoints, Way::Calls, access, call_deadline)
+    connect(&[member], Writes::ToEndpoints, Transport::Calls, access, call_deadline)
 }
 
-/// How a client's operations travel.
+/// The transport for a client's operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Transport {
     Calls,
-    /// Over one stream for each member; etcd has none.
+    /// One stream per member. etcd does not support this.
     Streams,
 }
 
-/// A client that may ask any of `members`, as applications do.
+/// Creates a client that may use any of `members`, as applications do.
 pub fn connect(
     members: &[usize],
     writes: Writes,
-    way: Way,
+    way: Transport,
     access: &Access,
     call_deadline: Duration,
 ) -> Result<Client> {
     let mut options = ConnectOptions {
         call_deadline,
         writes,
-        streams: way == Way::Streams,
+        streams: way == Transport::Streams,
         ..ConnectOptions::default()
     };
     if !access.is_etcd {
@@ -73,14 +73,14 @@ pub fn connect(
     builder.lazy().map_err(|error| WorldError::Failed(error.to_string()))
 }
 
-/// Asks, and waits for whatever comes back. `ids` are the members' ids, by their place.
+/// Sends a request and waits for its outcome. `ids` holds the member ids by index.
 pub async fn perform(client: &Client, request: &Request, ids: &[u64]) -> (Outcome, Service) {
     match ask(client, request, ids).await {
         Ok(reply) => (Outcome::Ok(reply), Service::Served),
         Err(error) if error.is_unknown_outcome() => (Outcome::Unknown(error.to_string()), Service::Down),
         Err(error) => {
             let is_decided = match (&error, error.row()) {
-                (Error::Server { .. } | Error::Compacted { .. }, Some(row)) => !is_about_service(row),
+                (Error::Server { .. } | Error::Compacted { .. }, Some(row)) => !is_availability_error(row),
                 (Error::Server { .. }, None) => true,
                 _ => false,
             };
@@ -90,15 +90,15 @@ pub async fn perform(client: &Client, request: &Request, ids: &[u64]) -> (Outcom
     }
 }
 
-/// Whether a request was answered on its merits: a compare-and-set of a revision that is compacted fails on a
-/// healthy cluster too.
+/// Whether the cluster processed a request. A request for a compacted revision fails even on a healthy cluster, and
+/// counts as served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     Served,
     Down,
 }
 
-fn is_about_service(row: &ServerError) -> bool {
+fn is_availability_error(row: &ServerError) -> bool {
     use dipper_client::ServerError::{
         LeaderChanged, NoLeader, NoSpace, NotLeader, RequestTooManyRequests, Stopped, Timeout,
         TimeoutDueToConnectionLost, TimeoutDueToLeaderFail, TimeoutWaitAppliedIndex,

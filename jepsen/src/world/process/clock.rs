@@ -1,10 +1,10 @@
-//! The one monotonic clock of a run, and the records that are written by it.
+//! The monotonic clock of a run.
 //!
-//! Deliberately not here: any other clock. Clients, watchers and faults are compared by these times.
+//! Clients, watchers and faults all use this clock, so that their timestamps are comparable.
 
 use std::time::Instant;
 
-/// Nanoseconds since the run began; copies agree.
+/// Nanoseconds since the start of the run. Copies share the same origin.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock(Instant);
 

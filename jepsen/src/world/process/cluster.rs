@@ -1,6 +1,6 @@
-//! Members that form a cluster, as seen from the clients' side: who runs, who leads, how far each has come.
+//! A cluster as clients see it: which members run, which one leads, and their revisions.
 //!
-//! It must live on a thread inside the clients' namespace. Not here: load and faults.
+//! It must live on a thread inside the clients' namespace. See also `load` and `fault`.
 
 use std::{
     collections::BTreeSet,
@@ -25,7 +25,7 @@ use crate::history::{Fault, NEVER};
 
 const STATUS_TIME_MAX: Duration = Duration::from_millis(400);
 
-/// What a member says of itself.
+/// A member's response to a Status request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     pub id: u64,
@@ -34,7 +34,7 @@ pub struct Status {
     pub revision: i64,
 }
 
-// Dropped in this order, members first: the footprint's end is the end of everything else.
+// Fields are dropped in this order. The footprint is last, because dropping it removes everything else.
 pub struct Cluster {
     pub network: Network,
     pub members: Vec<Member>,
@@ -44,16 +44,16 @@ pub struct Cluster {
     pub faults: Vec<Fault>,
     /// Fault file systems, by member; empty unless a fault needs them.
     pub disks: Vec<FaultFs>,
-    /// Members that may end by themselves while a fault lasts.
-    pub may_end: BTreeSet<usize>,
-    /// Members with a damaged file: they may refuse to live, at once or later.
+    /// Members that are allowed to exit during the current fault.
+    pub may_exit: BTreeSet<usize>,
+    /// Members with a corrupted file, which may exit at startup or later.
     pub damaged: BTreeSet<usize>,
     runtime: Runtime,
     pub footprint: Footprint,
 }
 
 impl Cluster {
-    /// Members that do not run yet, so that disks and environments can be arranged first.
+    /// Creates the members without starting them, so that disks and environments can be set up first.
     pub fn prepare(footprint: Footprint, network: Network, system: System, size: usize) -> Result<Self> {
         let new = |i| Member::new(i, network.namespace(Node::Member(i)), footprint.directory());
         let members = (0..size).map(new).collect::<Result<Vec<_>>>()?;
@@ -68,14 +68,14 @@ impl Cluster {
             clock: Clock::start(),
             faults: Vec::new(),
             disks: Vec::new(),
-            may_end: BTreeSet::new(),
+            may_exit: BTreeSet::new(),
             damaged: BTreeSet::new(),
             runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
             footprint,
         })
     }
 
-    /// Starts whoever does not run and waits until all serve.
+    /// Starts all stopped members except damaged ones, and waits until they serve.
     pub fn start(&mut self) -> Result<()> {
         for i in 0..self.members.len() {
             if !self.members[i].is_running() && !self.damaged.contains(&i) {
@@ -103,7 +103,7 @@ impl Cluster {
         self.members.len()
     }
 
-    /// Whoever may be asked.
+    /// Returns the indexes of the running members.
     pub fn running(&self) -> Vec<usize> {
         (0..self.size()).filter(|i| self.members[*i].is_running()).collect()
     }
@@ -122,7 +122,7 @@ impl Cluster {
         })
     }
 
-    /// The member that says it leads, in the newest term that anybody knows of.
+    /// Returns the member that claims leadership in the highest term that any member reports.
     pub fn leader(&self) -> Option<usize> {
         let all: Vec<(usize, Status)> = self
             .running()
@@ -145,12 +145,12 @@ impl Cluster {
         failed(format!("no leader within {:?}", self.system.election_time_max()))
     }
 
-    /// Waits until everybody who runs answers, follows one leader and has the same revision.
+    /// Waits until all running members respond, agree on a leader and have caught up.
     pub fn await_ready(&mut self, within: Duration) -> Result<()> {
         let began = Instant::now();
         let mut last = Vec::new();
         while began.elapsed() < within {
-            self.fail_if_somebody_ended()?;
+            self.fail_on_unexpected_exit()?;
             last = self.running().into_iter().map(|i| self.status(i)).collect();
             let leader = last.first().copied().flatten().map_or(0, |status| status.leader);
             if leader != 0
@@ -162,10 +162,10 @@ impl Cluster {
             }
             thread::sleep(Duration::from_millis(20));
         }
-        failed(format!("not ready within {within:?}: {last:?}; {}", self.last_words()))
+        failed(format!("not ready within {within:?}: {last:?}; {}", self.log_tail()))
     }
 
-    /// A linearizable read through every member: only then has it caught up.
+    /// Sends a linearizable read through every member, which proves that the member has caught up.
     fn await_linearizable(&self, within: Duration) -> Result<()> {
         for member in self.running() {
             let asked = self.runtime.block_on(async {
@@ -177,22 +177,19 @@ impl Cluster {
                     .map_err(|error| Error::Failed(error.to_string()))
             });
             if let Err(error) = asked {
-                return failed(format!(
-                    "member {member} answers no read: {error}; {}",
-                    self.last_words()
-                ));
+                return failed(format!("member {member} failed a read: {error}; {}", self.log_tail()));
             }
         }
-        // The connections of the clients that asked close while this runtime runs: a member that stops would wait for them.
+        // Lets the connections of dropped clients close. A member that is stopped later would wait for them.
         self.runtime
             .block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
         Ok(())
     }
 
-    /// A member that ended although nobody ended it.
-    pub fn fail_if_somebody_ended(&mut self) -> Result<()> {
+    /// Fails if a member has exited unexpectedly.
+    pub fn fail_on_unexpected_exit(&mut self) -> Result<()> {
         for member in &mut self.members {
-            let is_expected = self.may_end.contains(&member.index) || self.damaged.contains(&member.index);
+            let is_expected = self.may_exit.contains(&member.index) || self.damaged.contains(&member.index);
             if let Some(status) = member.ended()?
                 && !is_expected
             {
@@ -200,33 +197,33 @@ impl Cluster {
                     .signal()
                     .map_or(format!("{status}"), |signal| format!("signal {signal}"));
                 return failed(format!(
-                    "member {} ended by itself ({how}):\n    {}",
+                    "member {} exited unexpectedly ({how}):\n    {}",
                     member.index,
-                    member.last_words()
+                    member.log_tail()
                 ));
             }
         }
         Ok(())
     }
 
-    /// Waits for a member that must end by itself, and takes note that it did.
-    pub fn await_end(&mut self, member: usize) -> Result<()> {
+    /// Waits for a member that is expected to exit, and records the exit.
+    pub fn await_exit(&mut self, member: usize) -> Result<()> {
         let began = Instant::now();
         while self.members[member].is_running() {
             if began.elapsed() > Duration::from_secs(5) {
-                return failed(format!("member {member} lives on although a sync has failed"));
+                return failed(format!("member {member} is still running but should have exited"));
             }
             self.members[member].ended()?;
             thread::sleep(Duration::from_millis(10));
         }
-        self.may_end.remove(&member);
+        self.may_exit.remove(&member);
         Ok(())
     }
 
-    /// After a fault that a member may have died of.
-    pub fn start_if_ended(&mut self, member: usize) -> Result<()> {
+    /// Restarts the member if a fault made it exit.
+    pub fn restart_if_exited(&mut self, member: usize) -> Result<()> {
         self.members[member].ended()?;
-        self.may_end.remove(&member);
+        self.may_exit.remove(&member);
         if self.members[member].is_running() {
             Ok(())
         } else {
@@ -234,15 +231,15 @@ impl Cluster {
         }
     }
 
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         let words = self
             .members
             .iter()
-            .map(|member| format!("\n  member {}:\n    {}", member.index, member.last_words()));
+            .map(|member| format!("\n  member {}:\n    {}", member.index, member.log_tail()));
         words.collect()
     }
 
-    /// Writes a fault down as begun; [`Cluster::note_healed`] ends it.
+    /// Records the start of a fault. [`Cluster::note_healed`] records its end.
     pub fn note_fault(&mut self, what: &str) {
         self.faults.push(Fault {
             from: self.clock.now(),
@@ -262,7 +259,7 @@ impl Cluster {
         let mut ids = Vec::new();
         for member in 0..self.size() {
             let Some(status) = self.status(member) else {
-                return failed(format!("member {member} does not say who it is"));
+                return failed(format!("member {member} did not respond to Status"));
             };
             ids.push(status.id);
         }
@@ -282,7 +279,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for member in self.members.iter_mut().filter(|member| member.is_running()) {
-            // Whoever ended by itself meanwhile needs no end.
+            // Fails only if the member has already exited.
             let _ = member.kill();
         }
     }

@@ -1,8 +1,7 @@
-//! The system's own tools (`ip`, `nft`, `ping`, `mount`, ...), run to their end with a limit of time.
+//! Runs system tools (`ip`, `nft`, `ping`, `mount`, ...) to completion, with a timeout.
 //!
-//! Why tools and not netlink: what they do can be repeated by hand from the line that an error shows, and the
-//! scripts in `jepsen/scripts` use the same ones. Not here: members, which live longer than a command
-//! (`member`).
+//! Tools are used instead of netlink so that a failed command can be repeated by hand from the error message. The
+//! scripts in `jepsen/scripts` use the same tools. Long-running member processes are in `member`.
 
 use std::{
     fmt,
@@ -12,15 +11,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Longer than any tool here needs on a busy machine.
+/// Timeout for a tool, generous enough for a busy machine.
 const TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Why a world, a fault or a scenario could not go on.
+/// An error in a cluster's setup, a fault or a scenario.
 #[derive(Debug)]
 pub enum Error {
-    /// This machine lacks something: the scenario is not run, which is no success either.
+    /// The machine lacks a prerequisite. The scenario did not run, which does not count as a pass.
     Skipped(String),
-    /// It was run and did not hold, or the harness itself is broken: never a success.
+    /// The scenario failed, or the harness itself is broken.
     Failed(String),
 }
 
@@ -47,7 +46,7 @@ pub fn failed<T>(why: impl Into<String>) -> Result<T> {
     Err(Error::Failed(why.into()))
 }
 
-/// Runs a line of words; its output if it succeeds.
+/// Runs a whitespace-separated command line and returns its output.
 pub fn run(line: &str) -> Result<String> {
     run_with(line, "")
 }
@@ -62,7 +61,7 @@ pub fn run_with(line: &str, input: &str) -> Result<String> {
     failed(format!("`{line}`: {}", output.trim()))
 }
 
-/// Whether a line of words succeeds; a program that is not installed does not.
+/// Returns whether a command line succeeds. A missing program counts as a failure.
 pub fn succeeds(line: &str) -> bool {
     let words: Vec<&str> = line.split_whitespace().collect();
     spawn(&words, "").is_ok_and(|(ok, _)| ok)
@@ -76,8 +75,8 @@ fn spawn(words: &[&str], input: &str) -> Result<(bool, String)> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| Error::Failed(format!("{}: {error}", words[0])))?;
-    let mut stdin = child.stdin.take().expect("it is piped");
-    // A tool that ends without reading has said why on its standard error.
+    let mut stdin = child.stdin.take().expect("the stream is piped");
+    // A tool that exits without reading its input reports the reason on standard error.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let began = Instant::now();
@@ -93,14 +92,22 @@ fn spawn(words: &[&str], input: &str) -> Result<(bool, String)> {
         thread::sleep(Duration::from_millis(1));
     };
     let mut output = String::new();
-    child.stdout.take().expect("it is piped").read_to_string(&mut output)?;
+    child
+        .stdout
+        .take()
+        .expect("the stream is piped")
+        .read_to_string(&mut output)?;
     if !status.success() {
-        child.stderr.take().expect("it is piped").read_to_string(&mut output)?;
+        child
+            .stderr
+            .take()
+            .expect("the stream is piped")
+            .read_to_string(&mut output)?;
     }
     Ok((status.success(), output))
 }
 
-/// Fails as [`Error::Skipped`] unless all of `programs` can be run here.
+/// Returns [`Error::Skipped`] unless all `programs` are on the `PATH`.
 pub fn need(programs: &[&str]) -> Result<()> {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     let is_here = |program: &&str| std::env::split_paths(&paths).any(|path| path.join(program).exists());
@@ -115,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_fails_says_what_it_was() {
+    fn failed_command_reports_its_command_line() {
         assert_eq!(run("echo a b").unwrap(), "a b\n");
         assert_eq!(run_with("cat", "x").unwrap(), "x");
         let error = run("ls /this-is-nowhere").unwrap_err().to_string();

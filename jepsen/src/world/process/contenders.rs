@@ -29,7 +29,7 @@ use tokio::{
 use tonic::{Request, transport::Channel};
 
 use super::{
-    client::{Way, connect, endpoint},
+    client::{Transport, connect, endpoint},
     clock::Clock,
     command::{Result, failed},
     load::Plan,
@@ -105,7 +105,13 @@ impl Drop for Contenders {
 async fn run(plan: &Plan, mut rng: Rng, shared: &Arc<Shared>) -> Result<Vec<Hold>> {
     let members: Vec<usize> = (0..plan.members).collect();
     let channels: Vec<Channel> = members.iter().map(|member| endpoint(*member).connect_lazy()).collect();
-    let client = connect(&members, Writes::ToLeader, Way::Calls, &plan.access, plan.call_deadline)?;
+    let client = connect(
+        &members,
+        Writes::ToLeader,
+        Transport::Calls,
+        &plan.access,
+        plan.call_deadline,
+    )?;
     let mut tasks = Vec::new();
     for number in 0..QUEUES * CLIENTS_PER_QUEUE {
         let contender = Contender {

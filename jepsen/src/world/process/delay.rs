@@ -1,7 +1,7 @@
-//! Packets that arrive late: the kernel hands them to us, we hand them back after a while (NFQUEUE).
+//! Network delay through NFQUEUE: the kernel passes packets to a thread, which releases them later.
 //!
-//! This kernel has no netem. A queue belongs to a network namespace, so a delay touches what one member
-//! receives and nothing else; jitter lets packets overtake each other. Not here: loss (`network`).
+//! This works on kernels without netem. A queue belongs to a network namespace, so a delay affects only the packets
+//! that one member receives. Jitter reorders packets. Packet loss is in `network`.
 
 use std::{
     cmp::Reverse,
@@ -23,9 +23,9 @@ use super::{
 };
 use crate::rng::Rng;
 
-/// How late a packet may be beyond what was asked for: the queue's crate has nothing to wait on.
-const LOOK_EVERY: Duration = Duration::from_micros(200);
-/// What the kernel may queue; more is lost, as on a full link.
+/// Polling interval, and thus the maximum extra delay. The NFQUEUE crate cannot wait with a timeout.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+/// Capacity of the kernel's queue. Further packets are dropped, as on a saturated link.
 const PACKETS_MAX: u32 = 8192;
 const RULE: &str = "INPUT -s 10.99.0.0/24 -j NFQUEUE --queue-num 0";
 
@@ -37,13 +37,13 @@ pub struct Delay {
     thread: Option<thread::JoinHandle<()>>,
 }
 
-struct Late {
+struct DelayedPacket {
     due: Instant,
     message: Message,
 }
 
 impl Delay {
-    /// Everything that arrives in `namespace` is `time` late, and up to `jitter` more.
+    /// Delays every packet that arrives in `namespace` by `time` plus up to `jitter`.
     pub fn begin(namespace: &str, time: Duration, jitter: Duration) -> Result<Self> {
         need(&["iptables-legacy"])?;
         let stop = Arc::new(AtomicBool::new(false));
@@ -52,7 +52,7 @@ impl Delay {
         let thread = inside(namespace, move || {
             match open() {
                 Ok(queue) => {
-                    // The one who waits for it is a few lines below.
+                    // Cannot fail: the receiver is waiting below.
                     let _ = ready.send(Ok(()));
                     hold_back(queue, time, jitter, &stopped);
                 }
@@ -64,7 +64,7 @@ impl Delay {
             Ok(Err(error)) => return Err(Error::Skipped(format!("no NFQUEUE here: {error}"))),
             Err(_) => return failed("the thread that delays packets is gone"),
         }
-        // Only now: a queue that nobody reads holds up everything.
+        // Add the rule only now, because a queue without a reader blocks all traffic.
         run(&format!("ip netns exec {namespace} iptables-legacy -A {RULE}"))?;
         Ok(Self {
             namespace: namespace.to_owned(),
@@ -80,7 +80,7 @@ impl Drop for Delay {
         let _ = run(&format!("ip netns exec {} iptables-legacy -D {RULE}", self.namespace));
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic in it has shown itself as a network that is dead.
+            // A panic in the thread has already shown up as a dead network.
             let _ = thread.join();
         }
     }
@@ -96,10 +96,10 @@ fn open() -> io::Result<Queue> {
 
 fn hold_back(mut queue: Queue, time: Duration, jitter: Duration, stop: &AtomicBool) {
     let mut rng = Rng::new(1);
-    let mut held: BinaryHeap<Reverse<Late>> = BinaryHeap::new();
+    let mut held: BinaryHeap<Reverse<DelayedPacket>> = BinaryHeap::new();
     loop {
         while let Ok(message) = queue.recv() {
-            held.push(Reverse(Late {
+            held.push(Reverse(DelayedPacket {
                 due: Instant::now() + rng.between(time, time + jitter),
                 message,
             }));
@@ -109,35 +109,35 @@ fn hold_back(mut queue: Queue, time: Duration, jitter: Duration, stop: &AtomicBo
             .peek()
             .is_some_and(|Reverse(late)| is_over || late.due <= Instant::now())
         {
-            let Some(Reverse(Late { mut message, .. })) = held.pop() else {
+            let Some(Reverse(DelayedPacket { mut message, .. })) = held.pop() else {
                 break;
             };
             message.set_verdict(Verdict::Accept);
-            // A packet that cannot be handed back is lost, as packets are.
+            // A packet that cannot be released counts as ordinary packet loss.
             let _ = queue.verdict(message);
         }
         if is_over {
             return;
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-impl PartialEq for Late {
+impl PartialEq for DelayedPacket {
     fn eq(&self, other: &Self) -> bool {
         self.due == other.due
     }
 }
 
-impl Eq for Late {}
+impl Eq for DelayedPacket {}
 
-impl PartialOrd for Late {
+impl PartialOrd for DelayedPacket {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Late {
+impl Ord for DelayedPacket {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.due.cmp(&other.due)
     }
@@ -152,7 +152,7 @@ mod tests {
     };
 
     #[test]
-    fn both_directions_are_late_and_then_no_more() {
+    fn delay_applies_in_both_directions_until_dropped() {
         let footprint = Footprint::begin().unwrap();
         let network = Network::new(&footprint, 2).unwrap();
         let time = Duration::from_millis(20);

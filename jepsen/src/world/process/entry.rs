@@ -1,6 +1,4 @@
-//! `jepsen process`: which scenarios, against which system, and what is kept of them.
-//!
-//! Not here: what a scenario does.
+//! The `jepsen process` command: selects the scenarios and the system under test, and saves the results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,14 +25,14 @@ use super::{
 };
 use crate::history::Record;
 
-/// Real processes, real faults.
+/// Test real processes under real faults.
 #[derive(Args, Debug)]
 pub struct Process {
     #[command(subcommand)]
-    command: What,
+    command: Action,
     /// The system under test
     #[arg(long, global = true, value_enum, default_value = "dipper")]
-    system: Which,
+    system: SystemKind,
     /// Its binary [default: dipper beside this program; /usr/bin/etcd]
     #[arg(long, global = true)]
     binary: Option<PathBuf>,
@@ -47,68 +45,68 @@ pub struct Process {
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
-    /// Load under faults, and verdicts on what clients saw
+enum Action {
+    /// Run workloads under faults and check the history
     Run {
-        /// `make test` runs the sets short and features, `jepsen full` the full one
+        /// The scenario set. `make test` runs short and features; `jepsen full` runs full
         #[arg(long, value_enum, default_value = "full")]
         set: Set,
         /// Only scenarios whose name contains this
         #[arg(long, default_value = "")]
         only: String,
-        /// Schedules are the same for the same seed
+        /// Seed of the fault schedule
         #[arg(long, default_value_t = 1)]
         seed: u64,
         /// Print the names of the scenarios
         #[arg(long)]
         list: bool,
     },
-    /// How long clients wait when a leader fails
+    /// Measure how long clients wait when the leader fails
     Failover {
-        /// One case only
+        /// Run only this case
         #[arg(long, value_enum)]
         case: Option<Case>,
-        /// How often each case happens
+        /// Number of rounds per case
         #[arg(long, default_value_t = 20)]
         rounds: usize,
     },
-    /// Replaces every member in turn, each by a new machine, and says what clients noticed
+    /// Replace every member in turn with a new machine, and report the impact on clients
     Replace {
-        /// The members are killed first (kill -9)
+        /// Kill each member first (kill -9)
         #[arg(long)]
         kill: bool,
     },
-    /// Full load and no fault: fails if there is an election
+    /// Run full load without faults, and fail if there is an election
     Steady {
-        /// How long
+        /// Duration in minutes
         #[arg(long, default_value_t = 10)]
         minutes: u64,
     },
-    /// A disk that is slow, fails, or loses power, by lines on standard input: slow MS, fail COUNT, lose, torn, seen
+    /// Mount a fault-injecting disk, controlled from standard input: slow MS, fail COUNT, lose, torn, seen
     Disk {
-        /// An empty directory, or a new one, for a member's data; what is written lies beside it
+        /// An empty or new directory for a member's data. The backing directory is created next to it
         #[arg(long)]
         at: PathBuf,
     },
-    /// Removes what runs that were killed have left
+    /// Clean up after runs that were killed
     Sweep,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Which {
+enum SystemKind {
     Dipper,
     Etcd,
 }
 
-pub fn main(asked: &Process) -> ExitCode {
+pub fn main(args: &Process) -> ExitCode {
     remove_worlds_on_signal();
-    let done = match &asked.command {
-        What::Run { set, only, seed, list } => run(asked, *set, only, *seed, *list),
-        What::Failover { case, rounds } => failover(asked, *case, *rounds),
-        What::Replace { kill } => replace(asked, *kill),
-        What::Steady { minutes } => steady(asked, *minutes),
-        What::Disk { at } => console::run(at),
-        What::Sweep => {
+    let done = match &args.command {
+        Action::Run { set, only, seed, list } => run(args, *set, only, *seed, *list),
+        Action::Failover { case, rounds } => failover(args, *case, *rounds),
+        Action::Replace { kill } => replace(args, *kill),
+        Action::Steady { minutes } => steady(args, *minutes),
+        Action::Disk { at } => console::run(at),
+        Action::Sweep => {
             footprint::sweep();
             Ok(())
         }
@@ -122,7 +120,7 @@ pub fn main(asked: &Process) -> ExitCode {
     }
 }
 
-fn run(asked: &Process, set: Set, only: &str, seed: u64, list: bool) -> Result<()> {
+fn run(args: &Process, set: Set, only: &str, seed: u64, list: bool) -> Result<()> {
     let chosen: Vec<Scenario> = set
         .scenarios()
         .filter(|scenario| scenario.name.contains(only))
@@ -136,10 +134,10 @@ fn run(asked: &Process, set: Set, only: &str, seed: u64, list: bool) -> Result<(
         }
         return Ok(());
     }
-    let system = system(asked)?;
+    let system = system(args)?;
     let mut bad = Vec::new();
     for scenario in chosen {
-        match play(&scenario, &system, asked, seed) {
+        match play(&scenario, &system, args, seed) {
             Ok(line) => println!("{:24} {line}", scenario.name),
             Err(error) => {
                 println!("{:24} {error}", scenario.name);
@@ -150,8 +148,8 @@ fn run(asked: &Process, set: Set, only: &str, seed: u64, list: bool) -> Result<(
     if bad.is_empty() { Ok(()) } else { failed(bad.join(", ")) }
 }
 
-fn failover(asked: &Process, case: Option<Case>, rounds: usize) -> Result<()> {
-    let system = system(asked)?;
+fn failover(args: &Process, case: Option<Case>, rounds: usize) -> Result<()> {
+    let system = system(args)?;
     let cases = case.map_or_else(|| Case::value_variants().to_vec(), |case| vec![case]);
     let mut broken = Vec::new();
     let mut measured = BTreeMap::new();
@@ -163,7 +161,7 @@ fn failover(asked: &Process, case: Option<Case>, rounds: usize) -> Result<()> {
         }
         measured.insert(format!("{case:?}"), gaps);
     }
-    if let Some(directory) = &asked.keep {
+    if let Some(directory) = &args.keep {
         fs::create_dir_all(directory)?;
         let file = File::create(directory.join("failover.json"))?;
         serde_json::to_writer_pretty(file, &measured).map_err(std::io::Error::from)?;
@@ -175,14 +173,14 @@ fn failover(asked: &Process, case: Option<Case>, rounds: usize) -> Result<()> {
     }
 }
 
-fn replace(asked: &Process, is_killed: bool) -> Result<()> {
-    let noticed = replacement::measure(&system(asked)?, is_killed)?;
+fn replace(args: &Process, is_killed: bool) -> Result<()> {
+    let noticed = replacement::measure(&system(args)?, is_killed)?;
     println!("{}", noticed.line());
     noticed.judge()
 }
 
-fn steady(asked: &Process, minutes: u64) -> Result<()> {
-    let steady = steady::watch(&system(asked)?, Duration::from_secs(minutes * 60))?;
+fn steady(args: &Process, minutes: u64) -> Result<()> {
+    let steady = steady::watch(&system(args)?, Duration::from_secs(minutes * 60))?;
     println!(
         "no election in {minutes} min of full load: term {}, {} writes acknowledged, {} not",
         steady.term, steady.acknowledged, steady.refused
@@ -190,30 +188,30 @@ fn steady(asked: &Process, minutes: u64) -> Result<()> {
     Ok(())
 }
 
-fn system(asked: &Process) -> Result<System> {
+fn system(args: &Process) -> Result<System> {
     let beside = std::env::current_exe()?.with_file_name("dipper");
-    let (binary, make): (PathBuf, fn(PathBuf) -> System) = match asked.system {
-        Which::Dipper => (asked.binary.clone().unwrap_or(beside), System::dipper),
-        Which::Etcd => (asked.binary.clone().unwrap_or("/usr/bin/etcd".into()), System::etcd),
+    let (binary, make): (PathBuf, fn(PathBuf) -> System) = match args.system {
+        SystemKind::Dipper => (args.binary.clone().unwrap_or(beside), System::dipper),
+        SystemKind::Etcd => (args.binary.clone().unwrap_or("/usr/bin/etcd".into()), System::etcd),
     };
     if !binary.exists() {
         return Err(Error::Skipped(format!("there is no {}", binary.display())));
     }
     Ok(System {
-        previous: asked.previous.clone(),
+        previous: args.previous.clone(),
         ..make(binary)
     })
 }
 
-fn play(scenario: &Scenario, system: &System, asked: &Process, seed: u64) -> Result<String> {
+fn play(scenario: &Scenario, system: &System, args: &Process, seed: u64) -> Result<String> {
     let run = scenario.run(system, seed)?;
-    if let Some(directory) = &asked.keep {
+    if let Some(directory) = &args.keep {
         keep(directory, scenario.name, &run.history)?;
     }
     let names: BTreeSet<&str> = run.anomalies.iter().map(|anomaly| anomaly.name.as_str()).collect();
     match (run.anomalies.first(), scenario.must_fail) {
         (None, false) => Ok(summary(&run)),
-        (Some(_), true) => Ok(format!("{}; as it must, it was caught: {names:?}", summary(&run))),
+        (Some(_), true) => Ok(format!("{}; caught as expected: {names:?}", summary(&run))),
         (None, true) => failed(format!("{}; a broken workload went unnoticed", summary(&run))),
         (Some(first), false) => failed(format!(
             "{}; {} anomalies {names:?}, the first by {}: {}",
@@ -248,7 +246,7 @@ fn keep(directory: &Path, name: &str, history: &[Record]) -> Result<()> {
     Ok(())
 }
 
-/// SIGINT and SIGTERM end the run; whatever it made is removed first.
+/// Makes SIGINT and SIGTERM clean up this run's resources and then exit.
 pub fn remove_worlds_on_signal() {
     thread::spawn(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -1,6 +1,4 @@
-//! A fault that lasts: what must be seen of it, and how it is undone.
-//!
-//! Not here: how it began (`fault`).
+//! An active fault: the evidence that it took effect, and the steps that undo it. `fault` injects it.
 
 use std::time::Duration;
 
@@ -15,15 +13,15 @@ use super::{
 };
 use crate::rng::Rng;
 
-/// A fault that lasts.
+/// An active fault.
 #[derive(Debug, Default)]
-pub struct Begun {
+pub struct ActiveFault {
     pub what: String,
     pub proofs: Vec<Proof>,
     pub undo: Vec<Undo>,
 }
 
-/// What must be seen, or there was no fault.
+/// An observation that proves that a fault took effect.
 #[derive(Debug)]
 pub enum Proof {
     PacketsDropped,
@@ -32,7 +30,7 @@ pub enum Proof {
     ClockOff(usize, i64),
     SlowSync(usize, Duration),
     FailedSync(usize),
-    NoRoom(usize),
+    DiskIsFull(usize),
     MemoryRefused(usize, u64),
 }
 
@@ -41,18 +39,18 @@ pub enum Undo {
     Start(usize),
     Resume(usize),
     HealNetwork,
-    /// Packets are late as long as these live.
+    /// Packets are delayed until these are dropped.
     EndDelays(Vec<Delay>),
     SetClock(usize),
     FastSyncs(usize),
-    /// It should have ended by itself; its disk goes on with what was durable.
+    /// Waits for the member to exit, discards its unsynced data and restarts it.
     ReplaceDisk(usize),
-    MakeRoom(usize),
+    FreeSpace(usize),
     ReleaseMemory(usize),
 }
 
-impl Begun {
-    /// Whether it did what it says; must be asked before it is healed.
+impl ActiveFault {
+    /// Checks that the fault took effect. Must be called before healing.
     pub fn prove(&self, cluster: &Cluster) -> Result<()> {
         for proof in &self.proofs {
             if let Some(why) = proof.missing(cluster)? {
@@ -72,7 +70,7 @@ impl Begun {
 }
 
 impl Proof {
-    /// What is not as it should be.
+    /// Returns a description of the missing evidence, if any.
     fn missing(&self, cluster: &Cluster) -> Result<Option<String>> {
         let unless = |holds: bool, why: String| Ok((!holds).then_some(why));
         match self {
@@ -97,10 +95,10 @@ impl Proof {
                 let seen = cluster.disks[*member].seen();
                 unless(seen.failed_syncs > 0, format!("no sync failed: {seen:?}"))
             }
-            Self::NoRoom(member) => small_disk::prove(&cluster.members[*member]).map(|()| None),
+            Self::DiskIsFull(member) => small_disk::prove(&cluster.members[*member]).map(|()| None),
             Self::MemoryRefused(member, before) => {
                 let refusals = memory::refusals(&cluster.members[*member])?;
-                unless(refusals > *before, "it needed no memory".to_owned())
+                unless(refusals > *before, "the member never hit its memory limit".to_owned())
             }
         }
     }
@@ -122,18 +120,18 @@ impl Undo {
                 Ok(())
             }
             Self::ReplaceDisk(member) => {
-                cluster.await_end(member)?;
+                cluster.await_exit(member)?;
                 cluster.disks[member].fail_syncs(0);
                 cluster.disks[member].lose_unsynced(Loss::All, rng)?;
                 cluster.start_member(member)
             }
-            Self::MakeRoom(member) => {
+            Self::FreeSpace(member) => {
                 small_disk::empty(&cluster.members[member])?;
-                cluster.start_if_ended(member)
+                cluster.restart_if_exited(member)
             }
             Self::ReleaseMemory(member) => {
                 memory::release(&cluster.members[member])?;
-                cluster.start_if_ended(member)
+                cluster.restart_if_exited(member)
             }
         }
     }

@@ -1,21 +1,21 @@
-//! How long nobody, and how long the unluckiest client, is without an acknowledged write when a leader fails.
+//! Measures the longest gap between acknowledged writes when the leader fails, for the cluster and the worst client.
 //!
 //! ```text
 //!   client 0   --x--x--x------------------------x--x--
 //!   client 1   -x--x--x---x--------x--x--x--x--x--x---
-//!                      ^  |<-gap ->|                       of the cluster: no ack by anybody
-//!                    fault|<----- client 0's gap --->|     of the worst client: its own silence
+//!                      ^  |<-gap ->|                       cluster: no client gets an ack
+//!                    fault|<----- client 0's gap --->|     worst client: this client gets no ack
 //! ```
-//! Clients are as applications have them: all endpoints, a different one first, the leader when it is known;
-//! finding out that a member is silent and connecting elsewhere is part of the gap. Not here: whether the data
-//! is right (`scenario`).
+//! Clients are configured as in applications: each has all endpoints, starts with a different one, and prefers the
+//! leader once it is known. The gap includes detecting an unresponsive member and reconnecting. Correctness of the data
+//! is checked in `scenario`.
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
 use super::{
     cluster::Cluster,
     command::{Result, failed},
-    fault::{Fault, Whom},
+    fault::{Fault, Victims},
     footprint::Footprint,
     member::System,
     network::{Network, Node, inside},
@@ -25,10 +25,10 @@ use crate::rng::Rng;
 
 const CLIENTS: usize = 12;
 const PAUSE: Duration = Duration::from_millis(2);
-/// Silences are looked for in this time after a fault: longer than any that is allowed.
+/// Measurement window after a fault. Longer than any allowed gap.
 const HOLD: Duration = Duration::from_millis(2500);
 const BETWEEN: Duration = Duration::from_millis(700);
-/// The promise for what nobody has planned, and for what was planned.
+/// Maximum allowed gap for unplanned and for planned failovers.
 const UNPLANNED_MAX: Duration = Duration::from_secs(1);
 const PLANNED_MAX: Duration = Duration::from_millis(100);
 
@@ -36,9 +36,9 @@ const PLANNED_MAX: Duration = Duration::from_millis(100);
 pub enum Case {
     /// kill -9
     Kill,
-    /// Nothing in, nothing out
+    /// Drop all traffic in both directions
     Blackhole,
-    /// Hears no peer, is heard by all
+    /// Drop incoming peer traffic only
     DeafLeader,
     /// SIGSTOP
     Pause,
@@ -51,12 +51,12 @@ pub enum Case {
 impl Case {
     fn fault(self) -> Fault {
         match self {
-            Self::Kill => Fault::Kill(Whom::Leader),
-            Self::Blackhole => Fault::Blackhole(Whom::Leader),
-            Self::DeafLeader => Fault::Deaf(Whom::Leader),
-            Self::Pause => Fault::Pause(Whom::Leader),
-            Self::SlowDisk => Fault::SlowDisk(Whom::Leader, 2000),
-            Self::Stop => Fault::Stop(Whom::Leader),
+            Self::Kill => Fault::Kill(Victims::Leader),
+            Self::Blackhole => Fault::Blackhole(Victims::Leader),
+            Self::DeafLeader => Fault::Deaf(Victims::Leader),
+            Self::Pause => Fault::Pause(Victims::Leader),
+            Self::SlowDisk => Fault::SlowDisk(Victims::Leader, 2000),
+            Self::Stop => Fault::Stop(Victims::Leader),
         }
     }
 
@@ -65,14 +65,14 @@ impl Case {
     }
 }
 
-/// What a case came to, in milliseconds, round by round.
+/// The measurements of one case, in milliseconds, one per round.
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Gaps {
     pub cluster_ms: Vec<f64>,
     pub worst_client_ms: Vec<f64>,
     /// Writes that were not acknowledged, between each fault and its healing.
     pub not_acknowledged: Vec<usize>,
-    /// Why not, and how often.
+    /// Number of failed writes by error message.
     pub errors: BTreeMap<String, usize>,
 }
 
@@ -81,7 +81,7 @@ pub fn measure(case: Case, system: &System, rounds: usize) -> Result<Gaps> {
     let network = Network::new(&footprint, MEMBERS)?;
     let hub = network.namespace(Node::Clients).to_owned();
     let mut system = system.clone();
-    // As operators have it. With that of the other worlds the state is flushed several times a second.
+    // The production setting. With the other scenarios' setting, the state is flushed several times per second.
     system.flags.push("--snapshot-count=10000".to_owned());
     let thread = inside(&hub, move || {
         let cluster = Cluster::prepare(footprint, network, system, MEMBERS)?;
@@ -113,19 +113,19 @@ fn play(case: Case, mut cluster: Cluster, rounds: usize) -> Result<Gaps> {
 }
 
 impl Gaps {
-    /// Fails unless every round kept the promise.
+    /// Fails unless every round stayed within the allowed gap.
     pub fn judge(&self, case: Case) -> Result<()> {
         let max = case.gap_max().as_secs_f64() * 1000.0;
         let longest = |gaps: &[f64]| gaps.iter().copied().fold(0.0, f64::max);
         let (cluster, client) = (longest(&self.cluster_ms), longest(&self.worst_client_ms));
         if cluster > max {
             return failed(format!(
-                "{case:?}: nobody was served for {cluster:.0} ms, {max:.0} is the end"
+                "{case:?}: no client was served for {cluster:.0} ms (limit {max:.0} ms)"
             ));
         }
         if client > max {
             return failed(format!(
-                "{case:?}: a client was not served for {client:.0} ms, {max:.0} is the end"
+                "{case:?}: a client was not served for {client:.0} ms (limit {max:.0} ms)"
             ));
         }
         let refused: usize = self.not_acknowledged.iter().sum();
@@ -159,7 +159,7 @@ fn distribution(gaps_ms: &[f64]) -> String {
     )
 }
 
-/// The longest silences within each window.
+/// Returns the longest gaps between acknowledgements within each window.
 pub fn gaps(writes: &[Write], clients: usize, windows: &[(u64, u64)]) -> Gaps {
     let mut gaps = Gaps::default();
     for (from, until) in windows {
@@ -169,8 +169,8 @@ pub fn gaps(writes: &[Write], clients: usize, windows: &[(u64, u64)]) -> Gaps {
                 .filter(|write| write.is_acknowledged() && client.is_none_or(|c| c == write.client));
             wanted.map(|write| write.ended).collect()
         };
-        gaps.cluster_ms.push(longest_silence_ms(acks(None), *from, *until));
-        let of_clients = (0..clients).map(|client| longest_silence_ms(acks(Some(client)), *from, *until));
+        gaps.cluster_ms.push(longest_gap_ms(acks(None), *from, *until));
+        let of_clients = (0..clients).map(|client| longest_gap_ms(acks(Some(client)), *from, *until));
         gaps.worst_client_ms.push(of_clients.fold(0.0, f64::max));
         let refused = |write: &&Write| !write.is_acknowledged() && (*from..*until).contains(&write.ended);
         gaps.not_acknowledged.push(writes.iter().filter(refused).count());
@@ -181,8 +181,8 @@ pub fn gaps(writes: &[Write], clients: usize, windows: &[(u64, u64)]) -> Gaps {
     gaps
 }
 
-/// From the last ack before the window on, so that a silence that begins with the fault counts in full.
-fn longest_silence_ms(mut acks: Vec<u64>, from: u64, until: u64) -> f64 {
+/// Measures from the last ack before the window, so that a gap that starts with the fault counts in full.
+fn longest_gap_ms(mut acks: Vec<u64>, from: u64, until: u64) -> f64 {
     acks.sort_unstable();
     let mut last = acks.iter().copied().rev().find(|at| *at <= from).unwrap_or(from);
     let mut longest = 0;
@@ -198,17 +198,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silence_counts_from_the_last_ack_before_the_fault() {
+    fn gap_counts_from_the_last_ack_before_the_fault() {
         let ms = 1_000_000;
         let acks = vec![5 * ms, 95 * ms, 300 * ms, 310 * ms];
-        assert!((longest_silence_ms(acks.clone(), 100 * ms, 320 * ms) - 205.0).abs() < 1e-9);
-        // Whoever never comes back is silent to the end.
-        assert!((longest_silence_ms(acks, 100 * ms, 900 * ms) - 590.0).abs() < 1e-9);
-        assert!((longest_silence_ms(Vec::new(), 100 * ms, 900 * ms) - 800.0).abs() < 1e-9);
+        assert!((longest_gap_ms(acks.clone(), 100 * ms, 320 * ms) - 205.0).abs() < 1e-9);
+        // Without a further ack, the gap lasts until the end of the window.
+        assert!((longest_gap_ms(acks, 100 * ms, 900 * ms) - 590.0).abs() < 1e-9);
+        assert!((longest_gap_ms(Vec::new(), 100 * ms, 900 * ms) - 800.0).abs() < 1e-9);
     }
 
     #[test]
-    fn a_broken_promise_is_noticed() {
+    fn gap_above_the_limit_fails() {
         let gaps = |worst: f64, refused: usize| Gaps {
             cluster_ms: vec![worst / 2.0],
             worst_client_ms: vec![worst],

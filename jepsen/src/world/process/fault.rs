@@ -1,13 +1,13 @@
-//! Faults: each is done, proven, and undone.
+//! Faults: each is injected, verified and healed.
 //!
 //! ```text
-//!   begin   a victim is chosen, the thing is done          "SIGSTOP of the leader (member 1)"
-//!   prove   after it has lasted: what shows that it did    state T, packets dropped, a ping that is lost
-//!   heal    everything is as before
+//!   begin   chooses the victims and injects the fault      "SIGSTOP of the leader (member 1)"
+//!   prove   checks for evidence of its effect              state T, packets dropped, a ping that is lost
+//!   heal    undoes the fault
 //! ```
-//! A fault that cannot be proven fails its scenario: a nemesis that does nothing makes every system look
-//! good. Not here: how a disk, a clock or a link is made to fail (`faultfs`, `small_disk`, `rot`, `wall_clock`,
-//! `memory`, `network`, `delay`), and when a fault begins (`scenario`).
+//! A fault without evidence of its effect fails the scenario, because an ineffective nemesis would pass any system. The
+//! mechanisms are in `faultfs`, `small_disk`, `rot`, `wall_clock`, `memory`, `network` and `delay`. The schedule is in
+//! `scenario`.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::{
     cluster::Cluster,
     command::{Error, Result, failed},
     delay::Delay,
-    evidence::{Begun, Proof, Undo},
+    evidence::{ActiveFault, Proof, Undo},
     faultfs::{FaultFs, journal::Loss},
     memory,
     network::{Cut, Node},
@@ -24,11 +24,11 @@ use super::{
 use crate::rng::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum Victims {
     Leader,
     Follower,
     Any,
-    /// As many as a cluster survives.
+    /// The largest number of members whose loss leaves a quorum.
     Minority,
     Majority,
     All,
@@ -37,43 +37,43 @@ pub enum Whom {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     None,
-    Kill(Whom),
-    Pause(Whom),
-    /// SIGTERM, the planned way.
-    Stop(Whom),
-    /// Nothing in and nothing out, clients included.
-    Blackhole(Whom),
-    /// Peers only: the victims on one side, the others on the other side.
-    Split(Whom),
-    /// Peers are not heard.
-    Deaf(Whom),
-    /// Peers hear nothing.
-    Mute(Whom),
-    /// Two members do not hear each other; everybody else hears both.
+    Kill(Victims),
+    Pause(Victims),
+    /// Graceful shutdown with SIGTERM.
+    Stop(Victims),
+    /// Drops all traffic in both directions, including that of clients.
+    Blackhole(Victims),
+    /// Partitions the victims from the other members. Client traffic is unaffected.
+    Split(Victims),
+    /// Drops the victims' incoming peer traffic.
+    Deaf(Victims),
+    /// Drops the victims' outgoing peer traffic.
+    Mute(Victims),
+    /// Cuts the link between two members. All other links work.
     OneLink,
-    /// Everyone loses one direction to its neighbour.
+    /// Cuts one direction of the link between each member and its neighbour.
     Ring,
-    /// Share of packets between members, in percent.
+    /// Drops this percentage of the packets between members.
     Loss(u32),
-    /// Every packet between members is so many milliseconds late, or up to twice that.
+    /// Delays every packet between members by 1 to 2 times this many milliseconds.
     Latency(u64),
-    /// Its wall clock is so many seconds off.
-    ClockJump(Whom, i64),
-    /// Every sync takes so many milliseconds.
-    SlowDisk(Whom, u64),
-    /// The next sync fails, and what it should have covered is never durable.
-    SyncError(Whom),
-    /// `kill -9`, and what was not synced is gone.
-    PowerLoss(Whom, Loss),
-    DiskFull(Whom),
-    /// One bit flips while it is down; it may stay down for ever, and that is right.
-    Rot(Whom),
-    /// No more memory than it uses already.
-    NoMemory(Whom),
+    /// Shifts the wall clock by this many seconds.
+    ClockJump(Victims, i64),
+    /// Makes every fsync take this many milliseconds.
+    SlowDisk(Victims, u64),
+    /// Fails the next fsync. The writes that it covered never become durable.
+    SyncError(Victims),
+    /// `kill -9`, followed by the loss of unsynced data.
+    PowerLoss(Victims, Loss),
+    DiskFull(Victims),
+    /// Flips one bit while the member is down. The member may correctly refuse to start again.
+    Rot(Victims),
+    /// Limits the member's memory to its current usage.
+    NoMemory(Victims),
 }
 
 impl Fault {
-    pub fn begin(self, cluster: &mut Cluster, rng: &mut Rng) -> Result<Begun> {
+    pub fn begin(self, cluster: &mut Cluster, rng: &mut Rng) -> Result<ActiveFault> {
         let begun = self.act(cluster, rng)?;
         if !begun.what.is_empty() {
             cluster.note_fault(&begun.what);
@@ -81,7 +81,7 @@ impl Fault {
         Ok(begun)
     }
 
-    fn act(self, cluster: &mut Cluster, rng: &mut Rng) -> Result<Begun> {
+    fn act(self, cluster: &mut Cluster, rng: &mut Rng) -> Result<ActiveFault> {
         let victims = match self.whom() {
             Some(whom) => whom.of(cluster, rng)?,
             None => Vec::new(),
@@ -91,7 +91,7 @@ impl Fault {
         let mut others: Vec<Node> = all.iter().filter(|node| !inside.contains(node)).copied().collect();
         let who = named(&victims);
         match self {
-            Self::None => Ok(Begun::default()),
+            Self::None => Ok(ActiveFault::default()),
             Self::Kill(_) => kill(cluster, victims),
             Self::Pause(_) => pause(cluster, victims),
             Self::Stop(_) => stop(cluster, victims),
@@ -121,7 +121,7 @@ impl Fault {
             }
             Self::Loss(percent) => {
                 cluster.network.lose(&one_way(&all, &all), percent)?;
-                Ok(Begun {
+                Ok(ActiveFault {
                     what: format!("{percent} % of the packets between members are lost"),
                     proofs: vec![Proof::PacketsDropped],
                     undo: vec![Undo::HealNetwork],
@@ -138,7 +138,7 @@ impl Fault {
         }
     }
 
-    /// Must be called before members start: disks, clocks and groups are theirs from the beginning.
+    /// Sets up the disks, clocks or cgroups that the fault needs. Must be called before the members start.
     pub fn arrange(self, cluster: &mut Cluster) -> Result<()> {
         for member in &mut cluster.members {
             match self {
@@ -157,12 +157,12 @@ impl Fault {
         Ok(())
     }
 
-    /// What is lost for good cannot be lost again and again.
+    /// Returns whether the fault is permanent, and is therefore injected only once.
     pub fn is_once(self) -> bool {
         matches!(self, Self::Rot(_))
     }
 
-    fn whom(self) -> Option<Whom> {
+    fn whom(self) -> Option<Victims> {
         match self {
             Self::Kill(whom)
             | Self::Pause(whom)
@@ -178,13 +178,13 @@ impl Fault {
             | Self::DiskFull(whom)
             | Self::Rot(whom)
             | Self::NoMemory(whom) => Some(whom),
-            Self::OneLink => Some(Whom::Any),
+            Self::OneLink => Some(Victims::Any),
             Self::None | Self::Ring | Self::Loss(_) | Self::Latency(_) => None,
         }
     }
 }
 
-impl Whom {
+impl Victims {
     pub fn of(self, cluster: &Cluster, rng: &mut Rng) -> Result<Vec<usize>> {
         let all = cluster.running();
         let any = rng.pick(&all);
@@ -204,111 +204,111 @@ impl Whom {
     }
 }
 
-/// Neighbours on the circle of members, beginning with `first`.
+/// Returns `count` consecutive members starting at `first`, wrapping around.
 fn around(first: usize, count: usize, size: usize) -> Vec<usize> {
     (0..count).map(|i| (first + i) % size).collect()
 }
 
-fn kill(cluster: &mut Cluster, victims: Vec<usize>) -> Result<Begun> {
+fn kill(cluster: &mut Cluster, victims: Vec<usize>) -> Result<ActiveFault> {
     for member in &victims {
         cluster.members[*member].kill()?;
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("kill -9 of {}", named(&victims)),
-        // How it ended was its proof.
+        // `Member::kill` has verified the exit status.
         proofs: Vec::new(),
         undo: victims.into_iter().map(Undo::Start).collect(),
     })
 }
 
-fn pause(cluster: &mut Cluster, victims: Vec<usize>) -> Result<Begun> {
+fn pause(cluster: &mut Cluster, victims: Vec<usize>) -> Result<ActiveFault> {
     for member in &victims {
         cluster.members[*member].pause()?;
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("SIGSTOP of {}", named(&victims)),
-        // Its state was.
+        // `Member::pause` has verified the process state.
         proofs: Vec::new(),
         undo: victims.into_iter().map(Undo::Resume).collect(),
     })
 }
 
-fn stop(cluster: &mut Cluster, victims: Vec<usize>) -> Result<Begun> {
+fn stop(cluster: &mut Cluster, victims: Vec<usize>) -> Result<ActiveFault> {
     for member in &victims {
         let status = cluster.members[*member].stop(Duration::from_secs(10))?;
         // etcd raises the signal again once it is done.
         if !status.success() && !cluster.system.is_etcd {
-            return failed(format!("member {member} ended with {status} after SIGTERM"));
+            return failed(format!("member {member} exited with {status} after SIGTERM"));
         }
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("SIGTERM of {}", named(&victims)),
         proofs: Vec::new(),
         undo: victims.into_iter().map(Undo::Start).collect(),
     })
 }
 
-fn cut(cluster: &mut Cluster, what: String, cuts: &[Cut]) -> Result<Begun> {
+fn cut(cluster: &mut Cluster, what: String, cuts: &[Cut]) -> Result<ActiveFault> {
     cluster.network.cut(cuts)?;
     let to_members = cuts.iter().filter_map(|cut| match cut.to {
         Node::Member(to) => Some(Proof::Unreachable(cut.from, to)),
         Node::Clients => None,
     });
-    Ok(Begun {
+    Ok(ActiveFault {
         what,
-        // One ping is enough as a proof, and each costs a second.
+        // One ping is enough evidence, and each takes 1 s.
         proofs: to_members.take(1).chain([Proof::PacketsDropped]).collect(),
         undo: vec![Undo::HealNetwork],
     })
 }
 
-fn delay(cluster: &Cluster, time: Duration) -> Result<Begun> {
+fn delay(cluster: &Cluster, time: Duration) -> Result<ActiveFault> {
     let namespaces = (0..cluster.size()).map(|member| cluster.network.namespace(Node::Member(member)));
     let delays = namespaces
         .map(|namespace| Delay::begin(namespace, time, time))
         .collect::<Result<Vec<_>>>()?;
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("every packet {time:?} late, or up to twice that"),
         proofs: vec![Proof::RoundTrip(time * 2)],
         undo: vec![Undo::EndDelays(delays)],
     })
 }
 
-fn jump(cluster: &Cluster, victims: &[usize], seconds: i64) -> Result<Begun> {
+fn jump(cluster: &Cluster, victims: &[usize], seconds: i64) -> Result<ActiveFault> {
     for member in victims {
         wall_clock::jump(&cluster.members[*member], seconds)?;
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("the wall clock of {} jumps by {seconds:+} s", named(victims)),
         proofs: victims.iter().map(|member| Proof::ClockOff(*member, seconds)).collect(),
         undo: victims.iter().map(|member| Undo::SetClock(*member)).collect(),
     })
 }
 
-fn slow_disk(cluster: &Cluster, victims: &[usize], time: Duration) -> Begun {
+fn slow_disk(cluster: &Cluster, victims: &[usize], time: Duration) -> ActiveFault {
     for member in victims {
         cluster.disks[*member].slow_syncs(time);
     }
-    Begun {
+    ActiveFault {
         what: format!("every sync of {} takes {time:?}", named(victims)),
         proofs: victims.iter().map(|member| Proof::SlowSync(*member, time)).collect(),
         undo: victims.iter().map(|member| Undo::FastSyncs(*member)).collect(),
     }
 }
 
-fn fail_sync(cluster: &mut Cluster, victims: &[usize]) -> Begun {
+fn fail_sync(cluster: &mut Cluster, victims: &[usize]) -> ActiveFault {
     for member in victims {
         cluster.disks[*member].fail_syncs(1);
-        cluster.may_end.insert(*member);
+        cluster.may_exit.insert(*member);
     }
-    Begun {
+    ActiveFault {
         what: format!("a sync of {} fails", named(victims)),
         proofs: victims.iter().map(|member| Proof::FailedSync(*member)).collect(),
         undo: victims.iter().map(|member| Undo::ReplaceDisk(*member)).collect(),
     }
 }
 
-fn lose_power(cluster: &mut Cluster, victims: Vec<usize>, loss: Loss, rng: &mut Rng) -> Result<Begun> {
+fn lose_power(cluster: &mut Cluster, victims: Vec<usize>, loss: Loss, rng: &mut Rng) -> Result<ActiveFault> {
     for member in &victims {
         cluster.members[*member].kill()?;
     }
@@ -316,12 +316,12 @@ fn lose_power(cluster: &mut Cluster, victims: Vec<usize>, loss: Loss, rng: &mut 
     for member in &victims {
         bytes += cluster.disks[*member].lose_unsynced(loss, rng)?.bytes;
     }
-    // Dipper always has state that is not synced yet. Of etcd, everything may be on its disks at that moment; then it
-    // is a kill, and what is written down says so.
+    // Dipper always has unsynced state. etcd may have synced everything at that moment; the fault is then a plain kill,
+    // and its description says so.
     if bytes == 0 && !cluster.system.is_etcd {
         return failed("no effect: a power loss that lost nothing");
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!(
             "power loss of {}: {bytes} unsynced bytes {}",
             named(&victims),
@@ -335,43 +335,43 @@ fn lose_power(cluster: &mut Cluster, victims: Vec<usize>, loss: Loss, rng: &mut 
     })
 }
 
-fn fill_disk(cluster: &mut Cluster, victims: &[usize]) -> Result<Begun> {
+fn fill_disk(cluster: &mut Cluster, victims: &[usize]) -> Result<ActiveFault> {
     for member in victims {
-        cluster.may_end.insert(*member);
+        cluster.may_exit.insert(*member);
         small_disk::fill(&cluster.members[*member])?;
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("the disk of {} is full", named(victims)),
-        proofs: victims.iter().map(|member| Proof::NoRoom(*member)).collect(),
-        undo: victims.iter().map(|member| Undo::MakeRoom(*member)).collect(),
+        proofs: victims.iter().map(|member| Proof::DiskIsFull(*member)).collect(),
+        undo: victims.iter().map(|member| Undo::FreeSpace(*member)).collect(),
     })
 }
 
-fn rot(cluster: &mut Cluster, victims: Vec<usize>, rng: &mut Rng) -> Result<Begun> {
+fn rot(cluster: &mut Cluster, victims: Vec<usize>, rng: &mut Rng) -> Result<ActiveFault> {
     let mut where_ = Vec::new();
     for member in &victims {
         cluster.members[*member].kill()?;
         where_.push(rot::flip(&cluster.members[*member].data, rng)?);
         cluster.damaged.insert(*member);
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("a bit of {} flips: {}", named(&victims), where_.join(", ")),
         proofs: Vec::new(),
         undo: victims.into_iter().map(Undo::Start).collect(),
     })
 }
 
-fn squeeze(cluster: &mut Cluster, victims: &[usize]) -> Result<Begun> {
+fn squeeze(cluster: &mut Cluster, victims: &[usize]) -> Result<ActiveFault> {
     let mut proofs = Vec::new();
     for member in victims {
-        cluster.may_end.insert(*member);
+        cluster.may_exit.insert(*member);
         proofs.push(Proof::MemoryRefused(
             *member,
             memory::refusals(&cluster.members[*member])?,
         ));
         memory::squeeze(&cluster.members[*member])?;
     }
-    Ok(Begun {
+    Ok(ActiveFault {
         what: format!("no more memory for {}", named(victims)),
         proofs,
         undo: victims.iter().map(|member| Undo::ReleaseMemory(*member)).collect(),

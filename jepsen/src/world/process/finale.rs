@@ -1,13 +1,12 @@
-//! The end of a run, when every fault is over: whoever serves says what it holds, and watchers get time to hear it.
+//! The final phase of a run, after the last fault: collects each member's state and lets the watchers catch up.
 //!
 //! ```text
-//!   a put and a read of everything at every member      must succeed: a cluster that does not serve is no verdict
-//!   15 s for every watch of everything                   one that stays behind is judged as it is
-//!   HashKV of every member                               at the last revision; at its own if it has not come so far
+//!   a put and a read of all keys on every member   must succeed, or the run fails without a verdict
+//!   15 s for the all-keys watches to catch up      a watch that still lags is checked as it is
+//!   HashKV on every member                         at the last revision, or the member's own if it lags
 //! ```
-//! A watch that is open and silent is a finding and no reason to end without a verdict: the checkers miss its events
-//! (`missed event at the end`) or the revisions that nobody was told of (`members and watches differ`). A watch that
-//! its server has ended is neither, and fails the run. Not here: the checkers.
+//! An open but silent watch does not abort the run. The checkers report it as `missed event at the end` or `members and
+//! watches differ`. A watch that the server has closed cannot be checked, and fails the run.
 
 use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
@@ -17,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     client::pinned,
     command::{Result, failed},
-    load::{Asker, Plan, Records},
+    load::{Plan, Records, Requester},
 };
 use crate::{
     checkers::describe,
@@ -33,21 +32,21 @@ pub struct Finale<'a> {
 }
 
 impl Finale<'_> {
-    /// Asks `members` for the end of the story; `seen` is how far the watch of everything on each member has come.
+    /// Runs the final phase on `members`. `seen` holds the revision that each member's all-keys watch has reached.
     pub async fn play(&self, members: &[usize], seen: &[Rc<Cell<i64>>]) -> Result<()> {
         let revision = self.last_requests(members).await?;
         self.await_watchers(members, seen, revision).await?;
         self.hashes(members, revision).await?;
-        // A lease may have ended meanwhile: nobody may have seen less than another.
+        // A lease may have expired meanwhile, so all watchers must reach the newest revision that any has seen.
         let newest = seen.iter().map(|seen| seen.get()).max().unwrap_or_default();
         self.await_watchers(members, seen, newest).await
     }
 
-    /// A put and a linearizable read of everything through every member; both must succeed.
+    /// Sends a put and a linearizable read of all keys through every member. Both must succeed.
     async fn last_requests(&self, members: &[usize]) -> Result<i64> {
         let mut newest = 0;
         for member in members {
-            let asker = Asker {
+            let asker = Requester {
                 client: pinned(*member, &self.plan.access, TIME_MAX)?,
                 member: *member,
                 process: self.next_process.replace(self.next_process.get() + 1),
@@ -70,7 +69,7 @@ impl Finale<'_> {
         Ok(newest)
     }
 
-    /// Gives everybody time; the time is one for all, so that what `drained` says is true of each.
+    /// Waits for the watchers to reach `revision`. They share one deadline, so that `drained` holds for each.
     async fn await_watchers(&self, members: &[usize], seen: &[Rc<Cell<i64>>], revision: i64) -> Result<()> {
         let deadline = Instant::now() + TIME_MAX;
         for member in members {
@@ -89,13 +88,13 @@ impl Finale<'_> {
         Ok(())
     }
 
-    /// Whether nobody listens at this member any more, so that no checker would miss anything.
+    /// Returns whether the member's watch is closed, in which case the checkers would not report missing events.
     fn has_ended(&self, member: usize) -> bool {
         let last = self.last_of(member);
         !matches!(last, Some(Record::Watch(watch)) if !matches!(watch.step, WatchStep::Canceled { .. } | WatchStep::Lost))
     }
 
-    /// What the watch of everything on a member recorded last; it has the member's number.
+    /// Returns the last record of the member's all-keys watch, whose watcher number is the member's index.
     fn last_of(&self, member: usize) -> Option<Record> {
         let records = self.records.borrow();
         let is_its = |record: &&Record| matches!(record, Record::Watch(watch) if watch.watcher == member as u32);
@@ -114,7 +113,7 @@ impl Finale<'_> {
     }
 }
 
-/// At `revision`, or where the member is if it says that this is still to come.
+/// Returns the member's hash at `revision`, or at its current revision if it has not reached that one.
 async fn hash_of(client: &Client, member: usize, revision: i64) -> std::result::Result<Final, Error> {
     let (answer, revision) = match client.hash_kv(revision).await {
         Err(error) if error.row() == Some(&ServerError::FutureRev) => {

@@ -1,5 +1,5 @@
-//! Everything that a world has put into the machine, written down before it is made, and the one way to
-//! remove it: after success, failure, panic or signal, and by the next run when this one was killed.
+//! Tracks every system resource that a run creates, so that it is removed after success, failure, panic or signal, or
+//! by the next run if this one was killed. Each resource is recorded before it is created.
 //!
 //! ```text
 //!   $TMPDIR/jepsen-4711-0/footprint
@@ -8,8 +8,7 @@
 //!     process 4720 88140
 //!     mount /tmp/jepsen-4711-0/m0
 //! ```
-//! A pid counts only with its start time, so a number that was given to somebody else is never touched.
-//! Not here: making any of it.
+//! A pid is recorded with its start time, so an unrelated process that reuses the pid is never killed.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -32,9 +31,9 @@ use super::command::{Result, run};
 const PREFIX: &str = "jepsen-";
 static WORLDS: AtomicU32 = AtomicU32::new(0);
 
-/// One thing in the machine that outlives its maker.
+/// A system resource that outlives the process that created it.
 #[derive(Clone, Debug)]
-pub enum Trace {
+pub enum Resource {
     Namespace(String),
     Process(u32),
     Mount(PathBuf),
@@ -42,7 +41,7 @@ pub enum Trace {
     Cgroup(PathBuf),
 }
 
-/// The directory of a world; dropping it removes the world.
+/// The directory of a test cluster. Dropping it removes all recorded resources.
 #[derive(Debug)]
 pub struct Footprint {
     directory: PathBuf,
@@ -50,7 +49,7 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Sweeps what dead runs have left, then begins a directory of its own.
+    /// Cleans up after dead runs, then creates a new directory.
     pub fn begin() -> Result<Self> {
         sweep();
         let number = WORLDS.fetch_add(1, Ordering::Relaxed);
@@ -69,20 +68,24 @@ impl Footprint {
         &self.directory
     }
 
-    /// A name that nobody else on this machine has.
+    /// Returns a name that is unique on this machine.
     pub fn name(&self, role: &str) -> String {
-        let own = self.directory.file_name().expect("it was joined").to_string_lossy();
+        let own = self
+            .directory
+            .file_name()
+            .expect("the directory has a name")
+            .to_string_lossy();
         format!("{own}-{role}")
     }
 
-    /// Must be called before the thing is made, a process aside: it has no number before.
-    pub fn note(&self, trace: &Trace) -> Result<()> {
+    /// Records a resource. Call it before creating the resource, except for a process, which has no pid until then.
+    pub fn note(&self, trace: &Resource) -> Result<()> {
         match trace {
-            Trace::Namespace(name) => writeln!(&self.file, "namespace {name}"),
-            Trace::Process(pid) => writeln!(&self.file, "process {pid} {}", start_time(*pid).unwrap_or_default()),
-            Trace::Mount(path) => writeln!(&self.file, "mount {}", path.display()),
-            Trace::Loop(path) => writeln!(&self.file, "loop {}", path.display()),
-            Trace::Cgroup(path) => writeln!(&self.file, "cgroup {}", path.display()),
+            Resource::Namespace(name) => writeln!(&self.file, "namespace {name}"),
+            Resource::Process(pid) => writeln!(&self.file, "process {pid} {}", start_time(*pid).unwrap_or_default()),
+            Resource::Mount(path) => writeln!(&self.file, "mount {}", path.display()),
+            Resource::Loop(path) => writeln!(&self.file, "loop {}", path.display()),
+            Resource::Cgroup(path) => writeln!(&self.file, "cgroup {}", path.display()),
         }?;
         Ok(())
     }
@@ -94,7 +97,7 @@ impl Drop for Footprint {
     }
 }
 
-/// Removes what runs that no longer live have left.
+/// Removes the resources of runs whose process is dead.
 pub fn sweep() {
     for directory in worlds() {
         let text = fs::read_to_string(directory.join("footprint")).unwrap_or_default();
@@ -105,7 +108,7 @@ pub fn sweep() {
     }
 }
 
-/// Removes the worlds of this process: what a signal handler does before it ends the run.
+/// Removes the resources of this process. The signal handler calls this before it exits.
 pub fn remove_own() {
     let own = format!("{PREFIX}{}-", process::id());
     for directory in worlds() {
@@ -124,8 +127,8 @@ fn worlds() -> Vec<PathBuf> {
     paths.filter(|path| path.join("footprint").is_file()).collect()
 }
 
-/// In the order that works: processes hold mounts and namespaces, mounts hold loop devices. Whatever is
-/// already gone is no error.
+/// Removes resources in dependency order: processes hold mounts and namespaces, and mounts hold loop devices. Resources
+/// that are already gone are ignored.
 fn remove(directory: &Path) {
     let text = fs::read_to_string(directory.join("footprint")).unwrap_or_default();
     let of = |kind: &str| -> Vec<String> {
@@ -152,7 +155,7 @@ fn remove(directory: &Path) {
     let _ = fs::remove_dir_all(directory);
 }
 
-/// Kills a process that is still the one that was written down, and waits until it has let go.
+/// Kills the recorded process, unless its pid was reused, and waits for it to exit.
 fn end(line: &str) {
     let Some(pid) = line.split(' ').next().and_then(|pid| pid.parse::<i32>().ok()) else {
         return;
@@ -169,7 +172,7 @@ fn end(line: &str) {
     }
 }
 
-/// `pid start-time`: whether that very process lives; a zombie holds nothing any more.
+/// Returns whether the process given as `pid start-time` is alive. A zombie counts as dead.
 fn is_same_process(line: &str) -> bool {
     let Some((pid, started)) = line.split_once(' ') else {
         return false;
@@ -178,17 +181,17 @@ fn is_same_process(line: &str) -> bool {
     start_time(pid).is_some_and(|now| now.to_string() == started) && state(pid) != Some('Z')
 }
 
-/// Field 22 of `/proc/PID/stat`, in clock ticks since boot.
+/// Returns field 22 of `/proc/PID/stat`: the start time in clock ticks since boot.
 fn start_time(pid: u32) -> Option<u64> {
     after_name(pid)?.split(' ').nth(19)?.parse().ok()
 }
 
-/// The one letter that `ps` shows: R, S, D, T, Z, ...
+/// Returns the process state as `ps` shows it: R, S, D, T, Z, ...
 pub fn state(pid: u32) -> Option<char> {
     after_name(pid)?.chars().next()
 }
 
-/// The name stands in parentheses and may hold anything; what follows it does not.
+/// Returns the fields of `/proc/PID/stat` after the name, which is in parentheses and may contain any character.
 fn after_name(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(stat.rsplit_once(") ")?.1.to_owned())
@@ -200,7 +203,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_dead_owners_process_is_ended_and_a_strangers_is_not() {
+    fn sweep_kills_orphans_but_not_reused_pids() {
         let mut left = Command::new("sleep").arg("60").spawn().unwrap();
         let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
         let directory = std::env::temp_dir().join(format!("{PREFIX}test-{}", process::id()));
@@ -216,17 +219,13 @@ mod tests {
         sweep();
         assert!(!directory.exists());
         assert!(left.wait().unwrap().code().is_none(), "it was not killed");
-        assert_eq!(
-            stranger.try_wait().unwrap(),
-            None,
-            "another process's number was taken for ours"
-        );
+        assert_eq!(stranger.try_wait().unwrap(), None, "an unrelated process was killed");
         stranger.kill().unwrap();
         stranger.wait().unwrap();
     }
 
     #[test]
-    fn a_live_owners_world_stays_until_it_is_dropped() {
+    fn sweep_keeps_a_live_footprint() {
         let world = Footprint::begin().unwrap();
         let directory = world.directory().to_owned();
         sweep();

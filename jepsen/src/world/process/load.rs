@@ -1,13 +1,12 @@
-//! The clients and watchers of a run: closed loops on one thread inside the clients' namespace, so that one
-//! owner holds the history and no lock orders what was concurrent.
+//! The clients and watchers of a run. They are closed loops on one thread in the clients' namespace, so the history has
+//! one owner and no lock serializes concurrent operations.
 //!
 //! ```text
-//!   Running        every client asks, one request at a time
-//!   Draining       each finishes what it has asked
-//!   Finishing      the end of the story (`finale`)
+//!   Running        each client sends one request at a time
+//!   Draining       each client completes its pending request
+//!   Finishing      the final reads and hashes (`finale`)
 //! ```
-//! A client whose outcome is unknown goes on under a new process number. Not here: what is asked (`workload`),
-//! and faults.
+//! After an unknown outcome, a client continues under a new process number. Requests come from `workload`.
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,7 +27,7 @@ use tokio::{
 };
 
 use super::{
-    client::{Access, Service, Way, connect, perform},
+    client::{Access, Service, Transport, connect, perform},
     clock::Clock,
     command::{Result, failed},
     finale::Finale,
@@ -40,16 +39,16 @@ use crate::{
     workload::{self, Kind, Step},
 };
 
-/// How long a client does nothing when its workload says so.
+/// Duration of a `Step::Rest`.
 const REST: Duration = Duration::from_millis(400);
-/// Whoever is refused at once must not spin.
+/// Backoff after a failed request, so that a client does not spin.
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
-/// Watches of one client that are open at once.
+/// Maximum number of open watches per client.
 const WATCHES_MAX: usize = 4;
 
 pub type Records = Rc<RefCell<Vec<Record>>>;
 
-/// Everything that a load needs to know of its cluster.
+/// The cluster's properties and the settings for generating load.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub clock: Clock,
@@ -58,12 +57,12 @@ pub struct Plan {
     pub starts: Vec<Arc<AtomicU32>>,
     pub ids: Vec<u64>,
     pub clients: usize,
-    /// Between two requests of one client.
+    /// Pause between two requests of one client.
     pub pause: Duration,
     pub call_deadline: Duration,
 }
 
-/// How a run ends; `Finishing` holds the members that must answer.
+/// The phase of a run. `Finishing` holds the members that must respond.
 #[derive(Clone, Debug)]
 enum Phase {
     Running,
@@ -71,7 +70,7 @@ enum Phase {
     Finishing(Vec<usize>),
 }
 
-/// What has happened so far, for those who watch the load from outside.
+/// Live request counters, readable from other threads.
 #[derive(Debug, Default)]
 pub struct Tally {
     acknowledged: AtomicU64,
@@ -79,13 +78,13 @@ pub struct Tally {
     down: AtomicU64,
 }
 
-/// A moment's [`Tally`].
+/// A snapshot of a [`Tally`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     pub acknowledged: u64,
-    /// On their merits.
+    /// Requests that the cluster processed and rejected.
     pub refused: u64,
-    /// Because nobody served them; unknown outcomes are among these.
+    /// Requests that were not served, including those with an unknown outcome.
     pub down: u64,
 }
 
@@ -108,7 +107,7 @@ impl Tally {
     }
 }
 
-/// A load that runs.
+/// A handle to the running clients.
 pub struct Load {
     pub tally: Arc<Tally>,
     phase: watch::Sender<Phase>,
@@ -130,11 +129,11 @@ impl Load {
     }
 
     pub fn drain(&self) {
-        // A thread that is gone says why when it is joined.
+        // If the thread has exited, joining it returns the reason.
         let _ = self.phase.send(Phase::Draining);
     }
 
-    /// Asks `members` for the end of the story; the whole history.
+    /// Runs the final phase on `members` and returns the complete history.
     pub fn finish(self, members: Vec<usize>) -> Result<Vec<Record>> {
         let _ = self.phase.send(Phase::Finishing(members));
         self.thread
@@ -158,13 +157,13 @@ async fn run(
     let mut asking = Vec::new();
     for number in 0..plan.clients {
         let member = number % plan.members;
-        // Both ways meet at every member, also when members and clients have a common divisor.
+        // Every member gets both transports, even if the member and client counts have a common divisor.
         let way = if (number / plan.members).is_multiple_of(2) {
-            Way::Calls
+            Transport::Calls
         } else {
-            Way::Streams
+            Transport::Streams
         };
-        let asker = Asker {
+        let asker = Requester {
             client: connect(&[member], Writes::ToEndpoints, way, &plan.access, plan.call_deadline)?,
             member,
             process: number as u32,
@@ -174,7 +173,7 @@ async fn run(
             tally: Arc::clone(&tally),
         };
         let workload = workload::Client::new(kind_of(number, &plan, &kinds), number as u32);
-        let opened = Opened {
+        let opened = OpenWatches {
             next_watcher: Rc::clone(&next_watcher),
             watches: Vec::new(),
         };
@@ -196,7 +195,7 @@ async fn run(
         next_process: &next_process,
     };
     finale.play(&members, &seen).await?;
-    // Before they are told to end: they are open in this history.
+    // Take the history before aborting the watchers, so that it shows them as open.
     let history = records.take();
     for task in watching {
         task.abort();
@@ -204,8 +203,8 @@ async fn run(
     Ok(history)
 }
 
-/// Which of the workloads a client has: those of one member take turns, and the next member goes on where it ends, so
-/// that no workload is left out as long as there are as many clients.
+/// Returns a client's workload. Workloads are assigned round-robin, member by member, so that each one has a client if
+/// there are at least as many clients as workloads.
 ///
 /// ```text
 ///   12 clients, 3 members, 6 workloads       member 0: a b c d    1: e f a b    2: c d e f
@@ -216,7 +215,7 @@ pub fn kind_of(client: usize, plan: &Plan, kinds: &[Kind]) -> Kind {
     kinds[(of_members_before + turn) % kinds.len()]
 }
 
-/// One watch of everything on each member; every other one takes its events in fragments.
+/// Starts an all-keys watch on each member. Every second one requests fragmented responses.
 fn start_watchers(plan: &Rc<Plan>, records: &Records) -> (Vec<JoinHandle<()>>, Vec<Rc<Cell<i64>>>) {
     let mut tasks = Vec::new();
     let mut all_seen = Vec::new();
@@ -248,7 +247,7 @@ fn start_watchers(plan: &Rc<Plan>, records: &Records) -> (Vec<JoinHandle<()>>, V
     (tasks, all_seen)
 }
 
-pub struct Asker {
+pub struct Requester {
     pub client: Client,
     pub member: usize,
     pub process: u32,
@@ -258,12 +257,12 @@ pub struct Asker {
     pub tally: Arc<Tally>,
 }
 
-impl Asker {
+impl Requester {
     async fn run(
         mut self,
         mut workload: workload::Client,
         mut rng: Rng,
-        mut opened: Opened,
+        mut opened: OpenWatches,
         phases: watch::Receiver<Phase>,
     ) {
         while matches!(*phases.borrow(), Phase::Running) {
@@ -306,15 +305,15 @@ impl Asker {
     }
 }
 
-/// The watches that one client has opened; they end with it.
-struct Opened {
+/// The watches that one client has opened. They are closed when the client stops.
+struct OpenWatches {
     next_watcher: Rc<Cell<u32>>,
     watches: Vec<JoinHandle<()>>,
 }
 
-impl Opened {
-    /// The oldest makes room: a client that opens many is not to drown a member.
-    fn watch(&mut self, asker: &Asker, request: WatchRequest) {
+impl OpenWatches {
+    /// Opens a watch. At the limit, closes the oldest first, so that one client cannot overload a member.
+    fn watch(&mut self, asker: &Requester, request: WatchRequest) {
         if self.watches.len() == WATCHES_MAX {
             self.watches.remove(0).abort();
         }
@@ -374,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn every_workload_of_every_scenario_is_asked_of_two_members() {
+    fn every_scenario_workload_runs_on_two_members() {
         for scenario in [Set::Full, Set::Features, Set::Unguarded]
             .into_iter()
             .flat_map(Set::scenarios)

@@ -1,7 +1,7 @@
-//! A member as a process: how it is started, stopped, killed, paused, and what the kernel says of it.
+//! A member's process: starting, stopping, killing and pausing it, and reading its state.
 //!
-//! Dipper and etcd take the same flags, so a system is little more than a binary and its timings. Not here:
-//! the choice of whom to harm (`fault`), and what a member answers (`cluster`).
+//! Dipper and etcd take the same flags, so a `System` is little more than a binary and its timings. `fault` chooses the
+//! victims, and `cluster` sends requests to members.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -23,23 +23,23 @@ use nix::{
 
 use super::{
     command::{Error, Result, failed},
-    footprint::{Footprint, Trace, state},
+    footprint::{Footprint, Resource, state},
     network::{CLIENT_PORT, PEER_PORT, client_address, peer_address},
 };
 
-/// What runs on every member.
+/// The system under test: its binary and flags.
 #[derive(Clone, Debug)]
 pub struct System {
     pub binary: PathBuf,
     /// The binary of the previous release, for scenarios with mixed versions.
     pub previous: Option<PathBuf>,
     pub is_etcd: bool,
-    /// Beside those that every member needs; later ones win.
+    /// Flags in addition to the mandatory ones. Later flags override earlier ones.
     pub flags: Vec<String>,
 }
 
 impl System {
-    /// Small bounds, so that snapshots and flushes happen within a short run.
+    /// Configures Dipper with small limits, so that snapshots and flushes happen within a short run.
     pub fn dipper(binary: PathBuf) -> Self {
         let flags = [
             "--snapshot-count=500",
@@ -54,7 +54,7 @@ impl System {
         }
     }
 
-    /// etcd's own timings, but for a snapshot now and then.
+    /// Configures etcd with its default timings and frequent snapshots.
     pub fn etcd(binary: PathBuf) -> Self {
         let flags = ["--snapshot-count=500", "--logger=zap", "--log-outputs=stderr"];
         Self {
@@ -65,7 +65,7 @@ impl System {
         }
     }
 
-    /// How long a cluster may take to have a leader again.
+    /// Returns the maximum time that an election may take.
     pub fn election_time_max(&self) -> Duration {
         if self.is_etcd {
             Duration::from_secs(10)
@@ -75,18 +75,18 @@ impl System {
     }
 }
 
-/// A process, or a place where one was.
+/// A member, whose process may be running or stopped.
 #[derive(Debug)]
 pub struct Member {
     pub index: usize,
     pub namespace: String,
-    /// Where its data is; a fault file system or a small disk may be mounted there.
+    /// The data directory. A fault file system or a small disk may be mounted there.
     pub data: PathBuf,
-    /// Variables of its environment, as `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     pub environment: Vec<String>,
-    /// Groups that it joins before it runs.
+    /// The cgroup that the process joins before it starts.
     pub cgroup: Option<PathBuf>,
-    /// It joins a cluster that is there.
+    /// Whether the member joins an existing cluster.
     pub joins: bool,
     /// Replaces the system's binary for this member.
     pub binary: Option<PathBuf>,
@@ -113,23 +113,23 @@ impl Member {
         })
     }
 
-    /// How often it was started: what clients write beside an operation.
+    /// Returns the start counter, which clients record as an operation's incarnation.
     pub fn starts(&self) -> Arc<AtomicU32> {
         Arc::clone(&self.starts)
     }
 
-    /// `cluster` is everybody by the place, this member included.
+    /// Starts the process. `cluster` lists the indexes of all members, including this one.
     pub fn start(&mut self, system: &System, cluster: &[usize], footprint: &Footprint) -> Result<()> {
         assert!(self.child.is_none(), "member {} runs already", self.index);
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         let child = self.command(system, cluster, log)?.spawn()?;
-        footprint.note(&Trace::Process(child.id()))?;
+        footprint.note(&Resource::Process(child.id()))?;
         self.child = Some(child);
         self.starts.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
-    /// `sh` joins the group and replaces itself, so the member has the child's pid and was never outside.
+    /// Builds the command. `sh` joins the cgroup and then execs, so the member keeps the pid and starts in the cgroup.
     fn command(&self, system: &System, cluster: &[usize], log: File) -> Result<Command> {
         let cluster: Vec<String> = cluster
             .iter()
@@ -164,7 +164,7 @@ impl Member {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // A Ctrl-C is for the run; it ends its members itself.
+            // Ctrl-C must reach only the harness, which stops the members itself.
             .process_group(0);
         Ok(command)
     }
@@ -173,7 +173,7 @@ impl Member {
         self.child.as_ref().map(Child::id)
     }
 
-    /// How it ended, if it did so by itself since it was last asked.
+    /// Returns the exit status if the process has exited since the last call.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         let Some(child) = &mut self.child else { return Ok(None) };
         let status = child.try_wait()?;
@@ -187,18 +187,18 @@ impl Member {
         self.child.is_some()
     }
 
-    /// `kill -9`, proven by how it ended.
+    /// Sends SIGKILL and verifies the exit status.
     pub fn kill(&mut self) -> Result<()> {
         self.signal(Signal::SIGKILL)?;
-        let mut child = self.child.take().expect("it was just signalled");
+        let mut child = self.child.take().expect("the process was just signalled");
         let status = child.wait()?;
         if status.signal() == Some(Signal::SIGKILL as i32) {
             return Ok(());
         }
-        failed(format!("member {} was killed and ended with {status}", self.index))
+        failed(format!("member {} was killed but exited with {status}", self.index))
     }
 
-    /// SIGTERM; waits until it has ended by itself.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self, within: Duration) -> Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
         let began = Instant::now();
@@ -209,12 +209,12 @@ impl Member {
             thread::sleep(Duration::from_millis(2));
         }
         failed(format!(
-            "member {} does not end within {within:?} of SIGTERM",
+            "member {} did not exit within {within:?} of SIGTERM",
             self.index
         ))
     }
 
-    /// SIGSTOP, proven by the process's state.
+    /// Sends SIGSTOP and verifies the process state.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)?;
         self.await_state(|state| state == 'T')
@@ -226,7 +226,7 @@ impl Member {
     }
 
     fn await_state(&self, wanted: impl Fn(char) -> bool) -> Result<()> {
-        let pid = self.pid().expect("it was just signalled");
+        let pid = self.pid().expect("the process was just signalled");
         for _ in 0..500 {
             if state(pid).is_some_and(&wanted) {
                 return Ok(());
@@ -242,14 +242,14 @@ impl Member {
 
     fn signal(&self, signal: Signal) -> Result<()> {
         let Some(pid) = self.pid() else {
-            return failed(format!("member {} does not run, so it gets no {signal}", self.index));
+            return failed(format!("cannot send {signal}: member {} is not running", self.index));
         };
         kill(Pid::from_raw(pid.cast_signed()), signal)
             .map_err(|errno| Error::Failed(format!("{signal} to member {}: {errno}", self.index)))
     }
 
-    /// The end of its log, for messages.
-    pub fn last_words(&self) -> String {
+    /// Returns the last lines of the member's log, for error messages.
+    pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let last: Vec<&str> = text.lines().rev().take(3).collect();
         last.into_iter().rev().collect::<Vec<_>>().join("\n    ")

@@ -1,12 +1,10 @@
-//! A member whose memory is taken away: a group of its own (cgroup v1 or v2) whose limit falls to what it uses.
-//!
-//! Not here: members that are meant to live with little; that is a flag of theirs.
+//! Memory pressure: puts a member in its own cgroup (v1 or v2) and lowers the limit to its current usage.
 
 use std::{fs, path::PathBuf};
 
 use super::{
     command::{Error, Result, failed},
-    footprint::{Footprint, Trace},
+    footprint::{Footprint, Resource},
     member::Member,
 };
 
@@ -21,7 +19,7 @@ pub fn arrange(member: &mut Member, footprint: &Footprint) -> Result<()> {
         V2
     };
     let group = PathBuf::from(root).join(footprint.name(&format!("m{}", member.index)));
-    footprint.note(&Trace::Cgroup(group.clone()))?;
+    footprint.note(&Resource::Cgroup(group.clone()))?;
     fs::create_dir(&group).map_err(|error| Error::Skipped(format!("no memory groups here: {error}")))?;
     if !group.join(limit_file(root == V1)).exists() {
         return Err(Error::Skipped("the memory controller is not mounted".to_owned()));
@@ -42,7 +40,7 @@ fn group(member: &Member) -> Result<(PathBuf, bool)> {
     Ok((group, is_v1))
 }
 
-/// Takes what can be taken and a little of the rest: what it needs next, it does not get.
+/// Lowers the limit until no more memory can be reclaimed, so that the member's next allocation fails.
 pub fn squeeze(member: &Member) -> Result<()> {
     let (group, is_v1) = group(member)?;
     let used = fs::read_to_string(group.join(if is_v1 {
@@ -51,7 +49,7 @@ pub fn squeeze(member: &Member) -> Result<()> {
         "memory.current"
     }))?;
     let mut limit: u64 = used.trim().parse().unwrap_or(u64::MAX >> 1);
-    // Until the kernel cannot give up any more pages; it refuses (v1) or kills (v2). Large steps first.
+    // Shrink, in large steps first, until the kernel rejects the limit (v1) or kills the process (v2).
     for step in [10, 50, 400] {
         while limit > 1 << 20 && fs::write(group.join(limit_file(is_v1)), (limit - limit / step).to_string()).is_ok() {
             limit -= limit / step;
@@ -66,7 +64,7 @@ pub fn release(member: &Member) -> Result<()> {
     Ok(())
 }
 
-/// How often the limit was met.
+/// Returns how often the member has hit its memory limit.
 pub fn refusals(member: &Member) -> Result<u64> {
     let (group, is_v1) = group(member)?;
     if is_v1 {

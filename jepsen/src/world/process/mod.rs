@@ -1,16 +1,16 @@
-//! The real world: binaries of Dipper or etcd as processes in network namespaces of their own, real disks or
-//! our fault file system under them, and clients that write down what they see.
+//! The real-process backend: Dipper or etcd processes in their own network namespaces, on real disks or the fault file
+//! system, with clients that record a history.
 //!
 //! ```text
-//!   scenario   what is asked, what breaks, how long        fault      a fault: done, proven, undone
-//!   cluster    the members and who leads                   load       clients and watchers -> history
+//!   scenario   workloads, fault and duration               fault      inject, verify, heal
+//!   cluster    the members and the leader                  load       clients and watchers -> history
 //!   member     one process                                 network    namespaces, cuts, loss
-//!   footprint  all that must be gone afterwards            faultfs/   a disk that breaks
-//!   finale     the end, and what everybody holds then
+//!   footprint  resources to clean up                       faultfs/   a fault-injecting disk
+//!   finale     the final reads and hashes
 //!   feature    locks, auth or mixed versions, in addition to the load
 //! ```
-//! Needs root and Linux; where something is missing, a scenario says `skipped: why` and the run fails. Not here: right and
-//! wrong (`checkers`), and what is asked (`workload`).
+//! Requires Linux and root. If a prerequisite is missing, the scenario reports `skipped: why` and the run fails.
+//! Requests come from `workload`, and `checkers` validates the history.
 
 pub mod client;
 pub mod clock;

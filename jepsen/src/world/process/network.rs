@@ -1,15 +1,14 @@
-//! A network of our own: one namespace per member and one for the clients, joined by a bridge, so that a fault
-//! can never touch anything else on the machine.
+//! An isolated network: one namespace per member and one for the clients, joined by a bridge, so that a fault cannot
+//! affect anything else on the machine.
 //!
 //! ```text
 //!   hub  bridge 10.99.0.254  (the clients)
 //!    |--- m0   peers 10.99.0.1   clients 10.99.0.101
 //!    |--- m1   peers 10.99.0.2   clients 10.99.0.102
 //! ```
-//! Peers and clients have addresses of their own, so each kind of traffic is cut by itself. A cut is a rule in
-//! the *receiver's* input chain: one direction, a silent drop, also for connections that are open. Each rule
-//! counts what it drops; a cut that dropped nothing was none.
-//! Not here: delays (`delay`), and who is cut off when (`fault`).
+//! Peer and client traffic use separate addresses, so each can be cut independently. A cut is a rule in the
+//! *receiver's* input chain that silently drops one direction, including open connections. Each rule counts its drops,
+//! which proves that the cut took effect. Delays are in `delay`, and `fault` chooses the links.
 
 use std::{fmt::Write, fs::File, thread};
 
@@ -17,7 +16,7 @@ use nix::sched::{CloneFlags, setns};
 
 use super::{
     command::{Error, Result, failed, need, run, run_with},
-    footprint::{Footprint, Trace},
+    footprint::{Footprint, Resource},
 };
 
 pub const PEER_PORT: u16 = 2380;
@@ -50,7 +49,7 @@ impl Network {
             members: (0..members).map(|i| footprint.name(&format!("m{i}"))).collect(),
         };
         for name in network.all() {
-            footprint.note(&Trace::Namespace(name.clone()))?;
+            footprint.note(&Resource::Namespace(name.clone()))?;
             run(&format!("ip netns add {name}"))
                 .map_err(|error| Error::Skipped(format!("no network namespaces here: {error}")))?;
         }
@@ -105,12 +104,12 @@ impl Network {
         }
     }
 
-    /// Cuts all of them, on top of what is cut already.
+    /// Adds these cuts to the existing ones.
     pub fn cut(&self, cuts: &[Cut]) -> Result<()> {
         self.add_rules(cuts, "counter drop")
     }
 
-    /// Drops this share of the packets.
+    /// Drops `percent` percent of the packets on these links.
     pub fn lose(&self, cuts: &[Cut], percent: u32) -> Result<()> {
         self.add_rules(cuts, &format!("numgen random mod 100 < {percent} counter drop"))
     }
@@ -122,7 +121,7 @@ impl Network {
             for cut in cuts.iter().filter(|cut| cut.to == receiver) {
                 let from = addresses(cut.from);
                 writeln!(rules, "add rule inet jepsen input ip saddr {{ {from} }} {action}")
-                    .expect("a string takes everything");
+                    .expect("writing to a String cannot fail");
             }
             if !rules.is_empty() {
                 run_with(&format!("ip netns exec {} nft -f -", self.namespace(receiver)), &rules)?;
@@ -131,7 +130,7 @@ impl Network {
         Ok(())
     }
 
-    /// How many packets the present rules have dropped.
+    /// Returns the number of packets that the current rules have dropped.
     pub fn dropped(&self) -> Result<u64> {
         let mut packets = 0;
         for name in self.all() {
@@ -152,13 +151,13 @@ impl Network {
         Ok(())
     }
 
-    /// Whether one packet to a member's peer address comes back within a second.
+    /// Returns whether a ping to the member's peer address succeeds within 1 s.
     pub fn ping(&self, from: Node, to: usize) -> bool {
         self.round_trip_ms(from, to).is_some()
     }
 
-    /// The best of three round trips, from program to program (-U): the kernel's own time of arrival does not know
-    /// that a packet is held back after it.
+    /// Returns the fastest of 3 round trips, measured in user space (-U), because the kernel's arrival timestamp
+    /// excludes the NFQUEUE delay.
     pub fn round_trip_ms(&self, from: Node, to: usize) -> Option<f64> {
         let (name, address) = (self.namespace(from), peer_address(to));
         let output = run(&format!("ip netns exec {name} ping -U -q -c 3 -i 0.05 -w 1 {address}")).ok()?;
@@ -172,7 +171,7 @@ impl Network {
     }
 }
 
-/// Runs `work` on a thread of its own inside a namespace; threads that it starts are inside as well.
+/// Runs `work` on a new thread inside a namespace. Threads that it spawns inherit the namespace.
 pub fn inside<T: Send + 'static>(
     namespace: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -182,9 +181,9 @@ pub fn inside<T: Send + 'static>(
     let thread = thread::spawn(move || {
         let moved = setns(&file, CloneFlags::CLONE_NEWNET);
         let is_in = moved.is_ok();
-        // The one who waits for it is the line below this thread.
+        // Cannot fail: the receiver is waiting below.
         let _ = entered.send(moved);
-        assert!(is_in, "outside of its namespace nothing may run");
+        assert!(is_in, "the thread must not run outside its namespace");
         work()
     });
     match answer.recv() {

@@ -13,7 +13,7 @@ use dipper_client::{
 };
 
 use super::{
-    client::{Access, Way, connect, endpoint, pinned},
+    client::{Access, Transport, connect, endpoint, pinned},
     cluster::Cluster,
     command::{self, Result, failed},
 };
@@ -76,7 +76,13 @@ impl Permissions {
         let key = |round: usize, kind: &str| format!("guest/{round}/{kind}");
         let running = cluster.running();
         cluster.block_on(async {
-            let root = connect(&running, Writes::ToLeader, Way::Calls, &cluster.access, CALL_DEADLINE)?;
+            let root = connect(
+                &running,
+                Writes::ToLeader,
+                Transport::Calls,
+                &cluster.access,
+                CALL_DEADLINE,
+            )?;
             for key in [key(self.round, "kept"), key(self.round, "revoked")] {
                 let permission = Permission {
                     perm_type: Type::Readwrite.into(),

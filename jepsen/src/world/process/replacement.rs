@@ -1,10 +1,10 @@
-//! Every member of a cluster is replaced, one after the other, each by a machine with an empty disk, while clients write.
+//! Replaces every member in turn with a machine that has an empty disk, while clients write.
 //!
 //! ```text
-//!   places   0 1 2 | 3 4 5      0, 1 and 2 found the cluster; 3 comes in the place of 0, 4 of 1, 5 of 2
-//!   clients  know all six from the beginning, as those do whose operators name the new machine first
+//!   members  0 1 2 | 3 4 5      0, 1 and 2 form the cluster; 3 replaces 0, 4 replaces 1, 5 replaces 2
+//!   clients  have all 6 endpoints from the start, as if the operator had configured the new machines first
 //! ```
-//! Not here: thirty changes at random, and what every client was told (`raft-node/tests/cluster/members.rs`).
+//! Random membership changes with a check of every response are in `raft-node/tests/cluster/members.rs`.
 
 use std::{
     thread,
@@ -23,17 +23,17 @@ use super::{
     writers::{MEMBERS, Write, Writers},
 };
 
-/// Together they write about 2,000 times a second.
+/// Number of clients. Together they send about 2,000 writes/s.
 const CLIENTS: usize = 12;
 const PAUSE: Duration = Duration::from_millis(3);
-const TAKES_ITS_PLACE_WITHIN: Duration = Duration::from_secs(30);
-/// Load before and behind each replacement.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Duration of the load before and after each replacement.
 const CALM: Duration = Duration::from_secs(2);
 const UNPLANNED_MS_MAX: f64 = 1000.0;
 const PLANNED_MS_MAX: f64 = 100.0;
 
-/// What clients noticed.
-pub struct Noticed {
+/// The impact of the replacements on clients.
+pub struct ClientImpact {
     is_killed: bool,
     gaps: Gaps,
     puts_per_second: f64,
@@ -41,7 +41,7 @@ pub struct Noticed {
     took: Vec<Duration>,
 }
 
-pub fn measure(system: &System, is_killed: bool) -> Result<Noticed> {
+pub fn measure(system: &System, is_killed: bool) -> Result<ClientImpact> {
     let footprint = Footprint::begin()?;
     let network = Network::new(&footprint, 2 * MEMBERS)?;
     let hub = network.namespace(Node::Clients).to_owned();
@@ -53,7 +53,7 @@ pub fn measure(system: &System, is_killed: bool) -> Result<Noticed> {
     thread.join().unwrap_or_else(|_| failed("the measurement panicked"))
 }
 
-fn play(mut cluster: Cluster, is_killed: bool) -> Result<Noticed> {
+fn play(mut cluster: Cluster, is_killed: bool) -> Result<ClientImpact> {
     let founders: Vec<usize> = (0..MEMBERS).collect();
     for founder in &founders {
         cluster.members[*founder].start(&cluster.system, &founders, &cluster.footprint)?;
@@ -74,7 +74,7 @@ fn play(mut cluster: Cluster, is_killed: bool) -> Result<Noticed> {
     let writes = writers.stop()?;
     runtime.block_on(check_last(&writes))?;
     let acknowledged = writes.iter().filter(|write| write.is_acknowledged()).count();
-    Ok(Noticed {
+    Ok(ClientImpact {
         is_killed,
         gaps: gaps(&writes, CLIENTS, &windows),
         puts_per_second: acknowledged as f64 / seconds,
@@ -82,13 +82,13 @@ fn play(mut cluster: Cluster, is_killed: bool) -> Result<Noticed> {
     })
 }
 
-/// As an operator does it: one command, and the new machine.
+/// Replaces a member as an operator would: sends one request, then starts the new machine.
 fn replace(cluster: &mut Cluster, runtime: &tokio::runtime::Runtime, old: usize, is_killed: bool) -> Result<Duration> {
     let (began, new) = (Instant::now(), old + MEMBERS);
     if is_killed {
         cluster.members[old].kill()?;
     } else {
-        cluster.may_end.insert(old);
+        cluster.may_exit.insert(old);
     }
     let stays: Vec<usize> = cluster.running().into_iter().filter(|member| *member != old).collect();
     let members = || runtime.block_on(members(&stays));
@@ -101,26 +101,26 @@ fn replace(cluster: &mut Cluster, runtime: &tokio::runtime::Runtime, old: usize,
         return failed(format!("{name} is not in the list of members"));
     };
     let url = format!("http://{}:{PEER_PORT}", peer_address(new));
-    let added = runtime.block_on(async { client(&stays)?.member_replace(id, [url]).await.map_err(told) })?;
+    let added = runtime.block_on(async { client(&stays)?.member_replace(id, [url]).await.map_err(to_failure) })?;
     let added = added.member.map_or(0, |member| member.id);
     let all: Vec<usize> = stays.iter().copied().chain([new]).collect();
     cluster.members[new].joins = true;
     cluster.members[new].start(&cluster.system, &all, &cluster.footprint)?;
     loop {
-        cluster.fail_if_somebody_ended()?;
+        cluster.fail_on_unexpected_exit()?;
         let members = members()?;
         let has_vote = members.iter().any(|member| member.id == added && !member.is_learner);
         if has_vote && members.iter().all(|member| member.id != id) {
             break;
         }
-        if began.elapsed() > TAKES_ITS_PLACE_WITHIN {
-            return failed(format!("member {new} does not take the place of {old}: {members:?}"));
+        if began.elapsed() > REPLACE_TIMEOUT {
+            return failed(format!("member {new} did not replace {old} in time: {members:?}"));
         }
         thread::sleep(Duration::from_millis(20));
     }
     let took = began.elapsed();
     if !is_killed {
-        cluster.await_end(old)?;
+        cluster.await_exit(old)?;
     }
     Ok(took)
 }
@@ -129,19 +129,19 @@ fn client(members: &[usize]) -> Result<Client> {
     let endpoints = members
         .iter()
         .map(|member| format!("{}:{CLIENT_PORT}", client_address(*member)));
-    Client::lazy(endpoints, ConnectOptions::default().for_dipper_only()).map_err(told)
+    Client::lazy(endpoints, ConnectOptions::default().for_dipper_only()).map_err(to_failure)
 }
 
 async fn members(asked: &[usize]) -> Result<Vec<Member>> {
-    Ok(client(asked)?.member_list().await.map_err(told)?.members)
+    Ok(client(asked)?.member_list().await.map_err(to_failure)?.members)
 }
 
-#[allow(clippy::needless_pass_by_value)] // `map_err` passes it so.
-fn told(error: dipper_client::Error) -> Error {
+#[allow(clippy::needless_pass_by_value)] // `map_err` passes the error by value.
+fn to_failure(error: dipper_client::Error) -> Error {
     Error::Failed(error.to_string())
 }
 
-/// What each client was told last is there, or what it has written since.
+/// Checks that each client's key holds its last acknowledged write or a later one.
 async fn check_last(writes: &[Write]) -> Result<()> {
     let new: Vec<usize> = (MEMBERS..2 * MEMBERS).collect();
     let client = client(&new)?;
@@ -152,21 +152,21 @@ async fn check_last(writes: &[Write]) -> Result<()> {
             .filter(|(_, write)| write.is_acknowledged())
             .map(|(at, _)| at)
             .last();
-        let found = client.get(format!("w{number}")).send().await.map_err(told)?;
+        let found = client.get(format!("w{number}")).send().await.map_err(to_failure)?;
         let found = found
             .kvs
             .first()
             .and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<usize>().ok());
         if found < told_last {
             return failed(format!(
-                "client {number} was told of write {told_last:?}, there is {found:?}"
+                "client {number}: write {told_last:?} was acknowledged, but the key holds {found:?}"
             ));
         }
     }
     Ok(())
 }
 
-impl Noticed {
+impl ClientImpact {
     pub fn line(&self) -> String {
         let how = if self.is_killed { "killed" } else { "planned" };
         let took: Vec<String> = self
@@ -178,7 +178,7 @@ impl Noticed {
         format!("{}   {puts:.0} puts a second   each took {took} s", self.gaps.line(how))
     }
 
-    /// Fails unless the promises were kept.
+    /// Fails if a gap exceeded its limit, or a write failed during a planned replacement.
     pub fn judge(&self) -> Result<()> {
         let max = if self.is_killed {
             UNPLANNED_MS_MAX
@@ -188,7 +188,7 @@ impl Noticed {
         let longest = self.gaps.worst_client_ms.iter().copied().fold(0.0, f64::max);
         if longest > max {
             return failed(format!(
-                "a client was not served for {longest:.0} ms, {max:.0} is the end"
+                "a client was not served for {longest:.0} ms (limit {max:.0} ms)"
             ));
         }
         let refused: usize = self.gaps.not_acknowledged.iter().sum();

@@ -1,6 +1,6 @@
-//! Bits that flip in files while nobody uses them.
+//! Bit rot: flips bits in the files of a stopped member.
 //!
-//! Not here: which member is hit. It must be a minority: what is damaged everywhere is lost.
+//! The caller must choose a minority of the members, because data that is corrupted everywhere is lost.
 
 use std::{
     fs,
@@ -10,8 +10,8 @@ use std::{
 use super::command::{Result, failed};
 use crate::rng::Rng;
 
-/// Where a flip matters: the rest is text for people, locks, and what is written anew at a start.
-fn is_of_interest(path: &Path) -> bool {
+/// Returns whether corrupting the file matters. Other files are text logs, locks, or rewritten at startup.
+fn holds_data(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let ends = [".sst", ".log", ".wal", ".snap", "MARK"];
     (ends.iter().any(|end| name.ends_with(end)) || name == "db") && fs::metadata(path).is_ok_and(|file| file.len() > 0)
@@ -23,7 +23,7 @@ fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
         let path = entry?.path();
         if path.is_dir() {
             files.extend(files_below(&path)?);
-        } else if is_of_interest(&path) {
+        } else if holds_data(&path) {
             files.push(path);
         }
     }
@@ -31,7 +31,7 @@ fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Flips one bit in one file below `directory`; says where.
+/// Flips one bit in one file below `directory`, and returns its location.
 pub fn flip(directory: &Path, rng: &mut Rng) -> Result<String> {
     let files = files_below(directory)?;
     if files.is_empty() {

@@ -1,10 +1,10 @@
-//! One run: a cluster, a load, a fault again and again, an end in peace, and the history of it all.
+//! One run: starts a cluster and its load, injects a fault repeatedly, heals, and returns the history.
 //!
 //! ```text
 //!   |- calm -|- fault -|- calm -|- fault -|- calm -|- drain, heal, last requests, hashes
 //! ```
-//! What makes a run worthless fails it: too few operations, a fault without effect, a member that died by
-//! itself, a cluster that does not serve again. Not here: whether the history is right (`checkers`).
+//! The run also fails if it has too few operations, a fault has no effect, a member exits unexpectedly, or the cluster
+//! does not recover. `checkers` validates the history.
 
 use std::{
     thread,
@@ -30,14 +30,14 @@ use crate::{
     workload::{Kind, promises_of},
 };
 
-/// etcd's robustness tests call a run unreliable below this.
+/// Minimum throughput. etcd's robustness tests consider a run unreliable below this.
 const OPERATIONS_PER_SECOND_MIN: u64 = 100;
-/// As many as a small machine drives; the largest mix has six workloads, and three members have twelve clients.
+/// As many as a small machine can drive. With 3 members, that is 12 clients for at most 6 workloads.
 const CLIENTS_PER_MEMBER: usize = 4;
 const CALL_DEADLINE: Duration = Duration::from_secs(2);
-/// How long a fault lasts, and the time between two, from and to.
+/// Minimum and maximum duration of a fault.
 const FAULT_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(2500));
-/// etcd's elections take longer.
+/// The same for etcd, whose elections take longer.
 const FAULT_TIME_ETCD: (Duration, Duration) = (Duration::from_millis(2500), Duration::from_millis(4500));
 const CALM_TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1500));
 const SERVING_WITHIN: Duration = Duration::from_secs(20);
@@ -52,11 +52,11 @@ pub struct Scenario {
     pub feature: Feature,
     pub members: usize,
     pub seconds: u64,
-    /// A workload that is broken by design: it is the checkers who are on trial.
+    /// Whether the workload is broken by design, to test that the checkers detect it.
     pub must_fail: bool,
 }
 
-/// What a run leaves for judges and readers.
+/// The results of a run.
 pub struct Run {
     pub history: Vec<Record>,
     pub anomalies: Vec<Anomaly>,
@@ -71,7 +71,7 @@ impl Scenario {
         self.members * CLIENTS_PER_MEMBER
     }
 
-    /// Runs it in namespaces of its own.
+    /// Runs the scenario in its own network namespaces.
     pub fn run(&self, system: &System, seed: u64) -> Result<Run> {
         let footprint = Footprint::begin()?;
         let network = Network::new(&footprint, self.members)?;
@@ -90,8 +90,8 @@ impl Scenario {
         let plan = |cluster: &Cluster| cluster.plan(self.clients(), Duration::from_millis(2), CALL_DEADLINE);
         let mut exercise = self.feature.start(&mut cluster, plan, &mut rng)?;
         if cluster.system.is_etcd {
-            // It never syncs the name of its directory `member`, nor that of `db` within `snap`. By the letter of POSIX
-            // the first power loss takes everything, and no run would show anything else: see the catalogue.
+            // etcd never syncs the directory entries of `member` and `snap/db`. Under strict POSIX semantics the first
+            // power loss would destroy everything and hide all other findings. See CATALOGUE.md.
             cluster.disks.iter().try_for_each(FaultFs::sync_names)?;
         }
         let load = Load::start(plan(&cluster)?, self.workloads.to_vec(), rng.fork());
@@ -169,12 +169,12 @@ impl Scenario {
         Ok(())
     }
 
-    /// After a fault the cluster serves again, and soon nearly every request succeeds.
+    /// Waits until the cluster serves again and at least 99% of requests succeed.
     fn recover(cluster: &mut Cluster, load: &Load) -> Result<()> {
         cluster.await_ready(SERVING_WITHIN)?;
         let began = Instant::now();
         loop {
-            // What was asked during the fault ends first.
+            // Let requests from during the fault finish first.
             thread::sleep(Duration::from_millis(200));
             let before = load.tally.counts();
             thread::sleep(Duration::from_millis(500));

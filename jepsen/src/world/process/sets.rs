@@ -1,10 +1,9 @@
-//! Which scenarios there are: workloads against faults, as the plan's matrix has them.
+//! The scenario sets: combinations of workloads and faults.
 //!
-//! The short set takes one of each kind of fault and is part of every test run; the full one has forty. Not here:
-//! what a fault does.
+//! The short set has one fault of each kind and is part of every test run. The full set has 40 scenarios.
 
 use super::{
-    fault::{Fault, Whom},
+    fault::{Fault, Victims},
     faultfs::journal::Loss,
     feature::Feature,
     scenario::Scenario,
@@ -13,13 +12,13 @@ use crate::workload::Kind;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Set {
-    /// Eight, for every test run
+    /// 8 scenarios, for every test run
     Short,
-    /// Forty
+    /// All 40 scenarios
     Full,
     /// The lock service, authentication and mixed versions; also for every test run
     Features,
-    /// A lock whose lease is not checked by what it guards: it must be seen to fail
+    /// A lock without fencing, which the checkers must report
     Unguarded,
 }
 
@@ -46,41 +45,46 @@ const ALL: &[Kind] = &[
 /// Name, workloads, fault, members.
 type Row = (&'static str, &'static [Kind], Fault, usize);
 
-/// The first eight are the short set.
+/// The full set. The first 8 rows are the short set.
 const ROWS: [Row; 40] = [
-    ("kill-leader-all", ALL, Fault::Kill(Whom::Leader), 3),
-    ("pause-leader-money", MONEY, Fault::Pause(Whom::Leader), 3),
-    ("split-leader-store", STORE, Fault::Split(Whom::Leader), 3),
-    ("deaf-leader-registers", REGISTERS, Fault::Deaf(Whom::Leader), 3),
+    ("kill-leader-all", ALL, Fault::Kill(Victims::Leader), 3),
+    ("pause-leader-money", MONEY, Fault::Pause(Victims::Leader), 3),
+    ("split-leader-store", STORE, Fault::Split(Victims::Leader), 3),
+    ("deaf-leader-registers", REGISTERS, Fault::Deaf(Victims::Leader), 3),
     (
         "power-loss-everybody-money",
         MONEY,
-        Fault::PowerLoss(Whom::All, Loss::Torn),
+        Fault::PowerLoss(Victims::All, Loss::Torn),
         3,
     ),
-    ("sync-error-store", STORE, Fault::SyncError(Whom::Any), 3),
-    ("slow-disk-leader-txns", TXNS, Fault::SlowDisk(Whom::Leader, 1000), 3),
-    ("clock-leader-leases", LEASES, Fault::ClockJump(Whom::Leader, 3600), 3),
+    ("sync-error-store", STORE, Fault::SyncError(Victims::Any), 3),
+    ("slow-disk-leader-txns", TXNS, Fault::SlowDisk(Victims::Leader, 1000), 3),
+    (
+        "clock-leader-leases",
+        LEASES,
+        Fault::ClockJump(Victims::Leader, 3600),
+        3,
+    ),
     ("calm-all", ALL, Fault::None, 3),
     ("calm-registers", REGISTERS, Fault::None, 3),
     ("calm-txns", TXNS, Fault::None, 3),
     ("calm-leases", LEASES, Fault::None, 3),
     ("calm-admin", ADMIN, Fault::None, 5),
-    ("kill-any-registers", REGISTERS, Fault::Kill(Whom::Any), 3),
-    ("kill-minority-store", STORE, Fault::Kill(Whom::Minority), 5),
-    ("kill-everybody-txns", TXNS, Fault::Kill(Whom::All), 3),
-    ("kill-leader-leases", LEASES, Fault::Kill(Whom::Leader), 3),
-    ("kill-everybody-watches", WATCHES, Fault::Kill(Whom::All), 3),
-    ("kill-leader-admin", ADMIN, Fault::Kill(Whom::Leader), 3),
-    ("stop-leader-all", ALL, Fault::Stop(Whom::Leader), 3),
-    ("pause-minority-watches", WATCHES, Fault::Pause(Whom::Minority), 5),
-    ("pause-majority-store", STORE, Fault::Pause(Whom::Majority), 3),
-    ("pause-everybody-leases", LEASES, Fault::Pause(Whom::All), 3),
-    ("pause-leader-registers", REGISTERS, Fault::Pause(Whom::Leader), 3),
-    ("blackhole-leader-txns", TXNS, Fault::Blackhole(Whom::Leader), 3),
-    ("blackhole-any-watches", WATCHES, Fault::Blackhole(Whom::Any), 3),
-    ("split-majority-money", MONEY, Fault::Split(Whom::Minority), 5),
-    ("mute-leader-store", STORE, Fault::Mute(Whom::Leader), 3),
+    ("kill-any-registers", REGISTERS, Fault::Kill(Victims::Any), 3),
+    ("kill-minority-store", STORE, Fault::Kill(Victims::Minority), 5),
+    ("kill-everybody-txns", TXNS, Fault::Kill(Victims::All), 3),
+    ("kill-leader-leases", LEASES, Fault::Kill(Victims::Leader), 3),
+    ("kill-everybody-watches", WATCHES, Fault::Kill(Victims::All), 3),
+    ("kill-leader-admin", ADMIN, Fault::Kill(Victims::Leader), 3),
+    ("stop-leader-all", ALL, Fault::Stop(Victims::Leader), 3),
+    ("pause-minority-watches", WATCHES, Fault::Pause(Victims::Minority), 5),
+    ("pause-majority-store", STORE, Fault::Pause(Victims::Majority), 3),
+    ("pause-everybody-leases", LEASES, Fault::Pause(Victims::All), 3),
+    ("pause-leader-registers", REGISTERS, Fault::Pause(Victims::Leader), 3),
+    ("blackhole-leader-txns", TXNS, Fault::Blackhole(Victims::Leader), 3),
+    ("blackhole-any-watches", WATCHES, Fault::Blackhole(Victims::Any), 3),
+    ("split-majority-money", MONEY, Fault::Split(Victims::Minority), 5),
+    ("mute-leader-store", STORE, Fault::Mute(Victims::Leader), 3),
     ("one-link-registers", REGISTERS, Fault::OneLink, 3),
     ("ring-store", STORE, Fault::Ring, 5),
     ("loss-all", ALL, Fault::Loss(20), 3),
@@ -88,47 +92,52 @@ const ROWS: [Row; 40] = [
     (
         "clock-back-minority-leases",
         LEASES,
-        Fault::ClockJump(Whom::Minority, -3600),
+        Fault::ClockJump(Victims::Minority, -3600),
         3,
     ),
     (
         "slow-disk-follower-money",
         MONEY,
-        Fault::SlowDisk(Whom::Follower, 1000),
+        Fault::SlowDisk(Victims::Follower, 1000),
         3,
     ),
-    ("power-loss-any-store", STORE, Fault::PowerLoss(Whom::Any, Loss::All), 3),
+    (
+        "power-loss-any-store",
+        STORE,
+        Fault::PowerLoss(Victims::Any, Loss::All),
+        3,
+    ),
     (
         "power-loss-leader-txns",
         TXNS,
-        Fault::PowerLoss(Whom::Leader, Loss::Torn),
+        Fault::PowerLoss(Victims::Leader, Loss::Torn),
         3,
     ),
-    ("sync-error-leader-money", MONEY, Fault::SyncError(Whom::Leader), 3),
-    ("disk-full-any-store", STORE, Fault::DiskFull(Whom::Any), 3),
-    ("rot-follower-money", MONEY, Fault::Rot(Whom::Follower), 3),
-    ("memory-any-registers", REGISTERS, Fault::NoMemory(Whom::Any), 3),
+    ("sync-error-leader-money", MONEY, Fault::SyncError(Victims::Leader), 3),
+    ("disk-full-any-store", STORE, Fault::DiskFull(Victims::Any), 3),
+    ("rot-follower-money", MONEY, Fault::Rot(Victims::Follower), 3),
+    ("memory-any-registers", REGISTERS, Fault::NoMemory(Victims::Any), 3),
 ];
 
-/// A lease is no mutex, whoever serves it: if nothing is found here, the checkers are blind.
+/// A lease-based lock without fencing is unsafe on any server, so the checkers must find an anomaly here.
 const UNGUARDED: [Row; 1] = [("unguarded-lock", &[Kind::UnguardedLock], Fault::None, 3)];
 
 const FEATURES: [(Row, Feature); 5] = [
     (
-        ("locks-pause-any", REGISTERS, Fault::Pause(Whom::Any), 3),
+        ("locks-pause-any", REGISTERS, Fault::Pause(Victims::Any), 3),
         Feature::Locks,
     ),
     (
-        ("locks-kill-leader", REGISTERS, Fault::Kill(Whom::Leader), 3),
+        ("locks-kill-leader", REGISTERS, Fault::Kill(Victims::Leader), 3),
         Feature::Locks,
     ),
     (
-        ("locks-split-leader", REGISTERS, Fault::Split(Whom::Leader), 3),
+        ("locks-split-leader", REGISTERS, Fault::Split(Victims::Leader), 3),
         Feature::Locks,
     ),
-    (("auth-kill-any", STORE, Fault::Kill(Whom::Any), 3), Feature::Auth),
+    (("auth-kill-any", STORE, Fault::Kill(Victims::Any), 3), Feature::Auth),
     (
-        ("mixed-kill-leader", ALL, Fault::Kill(Whom::Leader), 3),
+        ("mixed-kill-leader", ALL, Fault::Kill(Victims::Leader), 3),
         Feature::MixedVersions,
     ),
 ];
@@ -161,7 +170,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_sets_are_as_large_as_promised_and_every_sound_workload_is_asked() {
+    fn sets_have_documented_sizes_and_cover_all_sound_workloads() {
         assert_eq!(Set::Short.scenarios().count(), 8);
         assert_eq!(
             Set::Full

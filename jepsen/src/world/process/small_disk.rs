@@ -1,7 +1,6 @@
-//! A disk that can be full: a file, a loop device and ext4, with the room that a member needs and a ballast
-//! that takes it away.
+//! A disk that can fill up: ext4 on a loop device, with a ballast file that takes the free space.
 //!
-//! Not here: slow and failing disks (`faultfs`).
+//! Slow and failing disks are in `faultfs`.
 
 use std::{fs, io::Write, path::PathBuf};
 
@@ -9,11 +8,11 @@ use nix::sys::statvfs::statvfs;
 
 use super::{
     command::{Error, Result, failed, need, run},
-    footprint::{Footprint, Trace},
+    footprint::{Footprint, Resource},
     member::Member,
 };
 
-/// Members refuse writes below 256 MiB of free room; the file is sparse, so this costs what is written.
+/// Disk size. Members refuse writes below 256 MiB of free space. The image is sparse, so only written data uses space.
 const SIZE: &str = "768M";
 
 /// Must be called before the member starts.
@@ -25,8 +24,8 @@ pub fn arrange(member: &Member, footprint: &Footprint) -> Result<()> {
     let device = run(&format!("losetup -f --show {}", image.display()))
         .map_err(|error| Error::Skipped(format!("no loop devices here: {error}")))?;
     let device = device.trim();
-    footprint.note(&Trace::Loop(PathBuf::from(device)))?;
-    footprint.note(&Trace::Mount(member.data.clone()))?;
+    footprint.note(&Resource::Loop(PathBuf::from(device)))?;
+    footprint.note(&Resource::Mount(member.data.clone()))?;
     run(&format!("mount {device} {data}"))?;
     Ok(())
 }
@@ -35,7 +34,7 @@ fn ballast(member: &Member) -> PathBuf {
     member.data.join("ballast")
 }
 
-/// Takes all the room there is.
+/// Fills the disk completely.
 pub fn fill(member: &Member) -> Result<()> {
     let free = free_bytes(member)?;
     run(&format!(
@@ -44,7 +43,7 @@ pub fn fill(member: &Member) -> Result<()> {
         ballast(member).display()
     ))?;
     let mut file = fs::OpenOptions::new().append(true).open(ballast(member))?;
-    // The rest, block by block, until the disk says no.
+    // Fill the rest block by block, until a write fails.
     while file.write_all(&[0; 4096]).is_ok() {}
     Ok(())
 }
@@ -56,7 +55,7 @@ pub fn empty(member: &Member) -> Result<()> {
 
 pub fn prove(member: &Member) -> Result<()> {
     let free = free_bytes(member)?;
-    // The member gives back a little when it removes files.
+    // The member frees some space when it removes files.
     if free > 64 << 20 {
         return failed(format!(
             "no effect: the full disk of member {} has {free} bytes free",

@@ -1,6 +1,4 @@
-//! Full load and no fault: nobody may stand for election because it was busy.
-//!
-//! Not here: how fast the load is; that is `make bench`.
+//! Checks that full load without faults causes no election. Throughput is measured by `make bench`.
 
 use std::{
     thread,
@@ -16,11 +14,11 @@ use super::{
     writers::{MEMBERS, Writers},
 };
 
-/// As many as keep the machine busy.
+/// Enough clients to saturate the machine.
 const CLIENTS: usize = 64;
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a quiet time came to.
+/// The result of a run without faults.
 #[derive(Debug)]
 pub struct Steady {
     pub term: u64,
@@ -49,16 +47,16 @@ pub fn watch(system: &System, time: Duration) -> Result<Steady> {
     })?;
     thread
         .join()
-        .unwrap_or_else(|_| failed("the watch over a quiet cluster panicked"))
+        .unwrap_or_else(|_| failed("the steady-load measurement panicked"))
 }
 
 fn look(cluster: &mut Cluster, time: Duration) -> Result<u64> {
     let began = Instant::now();
     let mut first = None;
     while began.elapsed() < time {
-        cluster.fail_if_somebody_ended()?;
+        cluster.fail_on_unexpected_exit()?;
         for member in 0..cluster.size() {
-            // A status that is late says nothing about terms.
+            // A Status request that times out says nothing about the term.
             let Some(status) = cluster.status(member) else { continue };
             let first = *first.get_or_insert(status.term);
             if status.term != first {
@@ -69,7 +67,7 @@ fn look(cluster: &mut Cluster, time: Duration) -> Result<u64> {
                 ));
             }
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
     first.map_or_else(|| failed("no member ever answered"), Ok)
 }

@@ -1,7 +1,7 @@
-//! Wall clocks that jump: a library between a member and its clock (libfaketime), told by a file.
+//! Wall-clock jumps through libfaketime, controlled by a file.
 //!
-//! Monotonic time stays true, as it does when an operator or NTP sets a clock. It works for what asks libc;
-//! Go asks the kernel, so etcd's clocks cannot be moved this way. Not here: clocks that run fast.
+//! The monotonic clock is unaffected, as when an operator or NTP sets the time. This works only for programs that read
+//! the time through libc; Go does not, so etcd's clock cannot be changed. Clock drift is not modelled.
 
 use std::{
     fs,
@@ -14,15 +14,15 @@ use super::{
     member::Member,
 };
 
-/// Where distributions put it; `$LIB` is a directory per architecture.
-const PLACES: [&str; 4] = [
+/// Paths where distributions install libfaketime.
+const LIBRARY_PATHS: [&str; 4] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib64/faketime/libfaketimeMT.so.1",
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
 
-/// A second more than a clock and a process's start may differ by.
+/// Allowed error of the measured offset, which covers rounding and process startup.
 const TOLERANCE_S: i64 = 2;
 
 fn file_of(member: &Member) -> PathBuf {
@@ -31,7 +31,7 @@ fn file_of(member: &Member) -> PathBuf {
 
 /// Must be called before the member starts.
 pub fn arrange(member: &mut Member) -> Result<()> {
-    let Some(library) = PLACES.iter().find(|place| Path::new(place).exists()) else {
+    let Some(library) = LIBRARY_PATHS.iter().find(|place| Path::new(place).exists()) else {
         return Err(Error::Skipped("libfaketime is not installed".to_owned()));
     };
     let file = file_of(member);
@@ -45,9 +45,9 @@ pub fn arrange(member: &mut Member) -> Result<()> {
     Ok(())
 }
 
-/// From now on it is this much off.
+/// Sets the offset of the member's wall clock.
 pub fn jump(member: &Member, seconds: i64) -> Result<()> {
-    // Renamed into place: a clock is asked all the time, and half a number is one as well.
+    // Replace the file atomically: it is read constantly, and a partly written number would parse.
     let file = file_of(member);
     let new = file.with_extension("new");
     fs::write(&new, format!("{seconds:+}\n"))?;
@@ -55,15 +55,12 @@ pub fn jump(member: &Member, seconds: i64) -> Result<()> {
     Ok(())
 }
 
-/// The library is in the member, and whoever asks through it sees the jump.
+/// Checks that the member has loaded libfaketime, and that a process with its environment sees the offset.
 pub fn prove(member: &Member, seconds: i64) -> Result<()> {
     let pid = member.pid().unwrap_or_default();
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     if !maps.contains("libfaketime") {
-        return failed(format!(
-            "no effect: member {} does not have libfaketime in it",
-            member.index
-        ));
+        return failed(format!("no effect: member {} has not loaded libfaketime", member.index));
     }
     let seen: i64 = run(&format!("env {} date +%s", member.environment.join(" ")))?
         .trim()

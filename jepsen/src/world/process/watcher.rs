@@ -1,9 +1,7 @@
-//! A watch of everything on one member, exactly as its server sends it.
+//! Records a watch on one member, exactly as the server sends it.
 //!
-//! It speaks to the wire itself: the client library drops what a correct server never sends, and that is what
-//! a judge wants to see. When the stream breaks it resumes behind the last revision that it has wholly seen,
-//! under the same number.
-//! Not here: what is right (`checkers`).
+//! It uses gRPC directly, because the client library drops invalid responses that the checkers need to see. When the
+//! stream breaks, the watch resumes after the last complete revision, under the same watcher number.
 
 use std::{
     cell::Cell,
@@ -31,7 +29,7 @@ use crate::{
 };
 
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
-/// A stream says something at least this often: progress is asked for in between.
+/// A stream that is silent for this long, despite progress requests, counts as lost.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
@@ -45,31 +43,31 @@ pub struct Watcher {
     pub token: Option<String>,
     pub clock: Clock,
     pub records: Records,
-    /// Everything up to here was seen; others wait for it.
+    /// The revision up to which all events were received. The final phase waits on it.
     pub seen: Rc<Cell<i64>>,
-    /// Asked, and neither lost nor ended.
+    /// Whether the watch was requested and is neither lost nor cancelled.
     pub is_open: bool,
-    /// Whether it goes on behind a compaction that has cut it off; a hole stays, which the others fill.
+    /// Whether to resume after being cancelled by a compaction. The other watchers cover the gap.
     pub survives_compactions: bool,
 }
 
-/// Why a stream is not read on.
+/// The reason why a stream ended.
 enum Ending {
-    /// No connection, so no question.
-    NeverAsked,
+    /// The connection failed, so no request was sent.
+    NotConnected,
     Lost,
-    /// What it asked for was compacted away while it was not connected; it asks for what there is.
+    /// The start revision was compacted while disconnected. The watch resumes at the compact revision.
     Compacted,
-    /// The server will not go on.
+    /// The server cancelled the watch permanently.
     Final,
 }
 
 impl Watcher {
-    /// Watches until it is dropped or the server ends the watch for good.
+    /// Watches until the task is dropped or the server cancels the watch permanently.
     pub async fn run(mut self) {
         loop {
             match self.stream().await {
-                Ending::NeverAsked => {}
+                Ending::NotConnected => {}
                 Ending::Lost => self.lose(),
                 Ending::Compacted => self.is_open = false,
                 Ending::Final => {
@@ -99,7 +97,7 @@ impl Watcher {
     async fn stream(&mut self) -> Ending {
         let endpoint = endpoint(self.member);
         let Ok(Ok(channel)) = timeout(CONNECT_TIME_MAX, endpoint.connect()).await else {
-            return Ending::NeverAsked;
+            return Ending::NotConnected;
         };
         self.note(WatchStep::Asked(self.request.clone()));
         self.is_open = true;
@@ -137,7 +135,7 @@ impl Watcher {
                 Err(_) if silent >= SILENCE_MAX => return Ending::Lost,
                 Err(_) => {
                     silent += PROGRESS_INTERVAL;
-                    // A full queue holds a question already.
+                    // A full queue already holds a progress request.
                     let _ = requests.try_send(message(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})));
                 }
             }
@@ -161,7 +159,7 @@ impl Watcher {
         if response.created {
             self.note(WatchStep::Created { revision });
             if self.request.start_revision == 0 {
-                // "From now on" is fixed here; a stream that resumes must not begin anew.
+                // Pin the start revision, so that a resumed stream does not skip events.
                 self.request.start_revision = revision + 1;
             }
             return None;
@@ -195,7 +193,7 @@ impl Watcher {
     }
 }
 
-/// Nobody listens any more: what it has not received is not missing.
+/// Records the watch as lost, so that the checkers do not report later events as missing.
 impl Drop for Watcher {
     fn drop(&mut self) {
         if self.is_open {

@@ -1,9 +1,7 @@
-//! Clients as applications have them, which write and note when they were answered: no history, so that they
-//! cost little beside what they measure.
+//! Lightweight writers that record only the time of each response, so that they barely affect the measurement.
 //!
-//! Each knows all endpoints, a different one first, and half of them the leader once they have asked; half of each
-//! kind use streams. Not here: what the
-//! times mean (`failover`, `steady`).
+//! Each has all endpoints and starts with a different one. Half of them send writes to the leader, and half of each
+//! kind use streams. `failover` and `steady` evaluate the results.
 
 use std::{
     sync::{
@@ -18,19 +16,19 @@ use dipper_client::{Client, Writes};
 use tokio::task::LocalSet;
 
 use super::{
-    client::{Access, Way, connect},
+    client::{Access, Transport, connect},
     clock::Clock,
     command::{Error, Result, failed},
 };
 
 pub const MEMBERS: usize = 3;
 
-/// One write's end.
+/// The result of one write.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub client: usize,
     pub ended: u64,
-    /// Why it was not acknowledged.
+    /// The error, if the write was not acknowledged.
     pub error: Option<String>,
 }
 
@@ -40,7 +38,7 @@ impl Write {
     }
 }
 
-/// Clients that write as fast as they are answered, on a thread of their own.
+/// Closed-loop writers on their own thread.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     thread: thread::JoinHandle<Result<Vec<Write>>>,
@@ -51,7 +49,7 @@ impl Writers {
         Self::start_at(MEMBERS, clock, is_etcd, clients, pause)
     }
 
-    /// With so many places of members as endpoints; some may be empty.
+    /// Starts writers with the endpoints of the first `places` members, some of which may not be running.
     pub fn start_at(places: usize, clock: Clock, is_etcd: bool, clients: usize, pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -79,13 +77,17 @@ async fn write_all(
     let mut tasks = Vec::new();
     for client in 0..clients {
         let order: Vec<usize> = (0..places).map(|i| (client + i) % places).collect();
-        // One half looks for the leader, as our library does; the other uses its endpoints in turn, as etcd's does.
+        // Half of the clients find the leader, like Dipper's library. The rest use round-robin, like etcd's.
         let writes = if client % 2 == 0 {
             Writes::ToLeader
         } else {
             Writes::ToEndpoints
         };
-        let way = if client % 4 < 2 { Way::Calls } else { Way::Streams };
+        let way = if client % 4 < 2 {
+            Transport::Calls
+        } else {
+            Transport::Streams
+        };
         let access = Access { is_etcd, token: None };
         let connection = connect(&order, writes, way, &access, Duration::from_secs(5))?;
         tasks.push(tokio::task::spawn_local(write(

@@ -1,14 +1,14 @@
-//! The fault file system by hand: mounted over a directory, told what to do by lines on standard input.
+//! Manual control of the fault file system: mounts it over a directory and reads commands from standard input.
 //!
 //! ```text
 //!   $ jepsen process disk --at /tmp/m0           then: dipper --data-dir /tmp/m0/data ...
 //!   slow 2000        every sync takes 2000 ms; `slow 0` ends it
 //!   fail 1           the next sync fails
-//!   lose             what is not synced is gone (kill the member first)
-//!   torn             or some sectors of it
-//!   seen             what happened so far
+//!   lose             discard unsynced data (kill the member first)
+//!   torn             discard some unsynced sectors
+//!   seen             print the fsync counters
 //! ```
-//! The end of the input unmounts. Not here: what each of these does.
+//! The file system is unmounted at the end of the input.
 
 use std::{
     io::{self, BufRead},
@@ -36,7 +36,7 @@ pub fn run(at: &Path) -> Result<()> {
     );
     let mut rng = Rng::new(1);
     for line in io::stdin().lock().lines() {
-        match obey(&disk, line?.trim(), &mut rng) {
+        match run_command(&disk, line?.trim(), &mut rng) {
             Ok(answer) => println!("{answer}"),
             Err(error) => println!("{error}"),
         }
@@ -44,7 +44,7 @@ pub fn run(at: &Path) -> Result<()> {
     Ok(())
 }
 
-fn obey(disk: &FaultFs, line: &str, rng: &mut Rng) -> Result<String> {
+fn run_command(disk: &FaultFs, line: &str, rng: &mut Rng) -> Result<String> {
     let (word, number) = line.split_once(' ').unwrap_or((line, ""));
     let number = number.parse::<u32>();
     match (word, number) {

@@ -1,5 +1,5 @@
-//! How to take back what was never synced: for every write the bytes that it replaced, for every name what it
-//! was before.
+//! An undo log for unsynced changes: the bytes that each write replaced, and the previous state of each directory
+//! entry.
 //!
 //! ```text
 //!   write(f, 0, "abc")   note [f: offset 0, "", length 0]        fsync(f)     forget the notes of f
@@ -7,8 +7,8 @@
 //!   rename(d/a, d/b)     note [renamed, and b's old file kept]
 //!   lose                 bytes first, then names, newest first
 //! ```
-//! A sync that failed leaves its writes in doubt for ever: the kernel has marked the pages clean, so a later
-//! sync that succeeds does not cover them. Not here: the file system's calls (`serve`).
+//! The writes covered by a failed fsync never become durable: the kernel has marked their pages clean, so a later
+//! successful fsync skips them. The FUSE operations are in `serve`.
 
 use std::{
     collections::BTreeMap,
@@ -25,30 +25,30 @@ const SECTOR: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Everything that was not synced is gone.
+    /// All unsynced data is lost.
     All,
-    /// Some sectors of it have reached the disk, in any order.
+    /// A random subset of the unsynced sectors has reached the disk.
     Torn,
 }
 
-/// What a loss took.
+/// Counts of the data that a power loss discarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
     pub writes: usize,
     pub bytes: usize,
     pub names: usize,
-    /// Sectors that stayed although nobody had synced them.
+    /// Unsynced sectors that survived.
     pub kept_sectors: usize,
 }
 
 #[derive(Debug)]
 pub struct Journal {
-    /// By the backing file's inode, which its open file keeps from being used again.
+    /// Keyed by the backing file's inode. The open file prevents reuse of the inode number.
     files: BTreeMap<u64, Unsynced>,
     names: Vec<Change>,
-    /// Counts the writes: a sync covers those before it.
+    /// Sequence number of the last write. An fsync covers the writes before it.
     writes: u64,
-    /// Where removed files wait until their directory is synced.
+    /// Holds removed files until their directory is synced.
     removed: PathBuf,
     removals: u64,
 }
@@ -63,12 +63,12 @@ struct Unsynced {
 struct Write {
     number: u64,
     offset: u64,
-    /// The bytes that were there, as far as the file went.
+    /// The overwritten bytes, up to the previous end of the file.
     before: Vec<u8>,
     length: u64,
     file_length_before: u64,
-    /// A sync of it has failed.
-    is_doomed: bool,
+    /// Whether an fsync that covered this write has failed.
+    has_failed_sync: bool,
 }
 
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl Journal {
         }
     }
 
-    /// Must be called before the bytes are written, or the file is cut or grown to end at `offset`.
+    /// Records how to undo a write. Must be called before writing, truncating or extending the file.
     pub fn before_write(&mut self, file: &Arc<File>, offset: u64, length: u64) -> io::Result<()> {
         let metadata = file.metadata()?;
         let end = metadata.len().min(offset + length);
@@ -116,21 +116,23 @@ impl Journal {
                 before,
                 length,
                 file_length_before: metadata.len(),
-                is_doomed: false,
+                has_failed_sync: false,
             });
         Ok(())
     }
 
-    /// The number of the newest write: what a sync that begins now will cover.
+    /// Returns the number of the newest write, which an fsync that starts now will cover.
     pub fn newest(&self) -> u64 {
         self.writes
     }
 
-    /// What was written to the file up to then is durable, unless a sync of it has failed before.
+    /// Marks the file's writes up to `newest` as durable, except those covered by a failed fsync.
     pub fn synced(&mut self, file: &File, newest: u64) -> io::Result<()> {
         let inode = file.metadata()?.ino();
         if let Some(unsynced) = self.files.get_mut(&inode) {
-            unsynced.writes.retain(|write| write.is_doomed || write.number > newest);
+            unsynced
+                .writes
+                .retain(|write| write.has_failed_sync || write.number > newest);
             if unsynced.writes.is_empty() {
                 self.files.remove(&inode);
             }
@@ -138,11 +140,11 @@ impl Journal {
         Ok(())
     }
 
-    /// The disk did not take it, and the kernel has forgotten that it should.
+    /// Marks the file's writes up to `newest` as never durable, as the kernel does after a failed fsync.
     pub fn sync_failed(&mut self, file: &File, newest: u64) -> io::Result<()> {
         if let Some(unsynced) = self.files.get_mut(&file.metadata()?.ino()) {
             for write in unsynced.writes.iter_mut().filter(|write| write.number <= newest) {
-                write.is_doomed = true;
+                write.has_failed_sync = true;
             }
         }
         Ok(())
@@ -152,7 +154,7 @@ impl Journal {
         self.names.push(Change::Created(path.to_owned()));
     }
 
-    /// Removes a file in a way that can be taken back.
+    /// Removes a file in a way that can be undone.
     pub fn remove_file(&mut self, path: &Path) -> io::Result<()> {
         let kept = self.keep(path)?;
         self.names.push(Change::Removed {
@@ -184,7 +186,7 @@ impl Journal {
         Ok(kept)
     }
 
-    /// The names in `directory` are durable.
+    /// Marks the entries of `directory` as durable.
     pub fn synced_directory(&mut self, directory: &Path) -> io::Result<()> {
         let (durable, open): (Vec<_>, Vec<_>) = self
             .names
@@ -199,28 +201,28 @@ impl Journal {
         Ok(())
     }
 
-    /// All names are durable, as if every directory had been synced.
+    /// Marks all directory entries as durable, as if every directory had been synced.
     pub fn synced_directories(&mut self) -> io::Result<()> {
         let changes = std::mem::take(&mut self.names);
         changes.iter().filter_map(Change::kept).try_for_each(discard)
     }
 
-    /// Takes everything back, or nearly everything.
+    /// Undoes all unsynced changes. With `Loss::Torn`, some sectors survive.
     pub fn lose(&mut self, loss: Loss, rng: &mut Rng) -> io::Result<Lost> {
         let mut lost = Lost::default();
         for unsynced in std::mem::take(&mut self.files).into_values() {
-            unsynced.take_back(loss, rng, &mut lost)?;
+            unsynced.undo(loss, rng, &mut lost)?;
         }
         for change in std::mem::take(&mut self.names).into_iter().rev() {
             lost.names += 1;
-            change.take_back()?;
+            change.undo()?;
         }
         Ok(lost)
     }
 }
 
 impl Unsynced {
-    fn take_back(self, loss: Loss, rng: &mut Rng, lost: &mut Lost) -> io::Result<()> {
+    fn undo(self, loss: Loss, rng: &mut Rng, lost: &mut Lost) -> io::Result<()> {
         let kept = match loss {
             Loss::All => Vec::new(),
             Loss::Torn => self.some_sectors(rng)?,
@@ -238,11 +240,11 @@ impl Unsynced {
         Ok(())
     }
 
-    /// Each sector that was written reaches the disk or not, whatever its neighbours do.
+    /// Chooses the surviving sectors, each independently.
     fn some_sectors(&self, rng: &mut Rng) -> io::Result<Vec<(u64, Vec<u8>)>> {
         let length = self.file.metadata()?.len();
         let mut kept = Vec::new();
-        for write in self.writes.iter().filter(|write| !write.is_doomed) {
+        for write in self.writes.iter().filter(|write| !write.has_failed_sync) {
             let end = length.min(write.offset + write.length);
             let mut at = write.offset;
             while at < end {
@@ -260,7 +262,7 @@ impl Unsynced {
 }
 
 impl Change {
-    /// The name whose directory must be synced.
+    /// Returns the path whose parent directory must be synced.
     fn path(&self) -> &Path {
         match self {
             Self::Created(path) | Self::Removed { path, .. } | Self::Renamed { to: path, .. } => path,
@@ -275,12 +277,12 @@ impl Change {
         }
     }
 
-    fn take_back(self) -> io::Result<()> {
+    fn undo(self) -> io::Result<()> {
         match self {
             Self::Created(path) => discard(&path),
             Self::Removed { path, kept } => put_back(&kept, &path),
             Self::Renamed { from, to, replaced } => {
-                // Its source's directory may be gone by an older change; then so is the file.
+                // If another change removed the source directory, the file is gone too.
                 if let Err(error) = fs::rename(&to, &from)
                     && error.kind() != io::ErrorKind::NotFound
                 {
@@ -292,7 +294,7 @@ impl Change {
     }
 }
 
-/// A directory that was removed durably takes along what was removed in it before.
+/// Restores a removed file, or discards it if its directory has been durably removed.
 fn put_back(kept: &Path, path: &Path) -> io::Result<()> {
     match fs::rename(kept, path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => discard(kept),
@@ -300,7 +302,7 @@ fn put_back(kept: &Path, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whatever it is; that it is gone already is no error.
+/// Removes a file or directory. A missing path is not an error.
 fn discard(path: &Path) -> io::Result<()> {
     let is_directory = path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
     let removed = if is_directory {
@@ -319,9 +321,9 @@ mod tests {
     use super::*;
     use std::fs::OpenOptions;
 
-    struct Place(tempfile::TempDir, Journal);
+    struct Fixture(tempfile::TempDir, Journal);
 
-    impl Place {
+    impl Fixture {
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
             fs::create_dir(directory.path().join("removed")).unwrap();
@@ -357,90 +359,90 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_synced_is_lost_and_what_is_stays() {
-        let mut place = Place::new();
-        let kept = place.create("kept", b"old");
-        let newest = place.1.newest();
-        place.1.synced(&kept, newest).unwrap();
-        place.1.synced_directory(place.0.path()).unwrap();
-        place.1.before_write(&kept, 1, 5).unwrap();
+    fn power_loss_keeps_only_synced_data() {
+        let mut fixture = Fixture::new();
+        let kept = fixture.create("kept", b"old");
+        let newest = fixture.1.newest();
+        fixture.1.synced(&kept, newest).unwrap();
+        fixture.1.synced_directory(fixture.0.path()).unwrap();
+        fixture.1.before_write(&kept, 1, 5).unwrap();
         kept.write_all_at(b"newer", 1).unwrap();
-        place.create("lost", b"x");
-        let lost = place.lose(Loss::All);
-        assert_eq!(fs::read(place.path("kept")).unwrap(), b"old");
-        assert!(!place.path("lost").exists());
+        fixture.create("lost", b"x");
+        let lost = fixture.lose(Loss::All);
+        assert_eq!(fs::read(fixture.path("kept")).unwrap(), b"old");
+        assert!(!fixture.path("lost").exists());
         assert_eq!((lost.writes, lost.bytes, lost.names), (2, 6, 1));
     }
 
     #[test]
-    fn names_that_are_synced_all_at_once_stay_and_bytes_do_not() {
-        let mut place = Place::new();
-        let directory = place.path("d");
+    fn syncing_all_directories_keeps_entries_but_not_contents() {
+        let mut fixture = Fixture::new();
+        let directory = fixture.path("d");
         fs::create_dir(&directory).unwrap();
-        place.1.created(&directory);
-        place.create("d/a", b"A");
-        place.create("b", b"B");
-        place.1.remove_file(&place.path("b")).unwrap();
-        place.1.synced_directories().unwrap();
-        place.create("d/late", b"x");
-        place.lose(Loss::All);
+        fixture.1.created(&directory);
+        fixture.create("d/a", b"A");
+        fixture.create("b", b"B");
+        fixture.1.remove_file(&fixture.path("b")).unwrap();
+        fixture.1.synced_directories().unwrap();
+        fixture.create("d/late", b"x");
+        fixture.lose(Loss::All);
         assert_eq!(fs::read(directory.join("a")).unwrap(), b"");
-        assert!(!place.path("b").exists() && !directory.join("late").exists());
-        assert_eq!(fs::read_dir(place.path("removed")).unwrap().count(), 0);
+        assert!(!fixture.path("b").exists() && !directory.join("late").exists());
+        assert_eq!(fs::read_dir(fixture.path("removed")).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_rename_that_is_not_synced_leaves_both_files_as_they_were() {
-        let mut place = Place::new();
+    fn unsynced_rename_restores_both_files() {
+        let mut fixture = Fixture::new();
         for (name, bytes) in [("a", b"A"), ("b", b"B")] {
-            let file = place.create(name, bytes);
-            let newest = place.1.newest();
-            place.1.synced(&file, newest).unwrap();
+            let file = fixture.create(name, bytes);
+            let newest = fixture.1.newest();
+            fixture.1.synced(&file, newest).unwrap();
         }
-        place.1.synced_directory(place.0.path()).unwrap();
-        place.1.rename(&place.path("a"), &place.path("b")).unwrap();
-        assert_eq!(fs::read(place.path("b")).unwrap(), b"A");
-        place.lose(Loss::All);
-        assert_eq!(fs::read(place.path("a")).unwrap(), b"A");
-        assert_eq!(fs::read(place.path("b")).unwrap(), b"B");
+        fixture.1.synced_directory(fixture.0.path()).unwrap();
+        fixture.1.rename(&fixture.path("a"), &fixture.path("b")).unwrap();
+        assert_eq!(fs::read(fixture.path("b")).unwrap(), b"A");
+        fixture.lose(Loss::All);
+        assert_eq!(fs::read(fixture.path("a")).unwrap(), b"A");
+        assert_eq!(fs::read(fixture.path("b")).unwrap(), b"B");
     }
 
     #[test]
-    fn a_directory_that_is_gone_for_good_takes_its_files_along() {
-        let mut place = Place::new();
-        let directory = place.path("d");
+    fn durably_removed_directory_stays_removed_with_its_files() {
+        let mut fixture = Fixture::new();
+        let directory = fixture.path("d");
         fs::create_dir(&directory).unwrap();
-        place.1.created(&directory);
-        place.create("d/f", b"x");
-        place.1.synced_directory(&directory).unwrap();
-        place.1.remove_file(&directory.join("f")).unwrap();
-        place.1.remove_file(&directory).unwrap();
-        place.1.synced_directory(place.0.path()).unwrap();
-        place.lose(Loss::All);
+        fixture.1.created(&directory);
+        fixture.create("d/f", b"x");
+        fixture.1.synced_directory(&directory).unwrap();
+        fixture.1.remove_file(&directory.join("f")).unwrap();
+        fixture.1.remove_file(&directory).unwrap();
+        fixture.1.synced_directory(fixture.0.path()).unwrap();
+        fixture.lose(Loss::All);
         assert!(!directory.exists());
-        assert_eq!(fs::read_dir(place.path("removed")).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(fixture.path("removed")).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_failed_sync_is_not_mended_by_one_that_succeeds() {
-        let mut place = Place::new();
-        let file = place.create("f", b"x");
-        let newest = place.1.newest();
-        place.1.sync_failed(&file, newest).unwrap();
-        place.1.synced(&file, newest).unwrap();
-        place.1.synced_directory(place.0.path()).unwrap();
-        place.lose(Loss::All);
-        assert_eq!(fs::read(place.path("f")).unwrap(), b"");
+    fn successful_fsync_does_not_repair_a_failed_one() {
+        let mut fixture = Fixture::new();
+        let file = fixture.create("f", b"x");
+        let newest = fixture.1.newest();
+        fixture.1.sync_failed(&file, newest).unwrap();
+        fixture.1.synced(&file, newest).unwrap();
+        fixture.1.synced_directory(fixture.0.path()).unwrap();
+        fixture.lose(Loss::All);
+        assert_eq!(fs::read(fixture.path("f")).unwrap(), b"");
     }
 
     #[test]
     fn a_torn_write_keeps_whole_sectors() {
-        let mut place = Place::new();
+        let mut fixture = Fixture::new();
         let bytes: Vec<u8> = (0..SECTOR * 64).map(|at| (at / SECTOR) as u8 + 1).collect();
-        place.create("f", &bytes);
-        place.1.synced_directory(place.0.path()).unwrap();
-        let lost = place.lose(Loss::Torn);
-        let left = fs::read(place.path("f")).unwrap();
+        fixture.create("f", &bytes);
+        fixture.1.synced_directory(fixture.0.path()).unwrap();
+        let lost = fixture.lose(Loss::Torn);
+        let left = fs::read(fixture.path("f")).unwrap();
         assert!(lost.kept_sectors > 10 && lost.kept_sectors < 54, "{lost:?}");
         for (sector, bytes) in left.chunks(SECTOR).enumerate() {
             let whole = bytes.iter().all(|byte| usize::from(*byte) == sector + 1);

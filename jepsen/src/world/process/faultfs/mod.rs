@@ -1,17 +1,15 @@
-//! A disk that breaks on command: our own file system (FUSE) over a plain directory.
+//! A fault-injecting FUSE file system over a plain directory.
 //!
 //! ```text
 //!   member -> kernel -> serve -> backing directory      what the member sees: everything it wrote
 //!                         |
-//!                       journal                         how to take back what it has not synced
+//!                       journal                         undo records for unsynced changes
 //! ```
-//! The backing directory always holds what a running process sees. The journal knows, for each file and each
-//! name, how it was at the last sync of it; losing power takes all of that back, in whole, or in a torn way: some
-//! sectors stay and others do not. A name (create, rename, remove) is durable once its directory is synced.
-//! Nothing is really flushed: no power is cut, and whether this file system keeps its own promises is shown
-//! by small logs with known bugs (`proof`).
-//! Not here: disks that are full (a loop device does that better) and bits that flip at rest (`rot`: files
-//! are files).
+//! The backing directory always holds what a running process sees. The journal records the state of each file and
+//! directory entry at its last fsync. A power loss rolls back to that state, either completely or torn, with some
+//! sectors surviving. A create, rename or remove is durable once its directory is synced. No real fsync is needed,
+//! because no real power is cut. `proof` tests this file system against small logs with known bugs. Full disks use a
+//! loop device (`small_disk`), and bit flips edit the files directly (`rot`).
 
 pub mod console;
 pub mod journal;
@@ -30,27 +28,27 @@ use fuser::{BackgroundSession, Config, MountOption, Session};
 
 use super::{
     command::{Error, Result},
-    footprint::{Footprint, Trace},
+    footprint::{Footprint, Resource},
 };
 use crate::rng::Rng;
 use journal::{Journal, Loss};
 use serve::Server;
 
-/// Enough that a sync which hangs does not hold up what does not wait for it.
+/// Number of FUSE threads. Enough that a hanging fsync does not block unrelated operations.
 const THREADS: usize = 4;
 
-/// What the file system does wrong at present, and what came of it.
+/// The active faults of the file system, and their observed effects.
 #[derive(Debug)]
 pub struct Disk {
     journal: Journal,
     /// How long every sync takes.
     sync_time: Duration,
-    /// So many syncs fail with EIO; what they should have made durable never will be.
+    /// Number of upcoming fsyncs that fail with EIO. The writes that they cover never become durable.
     failing_syncs: u32,
     pub seen: Seen,
 }
 
-/// What really happened: the proof that a fault took effect.
+/// Counters that prove that a fault took effect.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Seen {
     pub syncs: u64,
@@ -63,7 +61,7 @@ pub struct Seen {
 pub struct FaultFs {
     disk: Arc<Mutex<Disk>>,
     backing: PathBuf,
-    // After the disk: what serves it ends when this is dropped.
+    // Declared after `disk`. Dropping it stops the FUSE server.
     _session: BackgroundSession,
 }
 
@@ -83,7 +81,7 @@ impl FaultFs {
             failing_syncs: 0,
             seen: Seen::default(),
         }));
-        footprint.note(&Trace::Mount(at.to_owned()))?;
+        footprint.note(&Resource::Mount(at.to_owned()))?;
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("jepsen-faultfs".to_owned())];
         config.n_threads = Some(THREADS);
@@ -98,7 +96,7 @@ impl FaultFs {
         })
     }
 
-    /// Where the bytes are, for damage at rest.
+    /// Returns the backing directory, for corrupting files at rest.
     pub fn backing(&self) -> &Path {
         &self.backing
     }
@@ -115,13 +113,13 @@ impl FaultFs {
         lock(&self.disk).seen
     }
 
-    /// Makes the names of all files durable, but not what is in them: what common file systems do with a file's own
-    /// sync, and POSIX does not promise.
+    /// Makes all directory entries durable, but not file contents. Common file systems do this when a file is synced,
+    /// although POSIX does not require it.
     pub fn sync_names(&self) -> Result<()> {
         Ok(lock(&self.disk).journal.synced_directories()?)
     }
 
-    /// The power goes: whoever had files open here must be dead already.
+    /// Simulates a power loss. Processes with open files here must already be dead.
     pub fn lose_unsynced(&self, loss: Loss, rng: &mut Rng) -> Result<journal::Lost> {
         Ok(lock(&self.disk).journal.lose(loss, rng)?)
     }

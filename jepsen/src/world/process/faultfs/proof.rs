@@ -1,5 +1,5 @@
-//! Whether the fault file system can be believed: a small log, right and with three well-known bugs, is run on
-//! it and loses its power. The right one must keep all that it acknowledged; each bug must be seen.
+//! Tests the fault file system by cutting the power under a small log: one correct version, and three with well-known
+//! bugs. The correct log must keep every acknowledged record, and each bug must be detected.
 //!
 //! | the log                        | what it forgets                                    |
 //! |--------------------------------|----------------------------------------------------|
@@ -8,7 +8,7 @@
 //! | no sync of the directory       | that a new file's name is not in its file          |
 //! | tries a failed sync again      | that a failed sync has dropped the pages           |
 //!
-//! Not here: our own log. It is judged by scenarios.
+//! Dipper's own log is tested by the scenarios.
 
 use std::{
     fs::{File, OpenOptions},
@@ -24,7 +24,7 @@ use crate::world::process::{
 };
 
 const RECORDS: u64 = 200;
-/// Records per file, so that names matter.
+/// Records per file. Several files are needed so that directory entries matter.
 const FILE_RECORDS: u64 = 50;
 const RECORD_BYTES: usize = 8;
 
@@ -36,7 +36,7 @@ pub enum Bug {
     SyncAgain,
 }
 
-/// Runs all four; an error says which verdict was wrong.
+/// Runs all four logs. The error names the one with an unexpected result.
 pub fn prove(footprint: &Footprint) -> Result<()> {
     for loss in [Loss::All, Loss::Torn] {
         for (bug, is_to_be_seen) in [
@@ -56,7 +56,7 @@ pub fn prove(footprint: &Footprint) -> Result<()> {
     Ok(())
 }
 
-/// How many acknowledged records are gone after the power was.
+/// Returns the number of acknowledged records that a power loss destroys.
 pub fn records_lost(footprint: &Footprint, bug: Bug, loss: Loss) -> Result<u64> {
     let directory = footprint.directory().join(format!("proof-{bug:?}-{loss:?}"));
     std::fs::create_dir(&directory)?;
@@ -66,7 +66,7 @@ pub fn records_lost(footprint: &Footprint, bug: Bug, loss: Loss) -> Result<u64> 
     Ok(acknowledged - read(&directory)?.min(acknowledged))
 }
 
-/// The number of records that were acknowledged, in order from 0.
+/// Writes the log and returns the number of acknowledged records.
 fn write(disk: &FaultFs, directory: &Path, bug: Bug) -> Result<u64> {
     let mut file: Option<File> = None;
     for number in 0..RECORDS {
@@ -81,8 +81,8 @@ fn write(disk: &FaultFs, directory: &Path, bug: Bug) -> Result<u64> {
                 File::open(directory)?.sync_all()?;
             }
         }
-        let open = file.as_mut().expect("the first record opens one");
-        // Not in the last file, where the end of the log would be anybody's guess.
+        let open = file.as_mut().expect("the first record opens a file");
+        // Fail an fsync before the last file, where a loss would look like the end of the log.
         if number == RECORDS / 2 {
             disk.fail_syncs(u32::from(bug == Bug::SyncAgain));
         }
@@ -93,13 +93,13 @@ fn write(disk: &FaultFs, directory: &Path, bug: Bug) -> Result<u64> {
         match (open.sync_data(), bug) {
             (Ok(()), _) => {}
             (Err(_), Bug::SyncAgain) => open.sync_data()?,
-            (Err(error), _) => return failed(format!("a sync failed unasked: {error}")),
+            (Err(error), _) => return failed(format!("an fsync failed unexpectedly: {error}")),
         }
     }
     Ok(RECORDS)
 }
 
-/// How many records there are from the beginning on, without a hole.
+/// Returns the number of consecutive intact records from the start.
 fn read(directory: &Path) -> io::Result<u64> {
     for number in 0..RECORDS {
         let place = (number % FILE_RECORDS) as usize * RECORD_BYTES;

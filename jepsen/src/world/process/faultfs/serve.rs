@@ -1,9 +1,8 @@
-//! The calls of the file system: each is done on the backing directory, after the journal has noted how to
-//! take it back.
+//! The FUSE operations. Each records its undo in the journal and runs on the backing directory.
 //!
-//! Syncs are answered from threads of their own: one that is told to take two seconds must not hold up the
-//! others. Entries and attributes are never cached by the kernel (a loss changes them behind its back).
-//! Not here: links that are symbolic, devices, extended attributes. A database has none.
+//! Each fsync runs on its own thread, so that a slow one does not block other operations. The kernel never caches
+//! entries or attributes, because a power loss changes them without its knowledge. Symbolic links, devices and extended
+//! attributes are unsupported, because the databases do not use them.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +28,7 @@ use fuser::{
 use super::{Disk, lock, tree::Tree};
 
 const UNCACHED: Duration = Duration::ZERO;
-/// `fallocate` that reserves without growing the file: nothing to do here.
+/// The `fallocate` mode that reserves space without growing the file. A no-op here.
 const KEEP_SIZE: i32 = 1;
 
 pub struct Server {
@@ -64,7 +63,7 @@ impl Server {
         Ok(self.path(parent)?.join(name))
     }
 
-    /// Always writable: the journal reads what a write replaces, and a cut needs no handle.
+    /// Opens a file for both reading and writing, because the journal reads the bytes that a write replaces.
     fn open_file(&self, path: &PathBuf, mode: Option<u32>) -> io::Result<u64> {
         let mut options = OpenOptions::new();
         options.read(true).write(true);
@@ -105,7 +104,7 @@ impl Server {
         file.set_len(length)
     }
 
-    /// Waits as long as it is told to, then makes it durable or fails.
+    /// Sleeps for the configured fsync latency, then makes the file durable or fails.
     fn sync(&self, file: Arc<File>, reply: ReplyEmpty) {
         let disk = Arc::clone(&self.disk);
         thread::spawn(move || {
@@ -345,7 +344,7 @@ impl Filesystem for Server {
         reply: ReplyWrite,
     ) {
         let done = self.file(handle).and_then(|file| {
-            // One lock over both: a sync between them would forget a write that it does not cover.
+            // Hold the lock across both steps, or an fsync between them would drop the undo record too early.
             let mut disk = lock(&self.disk);
             disk.journal.before_write(&file, offset, data.len() as u64)?;
             file.write_all_at(data, offset)
@@ -411,7 +410,7 @@ impl Filesystem for Server {
         }
     }
 
-    /// Roomy: members refuse writes when a disk is nearly full, and this one never is.
+    /// Reports ample free space, because members refuse writes when the disk is nearly full.
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let blocks = 1 << 24;
         reply.statfs(blocks, blocks / 2, blocks / 2, 1 << 20, 1 << 19, 4096, 255, 4096);

@@ -1,7 +1,5 @@
-//! Which number the kernel knows a path by. Numbers are never used twice, so a file that came back after a
-//! loss is another one for the kernel, and nothing cached of the old one is believed.
-//!
-//! Not here: what files hold.
+//! Maps inode numbers to paths. Numbers are never reused, so the kernel treats a file that a power loss restored as a
+//! new file and ignores its cache of the old one.
 
 use std::{
     collections::BTreeMap,
@@ -40,14 +38,14 @@ impl Tree {
         self.last
     }
 
-    /// The path names nothing any more, or something new.
+    /// Drops the inode number of a path that was removed or replaced.
     pub fn forget(&mut self, path: &Path) {
         if let Some(number) = self.numbers.remove(path) {
             self.paths.remove(&number);
         }
     }
 
-    /// With everything below it.
+    /// Renames a path and everything below it.
     pub fn rename(&mut self, from: &Path, to: &Path) {
         self.forget(to);
         let moved: Vec<PathBuf> = self
@@ -56,8 +54,8 @@ impl Tree {
             .map(|(path, _)| path.clone())
             .collect();
         for old in moved.into_iter().take_while(|path| path.starts_with(from)) {
-            let number = self.numbers.remove(&old).expect("it was just listed");
-            let below = old.strip_prefix(from).expect("it starts with it");
+            let number = self.numbers.remove(&old).expect("the path was just listed");
+            let below = old.strip_prefix(from).expect("`take_while` checked the prefix");
             let new = if below.as_os_str().is_empty() {
                 to.to_owned()
             } else {
@@ -74,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renamed_directory_takes_its_files_along() {
+    fn renaming_a_directory_moves_its_files() {
         let mut tree = Tree::new("/b".into());
         let (directory, file, other) = (
             tree.number(Path::new("/b/d")),
