@@ -1,4 +1,4 @@
-//! CATALOGUE.md names scenarios, seeded bugs and files: they exist.
+//! Checks that the scenarios, injected bugs and files that CATALOGUE.md names exist.
 
 use jepsen::{
     scenarios::ALL,
@@ -17,7 +17,7 @@ fn words() -> impl Iterator<Item = &'static str> {
 }
 
 #[test]
-fn every_scenario_is_named_and_every_name_is_one() {
+fn catalogue_and_scenarios_match() {
     let mut named: Vec<&str> = words()
         .zip(words().skip(1))
         .filter(|(before, _)| *before == "scenario")
@@ -37,7 +37,7 @@ fn every_scenario_is_named_and_every_name_is_one() {
 }
 
 #[test]
-fn the_named_runs_are_those_of_the_feature_set() {
+fn catalogue_runs_match_the_feature_set() {
     let named: BTreeSet<&str> = words()
         .zip(words().skip(1))
         .filter(|(before, name)| *before == "run" && name.contains('-') && !name.starts_with('-'))
@@ -47,7 +47,7 @@ fn the_named_runs_are_those_of_the_feature_set() {
 }
 
 #[test]
-fn every_seeded_bug_is_in_a_row() {
+fn catalogue_names_only_existing_injected_bugs() {
     let is_number = |word: &str, kind: char| {
         word.strip_prefix(kind)
             .is_some_and(|digits| !digits.is_empty() && digits.chars().all(|digit| digit.is_ascii_digit()))
@@ -65,7 +65,7 @@ fn every_seeded_bug_is_in_a_row() {
 }
 
 #[test]
-fn every_file_is_there() {
+fn catalogue_names_only_existing_files() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("the workspace is one up");

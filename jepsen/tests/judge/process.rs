@@ -10,7 +10,7 @@ use std::{
 const JEPSEN: &str = env!("CARGO_BIN_EXE_jepsen");
 
 #[test]
-fn the_short_set_finds_nothing() {
+fn short_set_finds_no_anomalies() {
     let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "short"])
         .status()
@@ -61,7 +61,7 @@ fn an_unguarded_lock_cleanup_is_found() {
 }
 
 #[test]
-fn a_run_without_its_member_fails() {
+fn run_fails_if_the_binary_is_missing() {
     let ran = Command::new(JEPSEN)
         .args(["process", "--binary", "no-such-dipper", "run", "--set", "short"])
         .output()

@@ -1,5 +1,4 @@
-//! The simulated world as a test: a thousand seeds, the regressions before them, every named scenario, and that
-//! a seed is a run.
+//! Simulator tests: the regression seeds, 1,000 further seeds, every named scenario, and determinism.
 //!
 //! `JEPSEN_SEEDS=10000 .ci/cargo test --release --workspace --test judge sim::` runs more of them.
 
@@ -13,11 +12,11 @@ use std::time::Duration;
 const SEEDS: u64 = 1_000;
 const SEARCHED_SEEDS: u64 = 300;
 const FAULTY: Duration = Duration::from_mins(1);
-/// Seeds of a scenario; the unguarded lock needs some to be seen.
+/// Seeds per scenario. The unguarded lock's anomaly needs several to appear.
 const SCENARIO_SEEDS: u64 = 20;
 
 #[test]
-fn every_seed_keeps_every_promise() {
+fn every_seed_satisfies_all_invariants() {
     let seeds = std::env::var("JEPSEN_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let seeds = seeds.unwrap_or(SEEDS);
     let mut plans: Vec<Plan> = regressions()
@@ -43,21 +42,21 @@ fn every_seed_keeps_every_promise() {
     let (counts, each) = (&sum.counts, seeds);
     assert!(
         counts.elections > 10 * each && counts.crashes > 10 * each && counts.snapshots > each,
-        "too little goes wrong"
+        "too few elections, crashes or snapshots"
     );
     assert!(
         counts.operations > 1_500 * each && counts.reads > 300 * each,
-        "too little is asked"
+        "too few operations or reads"
     );
     assert!(
         counts.renewals > 10 * each && counts.expiries > each && counts.refusals > each / 10,
-        "too little happens to leases and disks"
+        "too few renewals, expiries or refused starts"
     );
 }
 
-/// Shorter runs of the same seeds: the end comes in the middle of other things.
+/// Runs the same seeds with a shorter fault phase, so that healing interrupts different activity.
 #[test]
-fn the_second_opinion_is_the_same() {
+fn short_runs_pass_all_checkers() {
     let plans: Vec<Plan> = (0..SEARCHED_SEEDS)
         .map(|seed| Plan::new(seed, Duration::from_secs(20)))
         .collect();
@@ -68,7 +67,7 @@ fn the_second_opinion_is_the_same() {
 }
 
 #[test]
-fn every_scenario_shows_what_it_must() {
+fn every_scenario_has_its_expected_result() {
     let failed = ALL.iter().filter_map(|scenario| {
         let verdict = scenario.judge(SCENARIO_SEEDS);
         println!("{}: {verdict:?}", scenario.name);
@@ -79,7 +78,7 @@ fn every_scenario_shows_what_it_must() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn same_seed_gives_the_same_run() {
     let trace = |seed| judged(&Plan::new(seed, Duration::from_secs(20))).map(|ran| (ran.trace, ran.history));
     for seed in [1, 2, 3] {
         assert!(trace(seed).is_ok() && trace(seed) == trace(seed), "seed {seed}");

@@ -1,20 +1,20 @@
-//! The clients: closed loops of workloads, each through a member, as the gRPC services serve them: checked,
-//! proposed and answered by what applying returned, or read from a View that is new enough.
+//! Simulated clients: closed loops that send workload requests to members. As in the gRPC services, a request is
+//! validated and then either proposed and applied, or read from a sufficiently recent `View`.
 //!
-//! An operation is recorded when it ends. One whose member goes down, or that times out as a write, has an
-//! unknown outcome, and its client goes on under another process number.
+//! An operation is recorded when it ends. If its member goes down or a write times out, the outcome is unknown and the
+//! client continues under a new process number.
 
 use super::{
     engine::SimEngine,
     liveness::is_completed,
     member::Process,
-    members::Place,
+    members::MachineRole,
     mutant::Mutant,
     replies::{failed, read_only, reply_of, time_to_live},
     swarm::{MS, S, Swarm, US},
     users::by_root,
     watching::Watcher,
-    world::{Event, Index, W, World, id_of, tell},
+    world::{Event, Index, OpId, World, id_of, tell},
 };
 use crate::{
     history::{NEVER, Operation, Outcome, Record, Reply, Request},
@@ -31,32 +31,32 @@ use proto::{
 use replica::{Answer, Input, LEASE_UNDECIDED, Time};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// What a member was asked for, while there is no answer.
-pub enum Asked {
+/// The kind of a pending request.
+pub enum RequestKind {
     Write(Command),
     Read,
-    /// And the revision that the reply's header will carry.
+    /// A lease id, and the revision for the response header.
     Renew(i64, i64),
-    /// The read index of a lease question comes first, then the leader's word.
+    /// A `LeaseTimeToLive` request that waits for its read index, before it queries the leader.
     Lease(i64),
     Remaining(i64, Arc<View<SimEngine>>),
     Move,
-    /// The members.
+    /// A membership change, or an auth command from `users`.
     Change(Command),
 }
 
-/// The input that asks, once the operation's number and deadline are known.
-type Asking = Box<dyn FnOnce(W, Time) -> Input<W>>;
+/// Builds the replica's input from the operation's number and deadline.
+type InputBuilder = Box<dyn FnOnce(OpId, Time) -> Input<OpId>>;
 
-/// An operation without an outcome.
-pub struct Open {
-    pub asked: Asked,
+/// A pending operation.
+pub struct PendingOp {
+    pub asked: RequestKind,
     pub at: Index,
-    /// `None`: a probe.
+    /// The client's number, or `None` for a probe or an operator's request.
     pub client: Option<u32>,
     pub process: u32,
     pub invoked: Time,
-    /// The newest revision that anybody had been told when it was asked.
+    /// The newest revision that any client had seen when the request was sent.
     pub floor: i64,
     pub request: Request,
 }
@@ -70,19 +70,19 @@ struct Loop {
 
 pub struct Clients {
     loops: Vec<Loop>,
-    pub open: BTreeMap<W, Open>,
-    pub next: W,
+    pub open: BTreeMap<OpId, PendingOp>,
+    pub next: OpId,
     /// The first operation of the liveness phase.
-    pub probes_from: Option<W>,
-    /// Probes that did not end well.
+    pub probes_from: Option<OpId>,
+    /// Descriptions of the probes that failed.
     pub failed_probes: Vec<String>,
 }
 
-/// Watches of clients at a time; the oldest gives way.
+/// Maximum number of concurrent client watches. The oldest is closed first.
 const WATCHERS_MAX: usize = 6;
-/// What a client does nothing for, when it rests.
+/// Maximum duration of a `Step::Rest`.
 const REST: Time = Time::from_millis(400);
-/// Probes are no client's.
+/// First process number for probes, far above those of clients.
 pub const PROBES: u32 = 1_000_000_000;
 
 impl Clients {
@@ -102,8 +102,8 @@ impl Clients {
         }
     }
 
-    /// Takes note of an operation that has begun.
-    pub fn put(&mut self, open: Open) -> W {
+    /// Registers a pending operation and returns its number.
+    pub fn put(&mut self, open: PendingOp) -> OpId {
         let op = self.next;
         self.next += 1;
         self.open.insert(op, open);
@@ -112,16 +112,16 @@ impl Clients {
 }
 
 impl World {
-    /// A client takes its next step.
+    /// Runs a client's next step.
     pub fn client(&mut self, number: u32) {
         if !self.is_faulty {
             return;
         }
         let random = self.rng.below(self.members() as u64) as usize;
         let own = &mut self.clients.loops[number as usize];
-        own.pinned = own.pinned.filter(|at| self.nodes[*at].place != Place::Removed);
+        own.pinned = own.pinned.filter(|at| self.nodes[*at].place != MachineRole::Removed);
         let at = own.pinned.filter(|_| own.rng.permille(900)).unwrap_or(random);
-        // Where clients are to notice nothing, they come when a member is ready, as behind a load balancer.
+        // Patient clients must see no failures, so they use only ready members, as behind a load balancer.
         let serves = |process: &Process| !self.swarm.is_patient || process.replica.status().serving;
         if !self.nodes[at].process.as_ref().is_some_and(serves) {
             self.client_rests(number, 50 * MS);
@@ -153,17 +153,17 @@ impl World {
     }
 
     /// Sends a request to a member.
-    pub fn ask(&mut self, at: Index, client: Option<u32>, process: u32, request: &Request, invoked: Time) -> W {
+    pub fn ask(&mut self, at: Index, client: Option<u32>, process: u32, request: &Request, invoked: Time) -> OpId {
         let op = self.clients.next;
         self.clients.next += 1;
         let wait = if self.is_faulty && !self.swarm.is_patient && self.rng.permille(100) {
             self.rng.between(MS, 100 * MS)
         } else {
             let wait = self.rng.between(S, 7 * S);
-            self.patience(wait)
+            self.scaled_timeout(wait)
         };
         let asked = self.asked(at, request);
-        let open = |asked| Open {
+        let open = |asked| PendingOp {
             asked,
             at,
             client,
@@ -175,7 +175,7 @@ impl World {
         let deadline = self.local(at) + wait;
         match asked {
             Err(outcome) => {
-                let open = open(Asked::Read);
+                let open = open(RequestKind::Read);
                 self.clients.open.insert(op, open);
                 self.end(op, outcome);
             }
@@ -189,12 +189,12 @@ impl World {
     }
 
     /// Extends a timeout that suits a fast cluster by what the network and apply of this one may add.
-    pub fn patience(&self, timeout: Time) -> Time {
+    pub fn scaled_timeout(&self, timeout: Time) -> Time {
         timeout + 8 * self.swarm.latency + 16 * self.swarm.healthy_apply
     }
 
-    /// As inbox.rs does it: no turn for a write that could only wait.
-    fn give(&mut self, at: Index, input: Input<W>) {
+    /// Queues an input. As in inbox.rs, a write that would only wait does not wake the Raft thread.
+    fn give(&mut self, at: Index, input: Input<OpId>) {
         let process = self.process(at);
         if process.replica.idle().writes > 1 && matches!(input, Input::Propose { .. }) {
             process.inbox.push(input);
@@ -203,9 +203,9 @@ impl World {
         }
     }
 
-    /// What the services make of a request: something to wait for, or an outcome at once.
-    fn asked(&mut self, at: Index, request: &Request) -> Result<(Asked, Asking), Outcome> {
-        let write = |op: Op| -> Result<(Asked, Asking), Outcome> {
+    /// Handles a request as the gRPC services do. Returns the input to submit, or an immediate outcome as `Err`.
+    fn asked(&mut self, at: Index, request: &Request) -> Result<(RequestKind, InputBuilder), Outcome> {
+        let write = |op: Op| -> Result<(RequestKind, InputBuilder), Outcome> {
             let command = by_root(op);
             let own = command.clone();
             let input = move |waiter, deadline| Input::Propose {
@@ -213,19 +213,19 @@ impl World {
                 waiter,
                 deadline,
             };
-            Ok((Asked::Write(own), Box::new(input)))
+            Ok((RequestKind::Write(own), Box::new(input)))
         };
         let refused = |error: Error| Outcome::Failed(error.text().to_owned());
-        let read = |asked| -> Result<(Asked, Asking), Outcome> {
+        let read = |asked| -> Result<(RequestKind, InputBuilder), Outcome> {
             Ok((asked, Box::new(|waiter, deadline| Input::Read { waiter, deadline })))
         };
         match request {
             Request::Range(range) => {
                 kv::check_range(&messages::range(range)).map_err(refused)?;
                 if range.serializable {
-                    return Err(self.settled(at, request));
+                    return Err(self.serializable_read(at, request));
                 }
-                read(Asked::Read)
+                read(RequestKind::Read)
             }
             Request::Put(put) => {
                 let put = messages::put(put);
@@ -242,8 +242,8 @@ impl World {
                 kv::check_txn(&txn, 128).map_err(refused)?;
                 match read_only(&txn) {
                     None => write(Op::Txn(ReplicatedTxn::new(txn).map_err(refused)?)),
-                    Some(true) => Err(self.settled(at, request)),
-                    Some(false) => read(Asked::Read),
+                    Some(true) => Err(self.serializable_read(at, request)),
+                    Some(false) => read(RequestKind::Read),
                 }
             }
             Request::Compact { revision } => write(Op::Compact(CompactionRequest {
@@ -257,9 +257,9 @@ impl World {
                 let revision = self.process(at).store().view().revision();
                 let ids = vec![id];
                 let input = move |waiter, deadline| Input::LeaseRenew { ids, waiter, deadline };
-                Ok((Asked::Renew(id, revision), Box::new(input)))
+                Ok((RequestKind::Renew(id, revision), Box::new(input)))
             }
-            Request::LeaseTimeToLive { id } => read(Asked::Lease(*id)),
+            Request::LeaseTimeToLive { id } => read(RequestKind::Lease(*id)),
             Request::MoveLeader { to } => {
                 let target = Some(id_of(*to as usize % self.members()));
                 let input = move |waiter, deadline| Input::MoveLeader {
@@ -267,7 +267,7 @@ impl World {
                     waiter,
                     deadline,
                 };
-                Ok((Asked::Move, Box::new(input)))
+                Ok((RequestKind::Move, Box::new(input)))
             }
         }
     }
@@ -276,7 +276,7 @@ impl World {
         if self.nodes[at].process.is_none() {
             return;
         }
-        let open = self.operators(at);
+        let open = self.operator_request(at);
         let op = self.clients.put(open);
         let deadline = self.local(at) + 3 * S;
         self.push(
@@ -289,10 +289,10 @@ impl World {
         );
     }
 
-    /// What an operator asks a member for.
-    pub fn operators(&self, at: Index) -> Open {
-        Open {
-            asked: Asked::Move,
+    /// Creates the pending operation for an operator's request.
+    pub fn operator_request(&self, at: Index) -> PendingOp {
+        PendingOp {
+            asked: RequestKind::Move,
             at,
             client: None,
             process: PROBES + self.clients.next as u32,
@@ -302,8 +302,8 @@ impl World {
         }
     }
 
-    /// A serializable read: from whatever state the member has, once it serves.
-    fn settled(&mut self, at: Index, request: &Request) -> Outcome {
+    /// Serves a serializable read from the member's current state, if the member is serving.
+    fn serializable_read(&mut self, at: Index, request: &Request) -> Outcome {
         if !self.process(at).replica.status().serving {
             return Outcome::Failed(Error::NoLeader.text().to_owned());
         }
@@ -322,7 +322,7 @@ impl World {
                 let reply = view.txn_read_only(&messages::txn(txn));
                 reply.map(|reply| messages::txn_reply(&reply))
             }
-            other => panic!("no read: {other:?}"),
+            other => panic!("not a read: {other:?}"),
         };
         match result {
             Ok(reply) => Outcome::Ok(reply),
@@ -330,16 +330,16 @@ impl World {
         }
     }
 
-    /// A client's write was applied by its member.
-    pub fn written(&mut self, op: W, command: &Command, result: &Result<Response, Error>) {
+    /// Completes a write that its member has applied.
+    pub fn written(&mut self, op: OpId, command: &Command, result: &Result<Response, Error>) {
         let Some(open) = self.clients.open.get(&op) else {
             panic!("request {op} is answered twice");
         };
-        let (Asked::Write(asked) | Asked::Change(asked)) = &open.asked else {
+        let (RequestKind::Write(asked) | RequestKind::Change(asked)) = &open.asked else {
             panic!("request {op} is not a write")
         };
         assert_eq!(asked, command, "request {op} got the outcome of another one");
-        if matches!(open.asked, Asked::Change(_)) {
+        if matches!(open.asked, RequestKind::Change(_)) {
             self.check_guest(command, result);
         }
         let open = &self.clients.open[&op];
@@ -353,7 +353,7 @@ impl World {
         self.end(op, outcome);
     }
 
-    pub fn answered(&mut self, index: Index, op: W, answer: Answer) {
+    pub fn answered(&mut self, index: Index, op: OpId, answer: Answer) {
         let Some(open) = self.clients.open.get(&op) else {
             panic!("request {op} is answered twice, with {answer:?}");
         };
@@ -361,20 +361,20 @@ impl World {
         let (invoked, floor) = (open.invoked, open.floor);
         let outcome = match (&open.asked, answer) {
             (asked, Answer::Failed(error)) => failed(asked, &error),
-            (Asked::Read, Answer::Read) => {
+            (RequestKind::Read, Answer::Read) => {
                 let request = open.request.clone();
                 self.check_fresh(index, floor);
                 self.read(index, &request)
             }
-            (Asked::Lease(id), Answer::Read) => {
+            (RequestKind::Lease(id), Answer::Read) => {
                 let id = *id;
                 self.check_fresh(index, floor);
-                self.ask_for_the_rest(index, op, id);
+                self.request_remaining_ttl(index, op, id);
                 return;
             }
-            (Asked::Renew(id, _), Answer::Leases(seconds)) if seconds[0] == LEASE_UNDECIDED => {
-                // As the keep-alive stream does.
-                let (ids, deadline) = (vec![*id], self.local(index) + self.patience(7 * S));
+            (RequestKind::Renew(id, _), Answer::Leases(seconds)) if seconds[0] == LEASE_UNDECIDED => {
+                // Retry, as the keep-alive stream does.
+                let (ids, deadline) = (vec![*id], self.local(index) + self.scaled_timeout(7 * S));
                 return self.push(
                     index,
                     Input::LeaseRenew {
@@ -384,29 +384,29 @@ impl World {
                     },
                 );
             }
-            (Asked::Renew(id, revision), Answer::Leases(seconds)) => {
+            (RequestKind::Renew(id, revision), Answer::Leases(seconds)) => {
                 let (id, revision, seconds) = (*id, *revision, seconds[0]);
                 self.judge.renewed(id, invoked, seconds);
                 let ttl_s = seconds.max(0);
                 Outcome::Ok(Reply::LeaseKeepAlive { revision, ttl_s })
             }
-            (Asked::Remaining(id, view), Answer::Leases(seconds)) => {
+            (RequestKind::Remaining(id, view), Answer::Leases(seconds)) => {
                 let seconds = seconds[0];
                 let reply = time_to_live(*id, view, seconds);
                 self.judge.remaining(*id, seconds);
                 Outcome::Ok(reply)
             }
-            (Asked::Move, Answer::Moved) => Outcome::Ok(Reply::MoveLeader),
+            (RequestKind::Move, Answer::Moved) => Outcome::Ok(Reply::MoveLeader),
             (_, answer) => panic!("request {op} was answered with {answer:?}"),
         };
         self.end(op, outcome);
     }
 
-    fn ask_for_the_rest(&mut self, index: Index, op: W, id: i64) {
+    fn request_remaining_ttl(&mut self, index: Index, op: OpId, id: i64) {
         let view = self.process(index).store().view();
-        let deadline = self.local(index) + self.patience(S);
-        let open = self.clients.open.get_mut(&op).expect("it was just looked at");
-        open.asked = Asked::Remaining(id, view);
+        let deadline = self.local(index) + self.scaled_timeout(S);
+        let open = self.clients.open.get_mut(&op).expect("the caller found the operation");
+        open.asked = RequestKind::Remaining(id, view);
         self.push(
             index,
             Input::LeaseRemaining {
@@ -417,9 +417,9 @@ impl World {
         );
     }
 
-    /// Its member is gone: nobody will say what became of its requests.
-    pub fn clients_lose(&mut self, index: Index) {
-        let lost: Vec<W> = self
+    /// Ends all pending requests of a member that went down, with an unknown outcome.
+    pub fn fail_pending_requests(&mut self, index: Index) {
+        let lost: Vec<OpId> = self
             .clients
             .open
             .iter()
@@ -431,7 +431,7 @@ impl World {
         }
     }
 
-    pub fn end(&mut self, op: W, outcome: Outcome) {
+    pub fn end(&mut self, op: OpId, outcome: Outcome) {
         self.note(op);
         let Some(open) = self.clients.open.remove(&op) else {
             panic!("request {op} is answered twice");

@@ -1,17 +1,17 @@
-//! A member's disk: a log file of checksummed records in sectors, the file MARK, the state, and what of it all
-//! a crash, a power loss or a rotten block leaves.
+//! A member's simulated disk: a log file of checksummed records, the durable-index file MARK, and the state. Models
+//! what survives a crash, a power loss or corruption.
 //!
 //! ```text
 //!   bytes    [record][record][record][rec|ord][reco..          a record: length, checksum, number, payload
 //!   sectors  |        512 |        512 |        512 |
-//!            <------- synced -------> <-- pending -->          each pending sector: there after a power loss, or not
-//!            <--- up to MARK --->                              what must be found again, or the member refuses
+//!            <------- synced -------> <-- pending -->          a power loss keeps or loses each pending sector
+//!            <--- up to MARK --->                              must be recovered, or the member refuses to start
 //! ```
 //! This models what `replica::log::rocks` promises, not its code: a group is one record and survives whole or
 //! not at all; MARK is synced before a vote leaves, lowered before a suffix is overwritten, and otherwise follows
 //! within 100 ms. While a member runs, its log is `MemoryLog`; after a fault it is read back from the bytes.
 //!
-//! Not here: RocksDB's own files, which `raft-node/tests/parts/log_damage.rs` damages for real.
+//! RocksDB's own files are not modelled. `raft-node/tests/parts/log_damage.rs` corrupts real ones.
 
 use super::{engine::SimEngine, mutant::Mutant, sectors::Sectors};
 use protobuf::Message as _;
@@ -22,21 +22,21 @@ use replica::log::{
 };
 use std::collections::BTreeMap;
 
-/// A log file is written anew when it has grown to this, as a memtable is flushed.
+/// Size at which the log file is rewritten, like a memtable flush.
 const LOG_FILE_BYTES_MAX: usize = 32 << 10;
 
-/// The file MARK: this was certainly synced.
+/// The contents of MARK: the log position and vote that are known to be durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     pub entry: EntryId,
     pub term: u64,
     pub vote: u64,
-    /// How far the log file is vouched for.
+    /// Length of the log file's prefix that MARK covers.
     pub bytes: usize,
 }
 
-/// What a fault left of the log.
-pub enum Found {
+/// The result of recovering the log.
+pub enum Recovery {
     Log(Box<Recovered>),
     /// The member must refuse to start.
     Damaged(String),
@@ -44,14 +44,14 @@ pub enum Found {
 
 /// The files of a member.
 pub struct Disk {
-    /// What the running process reads.
+    /// The log that the running process reads.
     pub log: MemoryLog,
     pub engine: SimEngine,
-    /// Snapshots that arrived, by the entry they end at.
+    /// Received snapshots, by their last entry.
     pub staged: BTreeMap<EntryId, SimEngine>,
     pub mark: Mark,
     file: Sectors,
-    /// What a power loss brings back when the directory was not synced after a file was written anew.
+    /// The old log file, which a power loss restores if the directory was not synced after a rewrite.
     before: Option<(Sectors, u64)>,
     number: u64,
     hard_state: HardState,
@@ -63,10 +63,10 @@ pub struct Disk {
 
 /// How a member goes down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Down {
-    /// A killed process: what was written stays in the page cache.
+pub enum CrashKind {
+    /// The process is killed. Written data survives in the page cache.
     Killed,
-    /// Every pending sector for itself is there, or not.
+    /// Each unsynced sector independently survives or is lost.
     PowerLost,
     /// A failed sync: pending pages are dropped and marked clean.
     SyncFailed,
@@ -95,18 +95,18 @@ impl Disk {
         }
     }
 
-    /// Writes what queued while the last sync ran, as one record.
+    /// Writes everything that was queued during the last fsync as one record.
     pub fn write(&mut self, group: &[LogWrite]) {
         let entries: Vec<&Entry> = group.iter().flat_map(|write| &write.entries).collect();
         if let Some(first) = entries.iter().map(|entry| entry.index).min()
             && first <= self.mark.entry.index
         {
-            // Lowered before a suffix that it vouches for is overwritten.
+            // Lower MARK before overwriting a suffix that it covers.
             let index = first - 1;
             let term = self.log.reader().term(index).unwrap_or(self.truncated.term);
             self.mark.entry = EntryId { index, term };
-            // Nor does it vouch for the bytes of that suffix, should the new one be lost. A leader of a later term
-            // has overwritten it, so it was never committed, and a member may forget it.
+            // MARK must not cover the old suffix's bytes either, in case the new suffix is lost. A leader of a later
+            // term overwrote the old one, so it was never committed and may be forgotten.
             self.mark.bytes = 0;
         }
         self.log.write_unsynced(group);
@@ -128,7 +128,7 @@ impl Disk {
         self.append(GROUP, &payload);
     }
 
-    /// Everything written is durable from here on; whether MARK has to follow before anybody hears of it.
+    /// Makes all writes durable. Also raises MARK if the term or vote changed, before any peer learns of it.
     pub fn sync(&mut self) {
         self.file.sync();
         self.log.sync();
@@ -137,7 +137,7 @@ impl Disk {
         }
     }
 
-    /// Vouches for all that is synced.
+    /// Advances MARK to cover everything that is synced.
     pub fn raise_mark(&mut self) {
         if self.log.unsynced_groups() == 0 {
             self.mark = Mark {
@@ -155,7 +155,7 @@ impl Disk {
         self.append(TRUNCATE, &encode_id(to));
         self.file.sync();
         if self.file.bytes() > LOG_FILE_BYTES_MAX {
-            self.write_anew();
+            self.rewrite_file();
         }
     }
 
@@ -166,7 +166,7 @@ impl Disk {
         self.file.sync();
     }
 
-    /// After an installation: an empty log behind `to`.
+    /// Resets the log after a snapshot installation, so that it continues after `to`.
     pub fn reset(&mut self, to: EntryId, hard_state: &HardState) {
         self.log.reset(to, hard_state);
         self.hard_state.clone_from(hard_state);
@@ -178,8 +178,8 @@ impl Disk {
         self.raise_mark();
     }
 
-    /// A new file with what the old one amounts to takes its place. The directory is synced behind it.
-    fn write_anew(&mut self) {
+    /// Replaces the log file with a compacted copy, then syncs the directory.
+    fn rewrite_file(&mut self) {
         let entries = self
             .log
             .reader()
@@ -220,23 +220,23 @@ impl Disk {
         self.file.append(&record);
     }
 
-    /// Linux after a failed sync: what was pending is dropped, and nobody is told again.
+    /// Drops unsynced data without a further error, as Linux does after a failed fsync.
     pub fn forget_pending(&mut self) {
         self.file.lose(|| false);
     }
 
-    /// A disk whose syncs were lies: neither the log nor MARK is there.
+    /// Loses both the log and MARK, like a disk that ignores fsync.
     pub fn lose_everything(&mut self) {
         self.file.cut(0);
         self.mark = Mark::default();
     }
 
-    /// The process is gone; `keeps` says of each pending sector whether it had reached the disk.
-    pub fn go_down(&mut self, how: Down, keeps: impl FnMut() -> bool) {
+    /// Applies the effects of a crash. `keeps` decides whether each unsynced sector reached the disk.
+    pub fn go_down(&mut self, how: CrashKind, keeps: impl FnMut() -> bool) {
         match how {
-            Down::Killed => self.file.sync(),
-            Down::SyncFailed => self.file.lose(|| false),
-            Down::PowerLost => {
+            CrashKind::Killed => self.file.sync(),
+            CrashKind::SyncFailed => self.file.lose(|| false),
+            CrashKind::PowerLost => {
                 self.file.lose(keeps);
                 if let Some((file, _)) = self.before.take() {
                     self.file = file;
@@ -246,10 +246,10 @@ impl Disk {
         self.engine = self.engine.crash();
     }
 
-    /// Flips one bit of what MARK vouches for, or writes a sector of it to another place.
+    /// Flips a bit or misdirects a sector in the range that MARK covers. Returns whether anything was damaged.
     pub fn rot(&mut self, random: u64, is_misdirected: bool) -> bool {
         if self.mark.bytes != self.file.synced_bytes() {
-            // What is behind MARK for its 100 ms could be lost unseen, as docs/failures.md says.
+            // MARK lags by up to 100 ms, and data beyond it can be lost undetected. See docs/failures.md.
             return false;
         }
         if is_misdirected {
@@ -259,8 +259,8 @@ impl Disk {
         }
     }
 
-    /// Reads the log back from its bytes, and judges it by MARK.
-    pub fn recover(&mut self) -> Found {
+    /// Replays the log from its bytes and validates it against MARK.
+    pub fn recover(&mut self) -> Recovery {
         let mut log = MemoryLog::new();
         let (mut hard_state, mut intent) = (HardState::default(), None);
         let (mut at, mut number) = (0, None);
@@ -269,7 +269,7 @@ impl Disk {
             number = Some(number_of(record));
             at = next;
         }
-        // A torn tail is cut, so that nothing of it is ever taken for a record again.
+        // Truncate a torn tail, so that it is never mistaken for a record later.
         self.file.cut(at);
         log.crash(0);
         let recovered = log.recovered().clone();
@@ -282,14 +282,14 @@ impl Disk {
         if self.mutant != Mutant::PointInTimeRecovery
             && let Err(why) = judge(self.mark, &recovered, &reader)
         {
-            return Found::Damaged(why);
+            return Recovery::Damaged(why);
         }
         self.raise_mark();
-        Found::Log(Box::new(recovered))
+        Recovery::Log(Box::new(recovered))
     }
 }
 
-/// As `replica::log::recover` does it.
+/// Validates the recovered log against MARK, as `replica::log::recover` does.
 fn judge(mark: Mark, found: &Recovered, reader: &MemoryReader) -> Result<(), String> {
     let hard_state = &found.hard_state;
     let is_forgotten =
@@ -320,14 +320,14 @@ fn judge(mark: Mark, found: &Recovered, reader: &MemoryReader) -> Result<(), Str
     Ok(())
 }
 
-/// The record at `at`, and where the next one begins; `None` where there is none or a broken one.
+/// Returns the record at `at` and the offset of the next one, or `None` if it is missing or corrupt.
 fn next_record(bytes: &[u8], at: usize, before: Option<u64>) -> Option<(&[u8], usize)> {
     let header = bytes.get(at..at + 8)?;
     let length = u32::from_le_bytes(header[..4].try_into().ok()?) as usize;
     let checksum = u32::from_le_bytes(header[4..].try_into().ok()?);
     let body = bytes.get(at + 8..at.checked_add(8)?.checked_add(length)?)?;
     let is_whole = body.len() >= 9 && crc32fast::hash(body) == checksum;
-    // The first one too must be what a file begins with: a sector that was written to a wrong place may be a record.
+    // Check the first record's position too, because a misdirected sector may hold a valid record.
     let follows = is_whole
         && match before {
             Some(before) => number_of(body) == before + 1,
@@ -348,8 +348,8 @@ fn replay(body: &[u8], log: &mut MemoryLog, hard_state: &mut HardState, intent: 
             let mut entries = Vec::new();
             let mut groups = Vec::new();
             while !rest.is_empty() {
-                let entry = Entry::parse_from_bytes(take_bytes(&mut rest)).expect("its checksum is right");
-                // Several groups were written at once: a later one may begin anew below the last.
+                let entry = Entry::parse_from_bytes(take_bytes(&mut rest)).expect("the checksum matched");
+                // A record can hold several groups, and a later group may overwrite earlier indexes.
                 if entries.last().is_some_and(|last: &Entry| entry.index != last.index + 1) {
                     groups.push(LogWrite {
                         entries: std::mem::take(&mut entries),

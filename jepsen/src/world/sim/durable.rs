@@ -1,19 +1,18 @@
-//! What a member's disk certainly holds, kept apart from the disk: the judge's own account, by which it tells
-//! whether a restarted member found what it had promised to remember.
+//! An independent record of each member's durable log, used to check that a restart recovers everything it synced.
 
 use super::world::Index;
 use raft::eraftpb::HardState;
 use replica::log::{EntryId, LogReader as _, LogWrite, Recovered, memory::MemoryReader};
 use std::collections::BTreeMap;
 
-/// What the disk of a member certainly holds, by its own account: only what a sync has made durable.
+/// The log entries, term and vote that an fsync has made durable on one member.
 #[derive(Clone, Default)]
 pub struct Durable {
     floor: u64,
     terms: BTreeMap<u64, u64>,
     pub term: u64,
     pub vote: u64,
-    /// Written, and there after a crash or not.
+    /// Unsynced writes, which may or may not survive a crash.
     pub pending: Vec<LogWrite>,
 }
 
@@ -50,7 +49,7 @@ impl Durable {
         index <= self.floor || self.terms.get(&index) == Some(&term)
     }
 
-    /// A restarted member must find what was synced, with what was pending or without.
+    /// Checks that a restarted member recovered the synced state, with or without the pending writes.
     pub fn check_found(&mut self, index: Index, found: &Recovered, reader: &MemoryReader) {
         let mut with = self.clone();
         with.sync();

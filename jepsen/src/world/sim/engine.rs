@@ -1,5 +1,5 @@
-//! The state's engine on the simulated disk: `MemoryEngine`, which now and then makes durable what was written so
-//! far without being asked, as RocksDB flushes full memtables: between any two writes, in the middle of an apply.
+//! The simulated storage engine: a `MemoryEngine` that also flushes spontaneously, as RocksDB does with full memtables.
+//! A flush can happen between any two writes, even in the middle of an apply.
 
 use crate::rng::mix;
 use kv::{
@@ -14,13 +14,13 @@ use std::{
     },
 };
 
-/// A handle; clones share the rows.
+/// A handle to the engine. Clones share the data.
 #[derive(Clone, Debug, Default)]
 pub struct SimEngine {
     rows: MemoryEngine,
-    /// One write in so many is followed by a flush; 0: none.
+    /// On average, one in this many writes triggers a flush. 0 disables this.
     flush_every: u64,
-    /// Counts writes. Atomic because an engine is shared between threads elsewhere; here there is one.
+    /// Number of writes. Atomic only because `Engine` must be shareable between threads.
     writes: Arc<AtomicU64>,
 }
 
@@ -33,7 +33,7 @@ impl SimEngine {
         }
     }
 
-    /// What a restart finds: the last flush.
+    /// Returns the state that a restart would find: that of the last flush.
     #[must_use]
     pub fn crash(&self) -> Self {
         Self {

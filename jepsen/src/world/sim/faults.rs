@@ -1,10 +1,10 @@
-//! The nemesis: what goes wrong, when, and for how long. It never takes more than the cluster promises to bear:
-//! for each entry a quorum keeps a sound copy, so that whatever does not come back is a bug.
+//! The nemesis: chooses faults, their timing and their duration. It stays within the cluster's fault tolerance: a
+//! quorum keeps an intact copy of each entry, so any data loss is a bug.
 
 use replica::{Role, Time};
 
 use super::{
-    disk::Down,
+    disk::CrashKind,
     members::voters,
     swarm::{Harm, MS, S},
     world::{Event, Index, MEMBERS_MAX, World, id_of, tell},
@@ -20,7 +20,7 @@ impl World {
         let next = self.rng.between(every / 4, every * 2);
         self.after(next, Event::Fault);
         let index = self.rng.below(self.members() as u64) as usize;
-        // Most of what is interesting happens to leaders.
+        // Prefer the leader, where faults are most likely to expose bugs.
         let led = (0..self.members()).find(|index| self.leads(*index));
         let index = led.filter(|_| self.rng.permille(400)).unwrap_or(index);
         let long = self.rng.between(50 * MS, 2 * S);
@@ -45,12 +45,12 @@ impl World {
 
     fn harm(&mut self, harm: Harm, index: Index, long: Time) {
         match harm {
-            Harm::Kill => self.restart(index, Down::Killed, long),
-            Harm::PowerLoss => self.restart(index, Down::PowerLost, long),
+            Harm::Kill => self.restart(index, CrashKind::Killed, long),
+            Harm::PowerLoss => self.restart(index, CrashKind::PowerLost, long),
             Harm::PowerLossOfAll => {
                 for index in 0..self.members() {
                     let long = self.rng.between(10 * MS, S);
-                    self.restart(index, Down::PowerLost, long);
+                    self.restart(index, CrashKind::PowerLost, long);
                 }
             }
             Harm::CutOff => {
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    fn restart(&mut self, index: Index, how: Down, long: Time) {
+    fn restart(&mut self, index: Index, how: CrashKind, long: Time) {
         self.go_down(index, how);
         self.after(long, Event::Start(index));
     }
@@ -113,7 +113,7 @@ impl World {
             self.change_members_during_sleep();
         } else if voters.len() >= 3 && voters.contains(&id_of(index)) {
             self.nodes[index].asleep_until = self.now + long;
-            self.restart(index, Down::Killed, long);
+            self.restart(index, CrashKind::Killed, long);
         }
     }
 
@@ -142,7 +142,7 @@ impl World {
         }
     }
 
-    /// Links of some members stop one by one and come back in another order.
+    /// Cuts the links of some members one by one, and restores them in a different order.
     fn swizzle(&mut self, long: Time) {
         let chosen = self.rng.number();
         for index in (0..self.members()).filter(|index| (chosen >> index) & 1 == 1) {
@@ -155,13 +155,13 @@ impl World {
         }
     }
 
-    /// A member's synced log rots while it is down. Only so many that a quorum stays sound.
+    /// Corrupts a member's synced log while it is down, as long as a quorum stays undamaged.
     fn rot(&mut self, index: Index, long: Time) {
         let damaged = self.nodes.iter().filter(|node| node.is_damaged).count();
         if self.nodes[index].is_damaged || damaged >= (self.members() - 1) / 2 {
             return;
         }
-        self.go_down(index, Down::Killed);
+        self.go_down(index, CrashKind::Killed);
         let (random, is_misdirected) = (self.rng.number(), self.rng.permille(300));
         let node = &mut self.nodes[index];
         node.is_damaged |= node.disk.rot(random, is_misdirected);
@@ -179,7 +179,7 @@ impl World {
         process.is_some_and(|process| process.replica.status().role == Role::Leader)
     }
 
-    /// Everything works again for a quorum; the others stay down for good.
+    /// Ends all faults. At least a quorum runs afterwards, and the other members may stay down permanently.
     pub fn heal(&mut self) {
         self.is_faulty = false;
         self.cut = [[0; MEMBERS_MAX]; MEMBERS_MAX];
@@ -198,8 +198,8 @@ impl World {
         let quorum = voters.len() / 2 + 1;
         let sound = core.iter().filter(|index| voters.contains(&id_of(**index))).count();
         assert!(sound >= quorum, "only {core:?} are left of {voters:x?}");
-        // Where clients are to notice nothing, nobody is taken from them; nor where a change of members may be under way, which
-        // was safe when it was made.
+        // Keep all members if clients must see no failures, or if a membership change may be in progress that was safe
+        // only with the members available when it was proposed.
         let spare = if self.swarm.is_patient || self.swarm.newcomers > 0 {
             0
         } else {
@@ -208,13 +208,13 @@ impl World {
         for _ in 0..self.rng.below(spare as u64 + 1) {
             let out = self.rng.below(core.len() as u64) as usize;
             let index = core.remove(out);
-            self.go_down(index, Down::Killed);
+            self.go_down(index, CrashKind::Killed);
             self.nodes[index].is_halted = true;
         }
         tell!(self, "healed: {core:?}");
     }
 
-    /// The members that did not refuse to start.
+    /// Returns the current members that are not permanently down.
     pub fn sound(&self) -> Vec<Index> {
         (0..self.members())
             .filter(|index| self.belongs(*index) && !self.nodes[*index].is_halted)

@@ -1,4 +1,4 @@
-//! What must be true after every event, whoever's fault it was. The numbers are those of the plan:
+//! The invariants that are checked after every event, under any fault:
 //!
 //! ```text
 //!    1 one leader in a term                        check_status
@@ -7,21 +7,21 @@
 //!    4 applied <= committed <= last                check_status
 //!    5 vote and term never go back                 durable.rs, check_message
 //!    6 an acknowledged write is in the log         ended, check_end
-//!    7 a read is not older than what was told      check_fresh
+//!    7 a read sees all acknowledged writes         check_fresh
 //!    8 equal states at equal indexes               check_state, check_outcome
-//!    9 what a member serves never goes back        check_served
+//!    9 a member's served revision never decreases  check_served
 //!   10 raft's voters are the member table          check_member_table
 //!   11 next > matched                              asserted in the replica itself
 //!   12 a read context is used once                 check_contexts
-//!   13 leases end by their term's leader, in time  first_applied, renewals.rs
+//!   13 only the leader expires leases, never early first_applied, renewals.rs
 //!   14 every member has the same events            check_events
 //!   15 queues are bounded                          check_status
 //!   16 a healed quorum makes progress              liveness.rs
 //! ```
-//! Whose durability counts in 3, and what a change of the members must keep: `members.rs`.
+//! `members.rs` defines the quorum for invariant 3 and the invariants of membership changes.
 
 use super::{
-    clients::Open,
+    clients::PendingOp,
     engine::SimEngine,
     members::Tables,
     renewals::{Arrivals, lifetime},
@@ -45,8 +45,8 @@ use raft::eraftpb::{Message, MessageType};
 use replica::{Committed, Role, Time, limits};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An entry as whoever applied it first did.
-pub struct Canon {
+/// The reference result of an entry, from the first member that applied it.
+pub struct CanonicalEntry {
     term: u64,
     chain: u64,
     outcome: u64,
@@ -55,26 +55,26 @@ pub struct Canon {
 
 #[derive(Default)]
 pub struct Judge {
-    pub canon: Vec<Canon>,
+    pub canon: Vec<CanonicalEntry>,
     pub tables: Tables,
-    /// Entries with changes of the members that somebody took for committed.
+    /// Indexes of the membership changes that any member considered committed.
     pub changes_committed: BTreeSet<u64>,
     pub changes: u64,
     leaders: BTreeMap<u64, u64>,
-    /// The newest revision that any client was told.
+    /// The newest revision that any client has seen.
     pub floor: i64,
     changes_at: BTreeSet<i64>,
-    /// How often each value that is written once is in the log, by its hash.
+    /// Number of occurrences of each unique value in the log, by hash.
     in_log: BTreeMap<u64, u32>,
-    /// Until when a lease has certainly to live.
+    /// The earliest time at which each lease may expire.
     leases: BTreeMap<i64, Time>,
     pub arrivals: Arrivals,
-    /// When it was decided that a lease ends.
+    /// The time at which each lease's revocation or expiry was applied.
     ended: BTreeMap<i64, Time>,
-    /// Writes that were said not to have happened.
+    /// Writes that were reported as definitely failed.
     denied: Vec<(u64, String)>,
     acknowledged: Vec<u64>,
-    /// The events of each revision, from 2 on, as one hash.
+    /// One hash of the events of each revision, starting at revision 2.
     events: Vec<u64>,
     pub history: Vec<Record>,
     pub elections: u64,
@@ -98,7 +98,7 @@ impl Judge {
         }
     }
 
-    /// A write was acknowledged.
+    /// Records an acknowledged write.
     pub fn acknowledged(&mut self, invoked: Time, response: &Response) {
         let is_change = match response {
             Response::Put(_) => true,
@@ -132,18 +132,18 @@ impl Judge {
         } else {
             assert!(
                 self.ended.contains_key(&id),
-                "lease {id} was said to be gone, but nothing ended it"
+                "lease {id} was reported missing, but never ended"
             );
         }
     }
 
     pub fn remaining(&self, id: i64, seconds: i64) {
         let is_known = seconds >= 0 || self.ended.contains_key(&id);
-        assert!(is_known, "lease {id} was said to be gone, but nothing ended it");
+        assert!(is_known, "lease {id} was reported missing, but never ended");
     }
 
-    /// An operation has its outcome.
-    pub fn ended(&mut self, open: &Open, outcome: &Outcome) {
+    /// Records the outcome of an operation.
+    pub fn ended(&mut self, open: &PendingOp, outcome: &Outcome) {
         self.operations += 1;
         let value = unique_value(&open.request).map(|value| hash(value.as_bytes()));
         match outcome {
@@ -153,16 +153,16 @@ impl Judge {
                 self.reads += u64::from(matches!(open.request, Request::Range(_)));
             }
             Outcome::Failed(text) => {
-                let is_of_the_cluster =
+                let is_unavailable =
                     text.contains("leader") || text.contains("timed out") || text.contains("too many requests");
-                self.failed += u64::from(is_of_the_cluster && !matches!(open.request, Request::MoveLeader { .. }));
+                self.failed += u64::from(is_unavailable && !matches!(open.request, Request::MoveLeader { .. }));
                 self.denied.extend(value.map(|value| (value, text.clone())));
             }
             Outcome::Unknown(_) => self.unknown += u64::from(!matches!(open.request, Request::MoveLeader { .. })),
         }
     }
 
-    /// At the end: what was acknowledged is in the log, once; what was denied is not.
+    /// Checks that the log contains every acknowledged write and no rejected one.
     pub fn check_log(&self) {
         for value in &self.acknowledged {
             assert!(
@@ -174,7 +174,7 @@ impl Judge {
             let is_raft = text.contains("leader") || text.contains("too many requests");
             assert!(
                 !is_raft || !self.in_log.contains_key(value),
-                "a write was said not to have happened ({text}), but is in the log"
+                "a write was reported as failed ({text}), but is in the log"
             );
         }
     }
@@ -187,7 +187,7 @@ impl Judge {
 
 impl World {
     pub fn check_status(&mut self, index: Index) {
-        let process = self.nodes[index].process.as_ref().expect("it has just had its turn");
+        let process = self.nodes[index].process.as_ref().expect("the member has just stepped");
         let status = process.replica.status();
         let (term, role) = (status.term, status.role);
         assert!(
@@ -203,7 +203,7 @@ impl World {
             && status.proposals_waiting <= limits::PROPOSALS_WAITING_MAX
             && process.log_queue.len() <= 10_000
             && process.apply_queue.len() <= 10_000;
-        assert!(are_bounded, "a queue of member {index} grows without end: {status:?}");
+        assert!(are_bounded, "a queue of member {index} exceeds its bound: {status:?}");
         if role == Role::Leader {
             let is_new = !self.judge.leaders.contains_key(&term);
             let known = *self.judge.leaders.entry(term).or_insert(id_of(index));
@@ -215,10 +215,10 @@ impl World {
         }
     }
 
-    /// Entries that a member takes for committed are durable on a quorum by then.
+    /// Checks that the entries that a member considers committed are durable on a quorum.
     pub fn check_committed(&mut self, index: Index, committed: &[Committed<u64>]) {
         for Committed { entry, .. } in committed {
-            self.check_majority(index, entry);
+            self.check_quorum(index, entry);
             if entry.changes_members {
                 self.judge.changes_committed.insert(entry.index);
             }
@@ -226,10 +226,10 @@ impl World {
     }
 
     pub fn check_contexts(&self, index: Index) {
-        let process = self.nodes[index].process.as_ref().expect("it has just had its turn");
+        let process = self.nodes[index].process.as_ref().expect("the member has just stepped");
         let status = process.replica.status();
         let used = process.contexts.len() as u64;
-        // Alone, a leader asks nobody.
+        // A single voter confirms reads without sending heartbeats.
         let was_alone = self.judge.tables.was_alone();
         assert!(
             was_alone || status.read_rounds == used,
@@ -237,7 +237,7 @@ impl World {
         );
     }
 
-    /// What a member says must be true of its disk, whenever it may crash.
+    /// Checks that an outgoing message promises only what is already durable.
     pub fn check_message(&mut self, from: Index, bytes: &Bytes) {
         let message = Message::parse_from_bytes(bytes).expect("a replica encoded it");
         tell!(self, "{from} says {message:?}");
@@ -249,12 +249,12 @@ impl World {
         );
         assert!(
             !is_promise || message.term <= durable.term,
-            "member {from} says {kind:?} in term {} before that is durable",
+            "member {from} sent {kind:?} before term {} was durable",
             message.term
         );
-        // In a later term the disk may say something else by the time that the word leaves.
-        let is_of_now = message.term == durable.term;
-        if kind == MessageType::MsgRequestVoteResponse && !message.reject && is_of_now {
+        // If the durable term is already later, the disk may legitimately differ.
+        let is_same_term = message.term == durable.term;
+        if kind == MessageType::MsgRequestVoteResponse && !message.reject && is_same_term {
             assert_eq!(durable.vote, message.to, "a vote of {from} is not durable");
         }
         if matches!(
@@ -264,7 +264,7 @@ impl World {
             self.check_answer_to_candidate(from, message.to);
         }
         let durable = &self.nodes[from].durable;
-        if kind == MessageType::MsgAppendResponse && !message.reject && is_of_now {
+        if kind == MessageType::MsgAppendResponse && !message.reject && is_same_term {
             assert!(
                 message.index <= durable.last(),
                 "member {from} acknowledges entry {}, only {} are durable: {message:?}",
@@ -303,7 +303,7 @@ impl World {
         assert_eq!(
             store.membership(),
             self.judge.tables.at(store.applied().index),
-            "member {index}: another configuration than its member table"
+            "member {index}: its member table differs from the reference"
         );
     }
 
@@ -326,7 +326,7 @@ impl World {
                 (entry.term, chain),
                 "member {index}: entry {at} differs"
             ),
-            None => self.judge.canon.push(Canon {
+            None => self.judge.canon.push(CanonicalEntry {
                 term: entry.term,
                 chain,
                 outcome: 0,
@@ -340,21 +340,21 @@ impl World {
         if canon.state.is_none() {
             canon.outcome = outcome;
         }
-        assert_eq!(canon.outcome, outcome, "member {index}: entry {at} had another outcome");
+        assert_eq!(canon.outcome, outcome, "member {index}: outcome of entry {at} differs");
     }
 
     pub fn check_state(&mut self, index: Index, at: u64, state: u64) {
         let canon = &mut self.judge.canon[at as usize - 1];
         let known = *canon.state.get_or_insert(state);
-        assert_eq!(known, state, "member {index}: another state after entry {at}");
+        assert_eq!(known, state, "member {index}: state differs after entry {at}");
     }
 
-    /// Whether nobody has applied the entry yet; to be asked before its outcome is checked.
+    /// Returns whether no member has applied the entry yet. Call it before checking the outcome.
     pub fn is_first(&self, at: u64) -> bool {
         self.judge.canon[at as usize - 1].state.is_none()
     }
 
-    /// The cluster decided an entry: what follows from it, once.
+    /// Checks and records the effects of an entry, the first time that any member applies it.
     pub fn first_applied(&mut self, entry: &LogEntry, outcome: &EntryOutcome) {
         let batch = CommandBatch::decode(entry.data.clone()).expect("it was applied");
         let now = self.now;
@@ -389,7 +389,7 @@ impl World {
         }
     }
 
-    /// The events of the revisions that an apply made are those that every other member made of them.
+    /// Checks that an apply produced the same events as on every other member.
     pub fn check_events(&mut self, index: Index, store: &Store<SimEngine>, from: i64) {
         let view = store.view();
         if view.revision() < from {
@@ -398,7 +398,7 @@ impl World {
         let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
         let page = view
             .events(&everything, from, usize::MAX, PrevKv::With)
-            .unwrap_or_else(|_| panic!("member {index}: the events of the entry just applied are forgotten"));
+            .unwrap_or_else(|_| panic!("member {index}: the events of the entry just applied are compacted"));
         let mut by_revision: BTreeMap<i64, u64> = (from..=view.revision()).map(|revision| (revision, 0)).collect();
         for event in &page.events {
             let known = by_revision.entry(event.revision).or_default();
@@ -409,7 +409,7 @@ impl World {
         for (revision, events) in by_revision {
             assert_ne!(events, 0, "member {index}: revision {revision} has no event");
             match self.judge.events.get(revision as usize - 2) {
-                Some(known) => assert_eq!(*known, events, "member {index}: other events at revision {revision}"),
+                Some(known) => assert_eq!(*known, events, "member {index}: events differ at revision {revision}"),
                 None => self.judge.events.push(events),
             }
         }
@@ -429,7 +429,7 @@ impl World {
     }
 }
 
-/// Values that are written once have a dot in them, and come first in what a write does.
+/// Returns the value of the request's first put if it is unique. Unique values contain a dot.
 fn unique_value(request: &Request) -> Option<&str> {
     let put = match request {
         Request::Put(put) => put,

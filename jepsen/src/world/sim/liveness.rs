@@ -1,11 +1,11 @@
-//! The second phase: nothing breaks any more, a quorum is there, and it must make progress within bounds; then
-//! everything that was promised is compared with everything that is there.
+//! The liveness phase: after the faults end, a quorum must make progress within fixed bounds. The final state is then
+//! compared with all acknowledged writes.
 
 use proto::Error;
 use replica::{RaftStatus, Time};
 
 use super::{
-    clients::{Asked, Open, PROBES},
+    clients::{PROBES, PendingOp, RequestKind},
     members::{add, reconfigure},
     swarm::{MS, S},
     world::{Index, World, id_of},
@@ -22,10 +22,10 @@ const PROBE_LEASES: i64 = 1 << 60;
 const PROBE_TTL_S: i64 = 600;
 
 /// Returns whether a request to a healed cluster ended as it must.
-pub fn is_completed(open: &Open, outcome: &Outcome) -> bool {
+pub fn is_completed(open: &PendingOp, outcome: &Outcome) -> bool {
     match (&open.asked, outcome) {
         // The probe adds a member that exists. The leader must propose that, and apply must then refuse it.
-        (Asked::Change(_), _) => *outcome == Outcome::Failed(Error::MemberExist.text().to_owned()),
+        (RequestKind::Change(_), _) => *outcome == Outcome::Failed(Error::MemberExist.text().to_owned()),
         (_, Outcome::Ok(Reply::LeaseKeepAlive { ttl_s, .. } | Reply::LeaseTimeToLive { ttl_s, .. })) => *ttl_s > 0,
         _ => matches!(outcome, Outcome::Ok(_)),
     }
@@ -68,7 +68,7 @@ impl World {
             self.ask_to_change(index, reconfigure(add(id_of(index), true)));
             self.await_responses();
         }
-        self.run_until(self.now + self.patience(2 * S));
+        self.run_until(self.now + self.scaled_timeout(2 * S));
         self.check_end();
     }
 
@@ -85,7 +85,7 @@ impl World {
 
     /// Runs until no request is open. Every request has a deadline, so one that outlasts it was lost.
     fn await_responses(&mut self) {
-        let end = self.now + self.patience(8 * S);
+        let end = self.now + self.scaled_timeout(8 * S);
         while !self.clients.open.is_empty() && self.now < end {
             self.run_until(self.now + 20 * MS);
         }
@@ -98,7 +98,7 @@ impl World {
     fn statuses(&self) -> impl Iterator<Item = &RaftStatus> {
         self.sound().into_iter().map(|index| {
             let process = self.nodes[index].process.as_ref();
-            process.expect("all of the core were started").replica.status()
+            process.expect("healing started this member").replica.status()
         })
     }
 
@@ -125,7 +125,7 @@ impl World {
             .extend(finals.into_iter().map(|(_, last)| Record::Final(last)));
     }
 
-    /// What was written under a lock, and acknowledged, is in the list that the lock guards.
+    /// Checks that every acknowledged write under a lock is in the list that the lock protects.
     fn check_marks(&mut self) {
         let core = self.sound();
         let everything = Range {
@@ -155,16 +155,16 @@ impl World {
     fn last_of(&mut self, index: Index) -> (u64, Final) {
         let decided = self.judge.canon.len() as u64;
         let store = self.process(index).store();
-        assert_eq!(store.applied().index, decided, "member {index} lags behind for ever");
+        assert_eq!(store.applied().index, decided, "member {index} never caught up");
         let view = store.view();
         let walked = view.hash_kv(0);
         assert_eq!(
             walked,
             Ok(view.hash_kv_kept()),
-            "member {index}: the hash that apply keeps is not that of the rows"
+            "member {index}: the incremental hash differs from a full scan"
         );
         let leases = view.leases();
-        assert!(leases.is_empty(), "leases {leases:?} never end");
+        assert!(leases.is_empty(), "leases {leases:?} never expired");
         let hash = walked.map_or(0, |walked| walked.hash);
         let last = Final {
             member: index as u32,
@@ -198,7 +198,7 @@ fn delete() -> Request {
     })
 }
 
-/// The last element of a list of marks that was certainly written.
+/// Returns the key and the last mark of an acknowledged write to a lock-protected list.
 fn acknowledged_mark(record: &Record) -> Option<(&str, &str)> {
     let Record::Operation(operation) = record else {
         return None;

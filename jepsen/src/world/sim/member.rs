@@ -1,13 +1,13 @@
-//! A member's process: how it starts, how it goes down, and its raft thread's turns. What a start and a turn do is the
-//! member's own code (`recovery.rs`, `Replica::step`); here its orders are carried out.
+//! A member's simulated process: startup, crashes and Raft event-loop iterations. The logic is the real code
+//! (`recovery.rs`, `Replica::step`); this module executes its output.
 
 use super::{
-    disk::{Down, Found},
+    disk::{CrashKind, Recovery},
     engine::SimEngine,
-    members::Place,
+    members::MachineRole,
     mutant::Mutant,
     swarm::{MS, US},
-    world::{Event, Index, Node, W, World, id_of, index_of, tell},
+    world::{Event, Index, Node, OpId, World, id_of, index_of, tell},
 };
 use api::watchers::Watchers;
 use kv::{Flush, Store, StoreOptions};
@@ -30,7 +30,7 @@ pub enum LogTask {
 }
 
 pub enum ApplyTask {
-    Entries(VecDeque<Committed<W>>),
+    Entries(VecDeque<Committed<OpId>>),
     Checkpoint(u64),
     Forget(EntryId),
     Install(EntryId),
@@ -38,13 +38,13 @@ pub enum ApplyTask {
 
 /// A running member.
 pub struct Process {
-    pub replica: Replica<W, MemoryReader>,
+    pub replica: Replica<OpId, MemoryReader>,
     /// `None` only while entries are applied.
     pub store: Option<Store<SimEngine>>,
     pub born: Time,
-    pub inbox: Vec<Input<W>>,
+    pub inbox: Vec<Input<OpId>>,
     pub turn_is_due: bool,
-    /// When an idle raft thread takes its next turn.
+    /// The time at which an idle Raft thread next wakes up.
     wakes: Time,
     pub log_queue: VecDeque<LogTask>,
     pub log_is_busy: bool,
@@ -52,21 +52,21 @@ pub struct Process {
     pub apply_is_due: bool,
     pub installing: Option<Install>,
     pub flushed: u64,
-    /// A flush that has begun and is not done.
+    /// The flush in progress, if any.
     pub flushing: Option<Flush<SimEngine>>,
-    /// By their numbers.
+    /// Checkpoints by number.
     pub checkpoints: BTreeMap<u64, (EntryId, SimEngine)>,
-    /// Who watches here.
+    /// The watches on this member.
     pub watchers: Watchers,
     pub contexts: BTreeSet<Vec<u8>>,
-    /// When the raft thread heard last of a change of the members.
+    /// The time at which the Raft thread was last notified of a membership change.
     pub members_known_at: Time,
     /// The member table of its peer transport.
     pub table: Arc<Membership>,
 }
 
 impl Process {
-    fn new(replica: Replica<W, MemoryReader>, store: Store<SimEngine>, born: Time) -> Self {
+    fn new(replica: Replica<OpId, MemoryReader>, store: Store<SimEngine>, born: Time) -> Self {
         Self {
             replica,
             flushed: store.flushed().index,
@@ -90,14 +90,14 @@ impl Process {
     }
 
     pub fn store(&self) -> &Store<SimEngine> {
-        self.store.as_ref().expect("nothing asks while entries are applied")
+        self.store.as_ref().expect("the store is not used during apply")
     }
 
     pub fn store_mut(&mut self) -> &mut Store<SimEngine> {
-        self.store.as_mut().expect("nothing asks while entries are applied")
+        self.store.as_mut().expect("the store is not used during apply")
     }
 
-    /// As the apply thread does it behind every View.
+    /// Notifies the watchers, as the apply thread does after publishing a `View`.
     pub fn publish(&self) {
         self.watchers.published(&self.store().view());
     }
@@ -114,7 +114,7 @@ impl World {
         if node.asleep_until > self.now {
             return;
         }
-        if node.process.is_some() || node.is_halted || node.place == Place::Spare || node.full_until > self.now {
+        if node.process.is_some() || node.is_halted || node.place == MachineRole::Spare || node.full_until > self.now {
             if node.full_until > self.now {
                 let wait = node.full_until - self.now;
                 self.after(wait, Event::Start(index));
@@ -123,7 +123,7 @@ impl World {
         }
         tell!(self, "start {index}");
         let is_first = self.nodes[index].incarnation == 0;
-        if !is_first && let Err(why) = self.nodes[index].find_log(index) {
+        if !is_first && let Err(why) = self.nodes[index].recover_log(index) {
             assert!(
                 self.nodes[index].is_damaged,
                 "member {index} refuses to start, though nothing of its disk was damaged: {why}"
@@ -138,7 +138,7 @@ impl World {
         disk.staged.clear();
         let recovered = disk.log.recovered().clone();
         let mut store = Store::open(disk.engine.clone(), self.swarm.store);
-        if store.is_empty() && self.nodes[index].place == Place::Founder {
+        if store.is_empty() && self.nodes[index].place == MachineRole::Founder {
             store.bootstrap((**self.judge.tables.at(0)).clone());
         }
         let config = ReplicaConfig {
@@ -152,7 +152,7 @@ impl World {
         };
         let reader = self.nodes[index].disk.log.reader();
         let replica = recover(&config, &recovered, reader, &mut store, |store, entries| {
-            self.judged_apply(index, store, entries, &[]);
+            self.checked_apply(index, store, entries, &[]);
         });
         let replica = replica.unwrap_or_else(|why| panic!("member {index}: {why}"));
         self.check_member_table(index, &store);
@@ -165,8 +165,8 @@ impl World {
         self.for_node(index, 100 * MS, Event::Mark(index));
     }
 
-    /// The process ends, with what that does to its disk.
-    pub fn go_down(&mut self, index: Index, how: Down) {
+    /// Stops the process and applies the effects on its disk.
+    pub fn go_down(&mut self, index: Index, how: CrashKind) {
         if self.nodes[index].process.is_none() {
             return;
         }
@@ -183,14 +183,14 @@ impl World {
         if self.mutant == Mutant::SyncIsLost {
             node.disk.lose_everything();
         }
-        self.clients_lose(index);
-        self.watchers_lose(index);
-        if how == Down::Killed {
-            self.peers_notice(index);
+        self.fail_pending_requests(index);
+        self.drop_watch_streams(index);
+        if how == CrashKind::Killed {
+            self.notify_peers_of_exit(index);
         }
     }
 
-    /// Sleeps on if nothing happened and it is too early.
+    /// Runs one iteration of the Raft event loop, unless there is no input and no timer is due.
     pub fn turn(&mut self, index: Index) {
         let local = self.local(index);
         let renewals = self.renewals_in_inbox(index);
@@ -204,18 +204,18 @@ impl World {
         let until = process.replica.idle().until;
         if until < process.wakes || process.wakes <= local {
             process.wakes = until;
-            // A little more, for a clock that runs slow must have reached it by then.
+            // Wait slightly longer, so that a slow clock has also reached the deadline.
             let wait = until.saturating_sub(local);
             self.for_node(index, wait + wait / 500 + US, Event::Turn(index));
         }
         if let Some(output) = output {
             self.check_status(index);
             self.renewals_arrived(index, renewals);
-            self.carry_out(index, output);
+            self.execute_output(index, output);
         }
     }
 
-    fn carry_out(&mut self, index: Index, output: Output<W>) {
+    fn execute_output(&mut self, index: Index, output: Output<OpId>) {
         self.check_committed(index, &output.committed);
         for frame in output.frames {
             self.send(index, frame);
@@ -261,8 +261,8 @@ impl World {
             message,
         } = snapshot;
         let found = self.process(from).checkpoints.get(&checkpoint);
-        let (made, image) = found.cloned().expect("its files are there");
-        assert_eq!(at, made, "the files of another snapshot");
+        let (made, image) = found.cloned().expect("the checkpoint exists");
+        assert_eq!(at, made, "the checkpoint is for another entry");
         let delay = self.rng.between(MS, 300 * MS);
         tell!(self, "{from} sends {to:x} a snapshot at {at:?}");
         let to = index_of(to);
@@ -278,7 +278,7 @@ impl World {
         );
     }
 
-    /// Wakes threads that have something to do.
+    /// Wakes the log and apply threads if they have queued work.
     pub fn kick(&mut self, index: Index) {
         let Some(process) = self.nodes[index].process.as_mut() else {
             return;
@@ -303,11 +303,11 @@ impl World {
 }
 
 impl Node {
-    /// Reads the log back, and compares it with what was certainly on the disk.
-    fn find_log(&mut self, index: Index) -> Result<(), String> {
+    /// Recovers the log and checks it against the record of durable writes.
+    fn recover_log(&mut self, index: Index) -> Result<(), String> {
         match self.disk.recover() {
-            Found::Damaged(why) => Err(why),
-            Found::Log(found) => {
+            Recovery::Damaged(why) => Err(why),
+            Recovery::Log(found) => {
                 let covered = found
                     .install_intent
                     .as_ref()
@@ -326,13 +326,13 @@ impl Node {
         }
     }
 
-    /// What the log thread had begun: the state is switched, then the log follows.
+    /// Completes an interrupted snapshot installation: switches the state, then resets the log.
     fn finish_installation(&mut self) {
         let Some((at, hard_state)) = behind_installation(self.disk.log.recovered()) else {
             return;
         };
         let staged = self.disk.staged.get(&at);
-        self.disk.engine = staged.expect("the state whose installation had begun is there").crash();
+        self.disk.engine = staged.expect("the snapshot being installed is staged").crash();
         self.disk.reset(at, &hard_state);
         self.disk.log.crash(0);
         self.durable.reset(at, &hard_state);

@@ -1,13 +1,13 @@
-//! Who is in the cluster, and how the nemesis changes it: newcomers with empty disks are added, as learners or as voters, get
-//! their votes, and members are removed, whoever leads and whoever is down. Those that were removed go on for a while, as a
-//! machine does that nobody has told.
+//! Membership changes by the nemesis. It adds learners and voters with empty disks, promotes learners and removes
+//! members, regardless of which member leads or is down. A removed member keeps running for a while, like a machine
+//! that has not learned of its removal.
 //!
-//! The judge's part: a commit needs a majority of the voters by the table as of before the entry; two changes are never under
-//! way at once; nobody answers a removed member that stands for election.
+//! The invariants: a commit needs a quorum of the voters as of before the entry, two changes are never in progress
+//! concurrently, and no member responds to a removed member's vote request.
 
 use super::{
-    clients::{Asked, Open},
-    disk::Down,
+    clients::{PendingOp, RequestKind},
+    disk::CrashKind,
     swarm::{MS, S},
     users::by_root,
     world::{Event, Index, MEMBERS_MAX, World, id_of, index_of, tell},
@@ -18,25 +18,25 @@ use proto::node::{AddMember, Command, Member, Membership, Reconfigure, command::
 use replica::{Input, Time, founding, joined_later, member_ids};
 use std::sync::Arc;
 
-/// A member that hears nothing of its removal lives on for so long at most.
-const LINGERS_MAX: Time = Time::from_secs(6);
-/// Answers that were held back for a slow disk are older than this.
+/// Maximum time that a removed member keeps running.
+const RETIRE_DELAY_MAX: Time = Time::from_secs(6);
+/// Grace period for vote responses that a slow disk delayed until after the removal.
 const ANSWERED_WITHIN: Time = Time::from_secs(2);
 
-/// What a place in the world is to the cluster.
+/// A simulated machine's relation to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// It founds the cluster.
+pub enum MachineRole {
+    /// An initial member.
     Founder,
     /// Not added yet.
     Spare,
     /// Added to the cluster; its disk is empty at first.
     Newcomer,
-    /// Removed for good.
+    /// Permanently removed.
     Removed,
 }
 
-/// The tables of members, each from the entry on that made it.
+/// The history of member tables, each with the index of the entry that created it.
 pub struct Tables(Vec<(u64, Arc<Membership>)>);
 
 impl Tables {
@@ -56,19 +56,19 @@ impl Tables {
         &self.0[self.0.len() - 1].1
     }
 
-    /// As of when this entry was applied.
+    /// Returns the table as of applying the entry at `index`.
     pub fn at(&self, index: u64) -> &Arc<Membership> {
         let later = self.0.partition_point(|(from, _)| *from <= index);
         &self.0[later - 1].1
     }
 
-    /// Whether there ever was a cluster of one.
+    /// Returns whether the cluster ever had a single voter.
     pub fn was_alone(&self) -> bool {
         self.0.iter().any(|(_, table)| voters(table).len() == 1)
     }
 
-    /// Those by which an entry may have been committed: the last before it, or one earlier, while its leader had not applied
-    /// that.
+    /// Returns the tables under which an entry may have been committed: the last one before it, and the previous one in
+    /// case the leader had not applied the last one yet.
     fn before(&self, index: u64) -> impl Iterator<Item = &Arc<Membership>> {
         let later = self.0.partition_point(|(from, _)| *from < index);
         self.0[later.saturating_sub(2)..later].iter().map(|(_, table)| table)
@@ -103,7 +103,7 @@ pub fn reconfigure(change: Change) -> Command {
 }
 
 impl World {
-    /// Asks some member for some change; often two at once, of which the cluster must make one after the other.
+    /// Sends a random membership change to a random member. Often sends two, which the cluster must serialize.
     pub fn change_members(&mut self) {
         for _ in 0..=self.rng.below(2) {
             let change = self.draw_change();
@@ -122,8 +122,8 @@ impl World {
         let newest = table
             .members
             .last()
-            .filter(|member| self.nodes[index_of(member.id)].place == Place::Newcomer);
-        let spare = self.nodes.iter().position(|node| node.place == Place::Spare);
+            .filter(|member| self.nodes[index_of(member.id)].place == MachineRole::Newcomer);
+        let spare = self.nodes.iter().position(|node| node.place == MachineRole::Spare);
         let change = match (newest, spare) {
             (Some(learner), _) if learner.is_learner => Change::Promote(learner.id),
             (Some(voter), _) if voter.id != id_of(leader) => return self.ask_to_move(leader, Some(voter.id)),
@@ -153,7 +153,7 @@ impl World {
 
     fn draw_change(&mut self) -> Change {
         let table = Arc::clone(self.judge.tables.last());
-        let spare = self.nodes.iter().position(|node| node.place == Place::Spare);
+        let spare = self.nodes.iter().position(|node| node.place == MachineRole::Spare);
         let learner = table.members.iter().find(|member| member.is_learner);
         let dice = self.rng.below(3);
         match (dice, spare, learner) {
@@ -163,19 +163,19 @@ impl World {
         }
     }
 
-    /// An operator's request, or a guest's, which no client's history shows.
+    /// Submits an operator's or the guest's command, which belongs to no workload client.
     pub fn ask_to_change(&mut self, at: Index, command: Command) {
         if self.nodes[at].process.is_none() {
             return;
         }
-        let open = Open {
-            asked: Asked::Change(command.clone()),
-            // An operator's request, as a change of leaders is.
+        let open = PendingOp {
+            asked: RequestKind::Change(command.clone()),
+            // Recorded as an operator's request, like a leadership transfer.
             request: Request::MoveLeader { to: 0 },
-            ..self.operators(at)
+            ..self.operator_request(at)
         };
         let waiter = self.clients.put(open);
-        let deadline = self.local(at) + self.patience(S);
+        let deadline = self.local(at) + self.scaled_timeout(S);
         self.push(
             at,
             Input::Propose {
@@ -186,7 +186,7 @@ impl World {
         );
     }
 
-    /// Somebody has applied a change before everybody else: machines come and go with it.
+    /// Handles the first application of a membership change: starts added machines and marks removed ones.
     pub fn members_changed(&mut self, index: u64, table: &Arc<Membership>) {
         if table == self.judge.tables.last() {
             return;
@@ -198,19 +198,19 @@ impl World {
         self.judge.changes += 1;
         for id in now.iter().filter(|id| !before.contains(id)) {
             let newcomer = index_of(*id);
-            self.nodes[newcomer].place = Place::Newcomer;
-            // A voter whose machine comes late is a fault, too: one of two leaves the other without a majority.
+            self.nodes[newcomer].place = MachineRole::Newcomer;
+            // A late start is a fault too: with 2 voters, the other one has no quorum meanwhile.
             let late = if self.is_faulty { 2 * S } else { 10 * MS };
             let delay = self.rng.between(MS, late);
             self.after(delay, Event::Start(newcomer));
         }
         for id in before.iter().filter(|id| !now.contains(id)) {
-            self.nodes[index_of(*id)].place = Place::Removed;
+            self.nodes[index_of(*id)].place = MachineRole::Removed;
         }
     }
 
-    /// A member counts on a table from now on, and tells those who were removed. They are not needed any more. Who was removed
-    /// itself votes on until it is told: the others may forget in a crash that they have heard of it.
+    /// Records that a member has adopted a table, and schedules the shutdown of the members that it removes. A removed
+    /// member keeps voting until another member adopts the table, because a crash can make peers forget the removal.
     pub fn members_adopted(&mut self, index: Index, table: &Arc<Membership>) {
         self.process(index).table = Arc::clone(table);
         if table.removed.contains(&id_of(index)) {
@@ -219,22 +219,22 @@ impl World {
         for id in &table.removed {
             let gone = index_of(*id);
             if !std::mem::replace(&mut self.nodes[gone].is_told, true) {
-                let delay = self.rng.between(10 * MS, LINGERS_MAX);
+                let delay = self.rng.between(10 * MS, RETIRE_DELAY_MAX);
                 self.after(delay, Event::Retire(gone));
             }
         }
     }
 
-    /// The machine of a removed member is switched off.
+    /// Shuts down the machine of a removed member.
     pub fn retire(&mut self, index: Index) {
-        self.go_down(index, Down::Killed);
+        self.go_down(index, CrashKind::Killed);
         self.nodes[index].is_halted = true;
     }
 
-    /// Whether a majority of those who vote by the table has the entry durably.
-    pub fn check_majority(&self, index: Index, entry: &LogEntry) {
+    /// Checks that the entry is durable on a quorum of the voters.
+    pub fn check_quorum(&self, index: Index, entry: &LogEntry) {
         if entry.changes_members {
-            // Its leader had applied the one before it, or there would be two at once.
+            // The leader must have applied the previous change, or two would overlap.
             let known = self.judge.canon.len() as u64;
             let earlier = self.judge.changes_committed.range(..entry.index).next_back();
             assert!(
@@ -260,7 +260,7 @@ impl World {
         );
     }
 
-    /// Nobody who knows of a removal answers who was removed when that stands for election.
+    /// Checks that a member that knows of a removal does not respond to the removed member's vote request.
     pub fn check_answer_to_candidate(&self, from: Index, to: u64) {
         let Some(process) = &self.nodes[from].process else {
             return;
@@ -271,12 +271,12 @@ impl World {
             .is_some_and(|store| store.membership().removed.contains(&to));
         assert!(
             !knows || self.now < process.members_known_at + ANSWERED_WITHIN,
-            "member {from} answers {to:x}, which was removed and stands for election"
+            "member {from} answers {to:x}, which is a removed candidate"
         );
     }
 
-    /// Whether a place has a member.
+    /// Returns whether the machine is currently a member.
     pub fn belongs(&self, index: Index) -> bool {
-        matches!(self.nodes[index].place, Place::Founder | Place::Newcomer)
+        matches!(self.nodes[index].place, MachineRole::Founder | MachineRole::Newcomer)
     }
 }

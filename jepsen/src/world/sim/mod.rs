@@ -1,22 +1,22 @@
-//! A cluster in one thread: the real `Replica` and `Store` on simulated disks, a simulated network and simulated
-//! clocks, with everything going wrong that can, and invariants checked at every step.
+//! A deterministic single-threaded cluster: the real `Replica` and `Store` with simulated disks, network and clocks.
+//! Faults are injected throughout, and invariants are checked after every event.
 //!
 //! ```text
-//!   seed -> swarm (how bad it is) -> events in the order of their time, ties in the order of their making
-//!     member      starts, crashes, and the raft thread's turns        }
-//!     threads     the log thread and the apply thread                 } as node/ and driver/ do them
+//!   seed -> swarm (faults and settings) -> events ordered by time, then by creation
+//!     member      starts, crashes, and the Raft event loop            }
+//!     threads     the log thread and the apply thread                 } as in node/ and driver/
 //!     disk        a log in sectors, MARK, the state                   }
-//!     network     delayed, lost, duplicated, overtaken, cut off
-//!     clients     workloads in closed loops; what they are told is the history
-//!     watching    watchers that resume wherever a member lives
+//!     network     delays, loss, duplication, reordering, partitions
+//!     clients     closed-loop workloads, whose responses form the history
+//!     watching    watchers that resume on any running member
 //!     faults      the nemesis
-//!     members     who comes, and who goes
-//!     judge       the sixteen invariants, after every event
+//!     members     membership changes
+//!     judge       the 16 invariants, after every event
 //!     renewals    a renewal that reaches the leader in time keeps its lease alive
-//!     liveness    a quorum is healed and must make progress; then everything is compared
+//!     liveness    a healed quorum must make progress; then the final states are compared
 //! ```
-//! One seed is one run, always the same: `jepsen sim --seed 7` replays it and ends with a hash of all that
-//! happened. Deliberately not here: threads, gRPC, RocksDB and the kernel, which the other world has.
+//! A seed determines the whole run: `jepsen sim --seed 7` replays it and prints a hash of all events. Threads, gRPC,
+//! RocksDB and the kernel are covered by the real-process backend instead.
 
 // Simulated time never goes back.
 #![allow(clippy::unchecked_time_subtraction)]
@@ -54,30 +54,30 @@ use std::{collections::BTreeSet, time::Duration};
 use swarm::Swarm;
 use world::World;
 
-/// Runs up to this get the second opinion, a search that a wrong history can make grow exponentially; longer ones
-/// the complete checkers only.
+/// Longest run that also gets the linearizability search, which can take exponential time on an invalid history. Longer
+/// runs use only the other checkers.
 const SEARCHED_MAX: Duration = Duration::from_mins(1);
 
-/// Which seeds change the members. Not drawn like the rest: seeds that have shown something go on showing it.
+/// Salts for choices that bypass the main generator, so that existing regression seeds keep their behaviour.
 const MEMBERS: u64 = 0x6d65_6d62;
 const USERS: u64 = 0x7573_6572;
 const TIMING: u64 = 0x7469_6d65;
 
-/// One run to make.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
-    /// How long things go wrong; the liveness phase comes on top.
+    /// Duration of the fault phase. The liveness phase follows it.
     pub faulty: Duration,
     pub mutant: Mutant,
-    /// Makes another world of the seed's own, for a named scenario.
+    /// Overrides the seed's configuration, for a named scenario.
     pub world: Option<fn(&mut Swarm)>,
-    /// Whether to print what happens.
+    /// Whether to print a trace of events.
     pub is_told: bool,
 }
 
 impl Plan {
-    /// The seed's own world, in which nothing is wrong but what the seed brings.
+    /// Creates a plan with the seed's own configuration and no injected bug.
     pub fn new(seed: u64, faulty: Duration) -> Self {
         Self {
             seed,
@@ -89,7 +89,7 @@ impl Plan {
     }
 }
 
-/// What a run did.
+/// The result of a run.
 #[derive(Debug, Default)]
 pub struct Ran {
     pub trace: u64,
@@ -98,12 +98,12 @@ pub struct Ran {
     pub counts: Counts,
 }
 
-/// What happened in one run or many.
+/// Statistics of one or more runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     pub operations: u64,
     pub unknown: u64,
-    /// Refused for want of a leader, a place in a queue, or time.
+    /// Requests that failed because of a missing leader, a full queue or a timeout.
     pub failed: u64,
     pub reads: u64,
     pub faults: u64,
@@ -113,7 +113,7 @@ pub struct Counts {
     pub refusals: u64,
     pub renewals: u64,
     pub expiries: u64,
-    /// Of the members.
+    /// Number of membership changes.
     #[serde(default)]
     pub changes: u64,
 }
@@ -135,7 +135,7 @@ impl Counts {
     }
 }
 
-/// Runs a plan; panics at the first promise that is broken.
+/// Runs a plan. Panics at the first violated invariant.
 pub fn run(plan: &Plan) -> Ran {
     let mut rng = Rng::new(plan.seed);
     let mut swarm = Swarm::of(&mut rng);
@@ -158,7 +158,7 @@ pub fn run(plan: &Plan) -> Ran {
     ran(world)
 }
 
-/// What the checkers may count on.
+/// Returns the assumptions that the checkers may make about the history.
 fn expectations(swarm: &Swarm, faulty: Duration) -> Expectations {
     let mut search = SearchLimits::default();
     if faulty > SEARCHED_MAX {
@@ -166,11 +166,11 @@ fn expectations(swarm: &Swarm, faulty: Duration) -> Expectations {
     }
     let kinds: BTreeSet<Kind> = swarm.workloads.iter().copied().collect();
     Expectations {
-        // One canonical watch: that all members agree with it is an invariant here.
+        // There is one canonical watch. The simulator itself checks that all members agree with it.
         members: 1,
         drained: true,
         closed: true,
-        // Clocks that run apart by 0.05 %, twice.
+        // Allows for two clocks that each drift by 0.05%.
         lease_early_ms: 10,
         lease_late_ms: None,
         search,

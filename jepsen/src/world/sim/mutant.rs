@@ -1,40 +1,39 @@
-//! Seeded bugs: what a test that cannot see them would be worth nothing against.
+//! Injected bugs, which prove that the checks can detect real ones.
 //!
-//! Those of the core are in `kv::mutants`, and chosen by name for the thread that runs the
-//! simulation. Those of a layer that the simulator models itself (the disk, the network, the driver's loop, the
-//! client) are bugs of that model: they show that the judge sees such a bug, and the layer's own tests must show
-//! that the real code has none.
+//! Bugs in the real code are in `kv::mutants`, and are enabled by name for the simulation's thread. Bugs in a simulated
+//! layer (disk, network, driver loop, client) are bugs of that model. They show that the checks detect such a bug; the
+//! real layer's own tests must show that it has none.
 
-/// Which bug a simulated cluster has.
+/// The bug that is injected into a simulated cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mutant {
     #[default]
     None,
-    /// In `kv` or `raft-node`, by its name there.
+    /// A named bug in `kv` or `raft-node`.
     Core(&'static str),
-    /// After a failed sync the log thread syncs again, and believes it.
+    /// The log thread retries a failed fsync and trusts the result.
     SyncRetried,
-    /// A new log file takes the old one's place, and its directory is not synced.
+    /// The directory is not synced after the log file is replaced.
     DirectoryNotSynced,
-    /// A log is read up to the first broken record, whatever MARK says.
+    /// Recovery stops at the first corrupt record and ignores MARK.
     PointInTimeRecovery,
-    /// Leases are measured by a clock that an operator may set.
+    /// Leases use the wall clock.
     LeaseByWallClock,
-    /// A client sends a transaction again whose outcome it does not know.
+    /// A client retries a transaction whose outcome is unknown.
     ClientRetries,
-    /// The files of a snapshot are taken as they come.
+    /// Snapshot files are accepted without verifying checksums.
     SnapshotUnchecked,
-    /// The log thread says that a write is durable when it is only written.
+    /// The log thread reports a write as durable before the fsync.
     PersistedBeforeSync,
     /// The network delivers a forwarded write twice.
     ForwardTwice,
-    /// A crash loses what was synced last.
+    /// A crash loses synced data.
     SyncIsLost,
-    /// One member leaves an entry out.
+    /// One member skips an entry.
     EntryIsSkipped,
 }
 
-/// A row of the table: number in the plan (or what it is instead), the bug, and where it sits.
+/// An injected bug with its id, description and layer.
 #[derive(Clone, Copy, Debug)]
 pub struct Seeded {
     pub number: &'static str,
@@ -52,7 +51,7 @@ const fn seeded(number: &'static str, what: &'static str, layer: &'static str, m
     }
 }
 
-/// All of them, in the order of the plan.
+/// All injected bugs, ordered by id.
 pub const SEEDED: &[Seeded] = &[
     seeded(
         "m1",
@@ -243,7 +242,7 @@ pub const SEEDED: &[Seeded] = &[
     ),
 ];
 
-/// The bug of a number, or of a name in the core.
+/// Returns the bug with this id, such as `m8`.
 pub fn by_number(number: &str) -> Option<Mutant> {
     let seeded = SEEDED.iter().find(|seeded| seeded.number == number)?;
     Some(seeded.mutant)

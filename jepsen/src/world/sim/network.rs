@@ -1,5 +1,5 @@
-//! The network: frames are delayed, lost, sent twice, overtaken, cut off. The transport's contract is kept: a
-//! forwarded write arrives at most once (TCP, and frames are never sent again).
+//! The simulated network: frames are delayed, dropped, duplicated, reordered and partitioned. It keeps the transport's
+//! guarantee that a forwarded write arrives at most once (TCP, and frames are never resent).
 
 use super::{
     engine::SimEngine,
@@ -57,8 +57,8 @@ impl World {
         }
     }
 
-    /// The kernel of a killed process closes its connections, and refuses new ones.
-    pub fn peers_notice(&mut self, ended: Index) {
+    /// Notifies the peers of a killed process, whose kernel closes its connections and refuses new ones.
+    pub fn notify_peers_of_exit(&mut self, ended: Index) {
         for other in 0..self.members() {
             if other != ended && self.is_up(other) && self.cut[ended][other] == 0 && self.cut[other][ended] == 0 {
                 let delay = self.rng.between(50 * US, 5 * MS) + self.latency(ended, other);
@@ -89,7 +89,7 @@ impl World {
         }
         let mut at = self.now + delay + self.latency(from, to);
         if self.swarm.ordered || !self.is_faulty {
-            // One connection for each lane.
+            // Each connection class has its own connection.
             let last = &mut self.delivered[from][to][usize::from(lane == Lane::Bulk)];
             at = at.max(*last + US);
             *last = at;
@@ -97,7 +97,7 @@ impl World {
         self.after(at - self.now, Event::Frame { from, to, frame });
     }
 
-    pub fn frame_lands(&mut self, from: Index, to: Index, frame: PeerFrame) {
+    pub fn frame_arrives(&mut self, from: Index, to: Index, frame: PeerFrame) {
         if self.cut[from][to] > 0 || self.nodes[to].process.is_none() {
             return;
         }
@@ -106,14 +106,14 @@ impl World {
             frame,
         };
         if self.nodes[to].paused_until > self.now {
-            // The kernel takes it in for a process that does not run.
+            // The kernel buffers the frame while the process is paused.
             self.nodes[to].parked.push(Event::Input(to, Box::new(input)));
         } else {
             self.push(to, input);
         }
     }
 
-    pub fn snapshot_lands(&mut self, (from, to): (Index, Index), at: EntryId, image: SimEngine, message: Bytes) {
+    pub fn snapshot_arrives(&mut self, (from, to): (Index, Index), at: EntryId, image: SimEngine, message: Bytes) {
         let is_rotten = self.is_faulty && self.rng.permille(100);
         let arrives = self.is_up(to)
             && self.cut[from][to] == 0
@@ -128,7 +128,7 @@ impl World {
             let from = id_of(from);
             self.push(to, Input::SnapshotArrived { from, message });
         }
-        // The word of it may be lost, too.
+        // The acknowledgement may be lost too.
         let ok = arrives && self.cut[to][from] == 0 && !(self.is_faulty && self.rng.permille(100));
         let delay = self.rng.between(US, 20 * MS);
         if self.nodes[from].process.is_some() {
@@ -138,7 +138,7 @@ impl World {
     }
 }
 
-/// A flipped bit in the value of one key, as a block that nobody checks may have it.
+/// Flips a bit in one key's value, as undetected block corruption would.
 fn rot(image: &SimEngine) {
     let snapshot = image.snapshot();
     let mut rows: Vec<_> = snapshot.scan(Family::Cur, &[], None).collect();

@@ -8,7 +8,7 @@ use replica::{Input, Time};
 
 use super::{
     swarm::S,
-    world::{Index, W, World},
+    world::{Index, OpId, World},
 };
 
 /// The renewals that leaders have received.
@@ -31,7 +31,7 @@ impl World {
     pub fn renewals_in_inbox(&self, index: Index) -> Option<Arriving> {
         let process = self.nodes[index].process.as_ref().filter(|_| self.leads(index))?;
         let is_heard =
-            |input: &&Input<W>| !matches!(input, Input::Frame { from, .. } if process.table.removed.contains(from));
+            |input: &&Input<OpId>| !matches!(input, Input::Frame { from, .. } if process.table.removed.contains(from));
         let ids = process
             .inbox
             .iter()
@@ -67,7 +67,7 @@ pub fn lifetime(seconds: i64) -> Time {
     granted - granted / 500
 }
 
-fn renewed_by(input: &Input<W>) -> &[i64] {
+fn renewed_by(input: &Input<OpId>) -> &[i64] {
     match input {
         Input::LeaseRenew { ids, .. } => ids,
         Input::Frame { frame, .. } => match &frame.body {

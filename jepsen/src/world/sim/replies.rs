@@ -1,6 +1,6 @@
-//! What a client is told: a member's answers in the history's words, and which errors leave a doubt.
+//! Converts a member's responses to history replies, and decides which errors leave the outcome unknown.
 
-use super::{clients::Asked, engine::SimEngine, judge::revision_of};
+use super::{clients::RequestKind, engine::SimEngine, judge::revision_of};
 use crate::{
     history::{Outcome, Reply},
     world::messages,
@@ -11,20 +11,20 @@ use proto::{
     etcdserverpb::{TxnRequest, request_op},
 };
 
-/// A read that failed had no effect; a write that timed out may have one.
-pub fn failed(asked: &Asked, error: &Error) -> Outcome {
+/// Returns the outcome for an error. A failed read had no effect, but a write that timed out may have.
+pub fn failed(asked: &RequestKind, error: &Error) -> Outcome {
     let text = error.text().to_owned();
     let is_certain = matches!(
         error,
         Error::NoLeader | Error::LeaderChanged | Error::RequestTooManyRequests | Error::NotLeader
     );
     match asked {
-        Asked::Write(_) | Asked::Change(_) | Asked::Move if !is_certain => Outcome::Unknown(text),
+        RequestKind::Write(_) | RequestKind::Change(_) | RequestKind::Move if !is_certain => Outcome::Unknown(text),
         _ => Outcome::Failed(text),
     }
 }
 
-/// Whether a transaction only reads, and then whether any state will do; as grpc/check.rs has it.
+/// Returns `None` if the transaction writes, otherwise whether it is serializable. Mirrors grpc/check.rs.
 pub fn read_only(txn: &TxnRequest) -> Option<bool> {
     let mut any_state = true;
     for op in txn.success.iter().chain(&txn.failure) {
@@ -72,6 +72,6 @@ pub fn reply_of(response: &Response) -> Reply {
         },
         Response::LeaseRevoke(_) => Reply::LeaseRevoke { revision },
         Response::ChangeMembers | Response::ChangeAuth(_) => Reply::MoveLeader,
-        other => panic!("no client asked for this: {other:?}"),
+        other => panic!("unexpected response: {other:?}"),
     }
 }

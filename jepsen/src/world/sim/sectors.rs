@@ -1,9 +1,9 @@
-//! One file on a simulated disk: bytes, of which some are durable and the rest is in the page cache.
+//! A file on a simulated disk: a durable prefix, and a suffix that is only in the page cache.
 //!
-//! A sector is what a disk writes at once. After a power loss each sector that was pending has its new content or
-//! its old one, whatever became of its neighbours: writes are lost, torn and reordered.
+//! Sector writes are atomic. After a power loss, each unsynced sector independently has its new or its old content, so
+//! writes can be lost, torn or reordered.
 
-/// What a disk writes as one.
+/// Size of an atomic disk write, in bytes.
 const SECTOR: usize = 512;
 
 #[derive(Clone, Debug, Default)]
@@ -39,7 +39,7 @@ impl Sectors {
         self.synced = self.bytes.len();
     }
 
-    /// The power is gone: pending sectors are asked one by one whether they are there.
+    /// Simulates a power loss. `keeps` decides for each unsynced sector whether it survives.
     pub fn lose(&mut self, mut keeps: impl FnMut() -> bool) {
         let mut at = self.synced;
         let mut length = self.synced;
@@ -55,7 +55,7 @@ impl Sectors {
         self.cut(length);
     }
 
-    /// Flips a bit of the first `length` bytes; whether there was one.
+    /// Flips a bit within the first `length` bytes. Returns `false` if there are none.
     pub fn flip(&mut self, length: usize, random: u64) -> bool {
         let length = length.min(self.synced) as u64;
         if length == 0 {
@@ -65,7 +65,7 @@ impl Sectors {
         true
     }
 
-    /// A sector of the first `length` bytes was written to the place of another one.
+    /// Overwrites one sector with another, within the first `length` bytes. Returns whether it did.
     pub fn misdirect(&mut self, length: usize, random: u64) -> bool {
         let sectors = (length.min(self.synced) / SECTOR) as u64;
         if sectors < 2 {

@@ -1,5 +1,5 @@
-//! How bad a seed's world is. Every seed draws its own mixture, so that rare combinations come up; a world in
-//! which everything always happens at once would never get far enough for the deep ones.
+//! Swarm testing: each seed draws its own mix of faults, workloads and settings, so that rare combinations occur. With
+//! every fault always enabled, a run would make too little progress to reach deep bugs.
 
 use crate::{rng::Rng, workload::Kind};
 use kv::StoreOptions;
@@ -15,27 +15,27 @@ const ELECTION_DEFAULT: Duration = Duration::from_millis(500);
 /// raised election timeout with the default heartbeat, and one for a wide-area network.
 const SLOW_TIMING_FLAGS: [(u32, u32); 5] = [(100, 1_000), (250, 5_000), (400, 2_000), (30, 2_000), (300, 3_000)];
 
-/// What the nemesis can do.
+/// A kind of fault that the nemesis can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
     Kill,
     PowerLoss,
     PowerLossOfAll,
-    /// Blackholed in both directions, deaf, or mute.
+    /// Drops a member's incoming traffic, outgoing traffic, or both.
     CutOff,
     OneLink,
-    /// The members fall into two parts.
+    /// Partitions the members into two groups.
     Halves,
     /// Each member sees its neighbours only.
     Ring,
-    /// Links of some members stop one by one and come back in another order.
+    /// Cuts the links of some members one by one, and restores them in a different order.
     Swizzle,
     Pause,
     PauseOfAll,
     SlowDisk,
     SyncFails,
     DiskFull,
-    /// A flipped bit or a misdirected write in what was synced; a quorum keeps a sound copy.
+    /// A bit flip or misdirected write in synced data. A quorum keeps an intact copy.
     Rot,
     ClockJump,
     MoveLeader,
@@ -93,21 +93,21 @@ pub struct Swarm {
     pub fault_every: Duration,
     pub harms: Vec<Harm>,
     pub clients: u32,
-    /// Between an outcome and the next request.
+    /// Mean pause between a response and the client's next request.
     pub think: Duration,
     pub workloads: Vec<Kind>,
     pub flush_every: u64,
     pub catch_up: u64,
-    /// Frames of a lane do not overtake each other, as on one connection.
+    /// Whether frames of one connection class arrive in order, as on a TCP connection.
     pub ordered: bool,
-    /// How far the members' clocks run apart, in millionths.
+    /// Maximum clock drift of a member, in parts per million.
     pub skew_ppm: u64,
-    /// One write of the state in so many is followed by a flush that nobody asked for; 0: none.
+    /// On average, one in this many engine writes triggers a spontaneous flush. 0 disables this.
     pub engine_flush_every: u64,
     pub store: StoreOptions,
-    /// Clients wait as long as it takes; otherwise some have no time.
+    /// Whether clients always use long timeouts. Otherwise some requests have very short ones.
     pub is_patient: bool,
-    /// Users count, and one of them tries what is not theirs.
+    /// Whether authentication gets enabled, and a guest attempts forbidden writes.
     pub has_guest: bool,
 }
 
@@ -156,7 +156,8 @@ impl Swarm {
         }
     }
 
-    /// Members come and go. What rots is left out: it takes members away for good, and the others could not know.
+    /// Enables membership changes. Disables corruption, which takes members out permanently without the cluster
+    /// knowing.
     pub fn change_members(&mut self) {
         self.newcomers = 3;
         self.harms.retain(|harm| *harm != Harm::Rot);

@@ -1,8 +1,8 @@
-//! A member's log thread and apply thread, as `driver/log.rs` and `driver/apply.rs` do them: what queued is one
-//! write and one sync; what was committed is applied in slices, answered, and flushed now and then.
+//! Models of the log and apply threads in `driver/log.rs` and `driver/apply.rs`. Queued writes share one write and one
+//! fsync. Committed entries are applied in slices, responded to, and flushed periodically.
 
 use super::{
-    disk::Down,
+    disk::CrashKind,
     engine::SimEngine,
     judge::outcome_hash,
     member::{ApplyTask, LogTask},
@@ -53,7 +53,7 @@ impl World {
                 let process = self.process(index);
                 process.apply_queue.push_back(ApplyTask::Install(install.at));
                 process.installing = Some(install);
-                // Busy until the state is switched.
+                // The log thread stays busy until the state is switched.
                 self.kick(index);
                 return;
             }
@@ -75,8 +75,8 @@ impl World {
         node.disk.write(&groups);
         node.durable.pending = groups;
         if node.full_until > self.now {
-            // ENOSPC in the middle of a write: the process stops, some of it may be there.
-            self.go_down(index, Down::PowerLost);
+            // ENOSPC during a write: the process exits, and part of the write may survive.
+            self.go_down(index, CrashKind::PowerLost);
             let wait = self.nodes[index].full_until - self.now;
             self.after(wait, Event::Start(index));
             return;
@@ -91,10 +91,10 @@ impl World {
         if self.nodes[index].sync_fails {
             self.nodes[index].sync_fails = false;
             if self.mutant == Mutant::SyncRetried {
-                // The pages were dropped and marked clean: the second sync has nothing to do, and says OK.
+                // The pages were dropped and marked clean, so the second fsync succeeds without writing.
                 self.nodes[index].disk.forget_pending();
             } else {
-                self.go_down(index, Down::SyncFailed);
+                self.go_down(index, CrashKind::SyncFailed);
                 let down = self.rng.between(10 * MS, 1000 * MS);
                 self.after(down, Event::Start(index));
                 return;
@@ -110,18 +110,18 @@ impl World {
         self.kick(index);
     }
 
-    /// MARK follows the log off the critical path.
+    /// Advances MARK periodically, off the critical path.
     pub fn mark(&mut self, index: Index) {
         self.nodes[index].disk.raise_mark();
         self.for_node(index, 100 * MS, Event::Mark(index));
     }
 
-    /// The state is switched: the log follows.
+    /// Resets the log after the state was switched to a snapshot.
     pub fn installed(&mut self, index: Index) {
         let process = self.process(index);
         let leases = process.leases();
         let members = Arc::clone(process.store().membership());
-        let install = process.installing.take().expect("it was begun");
+        let install = process.installing.take().expect("an installation is in progress");
         let (number, at) = (install.number, install.at);
         let (hard_state, behind) = install.log();
         let node = &mut self.nodes[index];
@@ -188,13 +188,13 @@ impl World {
         self.process(index).flushing = None;
         let node = &mut self.nodes[index];
         let staged = node.disk.staged.get(&at);
-        node.disk.engine = staged.expect("the state that is to be installed was forgotten").crash();
+        node.disk.engine = staged.expect("the snapshot to install is staged").crash();
         let store = Store::open(node.disk.engine.clone(), self.swarm.store);
         let applied = store.applied();
         assert_eq!(
             (applied.index, applied.term),
             (at.index, at.term),
-            "another state than was announced"
+            "the snapshot is not at the announced entry"
         );
         self.check_member_table(index, &store);
         self.check_state(index, at.index, store.view().state_hash());
@@ -209,7 +209,7 @@ impl World {
     fn apply_entries(&mut self, index: Index, committed: Vec<Committed<u64>>) {
         let entries: Vec<LogEntry> = committed.iter().map(|committed| committed.entry.clone()).collect();
         let mut store = self.process(index).store.take().expect("one apply at a time");
-        let outcomes = self.judged_apply(index, &mut store, &entries, &committed);
+        let outcomes = self.checked_apply(index, &mut store, &entries, &committed);
         let process = self.process(index);
         process.store = Some(store);
         process.publish();
@@ -231,10 +231,10 @@ impl World {
             begun.run().remove();
             self.report_flushed(index);
         } else if applied - process.flushed >= flush_every || flush < 10 {
-            // It takes as long as the disk does: until something was applied, or a crash comes.
+            // The flush completes after the next apply, unless a crash comes first.
             process.flushing = Some(process.store_mut().begin_flush());
         } else if flush < 30 {
-            // RocksDB flushes by itself, too.
+            // RocksDB also flushes spontaneously.
             process.store().engine().flush();
             self.report_flushed(index);
         }
@@ -264,8 +264,8 @@ impl World {
         }
     }
 
-    /// Applies, and compares with what the first member that applied the same entries did.
-    pub fn judged_apply(
+    /// Applies entries and compares the results with those of the first member that applied them.
+    pub fn checked_apply(
         &mut self,
         index: Index,
         store: &mut Store<SimEngine>,

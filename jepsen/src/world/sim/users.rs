@@ -1,5 +1,5 @@
-//! Users in the world: operators make them count, step by step through whatever goes wrong. From then on a guest tries to write
-//! a key of somebody else, in transactions within transactions, and every member must refuse. Everybody else is root.
+//! Authentication in the simulator. An operator enables it step by step during the faults. A guest then tries to write
+//! a forbidden key in nested transactions, and every member must refuse. All other clients act as root.
 
 use super::{
     swarm::{MS, S},
@@ -17,10 +17,10 @@ use proto::{
 };
 
 const GUEST: &str = "guest";
-/// Transactions within each other.
+/// Exclusive upper bound of the guest's transaction nesting depth.
 const DEPTH_MAX: u64 = 4;
 
-/// What everybody asks for who may do everything.
+/// Wraps an operation in a command with full permissions.
 pub fn by_root(op: Op) -> Command {
     Command {
         op: Some(op),
@@ -30,14 +30,14 @@ pub fn by_root(op: Op) -> Command {
     }
 }
 
-/// The changes after which the guest may read and write the key of its name, and nothing else.
+/// Returns the auth changes after which the guest may read and write only the key `guest`.
 fn steps() -> Vec<Change> {
     let mut steps = Vec::new();
     for name in ["root", GUEST] {
         let (user, role) = (name.to_owned(), name.to_owned());
         let add = AuthUserAddRequest {
             name: name.to_owned(),
-            // Nobody logs in here.
+            // Simulated users never log in.
             options: Some(proto::authpb::UserAddOptions { no_password: true }),
             ..AuthUserAddRequest::default()
         };
@@ -76,7 +76,7 @@ fn nested(request: Request, depth: u64) -> TxnRequest {
 }
 
 impl World {
-    /// The next step, or the guest's next attempt.
+    /// Submits the next auth change or, once all are applied, the guest's next attempt.
     pub fn guest(&mut self) {
         if !self.is_faulty {
             return;
@@ -84,7 +84,7 @@ impl World {
         let next = self.rng.between(50 * MS, S);
         self.after(next, Event::Guest);
         let at = self.rng.below(self.members() as u64) as usize;
-        let command = match steps().into_iter().nth(self.users_made) {
+        let command = match steps().into_iter().nth(self.auth_steps_applied) {
             Some(change) => by_root(Op::ChangeAuth(ChangeAuth { change: Some(change) })),
             None => self.attempt(),
         };
@@ -105,20 +105,20 @@ impl World {
         };
         let txn = nested(request, self.rng.below(DEPTH_MAX));
         Command {
-            op: Some(Op::Txn(ReplicatedTxn::new(txn).expect("it is not that deep"))),
+            op: Some(Op::Txn(ReplicatedTxn::new(txn).expect("the depth is within the limit"))),
             user: GUEST.into(),
             auth_revision: u64::MAX,
             ..Command::default()
         }
     }
 
-    /// A change of users, or an attempt of the guest, was applied.
+    /// Checks the result of an applied auth change or guest attempt.
     pub fn check_guest(&mut self, command: &Command, result: &Result<Response, Error>) {
         match &command.op {
             Some(Op::ChangeAuth(change)) => {
                 let made = steps().iter().position(|step| Some(step) == change.change.as_ref());
-                // Whoever asks twice hears that it is there.
-                self.users_made = self.users_made.max(made.map_or(0, |made| made + 1));
+                // An error only means that a repeated step was already applied.
+                self.auth_steps_applied = self.auth_steps_applied.max(made.map_or(0, |made| made + 1));
             }
             Some(Op::Txn(txn)) => {
                 let is_read = is_read(txn);

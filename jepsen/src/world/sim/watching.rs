@@ -1,6 +1,6 @@
-//! Watchers: each a stream with one watch, as `grpc/watch.rs` serves it with the real index of watches and the real
-//! cursor. What that file adds around them (reading requests, waiting, the socket) is modelled: a stream looks
-//! at its marks now and then, and a client whose member dies goes on elsewhere from where it had got to.
+//! Simulated watchers. Each is a stream with one watch, served as in `grpc/watch.rs` with the real watch index and
+//! cursor. Request handling, waiting and the socket are modelled: a stream polls for notifications, and a client whose
+//! member dies resumes on another member.
 
 use super::{
     swarm::{MS, US},
@@ -27,20 +27,20 @@ const PAGE_BYTES: usize = 400;
 /// Small responses, so that fragments are common.
 const RESPONSE_BYTES: usize = 600;
 
-/// One watcher, which comes back wherever a member lives.
+/// A watcher, which reconnects to any running member.
 pub struct Watcher {
     number: u32,
     pub at: Index,
     request: WatchRequest,
-    /// The first revision that it has not been told of, once it has been opened.
+    /// The first revision that it has not received, once the watch has been opened.
     next: i64,
     incarnation: u32,
     open: Option<Open>,
-    /// Another one took its place.
+    /// Whether a newer watcher has replaced this one.
     pub is_over: bool,
 }
 
-/// Its watch at a member.
+/// An open watch on a member.
 struct Open {
     stream: Arc<Stream>,
     cursor: Cursor,
@@ -61,7 +61,7 @@ impl Watcher {
 }
 
 impl World {
-    /// What the checkers need to know, and the request of the canonical watcher.
+    /// Starts the history with the checkers' expectations and the canonical watcher's request.
     pub fn begin_history(&mut self, expectations: Expectations) {
         self.judge.history.push(Record::Expectations(expectations));
         self.record_canonical(WatchStep::Asked(WatchRequest {
@@ -74,7 +74,7 @@ impl World {
         self.record_canonical(WatchStep::Created { revision: 1 });
     }
 
-    /// Watcher 0 sees everything from revision 1, from whichever member knows it first.
+    /// Records a step of watcher 0, which sees every event from revision 1 as soon as any member applies it.
     pub fn record_canonical(&mut self, step: WatchStep) {
         self.judge.history.push(Record::Watch(Watch {
             watcher: 0,
@@ -85,7 +85,7 @@ impl World {
         }));
     }
 
-    /// A watcher takes its next step.
+    /// Runs a watcher's next step.
     pub fn watch(&mut self, number: usize) {
         let watcher = &self.watchers[number];
         if watcher.is_over {
@@ -95,7 +95,7 @@ impl World {
         let at = watcher.at;
         let pause = self.rng.between(MS, 60 * MS);
         if !self.is_up(at) {
-            // The client notices sooner or later and goes elsewhere.
+            // The client eventually notices and moves to another member.
             let is_gone = self.nodes[at].process.is_none();
             let elsewhere = (at + 1) % self.members();
             if is_gone {
@@ -148,9 +148,9 @@ impl World {
         self.step(number, WatchStep::Created { revision });
     }
 
-    /// Follows the marks, pulls what is behind them, and tells progress now and then.
+    /// Processes notifications, fetches the new events, and occasionally sends a progress notification.
     fn follow(&mut self, number: usize) {
-        // A slow client takes a page or two; a healed world catches up.
+        // During faults the client reads only a few pages. After healing it catches up fully.
         let pages = if self.is_faulty {
             1 + self.rng.below(4)
         } else {
@@ -168,11 +168,11 @@ impl World {
             }
         }
         if self.rng.permille(100) {
-            self.tell_progress(number);
+            self.send_progress(number);
         }
     }
 
-    /// One page; whether there may be more.
+    /// Fetches one page of events. Returns whether there may be more.
     fn pull(&mut self, number: usize) -> bool {
         let at = self.watchers[number].at;
         let process = self.process(at);
@@ -201,15 +201,15 @@ impl World {
         open.cursor.take_page(&encoded, header, RESPONSE_BYTES, &mut outbox);
         self.watchers[number].next = page.next_revision;
         for reply in outbox.take() {
-            // From the bytes, as a client gets them.
+            // Decode the encoded bytes, as a client would.
             let response = WatchResponse::decode(reply.message().as_slice()).expect("a response that was encoded here");
             self.step(number, events_of(&response));
         }
         true
     }
 
-    /// As a tick of the stream does it for quiet watches.
-    fn tell_progress(&mut self, number: usize) {
+    /// Sends a progress notification to an idle watch, as the stream's timer does.
+    fn send_progress(&mut self, number: usize) {
         let at = self.watchers[number].at;
         let notified = self.process(at).watchers.notified();
         let Some(open) = &mut self.watchers[number].open else {
@@ -223,7 +223,7 @@ impl World {
         }
     }
 
-    /// What it wants to see is forgotten: another one begins from what is left.
+    /// Cancels a compacted watch, and starts a new watcher at the compact revision.
     fn cancel(&mut self, number: usize, compact_revision: i64) {
         let step = WatchStep::Canceled {
             revision: 0,
@@ -244,7 +244,7 @@ impl World {
         self.after(US, Event::Watch(next));
     }
 
-    /// Its client has seen enough.
+    /// Closes a watch from the client's side.
     fn close(&mut self, number: usize) {
         if self.watchers[number].open.is_some() {
             self.step(number, WatchStep::Lost);
@@ -259,8 +259,8 @@ impl World {
         }
     }
 
-    /// A member went down, and its streams with it.
-    pub fn watchers_lose(&mut self, index: Index) {
+    /// Records the loss of all watch streams on a member that went down.
+    pub fn drop_watch_streams(&mut self, index: Index) {
         for number in 0..self.watchers.len() {
             if self.watchers[number].at == index && self.watchers[number].open.is_some() {
                 self.step(number, WatchStep::Lost);

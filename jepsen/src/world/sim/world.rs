@@ -1,4 +1,4 @@
-//! The world: time, the queue of events, and what each of them is.
+//! The simulator's core: the clock, the event queue and event dispatch.
 
 use super::{
     clients::Clients,
@@ -7,7 +7,7 @@ use super::{
     engine::SimEngine,
     judge::Judge,
     member::Process,
-    members::Place,
+    members::MachineRole,
     mutant::Mutant,
     swarm::{MS, S, Swarm, US},
     watching::Watcher,
@@ -21,30 +21,30 @@ use std::{
     collections::BinaryHeap,
 };
 
-/// A client's request, or a probe, while it has no outcome.
-pub type W = u64;
-/// A member by its place.
+/// The number of a pending client request or probe.
+pub type OpId = u64;
+/// A member's position in `World::nodes`.
 pub type Index = usize;
 
-/// Most members of a cluster.
+/// Maximum number of members in a cluster.
 pub const MEMBERS_MAX: usize = 8;
 
-/// One member of the world: its disk, and its process while that runs.
-#[allow(clippy::struct_excessive_bools)] // Each is true or not whatever the others are.
+/// A simulated machine: its disk, and its process while that runs.
+#[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct Node {
-    pub place: Place,
-    /// It was removed, and somebody has told it.
+    pub place: MachineRole,
+    /// Whether the member was removed and its shutdown is scheduled.
     pub is_told: bool,
     pub disk: Disk,
-    /// What its disk certainly holds.
+    /// An independent record of its durable writes.
     pub durable: Durable,
     pub process: Option<Process>,
-    /// Raised whenever it goes down: what was scheduled for an earlier life does not happen.
+    /// Incremented at each crash, which cancels the events that were scheduled for the old process.
     pub life: u64,
-    /// How often it was started.
+    /// Number of times that it was started.
     pub incarnation: u32,
     pub paused_until: Time,
-    /// What came while it was paused.
+    /// Events that arrived while it was paused.
     pub parked: Vec<Event>,
     pub slow_until: Time,
     pub full_until: Time,
@@ -54,15 +54,15 @@ pub struct Node {
     pub asleep_until: Time,
     /// The next sync fails.
     pub sync_fails: bool,
-    /// Something on its disk was damaged: it may refuse to start.
+    /// Whether its disk was corrupted, which allows it to refuse to start.
     pub is_damaged: bool,
-    /// It refused to start, rightly, and never comes back.
+    /// Whether it is permanently down, for example because it correctly refused to start.
     pub is_halted: bool,
-    /// Its clock gains this many millionths.
+    /// Its clock drift, in parts per million.
     pub skew_ppm: i64,
     /// How far its wall clock was set forward.
     pub wall_jump: Time,
-    /// The newest revision it ever answered from.
+    /// The newest revision from which it has served a read.
     pub served: i64,
 }
 
@@ -73,7 +73,7 @@ pub enum Event {
     Mark(Index),
     Apply(Index),
     Installed(Index),
-    Input(Index, Box<Input<W>>),
+    Input(Index, Box<Input<OpId>>),
     Resume(Index),
     Frame {
         from: Index,
@@ -131,15 +131,15 @@ pub struct World {
     queue: BinaryHeap<Reverse<Scheduled>>,
     made: u64,
     pub nodes: Vec<Node>,
-    /// How many cuts lie on a link, from and to.
+    /// Number of active cuts on each link, indexed by sender and receiver.
     pub cut: [[u32; MEMBERS_MAX]; MEMBERS_MAX],
-    /// When the last frame of a lane arrives, from and to.
+    /// Arrival time of the last frame, indexed by sender, receiver and connection class.
     pub delivered: [[[Time; 2]; MEMBERS_MAX]; MEMBERS_MAX],
     pub is_faulty: bool,
     pub clients: Clients,
     pub watchers: Vec<Watcher>,
-    /// Steps towards users that count.
-    pub users_made: usize,
+    /// Number of auth setup steps that have been applied.
+    pub auth_steps_applied: usize,
     pub judge: Judge,
     trace: u64,
     pub is_told: bool,
@@ -153,7 +153,7 @@ macro_rules! tell {
 pub(super) use tell;
 
 pub fn id_of(index: Index) -> u64 {
-    // Not 1, 2, 3: nothing may take an id for a position.
+    // Not 1, 2, 3, so that code that confuses ids with indexes fails.
     [0x51, 0xa2, 0xf3, 0x144, 0x195, 0x1e6, 0x237, 0x288][index]
 }
 
@@ -165,9 +165,9 @@ pub fn index_of(id: u64) -> Index {
 
 impl World {
     pub fn new(seed: u64, swarm: Swarm, mut rng: Rng, mutant: Mutant, is_told: bool) -> Self {
-        let founders = std::iter::repeat_n(Place::Founder, swarm.members);
+        let founders = std::iter::repeat_n(MachineRole::Founder, swarm.members);
         let nodes = founders
-            .chain(std::iter::repeat_n(Place::Spare, swarm.newcomers))
+            .chain(std::iter::repeat_n(MachineRole::Spare, swarm.newcomers))
             .map(|place| Node::new(place, mutant, &swarm, &mut rng))
             .collect();
         let clients = Clients::new(&swarm, &mut rng);
@@ -185,7 +185,7 @@ impl World {
             is_faulty: true,
             clients,
             watchers: Vec::new(),
-            users_made: 0,
+            auth_steps_applied: 0,
             judge: Judge::new(members),
             trace: seed,
             is_told,
@@ -209,7 +209,7 @@ impl World {
         self.nodes.len()
     }
 
-    /// The hash of everything that happened.
+    /// Returns the hash of all events so far.
     pub fn trace(&self) -> u64 {
         self.trace
     }
@@ -218,7 +218,7 @@ impl World {
         self.schedule(delay, u64::MAX, event);
     }
 
-    /// Something that happens in a process, unless that is gone by then.
+    /// Schedules an event for a member's current process. It is dropped if that process has crashed.
     pub fn for_node(&mut self, index: Index, delay: Time, event: Event) {
         let life = self.nodes[index].life;
         self.schedule(delay, life, event);
@@ -241,7 +241,7 @@ impl World {
             };
             self.now = at;
             self.note(at.as_micros() as u64 ^ made.rotate_left(40));
-            self.happen(life, event);
+            self.dispatch(life, event);
         }
         self.now = end;
     }
@@ -250,7 +250,7 @@ impl World {
         self.trace = mix(self.trace ^ value);
     }
 
-    fn happen(&mut self, life: u64, event: Event) {
+    fn dispatch(&mut self, life: u64, event: Event) {
         if let Some(index) = event.process() {
             let node = &mut self.nodes[index];
             if node.life != life || node.process.is_none() {
@@ -270,14 +270,14 @@ impl World {
             Event::Installed(index) => self.installed(index),
             Event::Input(index, input) => self.push(index, *input),
             Event::Resume(index) => self.resume(index),
-            Event::Frame { from, to, frame } => self.frame_lands(from, to, frame),
+            Event::Frame { from, to, frame } => self.frame_arrives(from, to, frame),
             Event::Snapshot {
                 from,
                 to,
                 at,
                 image,
                 message,
-            } => self.snapshot_lands((from, to), at, image, message),
+            } => self.snapshot_arrives((from, to), at, image, message),
             Event::Client(client) => self.client(client),
             Event::Watch(watcher) => self.watch(watcher),
             Event::Guest => self.guest(),
@@ -292,7 +292,7 @@ impl World {
         }
     }
 
-    /// A pause is over: what it held up happens now, in its order.
+    /// Replays the parked events in order, if the pause is over.
     pub fn resume(&mut self, index: Index) {
         if self.nodes[index].paused_until > self.now {
             return;
@@ -303,14 +303,11 @@ impl World {
     }
 
     pub fn process(&mut self, index: Index) -> &mut Process {
-        self.nodes[index]
-            .process
-            .as_mut()
-            .expect("only running members are asked")
+        self.nodes[index].process.as_mut().expect("the member is running")
     }
 
-    /// Into the raft thread's inbox.
-    pub fn push(&mut self, index: Index, input: Input<W>) {
+    /// Adds an input to the Raft thread's inbox.
+    pub fn push(&mut self, index: Index, input: Input<OpId>) {
         let delay = if self.rng.permille(100) {
             self.rng.between(US, 3 * MS)
         } else {
@@ -324,7 +321,7 @@ impl World {
         }
     }
 
-    /// The time that a member's process reads from its clock.
+    /// Returns the time on a member's own clock.
     pub fn local(&self, index: Index) -> Time {
         let node = &self.nodes[index];
         let born = node.process.as_ref().map_or(self.now, |process| process.born);
@@ -336,7 +333,7 @@ impl World {
         Time::from_nanos((since + since / 1_000_000 * node.skew_ppm) as u64) + jump
     }
 
-    /// Whether a word that asked nobody for anything yet belongs to a member that is up.
+    /// Returns whether the member is running and not paused.
     pub fn is_up(&self, index: Index) -> bool {
         let node = &self.nodes[index];
         node.process.is_some() && node.paused_until <= self.now
@@ -344,7 +341,7 @@ impl World {
 }
 
 impl Event {
-    /// The member in whose process it happens.
+    /// Returns the member in whose process the event happens.
     fn process(&self) -> Option<Index> {
         match self {
             Self::Turn(index)
@@ -360,7 +357,7 @@ impl Event {
 }
 
 impl Node {
-    fn new(place: Place, mutant: Mutant, swarm: &Swarm, rng: &mut Rng) -> Self {
+    fn new(place: MachineRole, mutant: Mutant, swarm: &Swarm, rng: &mut Rng) -> Self {
         Self {
             place,
             is_told: false,
