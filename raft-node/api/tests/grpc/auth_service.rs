@@ -1,4 +1,4 @@
-//! Users and roles over gRPC: every RPC for everybody who may come, and what happens to those who lose a right.
+//! Authentication over gRPC: every RPC with every kind of caller, and the effect of revoked permissions.
 
 use crate::{
     fake::{Served, get, put, refusal, row},
@@ -40,7 +40,7 @@ use tonic::{
     codegen::http::uri::PathAndQuery,
 };
 
-/// Messages as their bytes: the matrix has all of them.
+/// A codec for raw bytes, so that the permission matrix can send any message type.
 #[derive(Clone, Default)]
 struct Raw;
 
@@ -78,13 +78,13 @@ impl Decoder for Raw {
     }
 }
 
-/// Whom an RPC with the request of the matrix is for.
+/// The callers that may send an RPC's request from the matrix.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum For {
+enum Allowed {
     Anyone,
-    /// Whoever has a name.
+    /// Any authenticated user.
     Users,
-    /// Who may read and write the key k, and has the role app.
+    /// A user with the role `app`, which may read and write the key `k`.
     App,
     Root,
 }
@@ -92,23 +92,23 @@ enum For {
 /// A lease to which the key k is attached.
 const LEASE: i64 = 7;
 
-/// The row of an RPC. One without a row does not compile.
+/// Returns the permitted callers and a request for an RPC. The match is exhaustive, so every RPC is covered.
 #[allow(clippy::match_same_arms)] // In the order of the table.
-fn row_of(rpc: Rpc) -> (For, Vec<u8>) {
+fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
     let none = Vec::new;
     match rpc {
-        Rpc::Range | Rpc::RangeStream => (For::App, get("k").encode_to_vec()),
-        Rpc::Put => (For::App, put("k", "1").encode_to_vec()),
+        Rpc::Range | Rpc::RangeStream => (Allowed::App, get("k").encode_to_vec()),
+        Rpc::Put => (Allowed::App, put("k", "1").encode_to_vec()),
         Rpc::DeleteRange => {
             let key = "k".into();
             let delete = DeleteRangeRequest {
                 key,
                 ..DeleteRangeRequest::default()
             };
-            (For::App, delete.encode_to_vec())
+            (Allowed::App, delete.encode_to_vec())
         }
         // A put of another key, three transactions deep.
-        Rpc::Txn => (For::Root, crate::fake::nested(3).encode_to_vec()),
+        Rpc::Txn => (Allowed::Root, crate::fake::nested(3).encode_to_vec()),
         Rpc::Watch => {
             let key = "k".into();
             let create = WatchCreateRequest {
@@ -116,7 +116,7 @@ fn row_of(rpc: Rpc) -> (For, Vec<u8>) {
                 ..WatchCreateRequest::default()
             };
             let request_union = Some(RequestUnion::CreateRequest(create));
-            (For::App, WatchRequest { request_union }.encode_to_vec())
+            (Allowed::App, WatchRequest { request_union }.encode_to_vec())
         }
         Rpc::Stream => {
             let operation = Operation {
@@ -129,18 +129,18 @@ fn row_of(rpc: Rpc) -> (For, Vec<u8>) {
                 operations,
                 cancels: Vec::new(),
             };
-            (For::App, request.encode_to_vec())
+            (Allowed::App, request.encode_to_vec())
         }
-        Rpc::LeaseGrant => (For::Users, LeaseGrantRequest { ttl: 60, id: 0 }.encode_to_vec()),
-        Rpc::LeaseRevoke => (For::App, LeaseRevokeRequest { id: LEASE }.encode_to_vec()),
-        Rpc::LeaseKeepAlive => (For::App, LeaseKeepAliveRequest { id: LEASE }.encode_to_vec()),
+        Rpc::LeaseGrant => (Allowed::Users, LeaseGrantRequest { ttl: 60, id: 0 }.encode_to_vec()),
+        Rpc::LeaseRevoke => (Allowed::App, LeaseRevokeRequest { id: LEASE }.encode_to_vec()),
+        Rpc::LeaseKeepAlive => (Allowed::App, LeaseKeepAliveRequest { id: LEASE }.encode_to_vec()),
         Rpc::LeaseTimeToLive => (
-            For::App,
+            Allowed::App,
             LeaseTimeToLiveRequest { id: LEASE, keys: true }.encode_to_vec(),
         ),
-        Rpc::LeaseLeases => (For::App, none()),
-        Rpc::MemberList => (For::Users, MemberListRequest { linearizable: true }.encode_to_vec()),
-        Rpc::Status | Rpc::Look | Rpc::RevisionAt => (For::Users, none()),
+        Rpc::LeaseLeases => (Allowed::App, none()),
+        Rpc::MemberList => (Allowed::Users, MemberListRequest { linearizable: true }.encode_to_vec()),
+        Rpc::Status | Rpc::Look | Rpc::RevisionAt => (Allowed::Users, none()),
         Rpc::KeyHistory | Rpc::RangeHistory => {
             // The field has the same number in both.
             let key = "k".into();
@@ -148,24 +148,24 @@ fn row_of(rpc: Rpc) -> (For, Vec<u8>) {
                 key,
                 ..KeyHistoryRequest::default()
             };
-            (For::App, history.encode_to_vec())
+            (Allowed::App, history.encode_to_vec())
         }
-        Rpc::Follow => (For::Root, none()),
+        Rpc::Follow => (Allowed::Root, none()),
         // A lease that is in the queue already need not wait.
         Rpc::Lock => {
             let (name, lease) = ("queue".into(), LEASE);
-            (For::Root, LockRequest { name, lease }.encode_to_vec())
+            (Allowed::Root, LockRequest { name, lease }.encode_to_vec())
         }
-        Rpc::Unlock => (For::App, UnlockRequest { key: "k".into() }.encode_to_vec()),
+        Rpc::Unlock => (Allowed::App, UnlockRequest { key: "k".into() }.encode_to_vec()),
         Rpc::Campaign => {
             let campaign = CampaignRequest {
                 name: "queue".into(),
                 lease: LEASE,
                 value: Bytes::new(),
             };
-            (For::Root, campaign.encode_to_vec())
+            (Allowed::Root, campaign.encode_to_vec())
         }
-        Rpc::Leader | Rpc::Observe => (For::Root, LeaderRequest { name: "queue".into() }.encode_to_vec()),
+        Rpc::Leader | Rpc::Observe => (Allowed::Root, LeaderRequest { name: "queue".into() }.encode_to_vec()),
         Rpc::Proclaim | Rpc::Resign => {
             // The field has the same number in both.
             let key = "k".into();
@@ -173,29 +173,29 @@ fn row_of(rpc: Rpc) -> (For, Vec<u8>) {
                 key,
                 ..LeaderKey::default()
             });
-            (For::App, ResignRequest { leader }.encode_to_vec())
+            (Allowed::App, ResignRequest { leader }.encode_to_vec())
         }
-        Rpc::Alarm => (For::Users, AlarmRequest::default().encode_to_vec()),
-        Rpc::AuthStatus => (For::Anyone, none()),
+        Rpc::Alarm => (Allowed::Users, AlarmRequest::default().encode_to_vec()),
+        Rpc::AuthStatus => (Allowed::Anyone, none()),
         Rpc::Authenticate => {
             let (name, password) = ("app".to_owned(), "app".to_owned());
-            (For::Anyone, AuthenticateRequest { name, password }.encode_to_vec())
+            (Allowed::Anyone, AuthenticateRequest { name, password }.encode_to_vec())
         }
-        Rpc::UserGet => (For::App, AuthUserGetRequest { name: "app".into() }.encode_to_vec()),
-        Rpc::RoleGet => (For::App, AuthRoleGetRequest { role: "app".into() }.encode_to_vec()),
-        Rpc::MemberReplace => (For::Root, MemberReplaceRequest::default().encode_to_vec()),
+        Rpc::UserGet => (Allowed::App, AuthUserGetRequest { name: "app".into() }.encode_to_vec()),
+        Rpc::RoleGet => (Allowed::App, AuthRoleGetRequest { role: "app".into() }.encode_to_vec()),
+        Rpc::MemberReplace => (Allowed::Root, MemberReplaceRequest::default().encode_to_vec()),
         Rpc::Top => {
             let top = TopRequest {
                 interval_ms: 100,
                 ..TopRequest::default()
             };
-            (For::Root, top.encode_to_vec())
+            (Allowed::Root, top.encode_to_vec())
         }
         Rpc::Compact | Rpc::MemberAdd | Rpc::MemberRemove | Rpc::MemberUpdate | Rpc::MemberPromote => {
-            (For::Root, none())
+            (Allowed::Root, none())
         }
         Rpc::Defragment | Rpc::Hash | Rpc::HashKV | Rpc::Snapshot | Rpc::MoveLeader | Rpc::Downgrade => {
-            (For::Root, none())
+            (Allowed::Root, none())
         }
         Rpc::UserAdd => {
             let name = "newcomer".to_owned();
@@ -204,12 +204,12 @@ fn row_of(rpc: Rpc) -> (For, Vec<u8>) {
                 options: Some(UserAddOptions { no_password: true }),
                 ..AuthUserAddRequest::default()
             };
-            (For::Root, add.encode_to_vec())
+            (Allowed::Root, add.encode_to_vec())
         }
-        Rpc::AuthEnable | Rpc::AuthDisable | Rpc::UserList | Rpc::UserDelete => (For::Root, none()),
-        Rpc::UserChangePassword | Rpc::UserGrantRole | Rpc::UserRevokeRole => (For::Root, none()),
-        Rpc::RoleAdd | Rpc::RoleList | Rpc::RoleDelete => (For::Root, none()),
-        Rpc::RoleGrantPermission | Rpc::RoleRevokePermission => (For::Root, none()),
+        Rpc::AuthEnable | Rpc::AuthDisable | Rpc::UserList | Rpc::UserDelete => (Allowed::Root, none()),
+        Rpc::UserChangePassword | Rpc::UserGrantRole | Rpc::UserRevokeRole => (Allowed::Root, none()),
+        Rpc::RoleAdd | Rpc::RoleList | Rpc::RoleDelete => (Allowed::Root, none()),
+        Rpc::RoleGrantPermission | Rpc::RoleRevokePermission => (Allowed::Root, none()),
     }
 }
 
@@ -221,7 +221,7 @@ fn with_token<T>(message: T, token: Option<&str>) -> Request<T> {
     request
 }
 
-/// The first answer: a message or a status. On the wire a unary call is a stream of one message, too.
+/// Returns the first response message or the error. On the wire, a unary call is a stream of one message.
 async fn ask(served: &Served, rpc: Rpc, request: Vec<u8>, token: Option<&str>) -> Result<Option<Bytes>, Status> {
     let mut client = tonic::client::Grpc::new(served.channel.clone());
     client.ready().await.unwrap();
@@ -231,9 +231,9 @@ async fn ask(served: &Served, rpc: Rpc, request: Vec<u8>, token: Option<&str>) -
     answers.message().await
 }
 
-/// The text of a refusal that is about who asks, wherever the answer has it.
+/// Returns the text of an authentication or permission error, from either the status or the response body.
 async fn refused(served: &Served, rpc: Rpc, token: Option<&str>) -> Option<String> {
-    let text = match ask(served, rpc, row_of(rpc).1, token).await {
+    let text = match ask(served, rpc, matrix_row(rpc).1, token).await {
         Err(status) => status.message().to_owned(),
         Ok(Some(message)) if rpc == Rpc::Watch => {
             let response = WatchResponse::decode(message).unwrap();
@@ -248,24 +248,24 @@ async fn refused(served: &Served, rpc: Rpc, token: Option<&str>) -> Option<Strin
         }
         Ok(_) => String::new(),
     };
-    let about_who = [
+    let auth_errors = [
         Error::UserEmpty,
         Error::InvalidAuthToken,
         Error::PermissionDenied,
         Error::AuthOldRevision,
     ];
-    let found = about_who.iter().find(|error| text.ends_with(error.text()));
+    let found = auth_errors.iter().find(|error| text.ends_with(error.text()));
     found.map(|error| error.text().to_owned())
 }
 
-fn by_member(served: &Served, op: Op) {
+fn apply_as_member(served: &Served, op: Op) {
     let command = Command {
         op: Some(op),
         user: Principal::MEMBER.name,
         auth_revision: Principal::MEMBER.revision,
         ..Command::default()
     };
-    // What is there already stays.
+    // Ignore errors for objects that already exist.
     let _ = served.fake.apply(command);
 }
 
@@ -279,13 +279,13 @@ fn enable_with(served: &Served, token_key: &'static [u8]) {
 }
 
 fn change(served: &Served, change: Change) {
-    by_member(served, Op::ChangeAuth(ChangeAuth { change: Some(change) }));
+    apply_as_member(served, Op::ChangeAuth(ChangeAuth { change: Some(change) }));
 }
 
 fn prepare(served: &Served) {
     enable(served);
-    by_member(served, Op::LeaseGrant(LeaseGrantRequest { ttl: 60, id: LEASE }));
-    by_member(
+    apply_as_member(served, Op::LeaseGrant(LeaseGrantRequest { ttl: 60, id: LEASE }));
+    apply_as_member(
         served,
         Op::Put(PutRequest {
             lease: LEASE,
@@ -313,7 +313,7 @@ async fn token(served: &Served, name: &str, password: &str) -> Result<String, St
     Ok(client(served).authenticate(request).await?.into_inner().token)
 }
 
-/// Users root, app and nobody, each with its name as the password; app reads and writes the key k.
+/// Serves the users root, app and nobody, each with its name as its password. app may read and write the key `k`.
 async fn with_users() -> Served {
     let served = Served::start();
     add_users(&served).await;
@@ -346,25 +346,25 @@ async fn add_users(served: &Served) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_rpc_is_for_those_whom_its_row_names() {
+async fn every_rpc_enforces_its_permissions() {
     let served = Served::start();
     check_matrix(&served, []).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_rpc_is_for_the_same_over_tls() {
+async fn every_rpc_enforces_its_permissions_over_tls() {
     check_matrix(&OverTls::start(false).served, []).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_rpc_is_for_those_whom_their_certificates_name() {
+async fn every_rpc_enforces_its_permissions_with_client_certificates() {
     let tls = OverTls::start(true);
     let certified = ["nobody", "app", "root"].map(|name| tls.of_user(name));
     check_matrix(&tls.served, certified).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_name_nobody_in_the_json_gateway() {
+async fn json_gateway_ignores_client_certificates() {
     let tls = OverTls::start(true);
     add_users(&tls.served).await;
     enable_with(&tls.served, &[7; 32]);
@@ -377,8 +377,8 @@ async fn certificates_name_nobody_in_the_json_gateway() {
     assert!(answer.contains(" 200 OK") && answer.contains("header"), "{answer}");
 }
 
-/// Every RPC for everybody. `certified` are those who are known by their certificates: like those with a token nobody, who has
-/// no rights, app and root.
+/// Checks every RPC with every kind of caller. `certified` holds certificate-authenticated connections for the users
+/// nobody (no permissions), app and root, in that order.
 async fn check_matrix(served: &Served, certified: impl IntoIterator<Item = Served>) {
     add_users(served).await;
     let with_key = |key, ttl| {
@@ -388,33 +388,33 @@ async fn check_matrix(served: &Served, certified: impl IntoIterator<Item = Serve
         tokens.make(served.fake.view().auth(), "root").unwrap()
     };
     let forged = with_key(&[8; 32], Duration::from_mins(5));
-    // From now on with the key that `enable` gives.
+    // From here on, the token key is the one that `enable` uses.
     let ended = with_key(&[7; 32], Duration::ZERO);
     let mut known = Vec::new();
     for name in ["nobody", "app", "root"] {
         known.push((served.share(), Some(token(served, name, name).await.unwrap())));
     }
     known.extend(certified.into_iter().map(|served| (served, None)));
-    let (unnamed, void) = (Error::UserEmpty.text(), Error::InvalidAuthToken.text());
+    let (unnamed, invalid) = (Error::UserEmpty.text(), Error::InvalidAuthToken.text());
     for &rpc in Rpc::ALL {
-        let whom = row_of(rpc).0;
+        let whom = matrix_row(rpc).0;
         for (who, token, refusal) in [
             ("nobody", None, unnamed),
-            ("a bad token", Some("bad"), void),
-            ("a forged token", Some(&*forged), void),
-            ("a token that has ended", Some(&*ended), void),
+            ("a bad token", Some("bad"), invalid),
+            ("a forged token", Some(&*forged), invalid),
+            ("an expired token", Some(&*ended), invalid),
         ] {
             prepare(served);
             let found = refused(served, rpc, token).await;
-            let expected = (whom != For::Anyone).then_some(refusal);
+            let expected = (whom != Allowed::Anyone).then_some(refusal);
             assert_eq!(found.as_deref(), expected, "{rpc:?} for {who}");
         }
         for (number, (served, token)) in known.iter().enumerate() {
             prepare(served);
             let found = refused(served, rpc, token.as_deref()).await;
             let may = match number % 3 {
-                0 => [For::Anyone, For::Users].contains(&whom),
-                1 => whom != For::Root,
+                0 => [Allowed::Anyone, Allowed::Users].contains(&whom),
+                1 => whom != Allowed::Root,
                 _ => true,
             };
             let expected = (!may).then(|| Error::PermissionDenied.text());
@@ -424,7 +424,7 @@ async fn check_matrix(served: &Served, certified: impl IntoIterator<Item = Serve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_takes_users_though_its_leader_hears_of_the_version_later() {
+async fn auth_change_is_retried_until_the_leader_knows_the_cluster_version() {
     let served = Served::start();
     served.fake.early_writes.store(3, Ordering::SeqCst);
     let role = AuthRoleAddRequest { name: "app".into() };
@@ -433,7 +433,7 @@ async fn a_new_cluster_takes_users_though_its_leader_hears_of_the_version_later(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_is_void_once_its_user_has_another_password_or_is_gone() {
+async fn password_change_invalidates_tokens() {
     let served = with_users().await;
     assert_eq!(refusal(token(&served, "app", "App").await), row(&Error::AuthFailed));
     assert_eq!(refusal(token(&served, "stranger", "").await), row(&Error::AuthFailed));
@@ -454,8 +454,8 @@ async fn a_token_is_void_once_its_user_has_another_password_or_is_gone() {
         .user_change_password(with_token(change, Some(&root)))
         .await
         .unwrap();
-    let void = Some(Error::InvalidAuthToken.text().to_owned());
-    assert_eq!(refused(&served, Rpc::Put, Some(&app)).await, void);
+    let invalid = Some(Error::InvalidAuthToken.text().to_owned());
+    assert_eq!(refused(&served, Rpc::Put, Some(&app)).await, invalid);
     assert_eq!(refusal(token(&served, "app", "app").await), row(&Error::AuthFailed));
     assert_eq!(
         refused(&served, Rpc::Put, Some(&token(&served, "app", "new").await.unwrap())).await,
@@ -477,11 +477,15 @@ async fn a_token_is_void_once_its_user_has_another_password_or_is_gone() {
         .await
         .unwrap();
     assert_eq!(refused(&served, Rpc::Put, None).await, None);
-    assert_eq!(refused(&served, Rpc::Put, Some(&app)).await, None, "nobody looks at it");
+    assert_eq!(
+        refused(&served, Rpc::Put, Some(&app)).await,
+        None,
+        "the token is ignored"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_ends_when_its_user_loses_the_right() {
+async fn watch_is_cancelled_when_its_permission_is_revoked() {
     let served = with_users().await;
     let (root, app) = (
         token(&served, "root", "root").await.unwrap(),
@@ -502,7 +506,7 @@ async fn a_watch_ends_when_its_user_loses_the_right() {
     };
     requests.send(on("k", "")).await.unwrap();
     assert!(!responses.message().await.unwrap().unwrap().canceled);
-    // All keys from k on: a right to k alone was once taken for it.
+    // All keys from `k` on. Regression: permission for `k` alone once allowed this.
     requests.send(on("k", "\0")).await.unwrap();
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     let response = responses.message().await.unwrap().unwrap();
@@ -527,7 +531,7 @@ async fn a_watch_ends_when_its_user_loses_the_right() {
 
 type Watch = (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>);
 
-/// A watch of the key k from now on, by whoever has the token.
+/// Opens a watch on the key `k` with the given token.
 async fn watch_of_k(served: &Served, token: Option<&str>) -> Watch {
     let (requests, receive) = mpsc::channel(4);
     let create = WatchCreateRequest {
@@ -552,21 +556,21 @@ async fn value_seen(watch: &mut Watch) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_as_long_as_its_user_has_the_right() {
+async fn watch_continues_while_its_user_has_permission() {
     let served = with_users().await;
     let off = || change(&served, Change::Disable(AuthDisableRequest {}));
     off();
     enable(&served);
     let app = token(&served, "app", "app").await.unwrap();
     off();
-    // One shows who it is although nobody asks yet.
-    by_member(&served, Op::Put(put("k", "before")));
+    // One watch sends a token although authentication is still disabled.
+    apply_as_member(&served, Op::Put(put("k", "before")));
     let (mut known, mut unknown) = (watch_of_k(&served, Some(&app)).await, watch_of_k(&served, None).await);
     enable(&served);
-    by_member(&served, Op::Put(put("k", "enabled")));
+    apply_as_member(&served, Op::Put(put("k", "enabled")));
     assert_eq!(value_seen(&mut known).await, "enabled");
 
-    // Clients resume behind what they were told, so the other one is told to go on behind the put from before.
+    // The anonymous watch first gets a progress notification, so that it resumes after the earlier put.
     let told = unknown.1.message().await.unwrap().unwrap();
     let revision = served.fake.view().revision();
     assert_eq!((told.events.len(), told.canceled), (0, false));
@@ -583,12 +587,12 @@ async fn a_watch_goes_on_as_long_as_its_user_has_the_right() {
     let root = token(&served, "root", "root").await.unwrap();
     let change = with_token(change, Some(&root));
     client(&served).user_change_password(change).await.unwrap();
-    by_member(&served, Op::Put(put("k", "new password")));
+    apply_as_member(&served, Op::Put(put("k", "new password")));
     assert_eq!(value_seen(&mut known).await, "new password");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_are_sent_to_log_in_one_after_the_other() {
+async fn enabling_auth_closes_anonymous_streams_gradually() {
     const STREAMS: u32 = 100;
     let served = with_users().await;
     change(&served, Change::Disable(AuthDisableRequest {}));
@@ -600,7 +604,7 @@ async fn clients_are_sent_to_log_in_one_after_the_other() {
     let began = tokio::time::Instant::now();
     let ended = watches.into_iter().map(|mut watch| {
         tokio::spawn(async move {
-            // First it may be told behind which revision it has to resume.
+            // A progress notification with the resume revision may come first.
             while let Ok(told) = watch.1.message().await {
                 assert!(told.is_some_and(|told| told.events.is_empty() && !told.canceled));
             }
@@ -614,9 +618,9 @@ async fn clients_are_sent_to_log_in_one_after_the_other() {
     assert!(between > whole * 8 / 10, "all ended within {between:?}");
 }
 
-/// etcd's Go client ends a watch for good whose login fails in words that it knows.
+/// etcd's Go client permanently closes a watch if its login fails with an error text that it knows.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_login_that_may_succeed_later_fails_in_words_of_its_own() {
+async fn retryable_login_errors_avoid_etcd_error_texts() {
     let served = with_users().await;
     served.fake.leader.send_replace(0);
     let (code, text) = refusal(token(&served, "app", "app").await);
@@ -630,7 +634,7 @@ fn code_of(error: &Error) -> Code {
     Code::from_i32(error.code() as i32)
 }
 
-/// Whatever range somebody asks for: a single key, everything behind it, ends at or before it.
+/// Covers every shape of range: a single key, an open end, and an end at or before the key.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_shows_only_what_its_user_may_read() {
     let served = with_users().await;
@@ -654,9 +658,9 @@ async fn a_watch_shows_only_what_its_user_may_read() {
         }
     }
     for key in &keys[1..] {
-        by_member(&served, Op::Put(put(key, "secret")));
+        apply_as_member(&served, Op::Put(put(key, "secret")));
     }
-    by_member(&served, Op::Put(put("k", "last")));
+    apply_as_member(&served, Op::Put(put("k", "last")));
     let (mut answered, mut seen) = (0, 0);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     while answered < opened || seen < 2 {
@@ -671,7 +675,7 @@ async fn a_watch_shows_only_what_its_user_may_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_logs_in_by_itself_and_again_when_its_token_is_void() {
+async fn client_logs_in_automatically_and_renews_invalid_tokens() {
     let served = with_users().await;
     for streams in [false, true] {
         let options = ConnectOptions {
@@ -688,7 +692,7 @@ async fn a_client_logs_in_by_itself_and_again_when_its_token_is_void() {
         client.put("k", "1").await.unwrap();
         let mut watcher = client.watch("k").await.unwrap();
 
-        // Other tokens from now on; then none; then some again.
+        // Change the token key, then disable authentication, then enable it again.
         change(&served, Change::Disable(AuthDisableRequest {}));
         enable_with(&served, &[8; 32]);
         client.put("k", "2").await.unwrap();
@@ -717,7 +721,10 @@ async fn a_client_logs_in_by_itself_and_again_when_its_token_is_void() {
         assert_eq!(refused(client.watch("l").await.unwrap_err()), Error::PermissionDenied);
         let given = token(&served, "app", "app").await.unwrap();
         builder().token(given).lazy().unwrap().put("k", "5").await.unwrap();
-        let void = builder().token("void").lazy().unwrap();
-        assert_eq!(refused(void.put("k", "5").await.unwrap_err()), Error::InvalidAuthToken);
+        let invalid = builder().token("void").lazy().unwrap();
+        assert_eq!(
+            refused(invalid.put("k", "5").await.unwrap_err()),
+            Error::InvalidAuthToken
+        );
     }
 }

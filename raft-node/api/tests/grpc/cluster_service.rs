@@ -1,4 +1,4 @@
-//! The Cluster service: changes of members and their refusals, in etcd's words; and what a member without a vote serves.
+//! The Cluster service: membership changes, etcd-compatible errors, and the requests that a learner serves.
 
 use crate::fake::{OTHER, OWN, Served, get, put, refusal, row};
 use proto::{
@@ -12,7 +12,7 @@ use proto::{
 };
 use tonic::{Status, transport::Channel};
 
-const NOBODY: u64 = 0xdead;
+const UNKNOWN_ID: u64 = 0xdead;
 
 struct Operator(ClusterClient<Channel>, ReplaceClient<Channel>);
 
@@ -68,14 +68,14 @@ fn owned(urls: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_come_change_and_go() {
+async fn members_can_be_added_updated_promoted_and_removed() {
     let served = Served::start();
     let mut operator = Operator::of(&served);
     let new = operator.add(&["http://c:2", "http://c:1"], true).await.unwrap();
     assert_eq!(
         (&new.name[..], new.is_learner, &new.peer_ur_ls[..]),
         ("", true, &owned(&["http://c:1", "http://c:2"])[..]),
-        "its URLs are sorted, and its name comes with its start"
+        "URLs are sorted, and the name is empty until the member starts"
     );
     let members = operator.update(new.id, &["http://d:1"]).await.unwrap();
     let changed = members.iter().find(|member| member.id == new.id).unwrap();
@@ -111,10 +111,10 @@ async fn refused_changes_have_etcds_codes_and_texts() {
         row(&Error::PeerURLExist)
     );
     let missing = row(&Error::MemberNotFound);
-    assert_eq!(refusal(operator.update(NOBODY, &["http://c:1"]).await), missing);
-    assert_eq!(refusal(operator.promote(NOBODY).await), missing);
-    assert_eq!(refusal(operator.remove(NOBODY).await), missing);
-    assert_eq!(refusal(operator.replace(NOBODY, &["http://c:1"]).await), missing);
+    assert_eq!(refusal(operator.update(UNKNOWN_ID, &["http://c:1"]).await), missing);
+    assert_eq!(refusal(operator.promote(UNKNOWN_ID).await), missing);
+    assert_eq!(refusal(operator.remove(UNKNOWN_ID).await), missing);
+    assert_eq!(refusal(operator.replace(UNKNOWN_ID, &["http://c:1"]).await), missing);
     assert_eq!(refusal(operator.promote(OWN).await), row(&Error::MemberNotLearner));
     operator.add(&["http://c:1"], true).await.unwrap();
     assert_eq!(
@@ -126,7 +126,7 @@ async fn refused_changes_have_etcds_codes_and_texts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_replaces_a_member_may_have_its_address_and_is_added_once() {
+async fn replacement_may_reuse_the_address_and_is_idempotent() {
     let served = Served::start();
     let mut operator = Operator::of(&served);
     let new = operator.replace(OTHER, &[]).await.unwrap();
@@ -134,17 +134,17 @@ async fn who_replaces_a_member_may_have_its_address_and_is_added_once() {
     assert_eq!(
         operator.replace(OTHER, &["http://c:1"]).await.unwrap(),
         new,
-        "asked again"
+        "a repeated request is idempotent"
     );
     assert_eq!(
         refusal(operator.replace(new.id, &["http://c:1"]).await),
         row(&Error::MemberNotFound),
-        "it has no vote to pass on"
+        "a learner cannot be replaced"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_answers_serializable_reads_and_status_and_nothing_else() {
+async fn learner_serves_only_serializable_reads_and_status() {
     let served = Served::start();
     let mut kv = KvClient::new(served.channel.clone());
     kv.put(put("a", "1")).await.unwrap();

@@ -1,5 +1,5 @@
-//! A member of one, without Raft: a proposal is applied at once to a Store in memory. Time does not pass for its
-//! leases. Served on a real listener, so that the tests speak to it as any client does.
+//! A fake member without Raft, which applies proposals immediately to an in-memory `Store`. Its leases never expire. It
+//! is served on a real listener, so that tests connect as any client does.
 
 use api::{
     auth::{Passwords, Signing, Tokens},
@@ -34,7 +34,7 @@ pub const OWN: u64 = 0xa1;
 pub const OTHER: u64 = 0xb2;
 pub const TERM: u64 = 5;
 
-/// The member. Its fields are the tests' levers.
+/// The fake member. Tests control it through its public fields.
 pub struct Fake {
     state: Mutex<State>,
     pub limits: Limits,
@@ -47,19 +47,19 @@ pub struct Fake {
     pub stopping: watch::Sender<bool>,
     members: watch::Sender<Arc<Membership>>,
     lease_ids: AtomicI64,
-    /// While on, new Views are published but nobody is told, nor of outcomes that were submitted.
+    /// While set, watchers are not notified of new views, and the outcomes of submitted commands are held back.
     pub silent: AtomicBool,
     is_learner: AtomicBool,
-    /// Writes that the leader refuses because it has not heard of the cluster's version yet.
+    /// Number of upcoming writes to reject as if the leader had not learned the cluster version yet.
     pub early_writes: AtomicU64,
-    /// Reads that the pool refuses before it takes one.
+    /// Number of upcoming reads that the read pool rejects.
     pub refused_reads: AtomicU64,
     pub pool_reads: AtomicU64,
     pub moved_to: AtomicU64,
     pub submitted: AtomicU64,
-    /// Rounds of renewals, whatever their size.
+    /// Number of lease renewal batches.
     pub renewals: AtomicU64,
-    /// Whoever holds it holds them up.
+    /// Holding this lock blocks lease renewals.
     pub renewing: tokio::sync::Mutex<()>,
     held: Mutex<Vec<(Arc<Mailbox>, Written)>>,
 }
@@ -78,7 +78,7 @@ pub fn put(key: &str, value: &str) -> PutRequest {
     }
 }
 
-/// A put within so many transactions.
+/// Returns a put nested in `depth` transactions.
 pub fn nested(depth: usize) -> TxnRequest {
     let within = |request| TxnRequest {
         success: vec![RequestOp { request: Some(request) }],
@@ -111,7 +111,7 @@ pub fn limits() -> Limits {
     }
 }
 
-/// Counts down, and says whether anything was left.
+/// Decrements the counter unless it is 0. Returns whether it did.
 fn take_one(left: &AtomicU64) -> bool {
     let less = |left: u64| left.checked_sub(1);
     left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok()
@@ -202,13 +202,13 @@ impl Fake {
         outcomes.remove(0).results.remove(0)
     }
 
-    /// Takes its vote, or gives it one.
+    /// Makes the member a learner or a voter.
     pub fn set_learner(&self, is_learner: bool) {
         self.is_learner.store(is_learner, Ordering::SeqCst);
         self.members.send_replace(Arc::default());
     }
 
-    /// Ends a silence for streams of operations.
+    /// Clears `silent` and delivers the held outcomes to operation streams.
     pub fn release(&self) {
         self.silent.store(false, Ordering::SeqCst);
         for (mailbox, written) in self.held.lock().unwrap().drain(..) {
@@ -217,7 +217,7 @@ impl Fake {
         }
     }
 
-    /// Ends a silence.
+    /// Clears `silent` and notifies the watchers.
     pub fn tell(&self) {
         self.silent.store(false, Ordering::SeqCst);
         self.watchers.published(&self.state.lock().unwrap().store.view());
@@ -391,7 +391,7 @@ impl Member for Fake {
     }
 }
 
-/// A served fake and how to reach it.
+/// A running server for a fake member, and a channel to it.
 pub struct Served {
     pub fake: Arc<Fake>,
     pub counters: Arc<RpcCounters>,
@@ -403,8 +403,8 @@ pub struct Served {
 fn channel_to(address: std::net::SocketAddr) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
         .unwrap()
-        // h2 forgets most streams that it gave up, takes the frames that were on their way to them for the server's
-        // errors, and closes the connection after 1,024. Tests drop thousands of streams at once.
+        // h2 forgets most cancelled streams, counts their in-flight frames as server errors, and closes the connection
+        // after 1,024 of those. Tests drop thousands of streams concurrently.
         .http2_max_local_error_reset_streams(None)
         .connect_lazy()
 }
@@ -418,7 +418,7 @@ impl Served {
         Self::behind(limits, ring_bytes, Acceptor::default())
     }
 
-    /// Its own channel is a plain one, which some acceptors refuse.
+    /// Serves through `acceptor`. The returned channel is plaintext, which some acceptors refuse.
     pub fn behind(limits: Limits, ring_bytes: usize, acceptor: Acceptor) -> Self {
         let fake = Arc::new(Fake::new(limits, ring_bytes));
         let counters = Arc::new(RpcCounters::default());
@@ -452,7 +452,7 @@ impl Served {
         channel_to(self.address)
     }
 
-    /// The same server; whoever holds the handle stops it.
+    /// Returns another reference to the same server. Only the original stops the server.
     pub fn share(&self) -> Self {
         Self {
             fake: Arc::clone(&self.fake),
@@ -478,13 +478,13 @@ impl Drop for Served {
     }
 }
 
-/// The code and the text of a refusal.
+/// Returns the code and message of a failed call.
 pub fn refusal<T: std::fmt::Debug>(result: Result<T, tonic::Status>) -> (tonic::Code, String) {
     let status = result.unwrap_err();
     (status.code(), status.message().to_owned())
 }
 
-/// What the error table says of `error`.
+/// Returns the code and message that the error table specifies for `error`.
 pub fn row(error: &Error) -> (tonic::Code, String) {
     (tonic::Code::from_i32(error.code() as i32), error.text().to_owned())
 }

@@ -38,7 +38,7 @@ fn all() -> RangeRequest {
     }
 }
 
-/// As the field holds it.
+/// Returns the expected header, as an `Option` like the response field.
 #[allow(clippy::unnecessary_wraps)]
 fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {
@@ -54,7 +54,7 @@ fn client(served: &Served) -> KvClient<Channel> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_carry_full_headers() {
+async fn responses_carry_full_headers() {
     let served = Served::start();
     let mut kv = client(&served);
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().header, header(1));
@@ -88,7 +88,7 @@ async fn answers_carry_full_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_have_etcds_codes_and_texts() {
+async fn errors_have_etcd_codes_and_texts() {
     let served = Served::start();
     let mut kv = client(&served);
     kv.put(put("a", "1")).await.unwrap();
@@ -154,7 +154,7 @@ async fn refusals_have_etcds_codes_and_texts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_write_or_only_read() {
+async fn write_and_read_only_transactions_are_served() {
     let served = Served::start();
     let mut kv = client(&served);
     let range = RequestOp {
@@ -202,11 +202,11 @@ async fn transactions_write_or_only_read() {
     };
     assert_eq!(refusal(kv.txn(many).await), row(&Error::TooManyOps));
 
-    // Without a leader: a serializable one is answered, a linearizable one is not.
+    // Without a leader, a serializable transaction succeeds and a linearizable one fails.
     served.fake.leader.send_replace(0);
     assert_eq!(refusal(kv.txn(read_only).await), row(&Error::Timeout));
     kv.txn(TxnRequest::default()).await.unwrap();
-    // As in etcd's metrics those that only read are not among the others.
+    // As in etcd's metrics, read-only transactions are counted separately.
     let txn = &served.counters.facts()[Rpc::Txn as usize];
     let counts = |took: &[_; 2]| took.each_ref().map(api::histogram::Histogram::<1000, 14>::count);
     assert_eq!(counts(&txn.took), [2, 2]);
@@ -221,7 +221,7 @@ async fn transactions_write_or_only_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_nest_as_deep_as_every_member_can_read() {
+async fn transaction_nesting_depth_is_limited() {
     let served = Served::start();
     let mut kv = client(&served);
     for depth in 1..=60 {
@@ -241,7 +241,7 @@ async fn compressed_requests_are_served() {
     let mut kv = client(&served).send_compressed(CompressionEncoding::Gzip);
     kv.put(put("a", &"1".repeat(1000))).await.unwrap();
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().kvs[0].value.len(), 1000);
-    // A small message that grows beyond what a request may have does not take its memory.
+    // A small message that decompresses beyond the request limit is rejected before it uses that memory.
     let bomb = kv.put(put("a", &"1".repeat(64 << 20))).await;
     assert_eq!(refusal(bomb).0, Code::ResourceExhausted);
     let mut watch = WatchClient::new(served.channel.clone()).send_compressed(CompressionEncoding::Gzip);
@@ -270,12 +270,12 @@ async fn too_large_requests_are_refused_in_two_ways() {
     };
     kv.put(of(1_572_000)).await.unwrap();
     assert_eq!(refusal(kv.put(of(1_572_864)).await), row(&Error::RequestTooLarge));
-    // 512 KiB above the limit nothing is decoded any more: three tags, key, value and their lengths are 8 bytes.
+    // A message over 512 KiB above the limit is not decoded. The 8 extra bytes are the key, tags and lengths.
     let text = "grpc: received message larger than max (3000008 vs. 2097152)".to_owned();
     assert_eq!(refusal(kv.put(of(3_000_000)).await), (Code::ResourceExhausted, text));
 }
 
-/// A request's body as it goes over the wire, in as many frames.
+/// A request body that is sent in the given frames.
 struct Frames(VecDeque<Bytes>);
 
 impl Body for Frames {
@@ -309,7 +309,7 @@ async fn framed(served: &Served, frames: &[&[u8]]) -> Status {
             status = Status::from_header_map(&trailers);
         }
     }
-    status.expect("every answer has a status")
+    status.expect("every response has a status")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -363,7 +363,7 @@ async fn messages_are_read_from_frames_of_any_size_and_broken_ones_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_answer_is_read_little_ahead_of_its_client() {
+async fn large_response_has_bounded_read_ahead() {
     let served = Served::start();
     let mut kv = client(&served);
     for i in 0..16 {
@@ -377,7 +377,7 @@ async fn a_long_answer_is_read_little_ahead_of_its_client() {
         before = reads();
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    // One found how long it is, the next is the one ahead; what HTTP/2 takes unread are at most two more.
+    // One read computes the length and one reads ahead. HTTP/2 buffers account for at most 2 more.
     assert!((2..=4).contains(&before), "{before} reads");
     let (mut body, mut bytes) = (answer.into_body(), 0);
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
@@ -387,7 +387,7 @@ async fn a_long_answer_is_read_little_ahead_of_its_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_quota_refuses_only_what_grows() {
+async fn full_quota_rejects_puts_but_allows_reads_and_deletes() {
     let served = Served::with(
         Limits {
             quota_bytes: Some(1000),
@@ -408,10 +408,10 @@ async fn a_full_quota_refuses_only_what_grows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_stream_merges_to_the_range() {
+async fn range_stream_chunks_equal_the_unary_range() {
     let served = Served::start();
     let mut kv = client(&served);
-    // More than the unary answer holds at once.
+    // More data than a unary response buffers at a time.
     for i in 0..2600 {
         kv.put(put(&format!("k{i:04}"), &"v".repeat(2000))).await.unwrap();
     }
@@ -449,7 +449,7 @@ async fn a_range_stream_merges_to_the_range() {
         assert_eq!(merged, unary);
         assert!(request.limit == 0 || chunks > 1);
     }
-    // The order that it has anyway may be asked for.
+    // Explicitly requesting the default order is allowed.
     let ascending = RangeRequest { sort_order: 1, ..all() };
     let mut chunks = kv.range_stream(ascending).await.unwrap().into_inner();
     while chunks.message().await.unwrap().is_some() {}

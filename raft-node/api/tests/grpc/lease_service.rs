@@ -1,4 +1,4 @@
-//! Leases, as a client sees them. Time does not pass here.
+//! The Lease service from a client's point of view. The fake's leases never expire.
 
 use crate::fake::{Served, refusal, row};
 use proto::{
@@ -16,7 +16,7 @@ async fn a_lease_from_grant_to_revoke() {
     let served = Served::start();
     let mut lease = LeaseClient::new(served.channel.clone());
     let mut kv = KvClient::new(served.channel.clone());
-    // Drawn ids skip those that clients gave themselves.
+    // Generated ids skip those that clients chose.
     let given = lease
         .lease_grant(LeaseGrantRequest { ttl: 30, id: 100 })
         .await
@@ -87,7 +87,7 @@ async fn a_lease_from_grant_to_revoke() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keep_alives_are_answered_in_order_and_end_with_the_member() {
+async fn keep_alive_responses_are_ordered_and_end_on_shutdown() {
     let served = Served::start();
     let mut lease = LeaseClient::new(served.channel.clone());
     for id in [1, 2] {
@@ -117,14 +117,14 @@ async fn keep_alives_are_answered_in_order_and_end_with_the_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keep_alives_that_wait_together_are_renewed_together() {
+async fn queued_keep_alives_are_batched() {
     const REQUESTS: usize = 100;
     let served = Served::start();
     let mut lease = LeaseClient::new(served.channel.clone());
     lease.lease_grant(LeaseGrantRequest { ttl: 10, id: 1 }).await.unwrap();
     let (send, receive) = tokio::sync::mpsc::channel(REQUESTS);
     let requests = tokio_stream::wrappers::ReceiverStream::new(receive);
-    // The first round hangs until all other requests have reached the member.
+    // Block the first batch until all other requests have reached the member.
     let hangs = served.fake.renewing.lock().await;
     send.send(LeaseKeepAliveRequest { id: 1 }).await.unwrap();
     let mut answers = lease
@@ -145,7 +145,7 @@ async fn keep_alives_that_wait_together_are_renewed_together() {
     while send.capacity() < REQUESTS {
         tokio::task::yield_now().await;
     }
-    // On the same connection, behind them.
+    // This call follows them on the same connection, so its response proves that they arrived.
     lease.lease_leases(LeaseLeasesRequest {}).await.unwrap();
     drop(hangs);
     let (_, mut answers) = first.await.unwrap();

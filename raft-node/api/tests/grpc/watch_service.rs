@@ -1,5 +1,5 @@
-//! Watch, as etcd's clients rely on it. A script talks to one stream; what must not come is shown by what comes
-//! next, never by waiting.
+//! The Watch behaviour that etcd's clients rely on. To show that a response is not sent, a test checks the next
+//! response on the stream instead of waiting.
 
 use crate::fake::{CLUSTER, OWN, Served, TERM, limits, refusal, row};
 use api::grpc::{Limits, Rpc};
@@ -150,13 +150,13 @@ fn header_revision(response: &WatchResponse) -> i64 {
     response.header.unwrap().revision
 }
 
-fn told(event: &Event) -> (EventType, &[u8], i64) {
+fn summary(event: &Event) -> (EventType, &[u8], i64) {
     let kv = event.kv.as_ref().unwrap();
     (event.r#type(), &kv.key[..], kv.mod_revision)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_follow_created_and_carry_what_was_asked_for() {
+async fn events_follow_created_and_include_prev_kv() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     put(&served, "a", "0");
@@ -177,11 +177,11 @@ async fn events_follow_created_and_carry_what_was_asked_for() {
         (response.watch_id, header_revision(&response), response.created),
         (0, 4, false)
     );
-    assert_eq!(told(&response.events[0]), (EventType::Put, &b"a"[..], 4));
+    assert_eq!(summary(&response.events[0]), (EventType::Put, &b"a"[..], 4));
     assert_eq!(&response.events[0].prev_kv.as_ref().unwrap().value[..], b"0");
     delete(&served, "a");
     let event = stream.next().await.events.remove(0);
-    assert_eq!(told(&event), (EventType::Delete, &b"a"[..], 5));
+    assert_eq!(summary(&event), (EventType::Delete, &b"a"[..], 5));
     let kv = event.kv.unwrap();
     assert_eq!((kv.create_revision, kv.version, kv.value.len()), (0, 0, 0));
     assert_eq!(&event.prev_kv.unwrap().value[..], b"1");
@@ -196,7 +196,7 @@ async fn one_revision_is_one_response_in_the_order_of_its_operations() {
     stream.create(everything()).await;
     put_many(&served, &["c", "a", "b"], 1);
     let response = stream.next().await;
-    let events: Vec<_> = response.events.iter().map(told).collect();
+    let events: Vec<_> = response.events.iter().map(summary).collect();
     assert_eq!(
         events,
         [
@@ -208,7 +208,7 @@ async fn one_revision_is_one_response_in_the_order_of_its_operations() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn filters_leave_nothing_behind() {
+async fn filtered_events_send_no_response() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream
@@ -228,13 +228,13 @@ async fn filters_leave_nothing_behind() {
     delete(&served, "a");
     let response = stream.next().await;
     assert_eq!(
-        (response.watch_id, told(&response.events[0])),
+        (response.watch_id, summary(&response.events[0])),
         (0, (EventType::Delete, &b"a"[..], 3))
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ids_are_given_skipped_and_refused() {
+async fn watch_ids_are_assigned_and_invalid_watches_rejected() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     let with = |watch_id| WatchCreateRequest { watch_id, ..on("a") };
@@ -259,7 +259,7 @@ async fn ids_are_given_skipped_and_refused() {
     };
     assert_eq!(refused(stream.create(past).await), Error::Compacted.text());
 
-    // Canceling an unknown id says nothing: the next answer is the next request's.
+    // Cancelling an unknown id gets no response, so the next one belongs to the next request.
     stream.cancel(77).await;
     stream.cancel(1).await;
     let canceled = stream.next().await;
@@ -291,7 +291,7 @@ impl Served {
         };
         tokio::time::timeout(Duration::from_secs(20), wait)
             .await
-            .expect("the watches go with their stream");
+            .expect("watches close with their stream");
     }
 }
 
@@ -306,11 +306,11 @@ async fn an_empty_key_is_the_smallest_one() {
         })
         .await;
     put(&served, "anything", "1");
-    assert_eq!(told(&stream.next().await.events[0]).1, b"anything");
+    assert_eq!(summary(&stream.next().await.events[0]).1, b"anything");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_compacted_start_is_told_behind_created_and_the_stream_lives_on() {
+async fn compacted_start_cancels_the_watch_but_not_the_stream() {
     let served = Served::start();
     for i in 0..4 {
         put(&served, "a", &i.to_string());
@@ -336,17 +336,17 @@ async fn a_compacted_start_is_told_behind_created_and_the_stream_lives_on() {
     );
     assert_eq!((canceled.compact_revision, header_revision(&canceled)), (deleted, 0));
     assert_eq!(canceled.cancel_reason, "");
-    // At the compacted revision itself the delete is still told, without what it replaced.
+    // A delete at the compact revision itself is still delivered, without its previous value.
     assert_eq!(stream.create(from(deleted)).await.watch_id, 1);
     let event = stream.next().await.events.remove(0);
     assert_eq!(
-        (told(&event), event.prev_kv.as_ref()),
+        (summary(&event), event.prev_kv.as_ref()),
         ((EventType::Delete, &b"a"[..], deleted), None)
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_future_start_hears_nothing_before() {
+async fn future_start_revision_gets_no_earlier_events() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     let created = stream
@@ -361,8 +361,8 @@ async fn a_future_start_hears_nothing_before() {
         put(&served, "a", "x");
     }
     let response = stream.next().await;
-    assert_eq!((response.watch_id, told(&response.events[0]).2), (0, 4));
-    // The progress that was asked for at revision 1 comes when it is the watch's own.
+    assert_eq!((response.watch_id, summary(&response.events[0]).2), (0, 4));
+    // The progress requested at revision 1 is sent only once the watch has reached its start revision.
     let progress = stream.next().await;
     assert_eq!((progress.watch_id, progress.events.len()), (-1, 0));
     assert!(header_revision(&progress) >= 4);
@@ -372,7 +372,7 @@ async fn a_future_start_hears_nothing_before() {
 async fn progress_waits_until_everything_before_was_sent() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
-    // Without a watch there is nothing to say.
+    // A stream without watches gets no progress response.
     stream.ask_progress().await;
     stream.create(everything()).await;
     stream.ask_progress().await;
@@ -381,11 +381,11 @@ async fn progress_waits_until_everything_before_was_sent() {
     for i in 0..50 {
         let revision = put(&served, "a", &i.to_string());
         stream.ask_progress().await;
-        assert_eq!(told(&stream.next().await.events[0]).2, revision);
+        assert_eq!(summary(&stream.next().await.events[0]).2, revision);
         let progress = stream.next().await;
         assert_eq!((progress.watch_id, header_revision(&progress)), (-1, revision));
     }
-    // Published, but the index has not been told: progress must wait for the marks.
+    // The write is published but the watch index is not notified yet, so progress must wait.
     served.fake.silent.store(true, Ordering::SeqCst);
     let revision = put(&served, "a", "silent");
     stream.ask_progress().await;
@@ -393,13 +393,13 @@ async fn progress_waits_until_everything_before_was_sent() {
     let created = stream.create(on("other")).await;
     assert_eq!((created.watch_id, header_revision(&created)), (1, revision));
     served.fake.tell();
-    assert_eq!(told(&stream.next().await.events[0]).2, revision);
+    assert_eq!(summary(&stream.next().await.events[0]).2, revision);
     let progress = stream.next().await;
     assert_eq!((progress.watch_id, header_revision(&progress)), (-1, revision));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn quiet_watches_that_ask_for_it_hear_of_progress() {
+async fn idle_watches_get_requested_progress_notifications() {
     let served = Served::with(
         Limits {
             progress_interval: Duration::from_millis(100),
@@ -459,7 +459,7 @@ async fn large_revisions_are_fragmented_only_on_request() {
         pieces += usize::from(id == 0);
         got[id].extend(response.events);
         assert_eq!(response.fragment, id == 0 && got[0].len() < 40);
-        // Fragments are contiguous: once one has come, the other watch says nothing until the last.
+        // Fragments are contiguous: the other watch gets no response between the first and the last.
         assert!(!response.fragment || got[1].is_empty() || got[1].len() == 40);
     }
     assert!(pieces >= 3, "{pieces}");
@@ -467,18 +467,18 @@ async fn large_revisions_are_fragmented_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_required_leader_is_required_at_the_start_and_later() {
+async fn require_leader_applies_at_open_and_afterwards() {
     let served = Served::start();
     let mut stream = Stream::try_open(&served, true).await.unwrap();
-    let mut careless = Stream::open(&served).await;
+    let mut tolerant = Stream::open(&served).await;
     stream.create(on("a")).await;
     served.fake.leader.send_replace(0);
     let refused = Stream::try_open(&served, true).await.map(|_| ());
     assert_eq!(refusal(refused), row(&Error::NoLeader));
     assert_eq!(refusal(stream.responses.message().await), row(&Error::NoLeader));
-    careless.create(on("a")).await;
+    tolerant.create(on("a")).await;
     put(&served, "a", "1");
-    assert_eq!(careless.next().await.events.len(), 1);
+    assert_eq!(tolerant.next().await.events.len(), 1);
     assert_eq!(served.counters.handled(Rpc::Watch, Code::Unavailable), 2);
 }
 
@@ -494,7 +494,7 @@ async fn streams_end_when_the_member_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_when_its_client_has_said_everything() {
+async fn watch_continues_after_the_client_half_closes() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream.create(on("a")).await;
@@ -504,7 +504,7 @@ async fn a_watch_goes_on_when_its_client_has_said_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_beyond_memory_is_read_on_the_pool_even_when_it_is_busy() {
+async fn uncached_history_is_read_on_a_busy_pool() {
     let served = Served::with(limits(), 4096);
     for i in 0..3000 {
         put(&served, if i % 3 == 0 { "a" } else { "b" }, &"v".repeat(300));
@@ -520,7 +520,7 @@ async fn history_beyond_memory_is_read_on_the_pool_even_when_it_is_busy() {
     let mut expected = 2;
     while expected <= 3001 {
         for event in stream.next().await.events {
-            assert_eq!(told(&event).2, expected);
+            assert_eq!(summary(&event).2, expected);
             expected += 3;
         }
         if expected == 1502 {
@@ -529,7 +529,7 @@ async fn history_beyond_memory_is_read_on_the_pool_even_when_it_is_busy() {
     }
     assert!(served.fake.pool_reads.load(Ordering::SeqCst) > 1);
     let revision = put(&served, "a", "live");
-    assert_eq!(told(&stream.next().await.events[0]).2, revision);
+    assert_eq!(summary(&stream.next().await.events[0]).2, revision);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -553,7 +553,7 @@ async fn catching_up_watch_reports_the_store_revision() {
             if response.events.is_empty() {
                 break;
             }
-            revisions.extend(response.events.iter().map(|event| told(event).2));
+            revisions.extend(response.events.iter().map(|event| summary(event).2));
             responses += 1;
         }
         assert_eq!(revisions, (2..=last).collect::<Vec<_>>());
@@ -571,20 +571,20 @@ async fn header_of_a_caught_up_watch_never_passes_an_unsent_event() {
         ..on("k")
     };
     stream.create(from_the_start).await;
-    assert_eq!(told(&stream.next().await.events[0]).2, first);
+    assert_eq!(summary(&stream.next().await.events[0]).2, first);
     // More than HTTP/2 flow control admits, so the watch lags behind the store.
     let value = "v".repeat(100_000);
     let last = (0..100).map(|_| put(&served, "k", &value)).max().unwrap();
     let mut received = first;
     while received < last {
         let response = stream.next().await;
-        received = told(response.events.last().unwrap()).2;
+        received = summary(response.events.last().unwrap()).2;
         assert_eq!(header_revision(&response), received);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_watches_on_one_stream_wake_alone() {
+async fn only_matching_watches_of_ten_thousand_get_events() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     for i in 0..10_000 {
@@ -620,7 +620,7 @@ async fn ten_thousand_watches_on_one_stream_wake_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_do_not_read_hold_nobody_up_and_lose_nothing() {
+async fn stalled_clients_block_no_others_and_lose_no_events() {
     let served = Served::with(limits(), 1 << 20);
     let mut lazy = Vec::new();
     for _ in 0..2000 {
@@ -631,7 +631,7 @@ async fn clients_that_do_not_read_hold_nobody_up_and_lose_nothing() {
     for i in 0..2000 {
         put(&served, &format!("k{}", i % 10), &"v".repeat(4 << 10));
     }
-    // On a connection of its own, because flow control is the connection's, too.
+    // Use a separate connection, because flow control also applies per connection.
     let mut other = served.share();
     other.channel = served.another_channel();
     let mut reader = Stream::open(&other).await;
@@ -645,25 +645,25 @@ async fn clients_that_do_not_read_hold_nobody_up_and_lose_nothing() {
     while seen < 2001 {
         for event in reader.next().await.events {
             seen += 1;
-            assert_eq!(told(&event).2, seen);
+            assert_eq!(summary(&event).2, seen);
         }
     }
-    // The last of them wakes up and has missed nothing; the others go away.
+    // The last stalled client starts reading and has missed nothing. The others disconnect.
     let mut last = lazy.pop().unwrap();
     drop(lazy);
     let mut seen = 1;
     while seen < 2001 {
         for event in last.next().await.events {
             seen += 1;
-            assert_eq!(told(&event).2, seen);
+            assert_eq!(summary(&event).2, seen);
         }
     }
 }
 
-/// A small generator: the tests print its seed.
-struct Dice(u64);
+/// A small xorshift random number generator. Tests print its seed.
+struct XorShift(u64);
 
-impl Dice {
+impl XorShift {
     fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -672,24 +672,24 @@ impl Dice {
     }
 }
 
-/// Watches opened at random moments on old, current and future revisions, while writes go on, must each see
-/// exactly the events of their range from their start, in order; and no progress may run ahead.
+/// Opens watches at random times on past, current and future revisions during writes. Each must see exactly the events
+/// in its range from its start revision, in order, and progress must never run ahead of events.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watch_sees_its_range_exactly_once_and_in_order() {
     for seed in 1..=6u64 {
         println!("seed {seed}");
         let served = Served::with(limits(), if seed % 2 == 0 { 3000 } else { 1 << 20 });
-        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut rng = XorShift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut stream = Stream::open(&served).await;
         let mut watches: Vec<(WatchCreateRequest, i64, Vec<i64>)> = Vec::new();
         let mut log: Vec<(i64, String)> = Vec::new();
         let mut pending_created = std::collections::VecDeque::new();
         for _ in 0..400 {
-            match dice.below(10) {
+            match rng.below(10) {
                 0 | 1 => {
-                    let key = format!("{}", dice.below(4));
-                    let range_end = [String::new(), "\0".to_owned(), "3".to_owned()][dice.below(3) as usize].clone();
-                    let start = [0, 2, revision(&served) / 2 + 1, revision(&served) + 9][dice.below(4) as usize];
+                    let key = format!("{}", rng.below(4));
+                    let range_end = [String::new(), "\0".to_owned(), "3".to_owned()][rng.below(3) as usize].clone();
+                    let start = [0, 2, revision(&served) / 2 + 1, revision(&served) + 9][rng.below(4) as usize];
                     let request = WatchCreateRequest {
                         range_end: range_end.into(),
                         start_revision: start,
@@ -719,12 +719,12 @@ async fn every_watch_sees_its_range_exactly_once_and_in_order() {
                 }
                 2 => stream.ask_progress().await,
                 _ => {
-                    let key = format!("{}", dice.below(5));
-                    log.push((put(&served, &key, &"v".repeat(dice.below(200) as usize)), key));
+                    let key = format!("{}", rng.below(5));
+                    log.push((put(&served, &key, &"v".repeat(rng.below(200) as usize)), key));
                 }
             }
         }
-        // Far enough that every start is reached; then progress closes the book.
+        // Write past every start revision. A progress response then marks the end.
         for _ in 0..12 {
             log.push((put(&served, "9", "end"), "9".to_owned()));
         }
@@ -756,13 +756,13 @@ fn note(response: &WatchResponse, watches: &mut [(WatchCreateRequest, i64, Vec<i
     }
     let (_, _, seen) = &mut watches[response.watch_id as usize];
     for event in &response.events {
-        seen.push(told(event).2);
-        assert!(told(event).2 <= header_revision(response));
+        seen.push(summary(event).2);
+        assert!(summary(event).2 <= header_revision(response));
     }
 }
 
 impl Stream {
-    /// One more watch, so that a stream that happens to have none answers progress, too.
+    /// Adds one more watch, because a stream without watches does not respond to progress requests.
     async fn create_tail(&mut self, watches: &mut Vec<(WatchCreateRequest, i64, Vec<i64>)>) {
         self.send(RequestUnion::CreateRequest(on("tail"))).await;
         loop {
