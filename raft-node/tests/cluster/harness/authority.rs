@@ -1,4 +1,4 @@
-//! Certificates for tests, written to files as an operator has them.
+//! Test certificates, written to PEM files.
 
 use std::{
     fs,
@@ -11,13 +11,13 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
 };
 
-/// Somebody who vouches for others.
+/// A certificate authority (CA).
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
 }
 
-/// The files of a certificate.
+/// Paths of a certificate and its private key.
 #[derive(Clone, Debug)]
 pub struct Certified {
     pub certificate: PathBuf,
@@ -26,7 +26,7 @@ pub struct Certified {
 }
 
 impl Certified {
-    /// Puts the files of another certificate in the place of these, as a renewal does.
+    /// Overwrites these files with those of `other`, as a renewal does.
     pub fn become_like(&self, other: &Certified) {
         replace(&self.key, &fs::read(&other.key).unwrap());
         replace(&self.certificate, &fs::read(&other.certificate).unwrap());
@@ -37,7 +37,7 @@ impl Certified {
     }
 }
 
-/// Writes a file beside the old one and renames it, so that nobody reads half of it.
+/// Replaces a file atomically by renaming a temporary file over it.
 pub fn replace(file: &Path, content: &[u8]) {
     let new = file.with_extension("new");
     fs::write(&new, content).unwrap();
@@ -56,19 +56,19 @@ impl Authority {
         Self { issuer, directory }
     }
 
-    /// Its own certificate.
+    /// Returns the CA certificate.
     pub fn pem(&self) -> String {
         self.issuer.pem()
     }
 
-    /// A file with it.
+    /// Writes the CA certificate to a file and returns the path.
     pub fn file(&self) -> PathBuf {
         let file = self.directory.join("ca.pem");
         replace(&file, self.pem().as_bytes());
         file
     }
 
-    /// A certificate for a member on loopback, or for a user.
+    /// Issues a certificate that is valid for a member on loopback or for a user.
     pub fn certify(&self, name: &str, serial: u64) -> Certified {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned(), "localhost".to_owned()]).unwrap();
         params.distinguished_name = DistinguishedName::new();
@@ -90,7 +90,7 @@ impl Authority {
         files
     }
 
-    /// A list of the certificates that are good no more.
+    /// Writes a certificate revocation list to `file`.
     pub fn revoke(&self, file: &Path, revoked: &[&Certified]) {
         let now = SystemTime::now();
         let revoked = revoked.iter().map(|revoked| RevokedCertParams {

@@ -1,6 +1,6 @@
-//! What a disk can do to a stopped member's files, and how a member fares that is started on them.
+//! Helpers that copy and corrupt a stopped member's files, and start the member on them.
 //!
-//! Not here: which outcome is right. That is the tests' business.
+//! The tests decide which outcome is correct.
 
 use std::{
     fs::{self, DirBuilder},
@@ -11,10 +11,10 @@ use std::{
 
 use crate::harness::{member::Member, rpc::Rpc};
 
-/// A start that has decided nothing after this long is a failure.
+/// Time limit for a starting member to either serve or exit.
 const DECIDES_WITHIN: Duration = Duration::from_mins(1);
 
-/// Copies a directory with everything in it; the copy is its owner's alone, as a member demands.
+/// Copies a directory recursively. The copy has mode 0700, which a member requires.
 pub fn copy_tree(from: &Path, to: &Path) {
     DirBuilder::new().mode(0o700).create(to).expect("the copy's directory");
     for entry in fs::read_dir(from).expect("a directory to copy") {
@@ -28,7 +28,7 @@ pub fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-/// Puts `from` in the place of `to`.
+/// Replaces the directory `to` with a copy of `from`.
 pub fn replace_tree(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).expect("removing a test's own directory");
@@ -36,7 +36,7 @@ pub fn replace_tree(from: &Path, to: &Path) {
     copy_tree(from, to);
 }
 
-/// All files below `root`, as paths relative to it, in a fixed order.
+/// Returns the relative paths of all files below `root`, sorted.
 pub fn files_below(root: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut open = vec![root.to_owned()];
@@ -54,16 +54,16 @@ pub fn files_below(root: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What can happen to one file.
+/// A way to corrupt a file.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// One bit of the byte there is the other way round.
+    /// Flips one bit of the byte at this offset.
     Flip(u64),
-    /// Only this many bytes are left.
+    /// Truncates the file to this length.
     Truncate(u64),
 }
 
-/// Does it.
+/// Applies `fault` to `file`.
 pub fn damage(file: &Path, fault: Fault) {
     match fault {
         Fault::Flip(at) => flip_bit(file, at),
@@ -74,7 +74,7 @@ pub fn damage(file: &Path, fault: Fault) {
     }
 }
 
-/// Flips the lowest bit of a byte; twice is not at all.
+/// Flips the lowest bit of the byte at offset `at`. A second call restores it.
 pub fn flip_bit(file: &Path, at: u64) {
     let file = fs::OpenOptions::new()
         .read(true)
@@ -87,16 +87,16 @@ pub fn flip_bit(file: &Path, at: u64) {
     file.write_all_at(&byte, at).expect("a damaged byte");
 }
 
-/// How a start ended.
+/// Outcome of starting a member.
 #[derive(Debug)]
 pub enum Started {
-    /// The process ended by itself before it served; this is what it wrote.
+    /// The process exited before serving. Holds its log output.
     Refused(String),
-    /// It serves.
+    /// The member serves requests.
     Serves,
 }
 
-/// Starts a member and waits until it serves or has ended.
+/// Starts a member and waits until it serves or exits.
 pub fn start(member: &mut Member) -> Started {
     let from = member.log_text().len();
     member.spawn();
@@ -111,20 +111,20 @@ pub fn start(member: &mut Member) -> Started {
         }
         assert!(
             Instant::now() < deadline,
-            "neither serves nor ends:\n{}",
+            "the member neither serves nor exits:\n{}",
             member.log_tail()
         );
-        // A process that starts has no event that we could wait for.
+        // Poll, because there is no startup event to wait for.
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// What a member wrote behind the first `from` bytes of its log.
+/// Returns the member's log from byte offset `from` on.
 pub fn log_from(member: &Member, from: usize) -> String {
     member.log_text().get(from..).unwrap_or_default().to_owned()
 }
 
-/// The value of a metric without labels, from a page of Prometheus text.
+/// Returns the first sample of the metric `name` in Prometheus text output.
 pub fn metric(page: &str, name: &str) -> Option<f64> {
     let line = page.lines().find(|line| {
         line.strip_prefix(name)
@@ -133,12 +133,12 @@ pub fn metric(page: &str, name: &str) -> Option<f64> {
     line.rsplit(' ').next()?.parse().ok()
 }
 
-/// Resident memory of a process, in bytes.
+/// Returns the resident memory of a process, in bytes.
 pub fn resident_bytes(pid: u32) -> u64 {
     status_bytes(pid, "VmRSS:")
 }
 
-/// The most it ever was, which no moment of measuring can miss.
+/// Returns the peak resident memory of a process, in bytes. Unlike sampling, this cannot miss a spike.
 pub fn resident_bytes_peak(pid: u32) -> u64 {
     status_bytes(pid, "VmHWM:")
 }

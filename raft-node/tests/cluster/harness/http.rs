@@ -9,15 +9,15 @@ use std::{
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Whether somebody listens.
+/// Returns whether `url` accepts TCP connections.
 pub fn connects(url: &str) -> bool {
     TcpStream::connect(url.trim_start_matches("http://")).is_ok()
 }
 
-/// What came back.
+/// An HTTP response.
 pub struct Answer {
     pub status: u16,
-    /// By their names in small letters.
+    /// Headers, with lowercase names.
     pub headers: Vec<(String, String)>,
     pub lines: Vec<String>,
 }
@@ -29,12 +29,12 @@ impl Answer {
     }
 }
 
-/// Sends a request, and reads so many lines of the answer. HTTP/1.0, so that they come as they are.
+/// Sends a request and reads up to `lines` lines of the response body. Uses HTTP/1.0 to avoid chunked encoding.
 pub fn ask(url: &str, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> Answer {
     let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let length = body.len();
-    // In one piece: etcd resets a connection whose request goes on behind a refusal.
+    // Use a single write: etcd resets the connection if more of a request arrives after it was rejected.
     let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {length}\r\n{headers}\r\n{body}");
     stream.write_all(request.as_bytes()).unwrap();
     let mut answer = BufReader::new(stream).lines().map(|line| line.unwrap());

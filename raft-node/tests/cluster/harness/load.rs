@@ -1,7 +1,7 @@
-//! Closed-loop writers, readers and watchers that write down all that they saw, and the judgement of it.
-//! Every value is written once, so an event says which write it was.
+//! Closed-loop writers, readers and watchers that record their results, and checkers for those records. Every written
+//! value is unique, so each event identifies its write.
 //!
-//! Not here: faults. The tests make them while the load runs.
+//! The tests inject faults while this load runs.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,29 +21,29 @@ use tonic::Status;
 
 use super::rpc::{CALL_WITHIN, Rpc, block_on, runtime, within};
 
-/// Keys of one writer: few, so that every key is overwritten often.
+/// Number of keys per writer. Small, so that every key is overwritten often.
 const KEYS_PER_WRITER: u64 = 8;
-/// What a refused writer waits: a dead member refuses within microseconds.
+/// Delay after a failed request. Without it, clients of a dead member would spin.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
-/// Texts that promise that the write was not done and never will be.
+/// Error messages that guarantee that the write was not applied and never will be.
 const NOT_DONE: [&str; 3] = [
     "etcdserver: no leader",
     "etcdserver: too many requests",
     "etcdserver: not leader",
 ];
 
-/// How a write ended for its client.
+/// Outcome of a write, as its client saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Done at this revision.
+    /// Applied at this revision.
     Acked(i64),
-    /// Certainly not done, and what was said.
+    /// Definitely not applied. Holds the error message.
     Refused(String),
-    /// Nobody told; what was said instead.
+    /// May or may not have been applied. Holds the error message.
     Unknown(String),
 }
 
-/// One write of one writer.
+/// Record of one write.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub writer: usize,
@@ -64,7 +64,7 @@ impl Write {
     }
 }
 
-/// One in so many is stored apart from its key.
+/// Every 16th value is large enough to be stored out of line.
 const LARGE_EVERY: u64 = 16;
 
 fn value(writer: usize, sequence: u64) -> String {
@@ -79,22 +79,22 @@ fn key(writer: usize, sequence: u64) -> String {
     format!("load/{writer:03}/{}", sequence % KEYS_PER_WRITER)
 }
 
-/// Ends the tasks that share it.
+/// Stop flag shared by a group of tasks.
 pub type Stop = Arc<AtomicBool>;
 
-/// Writers that run until they are told to stop.
+/// Writer tasks that run until they are stopped.
 pub struct Writers {
     stop: Stop,
     tasks: Vec<JoinHandle<Vec<Write>>>,
 }
 
 impl Writers {
-    /// `count` writers, writer i on the member `i % urls.len()` for all its life.
+    /// Starts `count` writers. Writer `i` always uses member `i % urls.len()`.
     pub fn start(urls: &[String], count: usize) -> Writers {
         Self::start_from(urls, count, 0)
     }
 
-    /// As [`Writers::start`] with writers numbered from `first` on.
+    /// Like [`Writers::start`], but numbers the writers from `first`.
     pub fn start_from(urls: &[String], count: usize, first: usize) -> Writers {
         let stop = Stop::default();
         let connections: Vec<Rpc> = urls.iter().map(|url| Rpc::connect(url)).collect();
@@ -108,7 +108,7 @@ impl Writers {
         Writers { stop, tasks }
     }
 
-    /// Stops them, waits for their last writes and returns all of them.
+    /// Stops the writers, waits for writes in flight and returns all writes.
     pub fn stop(self) -> Vec<Write> {
         self.stop.store(true, Ordering::Relaxed);
         self.tasks
@@ -131,7 +131,7 @@ async fn write_until(stop: Stop, rpc: Rpc, writer: usize, member: usize) -> Vec<
         let mut client = rpc.kv.clone();
         let answer = within(async move { client.put(request).await }).await;
         let outcome = match answer {
-            Ok(response) => Outcome::Acked(response.header.expect("an answer has a header").revision),
+            Ok(response) => Outcome::Acked(response.header.expect("a response has a header").revision),
             Err(status) if NOT_DONE.contains(&status.message()) => Outcome::Refused(status.message().to_owned()),
             Err(status) => Outcome::Unknown(status.message().to_owned()),
         };
@@ -152,7 +152,7 @@ async fn write_until(stop: Stop, rpc: Rpc, writer: usize, member: usize) -> Vec<
     writes
 }
 
-/// An event as far as the judgement needs it.
+/// The fields of a watch event that the checkers need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
     pub revision: i64,
@@ -160,15 +160,15 @@ pub struct Seen {
     pub value: String,
 }
 
-/// What a watcher has seen up to now.
+/// Everything that a watcher has received so far.
 #[derive(Default)]
 pub struct WatchLog {
     pub events: Vec<Seen>,
-    /// When each of its streams ended, and how.
+    /// Time and reason of each stream termination.
     pub breaks: Vec<(Instant, String)>,
 }
 
-/// A watcher of everything below `load/` on one member, which resumes behind the last revision it saw.
+/// Watches the prefix `load/` on one member. After a disconnect, it resumes after the last revision received.
 pub struct Watcher {
     pub log: Arc<Mutex<WatchLog>>,
     stop: Stop,
@@ -183,7 +183,7 @@ impl Watcher {
         Watcher { log, stop, task }
     }
 
-    /// Waits until it has seen `revision`.
+    /// Waits until the watcher has received `revision`.
     pub fn await_revision(&self, revision: i64, within: Duration) {
         let deadline = Instant::now() + within;
         loop {
@@ -193,21 +193,21 @@ impl Watcher {
             }
             assert!(
                 Instant::now() < deadline,
-                "a watcher is at {seen} and not at {revision} after {within:?}"
+                "the watcher reached revision {seen} instead of {revision} within {within:?}"
             );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
     pub fn lock(&self) -> std::sync::MutexGuard<'_, WatchLog> {
-        self.log.lock().expect("nobody panics with the log")
+        self.log.lock().expect("the log mutex is not poisoned")
     }
 
     pub fn stop(self) -> WatchLog {
         self.stop.store(true, Ordering::Relaxed);
         self.task.abort();
         let _aborted = block_on(self.task);
-        std::mem::take(&mut *self.log.lock().expect("nobody panics with the log"))
+        std::mem::take(&mut *self.log.lock().expect("the log mutex is not poisoned"))
     }
 }
 
@@ -217,14 +217,14 @@ async fn watch_until(stop: Stop, rpc: Rpc, log: Arc<Mutex<WatchLog>>, from: i64)
         let ended = watch_once(&rpc, &log, &mut next).await;
         let why = ended.map_or_else(|status| status.to_string(), |()| "ended".to_owned());
         log.lock()
-            .expect("nobody panics with the log")
+            .expect("the log mutex is not poisoned")
             .breaks
             .push((Instant::now(), why));
         sleep(REFUSED_PAUSE).await;
     }
 }
 
-/// One stream, until it ends. Cancellation by the server is an end, too.
+/// Consumes one watch stream until it closes or the server cancels the watch.
 async fn watch_once(rpc: &Rpc, log: &Mutex<WatchLog>, next: &mut i64) -> Result<(), Status> {
     let (requests, receiver) = mpsc::channel(1);
     let create = WatchCreateRequest {
@@ -244,10 +244,10 @@ async fn watch_once(rpc: &Rpc, log: &Mutex<WatchLog>, next: &mut i64) -> Result<
         if response.canceled {
             return Err(Status::cancelled(response.cancel_reason));
         }
-        let mut log = log.lock().expect("nobody panics with the log");
+        let mut log = log.lock().expect("the log mutex is not poisoned");
         for event in response.events {
             let kv = event.kv.expect("an event has a key");
-            // Two events of one revision cannot be: every write is one put.
+            // Every write is a single put, so each revision has exactly one event.
             *next = kv.mod_revision + 1;
             log.events.push(seen(&kv));
         }
@@ -263,18 +263,18 @@ fn seen(kv: &KeyValue) -> Seen {
     }
 }
 
-/// One read of one reader.
+/// Record of one read.
 #[derive(Clone, Debug)]
 pub struct Read {
     pub member: usize,
     pub is_serializable: bool,
     pub sent: Instant,
     pub ended: Instant,
-    /// The revision of the state that was read, or why there is none.
+    /// Revision of the response, or the error message.
     pub revision: Result<i64, String>,
 }
 
-/// Readers of one key, one linearizable and one serializable for each member, until they are told to stop.
+/// Tasks that read one key until they are stopped: one linearizable and one serializable reader per member.
 pub struct Readers {
     stop: Stop,
     tasks: Vec<JoinHandle<Vec<Read>>>,
@@ -315,7 +315,7 @@ async fn read_until(stop: Stop, rpc: Rpc, member: usize, is_serializable: bool) 
         let mut client = rpc.kv.clone();
         let answer = within(async move { client.range(request).await }).await;
         let revision = answer
-            .map(|response| response.header.expect("an answer has a header").revision)
+            .map(|response| response.header.expect("a response has a header").revision)
             .map_err(|status| status.to_string());
         reads.push(Read {
             member,
@@ -329,7 +329,7 @@ async fn read_until(stop: Stop, rpc: Rpc, member: usize, is_serializable: bool) 
     reads
 }
 
-/// All events from revision `from` to `to` inclusive, as one member tells them.
+/// Returns one member's events from revision `from` to `to`, inclusive.
 pub fn history(url: &str, from: i64, to: i64) -> Vec<Seen> {
     let watcher = Watcher::start(url, from);
     watcher.await_revision(to, Duration::from_mins(1));
@@ -353,7 +353,7 @@ pub fn assert_dense(events: &[Seen], from: i64, to: i64, whose: &str) {
     );
 }
 
-/// Counts of a judgement, for the report of a test.
+/// Number of writes by outcome, for the test's output.
 #[derive(Debug, Default)]
 pub struct Tally {
     pub acked: usize,
@@ -362,8 +362,9 @@ pub struct Tally {
     pub unknown_done: usize,
 }
 
-/// Holds writes against the history: an acknowledged one is there once, at its revision, with its key and
-/// value; an unknown one at most once; a refused one never; and nothing else is there.
+/// Checks `writes` against the event history. An acknowledged write must appear exactly once, with its revision, key
+/// and value. A write with an unknown outcome may appear at most once, and a rejected one never. No other events may
+/// exist.
 pub fn judge(writes: &[Write], events: &[Seen]) -> Tally {
     let mut by_value: HashMap<&str, Vec<&Seen>> = HashMap::new();
     for event in events {
@@ -374,7 +375,7 @@ pub fn judge(writes: &[Write], events: &[Seen]) -> Tally {
         let found = by_value.remove(write.value().as_str()).unwrap_or_default();
         assert!(
             found.iter().all(|event| event.key == write.key()),
-            "a value is under another key: {write:?} {found:?}"
+            "a value was stored under the wrong key: {write:?} {found:?}"
         );
         match &write.outcome {
             Outcome::Acked(revision) => {
@@ -382,17 +383,17 @@ pub fn judge(writes: &[Write], events: &[Seen]) -> Tally {
                 assert_eq!(
                     found.len(),
                     1,
-                    "an acknowledged write is there {} times: {write:?}",
+                    "an acknowledged write appears {} times: {write:?}",
                     found.len()
                 );
                 assert_eq!(
                     found[0].revision, *revision,
-                    "an acknowledged write has another revision: {write:?}"
+                    "an acknowledged write has the wrong revision: {write:?}"
                 );
             }
             Outcome::Refused(_) => {
                 tally.refused += 1;
-                assert!(found.is_empty(), "a refused write was done: {write:?} {found:?}");
+                assert!(found.is_empty(), "a rejected write was applied: {write:?} {found:?}");
             }
             Outcome::Unknown(_) => {
                 tally.unknown += 1;
@@ -407,13 +408,13 @@ pub fn judge(writes: &[Write], events: &[Seen]) -> Tally {
     }
     assert!(
         by_value.is_empty(),
-        "events that nobody wrote: {:?}",
+        "events without a matching write: {:?}",
         by_value.values().next()
     );
     tally
 }
 
-/// Asserts that the keys below `load/` on a member are what the history leaves.
+/// Asserts that a member's keys under `load/` equal the result of replaying `events`.
 pub fn assert_final_state(rpc: &Rpc, events: &[Seen]) {
     let expected: BTreeMap<&str, (&str, i64)> = events
         .iter()
@@ -430,11 +431,10 @@ pub fn assert_final_state(rpc: &Rpc, events: &[Seen]) {
         .iter()
         .map(|kv| (kv.key.as_str(), (kv.value.as_str(), kv.revision)))
         .collect();
-    assert_eq!(found, expected, "the keys are not what the history leaves");
+    assert_eq!(found, expected, "the final state does not match the history");
 }
 
-/// Asserts that all members tell the same HashKV at one revision, and returns the hash. A member that is still
-/// catching up is waited for.
+/// Asserts that all members return the same HashKV at `revision`, and returns the hash. Waits for lagging members.
 pub fn assert_hashes_equal(urls: &[String], revision: i64) -> u32 {
     let deadline = Instant::now() + CALL_WITHIN;
     let hashes: Vec<u32> = urls
@@ -442,11 +442,11 @@ pub fn assert_hashes_equal(urls: &[String], revision: i64) -> u32 {
         .map(|url| {
             let rpc = Rpc::connect(url);
             rpc.get(b"\0")
-                .expect("a linearizable read, behind which everything is applied");
+                .expect("a linearizable read, which waits until the member has caught up");
             loop {
                 match rpc.hash_kv(revision) {
                     Ok(response) => {
-                        assert_eq!(response.hash_revision, revision, "HashKV of another revision");
+                        assert_eq!(response.hash_revision, revision, "HashKV hashed the wrong revision");
                         return response.hash;
                     }
                     Err(status) => assert!(Instant::now() < deadline, "HashKV on {url}: {status}"),
@@ -462,8 +462,8 @@ pub fn assert_hashes_equal(urls: &[String], revision: i64) -> u32 {
     hashes[0]
 }
 
-/// How long an endpoint went without an acknowledgement around a fault: the longest silence that begins before
-/// `until` and ends after the fault. Silence to the end of the record counts as silence until then.
+/// Returns the longest gap between acknowledged writes on `member` that ends after `fault` and starts before `until`.
+/// If the acknowledgements stop early, the last gap extends to `until`.
 pub fn longest_silence(writes: &[Write], member: usize, fault: Instant, until: Instant) -> Duration {
     let mut acks: Vec<Instant> = writes
         .iter()
@@ -484,7 +484,7 @@ pub fn longest_silence(writes: &[Write], member: usize, fault: Instant, until: I
     silence.max(until.saturating_duration_since(last))
 }
 
-/// A line with the smallest, the median, the 90th and 99th percentile and the largest, and then all of them.
+/// Formats the minimum, p50, p90, p99 and maximum of `durations`, followed by all samples.
 pub fn distribution(name: &str, durations: &[Duration]) -> String {
     let mut sorted: Vec<u128> = durations.iter().map(Duration::as_millis).collect();
     sorted.sort_unstable();
@@ -500,7 +500,6 @@ pub fn distribution(name: &str, durations: &[Duration]) -> String {
     )
 }
 
-/// The median.
 pub fn median(durations: &[Duration]) -> Duration {
     let mut sorted = durations.to_vec();
     sorted.sort_unstable();

@@ -1,4 +1,4 @@
-//! One member as an operating system process: its command line, its log file, its signals.
+//! A member process: its command line, log file and signals.
 
 use std::{
     fs::File,
@@ -10,16 +10,16 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How much of a log is shown when something failed.
+/// Number of log bytes shown on failure.
 const TAIL_BYTES: u64 = 4096;
 
-/// A command line that can be started, signalled and started again on the same directory.
+/// A member that can be started, signalled and restarted on the same data directory.
 pub struct Member {
     pub binary: PathBuf,
     pub arguments: Vec<String>,
     pub variables: Vec<(String, String)>,
     pub data_dir: PathBuf,
-    /// What it wrote to stdout and stderr, over all its starts.
+    /// File that collects stdout and stderr across restarts.
     pub log: PathBuf,
     pub client_url: String,
     pub peer_url: String,
@@ -29,14 +29,14 @@ pub struct Member {
 impl Member {
     /// Starts the process; it must not be running.
     pub fn spawn(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.data_dir.display());
+        assert!(self.child.is_none(), "{} is already running", self.data_dir.display());
         let log = File::options()
             .create(true)
             .append(true)
             .open(&self.log)
             .expect("the member's log file");
         let mut command = Command::new(&self.binary);
-        // Flags of the machine's own etcd must not leak in: both programs read ETCD_*.
+        // Both programs read `ETCD_*` variables, so do not inherit the host's.
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
             command.env_remove(name);
         }
@@ -51,7 +51,7 @@ impl Member {
         self.child = Some(child);
     }
 
-    /// The exit status, when it ended by itself.
+    /// Returns the exit status if the process has exited.
     pub fn exited(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().expect("the status of our own child");
         if status.is_some() {
@@ -60,34 +60,34 @@ impl Member {
         status
     }
 
-    /// The process id; the member must be running.
+    /// Returns the process ID. The member must be running.
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("the member runs").id()
     }
 
-    /// Sends a signal to exactly this process.
+    /// Sends a signal to this process only.
     pub fn signal(&self, signal: Signal) {
-        // The child is not reaped while `child` is Some, so the pid cannot belong to anyone else.
+        // The child is not reaped while `child` is `Some`, so its PID cannot have been reused.
         let pid = Pid::from_raw(self.pid().cast_signed()).expect("a pid is not 0");
         kill_process(pid, signal).expect("a signal to our own child");
     }
 
-    /// SIGKILL, and reaps it. Nothing to do when it does not run.
+    /// Sends SIGKILL and reaps the process. Does nothing if it is not running.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Fails only when it ended already; wait reaps it in either case.
+            // `kill` fails only if the process has already exited. `wait` reaps it either way.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
-    /// SIGTERM, and waits.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self, within: Duration) -> ExitStatus {
         self.signal(Signal::TERM);
         self.await_exit(within)
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit.
     pub fn await_exit(&mut self, within: Duration) -> ExitStatus {
         let deadline = Instant::now() + within;
         loop {
@@ -103,14 +103,14 @@ impl Member {
         }
     }
 
-    /// The whole log so far.
+    /// Returns the whole log so far.
     pub fn log_text(&self) -> String {
         std::fs::read(&self.log)
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_default()
     }
 
-    /// The end of the log.
+    /// Returns the last `TAIL_BYTES` of the log.
     pub fn log_tail(&self) -> String {
         let tail = || -> std::io::Result<Vec<u8>> {
             let mut file = File::open(&self.log)?;

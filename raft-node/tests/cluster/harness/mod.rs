@@ -1,7 +1,7 @@
-//! Clusters of real processes for tests: start, find, signal, restart, and clean up after a panic too.
-//! Serves Dipper and etcd alike, so that a test can ask both the same thing.
+//! Test clusters of real processes. Starts, signals and restarts members, and cleans up even after a panic. Supports
+//! both Dipper and etcd, so that a test can compare them.
 //!
-//! Not here: what the members ought to answer. That is each test's own business.
+//! The expected responses are defined by each test.
 #![allow(clippy::needless_pass_by_value)] // `Cluster::start(Kind::Dipper, 3, &[])` reads better than with a reference.
 
 pub mod authority;
@@ -23,9 +23,9 @@ use std::{
 use member::Member;
 use rpc::Rpc;
 
-/// A loaded CI machine starts three members in some seconds; more than this is a failure.
+/// Startup timeout. A loaded CI machine needs several seconds to start three members.
 const READY_WITHIN: Duration = Duration::from_mins(1);
-/// Another process may take a port between our reading it and the member's binding it.
+/// Starts are retried because another process may take a reserved port before the member binds it.
 const START_ATTEMPTS: usize = 3;
 
 /// Which program the members run.
@@ -33,9 +33,9 @@ const START_ATTEMPTS: usize = 3;
 pub enum Kind {
     /// The `dipper` of this build.
     Dipper,
-    /// The same with the seeded bug of this name.
+    /// This build with the named bug injected.
     Mutant(&'static str),
-    /// Another `dipper`: that of an earlier release, or a script that starts this one.
+    /// Another `dipper` executable: an earlier release, or a wrapper script for this build.
     Other { binary: PathBuf },
     /// A real etcd.
     Etcd { binary: PathBuf },
@@ -57,7 +57,7 @@ impl Kind {
         }
     }
 
-    /// Flags that only this program needs: etcd is told to keep its log quiet.
+    /// Returns program-specific flags, which reduce etcd's logging.
     fn flags(&self) -> &'static [&'static str] {
         match self {
             Self::Etcd { .. } => &["--logger=zap", "--log-level=warn"],
@@ -66,10 +66,10 @@ impl Kind {
     }
 }
 
-/// Members of one cluster on loopback. Dropping it kills its own processes and removes its directory.
+/// A cluster on loopback. Dropping it kills its processes and removes its directory.
 pub struct Cluster {
     members: Vec<Member>,
-    // Last, so that it is removed after the processes are gone.
+    // Declared last, so that it is removed after the processes have exited.
     directory: tempfile::TempDir,
 }
 
@@ -80,7 +80,7 @@ impl Cluster {
         Self::start_in(&std::env::temp_dir(), kind, members, flags)
     }
 
-    /// As [`Cluster::start`], with the data directories below `parent`.
+    /// Like [`Cluster::start`], but puts the data directories under `parent`.
     pub fn start_in(parent: &Path, kind: Kind, members: usize, flags: &[&str]) -> Cluster {
         for attempt in 1..=START_ATTEMPTS {
             let mut cluster = Self::prepare(parent, &kind, members, flags);
@@ -89,7 +89,7 @@ impl Cluster {
             }
             match cluster.await_ready(READY_WITHIN) {
                 Ok(()) => return cluster,
-                // etcd writes it small, Dipper as the kernel's text has it.
+                // etcd prints this error in lowercase, and Dipper capitalizes it.
                 Err(why) if why.to_lowercase().contains("address already in use") && attempt < START_ATTEMPTS => {
                     println!("attempt {attempt} to start {kind:?}: a port was taken meanwhile; starting again");
                 }
@@ -99,7 +99,7 @@ impl Cluster {
         unreachable!("the last attempt returns or panics")
     }
 
-    /// Lays out directories, ports and command lines without starting anything.
+    /// Prepares directories, ports and command lines without starting any member.
     pub fn prepare(parent: &Path, kind: &Kind, members: usize, flags: &[&str]) -> Cluster {
         let directory = tempfile::Builder::new()
             .prefix("dipper-test-")
@@ -142,7 +142,7 @@ impl Cluster {
         Cluster { members, directory }
     }
 
-    /// Lays out one more member, which joins when it is started; the cluster must have been told of its peer URL.
+    /// Prepares an additional member and returns its index. Add its peer URL to the cluster before starting it.
     pub fn lay_out_newcomer(&mut self) -> usize {
         let (i, ports) = (self.members.len(), free_ports(2));
         let first = &self.members[0];
@@ -175,7 +175,7 @@ impl Cluster {
         i
     }
 
-    /// Waits until every running member knows a leader and answers a linearizable read.
+    /// Waits until every running member has a leader and serves a linearizable read.
     pub fn await_ready(&mut self, within: Duration) -> Result<(), String> {
         let deadline = Instant::now() + within;
         for i in 0..self.members.len() {
@@ -190,7 +190,10 @@ impl Cluster {
     pub fn await_member(&mut self, i: usize, deadline: Instant) -> Result<(), String> {
         loop {
             if let Some(exit) = self.members[i].exited() {
-                return Err(format!("member {i} ended with {exit}:\n{}", self.members[i].log_tail()));
+                return Err(format!(
+                    "member {i} exited with {exit}:\n{}",
+                    self.members[i].log_tail()
+                ));
             }
             let rpc = Rpc::connect(self.client_url(i));
             if rpc.serves() {
@@ -199,68 +202,66 @@ impl Cluster {
             if Instant::now() > deadline {
                 return Err(format!("member {i} does not serve:\n{}", self.members[i].log_tail()));
             }
-            // A process that starts has no event that we could wait for.
+            // Poll, because there is no startup event to wait for.
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// How many members the cluster was laid out with.
+    /// Returns the number of members, running or not.
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Member `i`: its directories, log and process.
     pub fn member(&self, i: usize) -> &Member {
         &self.members[i]
     }
 
-    /// Member `i`, to change its command line between two starts.
+    /// Returns member `i` mutably, for example to change its command line before a restart.
     pub fn member_mut(&mut self, i: usize) -> &mut Member {
         &mut self.members[i]
     }
 
-    /// Member `i`'s client URL.
     pub fn client_url(&self, i: usize) -> &str {
         &self.members[i].client_url
     }
 
-    /// All client addresses, comma separated, as `etcdctl --endpoints` wants them.
+    /// Returns all client URLs, comma-separated, for `etcdctl --endpoints`.
     pub fn endpoints(&self) -> String {
         let urls: Vec<&str> = self.members.iter().map(|member| member.client_url.as_str()).collect();
         urls.join(",")
     }
 
-    /// The process id of member `i`, which must be running.
+    /// Returns the process ID of member `i`, which must be running.
     pub fn pid(&self, i: usize) -> u32 {
         self.members[i].pid()
     }
 
-    /// SIGKILL, and reaps the process.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self, i: usize) {
         self.members[i].kill();
     }
 
-    /// SIGTERM, and waits for the end; a member that needs longer than `within` fails the test.
+    /// Sends SIGTERM and waits for the exit. Panics if that takes longer than `within`.
     pub fn stop(&mut self, i: usize, within: Duration) -> std::process::ExitStatus {
         self.members[i].stop(within)
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP.
     pub fn pause(&self, i: usize) {
         self.members[i].signal(rustix::process::Signal::STOP);
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&self, i: usize) {
         self.members[i].signal(rustix::process::Signal::CONT);
     }
 
-    /// Starts member `i` again on its directory, after `kill` or `stop`, without waiting for it.
+    /// Restarts member `i` after `kill` or `stop`, without waiting until it serves.
     pub fn restart(&mut self, i: usize) {
         self.members[i].spawn();
     }
 
-    /// Starts member `i` again and waits until it serves.
+    /// Restarts member `i` and waits until it serves.
     pub fn restart_ready(&mut self, i: usize) {
         self.restart(i);
         if let Err(why) = self.await_member(i, Instant::now() + READY_WITHIN) {
@@ -268,7 +269,7 @@ impl Cluster {
         }
     }
 
-    /// The index of the member that leads, by what a majority of the running members' Status say.
+    /// Returns the index of the member that a quorum reports as leader in `Status`.
     pub fn leader(&self) -> Option<usize> {
         let statuses: Vec<_> = (0..self.len())
             .map(|i| {
@@ -293,7 +294,7 @@ impl Cluster {
         (0..self.len()).find(|&i| leads(i))
     }
 
-    /// Waits until a majority agrees on a leader.
+    /// Waits until a quorum agrees on a leader.
     pub fn await_leader(&self, within: Duration) -> usize {
         let deadline = Instant::now() + within;
         loop {
@@ -305,12 +306,12 @@ impl Cluster {
         }
     }
 
-    /// GET over HTTP/1.1 on member `i`'s client port: status code and body.
+    /// Sends an HTTP/1.1 GET to member `i`'s client port. Returns the status code and body.
     pub fn http(&self, i: usize, path: &str) -> std::io::Result<(u16, String)> {
         http_get(self.client_url(i).trim_start_matches("http://"), path)
     }
 
-    /// Where the data directories and logs are.
+    /// Returns the directory that holds the data directories and logs.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
@@ -327,7 +328,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Ports that the kernel gave us a moment ago, all different.
+/// Returns `count` distinct ports that were free a moment ago.
 fn free_ports(count: usize) -> Vec<u16> {
     let listeners: Vec<TcpListener> = (0..count)
         .map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port on loopback"))
@@ -338,7 +339,7 @@ fn free_ports(count: usize) -> Vec<u16> {
         .collect()
 }
 
-/// One GET on a connection of its own.
+/// Sends a GET on a new connection. Returns the status code and body.
 pub fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String)> {
     use std::io::{Read, Write};
     let mut stream = TcpStream::connect(address)?;

@@ -1,7 +1,8 @@
-//! The binary `dipper-mutant`: a member with the seeded bug that `DIPPER_MUTANT` names, for the tests that must notice it.
+//! The `dipper-mutant` binary: a member with the injected bug that `DIPPER_MUTANT` names. It proves that tests detect
+//! the bug.
 
 fn main() -> std::process::ExitCode {
-    let bug = std::env::var("DIPPER_MUTANT").expect("this is no product: DIPPER_MUTANT has to name a seeded bug");
+    let bug = std::env::var("DIPPER_MUTANT").expect("test binary: DIPPER_MUTANT must name a bug to inject");
     kv::mutants::choose_for_process(bug);
     raft_node::process::main()
 }

@@ -1,4 +1,4 @@
-//! Calls that no generated client makes: bodies of any bytes, metadata of any text, sockets without a protocol.
+//! Requests that generated clients cannot send: arbitrary gRPC bodies and metadata, and raw bytes on a socket.
 
 use std::{
     io::{Read, Write},
@@ -17,7 +17,7 @@ use tonic::{
 
 use crate::harness::rpc::{CALL_WITHIN, block_on, runtime};
 
-/// Bytes in, bytes out.
+/// A gRPC codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Default)]
 pub struct RawCodec;
 
@@ -57,7 +57,7 @@ impl Decoder for RawCodec {
     }
 }
 
-/// A connection of its own.
+/// Returns a new channel that connects lazily.
 pub fn channel(url: &str) -> Channel {
     let _inside = runtime().enter();
     Endpoint::from_shared(url.to_owned())
@@ -66,7 +66,7 @@ pub fn channel(url: &str) -> Channel {
         .connect_lazy()
 }
 
-/// A unary call with any bytes as its body, such as "/etcdserverpb.KV/Range".
+/// Sends `body` as a unary request to `path`, such as "/etcdserverpb.KV/Range".
 pub fn unary(channel: &Channel, path: &'static str, body: Vec<u8>) -> Result<Vec<u8>, Status> {
     let mut grpc = Grpc::new(channel.clone());
     let call = async move {
@@ -80,12 +80,12 @@ pub fn unary(channel: &Channel, path: &'static str, body: Vec<u8>) -> Result<Vec
         .map(tonic::Response::into_inner)
 }
 
-/// Writes bytes to a port and reads until the other side closes or says nothing for `patience`.
+/// Writes bytes to a port, then reads until the server closes the connection or is idle for `patience`.
 pub fn poke(address: &str, bytes: &[u8], patience: Duration) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("a listening port");
     stream.set_read_timeout(Some(patience)).expect("a timeout");
     stream.set_write_timeout(Some(patience)).expect("a timeout");
-    // The other side may have closed before it has read everything.
+    // The server may close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
     let mut buffer = [0; 4096];

@@ -1,5 +1,5 @@
-//! One connection to one member: the raw generated clients, and a blocking door to the few calls that
-//! every test needs. It retries nothing and hides nothing, unlike our client library.
+//! A connection to one member: the generated gRPC clients and blocking wrappers for common calls. Unlike
+//! `dipper-client`, it never retries or hides errors.
 
 use std::{future::Future, sync::OnceLock, time::Duration};
 
@@ -14,10 +14,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// No call of a test waits longer; longer than every server's own timeout.
+/// Timeout of every test request. Longer than any server-side timeout.
 pub const CALL_WITHIN: Duration = Duration::from_secs(20);
 
-/// The runtime under all connections of the test process.
+/// Returns the runtime shared by all connections in the test process.
 pub fn runtime() -> &'static Runtime {
     static RUNTIME: OnceLock<Runtime> = OnceLock::new();
     RUNTIME.get_or_init(|| {
@@ -29,7 +29,7 @@ pub fn runtime() -> &'static Runtime {
     })
 }
 
-/// Runs a future to its end from a test's thread.
+/// Blocks the test's thread until `future` completes.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     runtime().block_on(future)
 }
@@ -45,7 +45,7 @@ pub struct Rpc {
 }
 
 impl Rpc {
-    /// A connection that is made at the first call.
+    /// Creates a client that connects on the first request.
     pub fn connect(url: &str) -> Rpc {
         let _inside = runtime().enter();
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("a client URL");
@@ -62,18 +62,18 @@ impl Rpc {
         }
     }
 
-    /// Does it know a leader and answer a linearizable read?
+    /// Returns whether the member has a leader and serves a linearizable read.
     pub fn serves(&self) -> bool {
         self.status().is_ok_and(|status| status.leader != 0) && self.get(b"\0").is_ok()
     }
 
-    /// Maintenance.Status.
+    /// Calls `Maintenance.Status`.
     pub fn status(&self) -> Result<StatusResponse, Status> {
         let mut client = self.maintenance.clone();
         block_on(within(async move { client.status(StatusRequest {}).await }))
     }
 
-    /// A linearizable read of one key.
+    /// Reads one key linearizably.
     pub fn get(&self, key: &[u8]) -> Result<RangeResponse, Status> {
         self.range(RangeRequest {
             key: key.to_vec().into(),
@@ -81,13 +81,13 @@ impl Rpc {
         })
     }
 
-    /// KV.Range.
+    /// Calls `KV.Range`.
     pub fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let mut client = self.kv.clone();
         block_on(within(async move { client.range(request).await }))
     }
 
-    /// KV.Put of a key and a value.
+    /// Calls `KV.Put`.
     pub fn put(&self, key: &[u8], value: &[u8]) -> Result<PutResponse, Status> {
         let request = PutRequest {
             key: key.to_vec().into(),
@@ -98,7 +98,7 @@ impl Rpc {
         block_on(within(async move { client.put(request).await }))
     }
 
-    /// KV.DeleteRange of one key: how many were deleted.
+    /// Deletes one key and returns the number of deleted keys.
     pub fn delete(&self, key: &[u8]) -> Result<i64, Status> {
         let request = DeleteRangeRequest {
             key: key.to_vec().into(),
@@ -108,19 +108,19 @@ impl Rpc {
         block_on(within(async move { client.delete_range(request).await })).map(|response| response.deleted)
     }
 
-    /// Maintenance.HashKV at a revision (0 = now).
+    /// Calls `Maintenance.HashKV`. Revision 0 means the current revision.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, Status> {
         let mut client = self.maintenance.clone();
         block_on(within(async move { client.hash_kv(HashKvRequest { revision }).await }))
     }
 }
 
-/// Bounds a call, so that a member that never answers is a failure and not a hang.
+/// Applies `CALL_WITHIN` to a call, so that an unresponsive member fails the test instead of hanging it.
 pub async fn within<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
     match tokio::time::timeout(CALL_WITHIN, call).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded(format!(
-            "no answer within {CALL_WITHIN:?}, says the test"
+            "test timeout: no response within {CALL_WITHIN:?}"
         ))),
     }
 }

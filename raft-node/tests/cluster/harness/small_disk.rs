@@ -1,7 +1,7 @@
-//! A small disk for a member: a tmpfs in a mount namespace of its own. A process holds the namespace, so that members can
-//! end and start in it; with that process the disk is gone.
+//! A small disk for a member: a tmpfs in a private mount namespace. A helper process keeps the namespace alive across
+//! member restarts. The disk disappears when that process exits.
 //!
-//! Not here: slow and failing disks (`jepsen`).
+//! Slow and failing disks are tested in `jepsen`.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -15,9 +15,9 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::harness::member::Member;
 
-/// A test that hangs must not leave a disk behind for longer.
+/// Maximum lifetime of the disk, so that a hung test does not leak it.
 const HELD_SECONDS_MAX: u32 = 900;
-/// A member may write at any time: what is free is looked at after each step.
+/// The disk is filled in steps, with free space rechecked after each, because the member may write concurrently.
 const FILL_STEP_BYTES: u64 = 256 << 10;
 
 pub struct SmallDisk {
@@ -26,13 +26,13 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts one of `mebibytes` at a directory, which is made. Needs root.
+    /// Creates the directory `at` and mounts a disk of `mebibytes` on it. Requires root.
     pub fn mount(at: &Path, mebibytes: u64) -> SmallDisk {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(at)
-            .expect("the place of the disk");
+            .expect("the mount point");
         let script = format!(
             "mount -t tmpfs -o size={mebibytes}m,mode=700 small-disk \"$0\" && echo mounted && exec sleep {HELD_SECONDS_MAX}"
         );
@@ -45,21 +45,23 @@ impl SmallDisk {
             .expect("unshare is installed");
         let mut said = String::new();
         let stdout = holder.stdout.take().expect("it is piped");
-        BufReader::new(stdout).read_line(&mut said).expect("what it says");
-        assert_eq!(said, "mounted\n", "no small disk can be mounted: this test needs root");
+        BufReader::new(stdout)
+            .read_line(&mut said)
+            .expect("the helper's output");
+        assert_eq!(said, "mounted\n", "cannot mount a tmpfs: this test requires root");
         let at = at.to_owned();
         SmallDisk { holder, at }
     }
 
-    /// Lets a member see the disk from its next start on.
+    /// Makes `member` run in the disk's mount namespace from its next start on.
     pub fn serve(&self, member: &mut Member) {
         let arguments = ["--target", &self.holder.id().to_string(), "--mount", "--"].map(str::to_owned);
         let binary = std::mem::replace(&mut member.binary, PathBuf::from("nsenter"));
-        let binary = binary.into_os_string().into_string().expect("a path that is text");
+        let binary = binary.into_os_string().into_string().expect("a UTF-8 path");
         member.arguments.splice(0..0, arguments.into_iter().chain([binary]));
     }
 
-    /// Where this process sees it.
+    /// Returns the disk's path as seen from the test process.
     pub fn path(&self) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
         root.join(self.at.strip_prefix("/").expect("an absolute path"))
@@ -74,21 +76,22 @@ impl SmallDisk {
         self.path().join("of-somebody-else")
     }
 
-    /// Somebody else takes all but so many bytes. A running member writes, too, and needs some of them to be left.
+    /// Fills the disk with a ballast file until `left_bytes` remain. A running member also writes, so leave it some
+    /// space.
     pub fn fill(&self, left_bytes: u64) {
-        let file = File::create(self.ballast()).expect("a file of somebody else's");
+        let file = File::create(self.ballast()).expect("creating the ballast file");
         let mut taken = 0;
         loop {
             let step = self.free_bytes().saturating_sub(left_bytes).min(FILL_STEP_BYTES);
             if step == 0 {
                 return;
             }
-            fallocate(&file, FallocateFlags::empty(), taken, step).expect("there is so much room");
+            fallocate(&file, FallocateFlags::empty(), taken, step).expect("the disk has this much free space");
             taken += step;
         }
     }
 
-    /// Gives that back.
+    /// Removes the ballast file.
     pub fn empty(&self) {
         fs::remove_file(self.ballast()).expect("it was filled");
     }
@@ -96,7 +99,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Fails only when it ended already; wait reaps it in either case.
+        // `kill` fails only if the process has already exited. `wait` reaps it either way.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
