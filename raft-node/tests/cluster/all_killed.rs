@@ -1,5 +1,5 @@
-//! All three members killed at once under load, and started again: everything acknowledged is there, the
-//! states are equal, and no read goes back in time.
+//! Kills all three members simultaneously under load and restarts them. Acknowledged writes must survive, the members'
+//! states must be equal, and no read may go back in time.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,11 @@ use rustix::process::Signal;
 
 const WRITERS: usize = 32;
 const ROUNDS: usize = 5;
-/// Load on the complete cluster before each kill.
+/// Duration of the load before each kill.
 const LOADED_FOR: Duration = Duration::from_millis(800);
 
 #[test]
-fn all_members_killed_at_once_keep_what_was_acknowledged() {
+fn killing_all_members_keeps_acknowledged_writes() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
     let writers = Writers::start(&urls, WRITERS);
@@ -56,14 +56,14 @@ fn all_members_killed_at_once_keep_what_was_acknowledged() {
     check_reads(&writes, &reads);
 }
 
-/// All signals are sent before the first process is waited for.
+/// Sends SIGKILL to all members before reaping any of them.
 fn kill_all(cluster: &mut Cluster) {
     (0..3).for_each(|i| cluster.member(i).signal(Signal::KILL));
     (0..3).for_each(|i| cluster.kill(i));
 }
 
-/// A linearizable read is not older than what any client knew before it was sent; a serializable one not older
-/// than what its own member had told.
+/// Checks that a linearizable read is at least as recent as every earlier response from any member, and that a
+/// serializable read is at least as recent as every earlier response from its own member.
 fn check_reads(writes: &[Write], reads: &[Read]) {
     let acks: Vec<(Instant, usize, i64)> = writes
         .iter()
@@ -100,7 +100,7 @@ fn told(read: &Read) -> Option<(Instant, usize, i64)> {
     Some((read.ended, read.member, *read.revision.as_ref().ok()?))
 }
 
-/// Holds each answered read against the largest revision that was told before it was sent.
+/// Checks each successful read against the highest revision returned before it was sent. Returns the number checked.
 fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut told: Vec<(Instant, usize, i64)>) -> usize {
     told.sort_unstable();
     let mut largest = 0;
@@ -115,7 +115,7 @@ fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut told: Vec<(In
         let known = before.checked_sub(1).map_or(0, |i| told[i].2);
         assert!(
             *revision >= known,
-            "a read went back in time: {read:?}, but revision {known} was told before"
+            "stale read: {read:?}, but revision {known} was returned earlier"
         );
         checked += 1;
     }

@@ -1,5 +1,5 @@
-//! A member whose directory was lost must not come back under its old name: it may have voted, and acknowledged
-//! writes, that it no longer knows of. It is refused, says why, and the others go on.
+//! A member that lost its data directory must not rejoin under its old identity, because it has forgotten its votes and
+//! acknowledged writes. It exits with an explanation, and the other members keep serving.
 
 use std::{fs, time::Duration};
 
@@ -9,15 +9,15 @@ use crate::harness::files;
 use crate::harness::files::{Started, start};
 use crate::harness::{Cluster, Kind, rpc::Rpc};
 
-/// What a refusal costs at most: a handshake, and the way out.
+/// Time limit for a rejected member to complete a handshake and exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
 fn put_on(cluster: &Cluster, i: usize, key: &str) {
     let put = Rpc::connect(cluster.client_url(i)).put(key.as_bytes(), b"v");
-    assert!(put.is_ok(), "member {i} does not go on: {put:?}");
+    assert!(put.is_ok(), "a put on member {i} failed: {put:?}");
 }
 
-/// Starts member `i` on what is there now and returns why it ended.
+/// Starts member `i`, expects exit code 1 and returns its log output.
 fn refusal(cluster: &mut Cluster, i: usize) -> String {
     let member = cluster.member_mut(i);
     let from = member.log_text().len();
@@ -28,7 +28,7 @@ fn refusal(cluster: &mut Cluster, i: usize) -> String {
 }
 
 #[test]
-fn a_member_whose_directory_was_deleted_is_refused_and_the_others_go_on() {
+fn member_with_deleted_directory_is_rejected_and_cluster_keeps_serving() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     put_on(&cluster, 0, "before");
     let lost = (cluster.await_leader(Duration::from_secs(10)) + 1) % 3;
@@ -49,20 +49,20 @@ fn a_member_whose_directory_was_deleted_is_refused_and_the_others_go_on() {
         }
     }
 
-    // The way back that it names.
+    // Recover as the error message suggests.
     fs::remove_dir_all(&directory).expect("removing what the refused starts made");
     fs::rename(&kept, &directory).expect("bringing the old directory back");
     assert!(matches!(start(cluster.member_mut(lost)), Started::Serves));
     let read = Rpc::connect(cluster.client_url(lost))
         .get(b"attempt 2")
         .expect("a read");
-    assert_eq!(read.kvs.len(), 1, "it has what was written without it");
+    assert_eq!(read.kvs.len(), 1, "the member has not caught up");
     put_on(&cluster, lost, "back");
 }
 
 #[test]
-fn a_whole_cluster_that_lost_one_directory_refuses_it_after_a_common_start() {
-    // The others learn incarnations durably: all of them being down at the time does not help an amnesiac.
+fn member_with_deleted_directory_is_rejected_after_full_cluster_restart() {
+    // Members persist their peers' incarnations, so they detect the loss even after they have all been down.
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     put_on(&cluster, 0, "before");
     for i in 0..3 {
@@ -84,7 +84,7 @@ fn a_whole_cluster_that_lost_one_directory_refuses_it_after_a_common_start() {
 }
 
 #[test]
-fn a_member_on_another_ones_directory_is_refused() {
+fn member_with_another_members_directory_is_rejected() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.stop(0, Duration::from_secs(10));
     cluster.stop(1, Duration::from_secs(10));

@@ -1,5 +1,5 @@
-//! Backups: what one system saved, the other serves, key for key. DIPPER_BACKUP_KEYS=2000000 asks for a large one (it takes
-//! minutes).
+//! Backup compatibility: etcd restores Dipper's snapshots and Dipper restores etcd's, key for key. Set
+//! `DIPPER_BACKUP_KEYS=2000000` for a large run, which takes minutes.
 
 use std::{
     fs::{self, File},
@@ -21,7 +21,7 @@ use pb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, request_op::Reques
 use raft_node::config::{Config, Parsed};
 
 const KEYS: usize = 20_000;
-/// Lets the tests' large values in, and the whole of a large run.
+/// A quota high enough for the large values and for a large run.
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 fn client(cluster: &Cluster, member: usize) -> Client {
@@ -29,7 +29,7 @@ fn client(cluster: &Cluster, member: usize) -> Client {
     Client::lazy([cluster.client_url(member)], ConnectOptions::default()).unwrap()
 }
 
-/// Keys that were written, overwritten and deleted, some of them with leases. The last write deletes several.
+/// Writes, overwrites and deletes keys, some with leases. The last write deletes several keys.
 async fn fill(client: &Client, keys: usize) {
     let lease = client.lease_grant(3000).await.unwrap().id;
     let other = client
@@ -74,7 +74,7 @@ async fn fill(client: &Client, keys: usize) {
     assert!(deleted > 1, "the last write deletes several");
 }
 
-/// All that a client can see, in order.
+/// All state that is visible to a client, sorted.
 #[derive(Debug, PartialEq)]
 struct Seen {
     revision: i64,
@@ -113,7 +113,7 @@ async fn seen(client: &Client) -> Seen {
     }
 }
 
-/// What a watch that begins with the last revision hears first.
+/// Returns the events in the first response of a watch that starts at `revision`.
 async fn last_events(client: &Client, revision: i64) -> Vec<(i32, KeyValue)> {
     let mut watch = client.watch("").from_key().start_revision(revision).await.unwrap();
     let events = watch.next().await.unwrap().unwrap().events;
@@ -134,12 +134,12 @@ pub fn save(client: &Client, to: &Path) {
     });
 }
 
-/// As `dipperctl snapshot restore` does it, with the flags of a member.
+/// Restores a snapshot as `dipperctl snapshot restore` does, using the member's flags.
 fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision: i64) -> Result<i64, String> {
     restore_with(cluster, member, snapshot, Import { bump_revision }, false)
 }
 
-/// The same, and with `--follow` if that is asked for.
+/// Like `restore_into`, with import options. `follows` corresponds to `--follow`.
 pub fn restore_with(
     cluster: &Cluster,
     member: usize,
@@ -149,7 +149,7 @@ pub fn restore_with(
 ) -> Result<i64, String> {
     let arguments = cluster.member(member).arguments.iter().map(Into::into);
     let Ok(Parsed::Run { config, .. }) = Config::parse(arguments, std::iter::empty()) else {
-        panic!("a member's flags are read")
+        panic!("the member's flags do not parse")
     };
     let config: Box<Config> = config;
     let file = SnapshotFile::find(snapshot).unwrap();
@@ -182,7 +182,7 @@ fn raise_alarm(cluster: &Cluster) {
 }
 
 #[test]
-fn etcd_serves_what_dipper_saved() {
+fn etcd_restores_dipper_snapshot() {
     let etcd = peers::etcd_37();
     let dipper = Cluster::start(Kind::Dipper, 3, &[QUOTA]);
     let from = client(&dipper, 1);
@@ -201,7 +201,7 @@ fn etcd_serves_what_dipper_saved() {
         String::from_utf8(done.stdout).unwrap()
     };
     let path = snapshot.display().to_string();
-    // It looks at every page, too.
+    // `etcdutl snapshot status` also checks every page.
     let status = utility(&[
         "snapshot".into(),
         "status".into(),
@@ -237,7 +237,7 @@ fn etcd_serves_what_dipper_saved() {
         block_on(last_events(&to, revision)),
         block_on(last_events(&from, revision))
     );
-    // What happened before is not there, and a watch hears that instead of missing it.
+    // Earlier history is not restored. A watch must get a compaction error instead of silently missing events.
     let early = block_on(async {
         to.watch("")
             .from_key()
@@ -253,7 +253,7 @@ fn etcd_serves_what_dipper_saved() {
     );
 }
 
-/// Not printed whole where it differs.
+/// Compares two states and prints only the first differing key.
 fn assert_same(expected: &Seen, found: &Seen) {
     assert_eq!(
         (expected.revision, expected.keys.len()),
@@ -268,7 +268,7 @@ fn assert_same(expected: &Seen, found: &Seen) {
     assert_eq!((&expected.leases, &expected.alarms), (&found.leases, &found.alarms));
 }
 
-fn dipper_serves_what_etcd_saved(etcd: PathBuf) {
+fn dipper_restores_etcd_snapshot(etcd: PathBuf) {
     let etcd = Cluster::start(Kind::Etcd { binary: etcd }, 1, &[QUOTA]);
     let from = client(&etcd, 0);
     block_on(fill(&from, keys()));
@@ -291,23 +291,23 @@ fn dipper_serves_what_etcd_saved(etcd: PathBuf) {
 }
 
 #[test]
-fn dipper_serves_what_etcd_37_saved() {
-    dipper_serves_what_etcd_saved(peers::etcd_37());
+fn dipper_restores_etcd_37_snapshot() {
+    dipper_restores_etcd_snapshot(peers::etcd_37());
 }
 
 #[test]
-fn dipper_serves_what_etcd_35_saved() {
-    dipper_serves_what_etcd_saved(peers::etcd_35());
+fn dipper_restores_etcd_35_snapshot() {
+    dipper_restores_etcd_snapshot(peers::etcd_35());
 }
 
 #[test]
-fn dipper_serves_what_etcd_34_saved() {
-    dipper_serves_what_etcd_saved(peers::etcd());
+fn dipper_restores_etcd_34_snapshot() {
+    dipper_restores_etcd_snapshot(peers::etcd());
 }
 
-/// A cluster that is the past of another one: nobody may think that it is the same.
+/// A restored cluster holds an older state, so neither members nor clients may mistake it for the original.
 #[test]
-fn a_restored_cluster_is_a_new_one() {
+fn restored_cluster_has_a_new_identity() {
     let mut old = Cluster::start(Kind::Dipper, 3, &[]);
     let from = client(&old, 0);
     let put = |client: &Client, key: &str| {
@@ -329,7 +329,7 @@ fn a_restored_cluster_is_a_new_one() {
     assert_eq!(restore_into(&new, 1, &first, 100), Ok(seen - 1 + 100));
     let again = restore_into(&new, 1, &first, 100).unwrap_err();
     assert!(again.contains("it is not empty"), "{again}");
-    // This one has a later state: it would not be a copy of the others.
+    // Restore member 2 from a later snapshot. Its state differs, so it must not join the other two.
     restore_into(&new, 2, &second, 99).unwrap();
     for member in 0..3 {
         new.restart(member);
@@ -340,8 +340,11 @@ fn a_restored_cluster_is_a_new_one() {
     }
     let to = client(&new, 0);
     assert_eq!(block_on(to.get("b").send()).unwrap().count, 0);
-    assert!(!Rpc::connect(new.client_url(2)).serves(), "it has nobody to lead it");
-    // Whoever watched the old cluster hears that they have to begin anew, however much the new one has written by then.
+    assert!(
+        !Rpc::connect(new.client_url(2)).serves(),
+        "member 2 must not have a leader"
+    );
+    // A watch resumed from the old cluster gets a compaction error, regardless of what the new cluster has written.
     put(&to, "c");
     let resumed = block_on(async {
         to.watch("")
@@ -354,7 +357,7 @@ fn a_restored_cluster_is_a_new_one() {
     });
     assert!(matches!(resumed, Err(Error::Compacted { .. })), "{resumed:?}");
 
-    // The third one is made like the others, and takes part.
+    // Restored from the same snapshot as the other two, member 2 joins.
     new.kill(2);
     fs::remove_dir_all(&new.member(2).data_dir).unwrap();
     restore_into(&new, 2, &first, 100).unwrap();
@@ -364,7 +367,7 @@ fn a_restored_cluster_is_a_new_one() {
 }
 
 #[test]
-fn a_snapshot_that_is_not_whole_is_refused_and_leaves_nothing() {
+fn corrupt_or_truncated_snapshot_is_rejected_and_leaves_no_files() {
     let old = Cluster::start(Kind::Dipper, 1, &[]);
     let from = client(&old, 0);
     for key in 0..100 {
@@ -392,7 +395,7 @@ fn a_snapshot_that_is_not_whole_is_refused_and_leaves_nothing() {
 }
 
 #[test]
-fn a_member_writes_backups_by_itself_and_says_how_old_the_last_one_is() {
+fn automatic_backups_are_rotated_and_report_their_age() {
     let directory = tempfile::tempdir().unwrap();
     let place = directory.path().join("backups");
     let flags = [

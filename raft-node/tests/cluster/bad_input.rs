@@ -1,5 +1,6 @@
-//! Whatever a client or a stranger sends: a clear error, little memory, no panic, and the member goes on serving.
-//! Every row of the error table that the served RPCs can give is provoked here or named where it is.
+//! Invalid and abusive input on the client and peer ports. The member must return a clear error, use little memory, not
+//! panic and keep serving. Every error in the error table that the RPCs can return is triggered here, or the place that
+//! tests it is named.
 
 use std::{
     collections::BTreeSet,
@@ -38,7 +39,7 @@ use replica::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};
 
-/// What misuse may cost in memory.
+/// Maximum memory growth that bad input may cause.
 const GROWTH_BYTES_MAX: u64 = 100 << 20;
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
 
@@ -51,7 +52,7 @@ fn assert_is<T: std::fmt::Debug>(answer: Result<T, Status>, error: &Error) {
 
 fn assert_serves(rpc: &Rpc) {
     let put = rpc.put(b"still", b"here");
-    assert!(put.is_ok(), "it does not serve any more: {put:?}");
+    assert!(put.is_ok(), "the member stopped serving: {put:?}");
     assert_eq!(rpc.get(b"still").expect("a read").kvs.len(), 1);
 }
 
@@ -81,7 +82,7 @@ fn txn(success: Vec<RequestOp>) -> TxnRequest {
     }
 }
 
-/// One kind of call on a raw client.
+/// Calls an RPC on a generated client and blocks for the result.
 macro_rules! call {
     ($rpc:expr, $service:ident . $method:ident ( $request:expr )) => {{
         let (mut client, request) = ($rpc.$service.clone(), $request);
@@ -90,7 +91,7 @@ macro_rules! call {
 }
 
 #[test]
-fn requests_that_are_wrong_by_themselves() {
+fn invalid_requests_are_rejected() {
     let flags = ["--max-txn-ops=8", "--max-request-bytes=16384"];
     let cluster = Cluster::start(Kind::Dipper, 1, &flags);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -172,7 +173,7 @@ fn requests_that_are_wrong_by_themselves() {
         ..put("large")
     };
     assert_is(call!(rpc, kv.put(large)), &Error::RequestTooLarge);
-    // The largest that passes, and that it is stored: the bound is on the request, not on the value.
+    // A request just below the limit is accepted. The limit applies to the whole request, not to the value.
     let fits = PutRequest {
         value: vec![b'x'; 16_000].into(),
         ..put("large")
@@ -183,7 +184,7 @@ fn requests_that_are_wrong_by_themselves() {
 }
 
 #[test]
-fn requests_that_the_state_refuses() {
+fn requests_that_conflict_with_the_state_are_rejected() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     for _ in 0..5 {
@@ -236,7 +237,7 @@ fn requests_that_the_state_refuses() {
 }
 
 #[test]
-fn numbers_that_make_no_sense_are_answered_all_the_same() {
+fn out_of_range_numbers_get_a_response() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     for key in ["a", "b", "c"] {
@@ -252,7 +253,7 @@ fn numbers_that_make_no_sense_are_answered_all_the_same() {
         assert_eq!((reply.kvs.len(), reply.more), (3, false), "limit {limit}");
     }
     for revision in [-1, i64::MIN] {
-        let reply = call!(rpc, kv.range(RangeRequest { revision, ..all() })).expect("a range of now");
+        let reply = call!(rpc, kv.range(RangeRequest { revision, ..all() })).expect("a range at the current revision");
         assert_eq!(reply.kvs.len(), 3, "revision {revision}");
     }
     for bound in [-1, i64::MIN, i64::MAX] {
@@ -283,7 +284,7 @@ fn numbers_that_make_no_sense_are_answered_all_the_same() {
         key: "a".into(),
         ..Compare::default()
     };
-    // etcd 3.4 answers this with a failed comparison or an error; all that matters is that there is an answer.
+    // etcd 3.4 responds with a failed comparison or an error. Any response is acceptable.
     println!(
         "an unknown comparison: {:?}",
         call!(
@@ -328,7 +329,7 @@ fn numbers_that_make_no_sense_are_answered_all_the_same() {
 }
 
 #[test]
-fn a_full_member_answers_no_space_and_still_shrinks() {
+fn exceeded_quota_rejects_puts_but_allows_deletes() {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--quota-backend-bytes=100000"]);
     let rpc = Rpc::connect(cluster.client_url(0));
     let mut refusal = None;
@@ -339,7 +340,7 @@ fn a_full_member_answers_no_space_and_still_shrinks() {
         }
     }
     assert_is::<()>(Err(refusal.expect("200 KB do not fit into 100")), &Error::NoSpace);
-    // Whoever looks at alarms learns of it, too.
+    // The alarm is raised too.
     let deadline = Instant::now() + Duration::from_secs(10);
     while cluster.http(0, "/health").unwrap().0 == 200 {
         assert!(Instant::now() < deadline, "no alarm after the refusal");
@@ -359,7 +360,7 @@ fn a_full_member_answers_no_space_and_still_shrinks() {
 }
 
 #[test]
-fn oversize_requests_are_refused_in_the_words_of_grpc() {
+fn oversized_requests_get_the_standard_grpc_error() {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--max-request-bytes=16384"]);
     let rpc = Rpc::connect(cluster.client_url(0));
     let bound = 16384 + api::limits::GRPC_OVERHEAD_BYTES;
@@ -374,7 +375,7 @@ fn oversize_requests_are_refused_in_the_words_of_grpc() {
         status.message(),
         format!("grpc: received message larger than max ({size} vs. {bound})")
     );
-    // A gigabyte is announced and never sent: nothing is allocated for it.
+    // A message far above the limit must be rejected without being buffered.
     let before = resident_bytes(cluster.pid(0));
     let channel = raw::channel(cluster.client_url(0));
     let status = raw::unary(&channel, "/etcdserverpb.KV/Put", vec![0; 64 << 20]).expect_err("it is above the bound");
@@ -402,7 +403,7 @@ fn oversize_requests_are_refused_in_the_words_of_grpc() {
     assert_serves(&rpc);
 }
 
-/// A request nested so deeply, as bytes: transactions in transactions.
+/// Returns an encoded request with transactions nested `depth` levels deep.
 fn nested(depth: usize) -> Vec<u8> {
     let mut inner = txn(vec![op(OpRequest::RequestPut(put("deep")))]).encode_to_vec();
     for _ in 0..depth {
@@ -435,7 +436,7 @@ const PATHS: [&str; 14] = [
 ];
 
 #[test]
-fn malformed_bodies_and_deep_nesting_end_in_errors() {
+fn malformed_bodies_and_deep_nesting_return_errors() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     let channel = raw::channel(cluster.client_url(0));
@@ -449,10 +450,10 @@ fn malformed_bodies_and_deep_nesting_end_in_errors() {
             assert!(status.message().contains("decode"), "{path}: {status:?}");
         }
     }
-    // Keys are bytes, but text fields must be text.
+    // Keys are arbitrary bytes, but string fields must be UTF-8.
     let status = raw::unary(&channel, "/grpc.health.v1.Health/Check", vec![0x0a, 2, 0xff, 0xfe]).expect_err("no UTF-8");
     assert_eq!(status.code(), Code::Internal, "{status:?}");
-    // Shallow nesting is served, deep nesting refused, and no depth reaches the stack's end.
+    // Shallow nesting is served and deep nesting is rejected. No depth overflows the stack.
     raw::unary(&channel, "/etcdserverpb.KV/Txn", nested(3)).expect("three levels are served");
     for depth in [60, 200, 20_000] {
         let body = nested(depth);
@@ -470,7 +471,7 @@ fn malformed_bodies_and_deep_nesting_end_in_errors() {
     assert_serves(&rpc);
 }
 
-/// Reproducible noise.
+/// Returns deterministic pseudo-random bytes.
 fn noise(seed: u64, length: usize) -> Vec<u8> {
     (0..length as u64)
         .map(|i| replica::mix(seed.wrapping_mul(1 << 32) + i) as u8)
@@ -478,7 +479,7 @@ fn noise(seed: u64, length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn garbage_on_the_client_port_costs_nothing() {
+fn garbage_on_the_client_port_is_harmless() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     assert_serves(&rpc);
@@ -494,9 +495,9 @@ fn garbage_on_the_client_port_costs_nothing() {
     let cases: Vec<Vec<u8>> = vec![
         Vec::new(),
         preface[..10].to_vec(),
-        // A frame of 16 MiB is announced.
+        // A frame header that announces 16 MiB.
         with_preface(vec![0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1]),
-        // Settings whose length is no multiple of six, and headers of stream 0.
+        // A SETTINGS frame whose length is not a multiple of 6, and a HEADERS frame on stream 0.
         with_preface(vec![0, 0, 5, 4, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5]),
         with_preface(vec![0, 0, 1, 1, 4, 0, 0, 0, 0, 0x82]),
         b"GET / HTTP/1.1\r\n".repeat(2000),
@@ -536,7 +537,7 @@ fn welcome(answer: &[u8]) -> Welcome {
     Welcome::decode(answer.get(8..).unwrap_or_default()).expect("a Welcome")
 }
 
-/// What FORMAT says of a member: its cluster, its id, its incarnation.
+/// Returns the cluster ID, member ID and incarnation from a member's `FORMAT` file.
 fn identity(cluster: &Cluster, i: usize) -> (u64, u64, Vec<u8>) {
     let text = std::fs::read_to_string(cluster.member(i).data_dir.join("FORMAT")).expect("its FORMAT");
     let field = |name: &str| {
@@ -550,7 +551,7 @@ fn identity(cluster: &Cluster, i: usize) -> (u64, u64, Vec<u8>) {
 }
 
 #[test]
-fn garbage_and_strangers_on_the_peer_port_are_refused() {
+fn garbage_and_unknown_peers_on_the_peer_port_are_rejected() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     assert_serves(&rpc);
@@ -573,7 +574,7 @@ fn garbage_and_strangers_on_the_peer_port_are_refused() {
         raw::poke(&address, &noise(seed, 4096), patience);
         raw::poke(&address, &[b"DIPP".to_vec(), noise(seed, 4096)].concat(), patience);
     }
-    // Four gigabytes are announced in a handshake, and in a frame behind a good one.
+    // Announce 4 GiB, first in the handshake and then in a frame after a valid handshake.
     raw::poke(&address, b"DIPP\xff\xff\xff\xff\x00\x00\x00\x00", patience);
     raw::poke(&address, &[hello(&good), vec![0xff; 8]].concat(), patience);
 
@@ -627,7 +628,7 @@ fn garbage_and_strangers_on_the_peer_port_are_refused() {
     ));
     assert_ne!(strange.refusal(), Refusal::Accepted, "an incarnation of three bytes");
 
-    // Behind a good handshake: what decodes as a frame, but not as what is in it.
+    // After a valid handshake, send well-formed frames with invalid payloads.
     let raft = |bytes: Vec<u8>| PeerFrame {
         body: Some(peer_frame::Body::Raft(bytes.into())),
     };
@@ -704,7 +705,7 @@ fn garbage_and_strangers_on_the_peer_port_are_refused() {
     assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
 }
 
-/// A raft message with nothing but a type and addresses, as raft's codec writes it.
+/// Encodes a Raft message that has only a type, a sender and a recipient.
 fn raft_message(kind: u8, from: u64, to: u64) -> Vec<u8> {
     let mut bytes = vec![0x08, kind];
     for (tag, number) in [(0x10, to), (0x18, from)] {
@@ -714,7 +715,7 @@ fn raft_message(kind: u8, from: u64, to: u64) -> Vec<u8> {
     bytes
 }
 
-/// A stream of watches that a test says requests on.
+/// Both directions of a watch stream.
 struct Watching {
     requests: tokio::sync::mpsc::Sender<WatchRequest>,
     replies: Streaming<WatchResponse>,
@@ -737,7 +738,7 @@ impl Watching {
 
     async fn next(&mut self) -> WatchResponse {
         let reply = tokio::time::timeout(Duration::from_secs(20), self.replies.message()).await;
-        reply.expect("an answer in time").expect("no error").expect("no end")
+        reply.expect("a response in time").expect("no error").expect("no end")
     }
 }
 
@@ -750,12 +751,12 @@ fn create(key: &str, watch_id: i64) -> RequestUnion {
 }
 
 #[test]
-fn unknown_and_strange_watches_are_answered_or_ignored() {
+fn invalid_watch_requests_are_rejected_or_ignored() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     block_on(async {
         let mut stream = watching(&rpc).await.expect("a stream");
-        // Ids that are not there: no answer, and the stream lives.
+        // Cancelling an unknown ID gets no response and leaves the stream open.
         for watch_id in [0, 4711, -7, i64::MIN, i64::MAX] {
             stream
                 .ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
@@ -809,7 +810,7 @@ fn unknown_and_strange_watches_are_answered_or_ignored() {
     assert_serves(&rpc);
 }
 
-/// Repeats `what` until it is true.
+/// Polls until `is_so` returns true. `what` describes the condition in the timeout message.
 fn wait_until(what: &str, within: Duration, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + within;
     while !is_so() {
@@ -859,7 +860,7 @@ fn ten_thousand_watches_on_one_stream() {
         let event = stream.next().await;
         assert_eq!(event.events.len(), 1, "{event:?}");
     });
-    // Dropped above: what it held is given back.
+    // The stream was dropped above, so the member must release its watches.
     wait_until("the watches are gone", Duration::from_secs(20), || {
         open_watches(&cluster) == 0.0
     });
@@ -899,11 +900,11 @@ fn ten_thousand_watches_on_as_many_streams() {
     assert_serves(&rpc);
 }
 
-/// Values that are far larger than what a stream may hold for itself.
+/// Value size that far exceeds the per-stream buffer limit.
 const LARGE_VALUE_BYTES: usize = 100_000;
 
 #[test]
-fn ten_thousand_watches_that_nobody_reads_share_large_values() {
+fn ten_thousand_unread_watches_share_large_values() {
     const PUTS: u64 = 8;
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -911,9 +912,9 @@ fn ten_thousand_watches_that_nobody_reads_share_large_values() {
     let before = resident_bytes(cluster.pid(0));
     let mut streams = block_on(async {
         let mut streams = Vec::new();
-        // The two that read at last come first, on a connection of their own: the others would
-        // have to be cancelled to give way in a shared one's window, and a client of h2 that
-        // cancels a thousand streams with data under way takes its connection for broken.
+        // The two streams that are read later get their own connection. On a shared one, the other streams would have
+        // to be cancelled to free its flow-control window, and an h2 client that cancels 1,000 streams with data in
+        // flight treats the connection as broken.
         for watches in [2].into_iter().chain([WATCHES / 10; 10]) {
             let rpc = Rpc::connect(cluster.client_url(0));
             for i in 0..watches {
@@ -936,7 +937,7 @@ fn ten_thousand_watches_that_nobody_reads_share_large_values() {
     for i in 0..PUTS {
         let value = noise(i, LARGE_VALUE_BYTES).into();
         call!(rpc, kv.put(PutRequest { value, ..put("large") })).expect("a put");
-        // Everybody is told before the next one, as far as its client takes it.
+        // Let the member send the event to every watch, as far as flow control allows, before the next put.
         thread::sleep(Duration::from_millis(200));
     }
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
@@ -946,7 +947,7 @@ fn ten_thousand_watches_that_nobody_reads_share_large_values() {
         grown >> 10
     );
     assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
-    // What waited for them is whole: the first two get it, in both forms, when they read at last.
+    // The buffered events are intact: the first two streams receive them, with and without `prev_kv`.
     block_on(async {
         for (stream, has_prev) in streams.iter_mut().zip([true, false]) {
             assert!(stream.next().await.created);
@@ -965,7 +966,7 @@ fn ten_thousand_watches_that_nobody_reads_share_large_values() {
     assert_serves(&rpc);
 }
 
-/// Writes `count` times 10 values of 10 KB, over and over on the same keys.
+/// Runs `count` transactions of ten 10 KB values each, overwriting the same keys repeatedly.
 fn write_large(rpc: &Rpc, count: usize) {
     for i in 0..count {
         let ops = (0..10).map(|j| {
@@ -979,14 +980,14 @@ fn write_large(rpc: &Rpc, count: usize) {
     }
 }
 
-/// Each watch may hold one revision (here 200 KB), each RangeStream one piece.
+/// Number of clients that never read. Each watch may buffer one revision (200 KB here), each RangeStream one chunk.
 const UNREAD_LARGE: usize = 60;
 
 #[test]
-fn clients_that_never_read_cost_little_and_hold_nobody_up() {
+fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
-    // Caches, memtables and the ring of events fill up first: those are bounded by themselves.
+    // First fill the caches, memtables and event cache, which have their own limits.
     let (mut before, mut quiet) = (0, 0);
     for _ in 0..40 {
         write_large(&rpc, 300);
@@ -1000,7 +1001,7 @@ fn clients_that_never_read_cost_little_and_hold_nobody_up() {
     write_large(&rpc, 1_000);
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
     println!(
-        "{} KiB resident; without anybody watching, 100 MB more bring {} KiB",
+        "{} KiB resident; without watchers, writing another 100 MB adds {} KiB",
         before >> 10,
         grown >> 10
     );
@@ -1015,7 +1016,7 @@ fn clients_that_never_read_cost_little_and_hold_nobody_up() {
         };
         RequestUnion::CreateRequest(request)
     };
-    // They live on the runtime, which nobody polls their replies on.
+    // These streams stay open, but their responses are never polled.
     let idle: Vec<_> = (0..UNREAD_LARGE)
         .map(|_| {
             let rpc = Rpc::connect(cluster.client_url(0));
@@ -1049,7 +1050,7 @@ fn clients_that_never_read_cost_little_and_hold_nobody_up() {
         grown >> 10
     );
     assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
-    // Somebody who does read is not held up by them.
+    // The idle clients do not block a client that reads.
     block_on(async {
         let mut stream = watching(&rpc).await.expect("a stream");
         stream.ask(all(0)).await;
@@ -1063,7 +1064,7 @@ fn clients_that_never_read_cost_little_and_hold_nobody_up() {
     assert_serves(&rpc);
 }
 
-/// Each may hold one message for its client, which is one revision at least: here 20 KB.
+/// Each idle watch may buffer one response, which holds at least one revision (20 KB here).
 fn a_thousand_idle_watches(cluster: &Cluster, rpc: &Rpc) {
     const UNREAD: usize = 1_000;
     wait_until("the other watches are gone", Duration::from_secs(20), || {
@@ -1110,7 +1111,7 @@ fn a_thousand_idle_watches(cluster: &Cluster, rpc: &Rpc) {
     drop(idle);
 }
 
-/// A call that is answered later.
+/// Starts a call in the background.
 fn later<T: Send + 'static>(
     call: impl Future<Output = Result<tonic::Response<T>, Status>> + Send + 'static,
 ) -> tokio::task::JoinHandle<Result<T, Status>> {
@@ -1119,7 +1120,7 @@ fn later<T: Send + 'static>(
 
 fn outcome<T>(call: tokio::task::JoinHandle<Result<T, Status>>) -> Result<T, Status> {
     let outcome = block_on(async { tokio::time::timeout(Duration::from_mins(1), call).await });
-    outcome.expect("an answer in time").expect("the call does not panic")
+    outcome.expect("a response in time").expect("the call does not panic")
 }
 
 fn with_timeout(request: PutRequest, timeout: Duration) -> Request<PutRequest> {
@@ -1155,15 +1156,15 @@ fn only_the_leader_moves_leadership_and_only_to_a_voter() {
     });
 }
 
-/// Whoever waited for this write is told that it was done, and it was done once.
+/// Asserts that `write` is acknowledged and was applied exactly once.
 fn assert_done_once(write: tokio::task::JoinHandle<Result<PutResponse, Status>>, key: &str, rpc: &Rpc) {
-    outcome(write).expect("the next leader does it");
+    outcome(write).expect("the next leader commits the write");
     let kvs = rpc.get(key.as_bytes()).expect("a read").kvs;
     assert_eq!(kvs.iter().map(|kv| kv.version).collect::<Vec<_>>(), [1]);
 }
 
 #[test]
-fn a_write_whose_entry_another_leader_replaced_is_done_by_that_one() {
+fn write_overwritten_in_the_log_is_committed_by_the_new_leader() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url(leader));
@@ -1172,7 +1173,7 @@ fn a_write_whose_entry_another_leader_replaced_is_done_by_that_one() {
     for other in others {
         cluster.kill(other);
     }
-    // In the leader's log, and nowhere else; before it notices that it is alone.
+    // The write reaches only the leader's log, before the leader notices that it has lost its quorum.
     let mut kv = rpc.kv.clone();
     let write = later(async move { kv.put(with_timeout(put("replaced"), Duration::from_secs(50))).await });
     thread::sleep(Duration::from_millis(40));
@@ -1183,7 +1184,7 @@ fn a_write_whose_entry_another_leader_replaced_is_done_by_that_one() {
     for other in others {
         cluster
             .await_member(other, Instant::now() + Duration::from_secs(20))
-            .expect("the others go on");
+            .expect("the other members keep serving");
     }
     let other = Rpc::connect(cluster.client_url(others[0]));
     other.put(b"other", b"v").expect("a write without the old leader");
@@ -1191,8 +1192,8 @@ fn a_write_whose_entry_another_leader_replaced_is_done_by_that_one() {
     assert_done_once(write, "replaced", &other);
 }
 
-/// Stops the leader's process, writes on a follower, which forwards it there, and lets `then` happen to the leader.
-fn forward_into_silence(then: impl Fn(&mut Cluster, usize)) {
+/// Pauses the leader, sends a write that a follower forwards to it, and then applies `then` to the leader.
+fn forward_to_paused_leader(then: impl Fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url((leader + 1) % 3));
@@ -1204,7 +1205,7 @@ fn forward_into_silence(then: impl Fn(&mut Cluster, usize)) {
     then(&mut cluster, leader);
     assert_done_once(write, "forwarded", &rpc);
     if cluster.member(leader).child.is_some() {
-        // It finds the write in what it had received, and must not do it again.
+        // The old leader finds the forwarded write in its receive buffer and must not apply it a second time.
         cluster.resume(leader);
         cluster.await_ready(Duration::from_secs(30)).expect("all members serve");
         assert_eq!(rpc.get(b"forwarded").expect("a read").kvs[0].version, 1);
@@ -1212,17 +1213,17 @@ fn forward_into_silence(then: impl Fn(&mut Cluster, usize)) {
 }
 
 #[test]
-fn a_forwarded_write_is_done_though_its_leader_freezes() {
-    forward_into_silence(|_, _| {});
+fn forwarded_write_succeeds_when_the_leader_freezes() {
+    forward_to_paused_leader(|_, _| {});
 }
 
 #[test]
-fn a_forwarded_write_is_done_though_its_leader_dies() {
-    forward_into_silence(Cluster::kill);
+fn forwarded_write_succeeds_when_the_leader_dies() {
+    forward_to_paused_leader(Cluster::kill);
 }
 
 #[test]
-fn a_member_without_leader_refuses_what_it_cannot_keep() {
+fn leaderless_member_bounds_its_queue_of_writes() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url(alone));
@@ -1239,8 +1240,8 @@ fn a_member_without_leader_refuses_what_it_cannot_keep() {
     assert_is(call!(rpc, kv.range(required)), &Error::NoLeader);
     assert_is(rpc.get(b"a"), &Error::NoLeader);
 
-    // More than it may keep waiting for a leader: 64 MiB are kept, the rest is refused at once. Few are on their way
-    // at any time, because what arrives takes memory, too.
+    // Up to 64 MiB of writes wait for a leader, and the rest are rejected immediately. Send only a few at a time,
+    // because requests in transit also use memory.
     let before = resident_bytes(cluster.pid(alone));
     let value = bytes::Bytes::from(noise(1, 1 << 20));
     let mut writes = Vec::new();
@@ -1252,15 +1253,19 @@ fn a_member_without_leader_refuses_what_it_cannot_keep() {
         };
         writes.push(later(async move { kv.put(request).await }));
         if writes.len() % 10 == 0 {
-            wait_until("it has taken or refused them", Duration::from_secs(10), || {
-                let answered = writes.iter().filter(|write| write.is_finished()).count();
-                answered as f64 + gauge(&cluster, alone, "etcd_server_proposals_pending") >= writes.len() as f64
-            });
+            wait_until(
+                "the member has queued or rejected the writes",
+                Duration::from_secs(10),
+                || {
+                    let answered = writes.iter().filter(|write| write.is_finished()).count();
+                    answered as f64 + gauge(&cluster, alone, "etcd_server_proposals_pending") >= writes.len() as f64
+                },
+            );
         }
     }
     let mut refused = 0;
     for write in writes {
-        let status = outcome(write).expect_err("nobody leads");
+        let status = outcome(write).expect_err("there is no leader");
         if status.message() == Error::RequestTooManyRequests.text() {
             assert_is::<()>(Err(status), &Error::RequestTooManyRequests);
             refused += 1;
@@ -1277,9 +1282,9 @@ fn a_member_without_leader_refuses_what_it_cannot_keep() {
     assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
 }
 
-/// At the replica's door, because no wire can hold an apply up: a read whose index is confirmed and not applied.
+/// The read index is confirmed but never applied. Drives `Replica` directly, because no request can stall apply.
 #[test]
-fn a_read_that_waits_too_long_for_its_index_to_be_applied_says_so() {
+fn read_times_out_when_its_index_is_not_applied() {
     let mut log = MemoryLog::new();
     let config = ReplicaConfig {
         id: 1,

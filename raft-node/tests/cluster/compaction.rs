@@ -1,4 +1,4 @@
-//! Members forget old history by themselves: what is older than a time, or more than so many revisions.
+//! Automatic compaction, by age and by number of revisions.
 
 use std::{
     thread,
@@ -9,7 +9,7 @@ use crate::harness::{Cluster, Kind, rpc::Rpc};
 use proto::{Error, etcdserverpb::RangeRequest};
 
 /// Many times the compaction intervals of these tests.
-const FORGOTTEN_WITHIN: Duration = Duration::from_secs(20);
+const COMPACTED_WITHIN: Duration = Duration::from_secs(20);
 
 fn at(rpc: &Rpc, revision: i64) -> Result<(), String> {
     let request = RangeRequest {
@@ -22,16 +22,19 @@ fn at(rpc: &Rpc, revision: i64) -> Result<(), String> {
         .map_err(|status| status.message().to_owned())
 }
 
-fn await_forgotten(rpc: &Rpc, revision: i64) {
+fn await_compacted(rpc: &Rpc, revision: i64) {
     let began = Instant::now();
     while at(rpc, revision) != Err(Error::Compacted.text().to_owned()) {
-        assert!(began.elapsed() < FORGOTTEN_WITHIN, "revision {revision} is still there");
+        assert!(
+            began.elapsed() < COMPACTED_WITHIN,
+            "revision {revision} was not compacted"
+        );
         thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn so_many_revisions_are_kept() {
+fn revision_mode_keeps_the_configured_number_of_revisions() {
     let flags = [
         "--auto-compaction-mode=revision",
         "--auto-compaction-retention=100",
@@ -43,7 +46,7 @@ fn so_many_revisions_are_kept() {
         .map(|_| rpc.put(b"k", b"v").unwrap().header.unwrap().revision)
         .last()
         .unwrap();
-    await_forgotten(&rpc, last - 101);
+    await_compacted(&rpc, last - 101);
     assert_eq!(at(&rpc, last - 100), Ok(()));
 }
 
@@ -65,12 +68,12 @@ fn revision_retention_lets_a_reader_lag_for_seconds() {
 }
 
 #[test]
-fn what_is_older_than_a_time_goes() {
+fn periodic_mode_compacts_old_revisions() {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--auto-compaction-retention=1s"]);
     let rpc = Rpc::connect(cluster.client_url(0));
     let old = rpc.put(b"k", b"v").unwrap().header.unwrap().revision;
     rpc.put(b"k", b"w").unwrap();
-    await_forgotten(&rpc, old);
+    await_compacted(&rpc, old);
     let last = rpc.put(b"k", b"x").unwrap().header.unwrap().revision;
     assert_eq!(at(&rpc, last), Ok(()));
 }

@@ -1,4 +1,4 @@
-//! `--config-file`: what its keys mean, however the file was saved, and what is said of one that cannot be used.
+//! `--config-file`: keys, file encodings and error messages.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -36,7 +36,7 @@ fn read(content: &str) -> Config {
     parse(content, &[], &[]).unwrap().0
 }
 
-/// With `FILE` in place of the path.
+/// Returns the cause and message of the parse error, with the path replaced by `FILE`.
 fn refused(content: impl AsRef<[u8]>) -> (Cause, String) {
     let refusal = parse(content, &[], &[]).unwrap_err();
     let text = refusal.to_string();
@@ -47,7 +47,7 @@ fn refused(content: impl AsRef<[u8]>) -> (Cause, String) {
 }
 
 #[test]
-fn keys_are_flags_and_values_are_written_as_etcd_wants_them_or_as_people_do() {
+fn keys_are_flag_names_and_accept_etcd_and_natural_value_formats() {
     let config = read(
         "name: a\n\
          data-dir: /d\n\
@@ -79,7 +79,7 @@ fn keys_are_flags_and_values_are_written_as_etcd_wants_them_or_as_people_do() {
 }
 
 #[test]
-fn tls_stands_in_two_maps() {
+fn tls_settings_are_read_from_two_maps() {
     let config = read(
         "client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: t, client-cert-auth: true, allowed-cn: [x, y]}\n\
          peer-transport-security:\n\
@@ -101,7 +101,7 @@ fn tls_stands_in_two_maps() {
 }
 
 #[test]
-fn nothing_else_counts_beside_a_file_and_the_log_says_so() {
+fn config_file_overrides_flags_and_variables_and_logs_them() {
     let (config, notes) = parse(
         "data-dir: /d\nnmae: b\nlisten-client-urls: http://127.0.0.1:1\nclient-transport-security: {cert: x}\n",
         &["--name=c", "--max-txn-ops=zz"],
@@ -130,7 +130,7 @@ fn nothing_else_counts_beside_a_file_and_the_log_says_so() {
 }
 
 #[test]
-fn a_variable_names_the_file_too() {
+fn environment_variable_selects_the_config_file() {
     let (_directory, path) = saved("name: a\n");
     let env = [("ETCD_CONFIG_FILE".to_owned(), path.to_str().unwrap().to_owned())];
     let Parsed::Run { config, .. } = Config::parse(std::iter::empty(), env.into_iter()).unwrap() else {
@@ -140,7 +140,7 @@ fn a_variable_names_the_file_too() {
 }
 
 #[test]
-fn a_refusal_names_file_line_and_key() {
+fn errors_name_the_file_line_and_key() {
     let long = "#".repeat((1 << 20) + 1);
     for (content, cause, text) in [
         (
@@ -193,7 +193,7 @@ fn a_refusal_names_file_line_and_key() {
     assert_eq!(refusal.to_string(), text);
 }
 
-/// The example, with the places of a member that can run here.
+/// Returns `deploy/dipper.yaml` with the test member's directory and URLs.
 fn example(cluster: &Cluster) -> String {
     let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/dipper.yaml")).unwrap();
     let member = cluster.member(0);
@@ -212,7 +212,7 @@ fn example(cluster: &Cluster) -> String {
     })
 }
 
-/// The same as JSON, with all values as text.
+/// Converts the example to JSON, with all values as strings.
 fn as_json(yaml: &str) -> String {
     let mut entries = serde_json::Map::new();
     let mut list: Option<String> = None;
@@ -235,7 +235,7 @@ fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
 }
 
 #[test]
-fn the_example_starts_the_same_member_however_it_was_saved() {
+fn example_starts_the_same_member_in_every_encoding() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let yaml = example(&cluster);
     let path = cluster.directory().join("dipper.yaml");
@@ -245,7 +245,7 @@ fn the_example_starts_the_same_member_however_it_was_saved() {
     let mut known = None;
     for (how, content) in [
         ("as it is", yaml.clone().into_bytes()),
-        ("with a mark", format!("\u{feff}{yaml}").into_bytes()),
+        ("UTF-8 with BOM", format!("\u{feff}{yaml}").into_bytes()),
         ("CRLF", yaml.replace('\n', "\r\n").into_bytes()),
         ("UTF-16 LE", utf16(&yaml, u16::to_le_bytes)),
         ("UTF-16 BE", utf16(&yaml, u16::to_be_bytes)),
@@ -257,7 +257,7 @@ fn the_example_starts_the_same_member_however_it_was_saved() {
         let ids = (header.cluster_id, header.member_id);
         assert_eq!(known.get_or_insert(ids), &ids, "{how}");
         cluster.kill(0);
-        // A first start again, whose ids come from the file.
+        // Force another first start, so that the IDs are derived from the file again.
         fs::remove_dir_all(&cluster.member(0).data_dir).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! The console, as far as it takes no browser; `jepsen/clients/browser` has the rest.
+//! Console tests that need no browser. The others are in `jepsen/clients/browser`.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use serde_json::Value;
 use crate::harness::{Cluster, Kind, http::ask, peers};
 
 const LOOK: &str = "/console/rpc/dipper.overview.Overview/Look";
-/// Browsers say by which name they came.
+/// Browsers always send a `Host` header.
 const HOST: &str = "Host: localhost\r\n";
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
 
-/// What a member knows of all, by their names.
+/// Returns the name and status of every member, as reported by the member at `url`.
 fn members(url: &str) -> Vec<(String, Value)> {
     let answer = ask(url, "POST", LOOK, &format!("{HOST}X-Dipper-Console: 1\r\n"), "{}", 1);
     assert_eq!(answer.status, 200, "{:?}", answer.lines);
@@ -22,7 +22,7 @@ fn members(url: &str) -> Vec<(String, Value)> {
 }
 
 #[test]
-fn a_member_tells_of_all_others_but_those_of_earlier_releases() {
+fn overview_has_status_of_all_members_except_earlier_releases() {
     let binary = peers::second_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
     let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);

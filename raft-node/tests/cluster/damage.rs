@@ -1,7 +1,7 @@
-//! Damage to the files of a whole member: every kind of live file, a flipped bit and a cut at several places. The
-//! member refuses and names the file, or comes up with everything, or stops at the first read and names the file.
-//! It never serves anything else than the others do, and the others go on. (The log alone, with many more places,
-//! is `log_damage.rs`.)
+//! Corrupts every kind of live file in a data directory with bit flips and truncations at several offsets. The member
+//! must refuse to start, start with all its data, or exit at the first read of the damage. Errors must name the file.
+//! The member never serves wrong data, and the other members keep serving. `log_damage.rs` tests the Raft log alone at
+//! many more offsets.
 
 use std::{
     collections::BTreeMap,
@@ -29,11 +29,11 @@ use replica::log::{
 };
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
-/// A reader of damage ends the process; the rest is the way out.
+/// Time limit for the process to exit after it has read corrupt data.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
-/// Behind the scrub's time: how long it may take to read a few megabytes on a loaded machine.
+/// Time allowed, after the scrub starts, for reading a few megabytes on a loaded machine.
 const SCRUB_SLACK: Duration = Duration::from_secs(20);
-/// Keys, enough for many blocks of each table.
+/// Number of keys, enough to fill many blocks in each SST.
 const KEYS: usize = 6_000;
 const KEYS_PER_TXN: usize = 100;
 
@@ -93,7 +93,7 @@ fn put_op(i: usize, generation: usize) -> RequestOp {
     }
 }
 
-/// Keys of two generations, deleted ones, leases and a compaction; returns a revision to read again later.
+/// Writes two versions of each key, deletes some, compacts and grants a lease. Returns a historical revision to read.
 fn fill(rpc: &Rpc) -> i64 {
     let mut old = 0;
     for generation in 0..2 {
@@ -129,13 +129,14 @@ fn fill(rpc: &Rpc) -> i64 {
     old
 }
 
-/// A cluster with data in tables and logs on both of its databases, and one follower cleanly stopped.
+/// Returns a cluster with data in the SSTs and WALs of both databases, the index of a cleanly stopped follower, and a
+/// historical revision.
 fn cluster_with_one_stopped() -> (Cluster, usize, i64) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));
     let old = fill(&Rpc::connect(cluster.client_url(leader)));
     let stopped = (leader + 1) % 3;
-    // A restart writes the replayed log into tables; what comes after it is in the write-ahead log again.
+    // A restart flushes the replayed WAL to SSTs. Later writes go to the WAL again.
     assert!(cluster.stop(stopped, STOPS_WITHIN).success());
     cluster.restart_ready(stopped);
     let rpc = Rpc::connect(cluster.client_url(stopped));
@@ -147,7 +148,7 @@ fn cluster_with_one_stopped() -> (Cluster, usize, i64) {
     (cluster, stopped, old)
 }
 
-/// Bytes of a file in `base` that mean something; WALs that wait to be written over have none.
+/// Returns the number of live bytes in a file under `base`. A WAL that awaits recycling has none.
 fn used_bytes(base: &Path, file: &Path) -> u64 {
     let path = base.join(file);
     if path.extension().is_none_or(|extension| extension != "log") {
@@ -157,13 +158,13 @@ fn used_bytes(base: &Path, file: &Path) -> u64 {
     wal::tail(&path).map_or(0, |tail| if is_last { tail.end } else { 0 })
 }
 
-/// What kind of file it is; the same kind is damaged once, in its largest representative.
+/// Classifies a file. Only the largest file of each kind is corrupted.
 fn kind_of(file: &Path) -> Option<String> {
     let parts: Vec<_> = file.iter().map(|part| part.to_string_lossy().into_owned()).collect();
     let name = parts.last()?;
     let place = if parts.len() == 1 { "" } else { parts[0].as_str() };
     let kind = if name == "LOCK" || name.starts_with("LOG") {
-        // Nothing is read from these.
+        // These files are never read.
         return None;
     } else if name.starts_with("MANIFEST-") {
         "MANIFEST"
@@ -182,21 +183,21 @@ fn kind_of(file: &Path) -> Option<String> {
 fn faults(kind: &str, length: u64) -> Vec<Fault> {
     let mut faults: Vec<Fault> = [0, length / 3, length / 2, length - 1].map(Fault::Flip).to_vec();
     if kind.ends_with("SST") {
-        // Its footer, the index before it, and its first data block.
+        // Also corrupt the footer, the index before it and the first data block.
         faults.extend([length - 20, length - 45, length - 200, 40].map(Fault::Flip));
     }
     faults.extend([0, length / 2, length - 1].map(Fault::Truncate));
     faults
 }
 
-/// How a member fared with a damaged file.
-enum Fate {
+/// Outcome of starting a member with a corrupt file.
+enum Outcome {
     Refused,
     Everything,
     StoppedAtRead,
 }
 
-fn fate(cluster: &mut Cluster, i: usize, old: i64, named: &[String], what: &str) -> Fate {
+fn fate(cluster: &mut Cluster, i: usize, old: i64, named: &[String], what: &str) -> Outcome {
     let from = cluster.member(i).log_text().len();
     let names_file = |said: &str| {
         let named = named.iter().any(|name| said.contains(name.as_str()));
@@ -208,26 +209,26 @@ fn fate(cluster: &mut Cluster, i: usize, old: i64, named: &[String], what: &str)
     };
     if let Started::Refused(said) = start(cluster.member_mut(i)) {
         names_file(&said);
-        return Fate::Refused;
+        return Outcome::Refused;
     }
     let leader = cluster.await_leader(Duration::from_secs(20));
     let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the others serve");
     match answers(&Rpc::connect(cluster.client_url(i)), old) {
         Ok(found) => {
-            assert!(found == expected, "{what}: it serves something else than the leader");
-            Fate::Everything
+            assert!(found == expected, "{what}: the member's data differs from the leader's");
+            Outcome::Everything
         }
         Err(status) => {
             let deadline = Instant::now() + ENDS_WITHIN;
             while cluster.member_mut(i).exited().is_none() {
                 assert!(
                     Instant::now() < deadline,
-                    "{what}: a read failed with {status:?} and the member goes on"
+                    "{what}: a read failed with {status:?} but the member keeps running"
                 );
                 std::thread::sleep(Duration::from_millis(20));
             }
             names_file(&files::log_from(cluster.member(i), from));
-            Fate::StoppedAtRead
+            Outcome::StoppedAtRead
         }
     }
 }
@@ -239,7 +240,7 @@ fn stop_cleanly(cluster: &mut Cluster, victim: usize, what: &str) {
 }
 
 #[test]
-fn every_damaged_file_of_a_member_is_named_or_harmless_and_the_others_go_on() {
+fn corrupt_file_is_reported_or_harmless_and_cluster_keeps_serving() {
     let (mut cluster, victim, old) = cluster_with_one_stopped();
     let root = cluster.member(victim).data_dir.clone();
     let base = cluster.directory().join("base");
@@ -259,7 +260,7 @@ fn every_damaged_file_of_a_member_is_named_or_harmless_and_the_others_go_on() {
     for kind in largest.keys().cloned().collect::<Vec<_>>() {
         let length = largest[&kind].0;
         if kind == "raft/write-ahead log" {
-            // The starts before have turned it into tables.
+            // Earlier starts flushed the WAL to SSTs, so write to it again.
             replace_tree(&base, &root);
             assert!(matches!(start(cluster.member_mut(victim)), Started::Serves));
             let rpc = Rpc::connect(cluster.client_url(victim));
@@ -271,7 +272,7 @@ fn every_damaged_file_of_a_member_is_named_or_harmless_and_the_others_go_on() {
             replace_tree(&root, &base);
         }
         for fault in faults(&kind, length) {
-            // A clean stop may have renamed the files: look for the largest of the kind anew.
+            // A clean stop may have renamed files, so find the largest file of this kind again.
             let candidates = files_below(&base)
                 .into_iter()
                 .filter(|file| kind_of(file).as_ref() == Some(&kind));
@@ -291,25 +292,25 @@ fn every_damaged_file_of_a_member_is_named_or_harmless_and_the_others_go_on() {
             let began = Instant::now();
             let fate = fate(&mut cluster, victim, old, &[name], &what);
             let text = match fate {
-                Fate::Refused => {
+                Outcome::Refused => {
                     counts[0] += 1;
                     "refused"
                 }
-                Fate::Everything => {
-                    // What it has said to the others since then must not be forgotten.
+                Outcome::Everything => {
+                    // Keep the new state: the member must not forget what it has since acknowledged to its peers.
                     stop_cleanly(&mut cluster, victim, &what);
                     replace_tree(&root, &base);
                     counts[1] += 1;
                     "everything"
                 }
-                Fate::StoppedAtRead => {
+                Outcome::StoppedAtRead => {
                     let Fault::Flip(at) = fault else {
-                        panic!("{what}: a cut table was opened")
+                        panic!("{what}: a truncated SST was opened")
                     };
                     flip_bit(&root.join(&file), at);
                     assert!(
                         matches!(start(cluster.member_mut(victim)), Started::Serves),
-                        "{what}: not even when mended"
+                        "{what}: the member does not start after the repair"
                     );
                     stop_cleanly(&mut cluster, victim, &what);
                     replace_tree(&root, &base);
@@ -321,7 +322,7 @@ fn every_damaged_file_of_a_member_is_named_or_harmless_and_the_others_go_on() {
             let other = (victim + 1) % 3;
             Rpc::connect(cluster.client_url(other))
                 .get(b"key-000001")
-                .expect("the others go on");
+                .expect("the other members keep serving");
         }
     }
     println!(
@@ -346,11 +347,11 @@ fn every_damaged_file_of_a_member_is_named_or_harmless_and_the_others_go_on() {
         let [refused, _, read] = table.get(kind).copied().unwrap_or_else(|| panic!("no {kind} was live"));
         assert!(refused + read > 0, "damage to {kind} was never noticed");
     }
-    // Unharmed at last, it catches up with what was written without it.
+    // With intact files, the member catches up on the writes that it missed.
     let leader = cluster.await_leader(Duration::from_secs(20));
     Rpc::connect(cluster.client_url(leader))
         .put(b"without it", b"v")
-        .expect("the others go on");
+        .expect("the other members keep serving");
     replace_tree(&base, &root);
     assert!(matches!(start(cluster.member_mut(victim)), Started::Serves));
     let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the leader serves");
@@ -358,10 +359,10 @@ fn every_damaged_file_of_a_member_is_named_or_harmless_and_the_others_go_on() {
 }
 
 #[test]
-fn a_state_that_active_does_not_name_is_refused_and_not_removed() {
+fn corrupt_or_missing_active_file_is_rejected_and_state_is_kept() {
     let (mut cluster, victim, old) = cluster_with_one_stopped();
     let kv = cluster.member(victim).data_dir.join("kv");
-    // As a snapshot of entry 5 in term 2 would have left it.
+    // Rename the directory as if a snapshot at index 5, term 2 had been installed.
     fs::rename(kv.join("state-0"), kv.join("state-5-2")).expect("renaming the state");
     let good = active_line("state-5-2");
     let length = good.len() as u64;
@@ -385,7 +386,7 @@ fn a_state_that_active_does_not_name_is_refused_and_not_removed() {
         );
         assert!(
             kv.join("state-5-2").join("CURRENT").exists(),
-            "{fault:?} of ACTIVE cost the state"
+            "{fault:?} of ACTIVE caused the state to be deleted"
         );
     }
     fs::remove_file(kv.join("ACTIVE")).expect("removing ACTIVE");
@@ -401,11 +402,11 @@ fn a_state_that_active_does_not_name_is_refused_and_not_removed() {
 }
 
 #[test]
-fn an_installation_that_a_crash_cut_short_is_finished_at_the_next_start() {
+fn interrupted_snapshot_installation_completes_on_restart() {
     for was_switched in [false, true] {
         let (mut cluster, victim, old) = cluster_with_one_stopped();
         let root = cluster.member(victim).data_dir.clone();
-        // The member's own state, as a snapshot of the last entry would have brought it.
+        // Stage a copy of the member's own state as a snapshot at its last log entry.
         let mut log = RocksLog::open(&root.join("raft")).expect("the log of a stopped member");
         let last = log.recovered().last;
         let directory = StateDirectory::name_of(last);
@@ -435,12 +436,15 @@ fn an_installation_that_a_crash_cut_short_is_finished_at_the_next_start() {
             .expect("it goes on");
         assert!(cluster.stop(victim, STOPS_WITHIN).success());
         cluster.restart_ready(victim);
-        assert!(!root.join("kv/state-0").exists(), "the state before it is gone");
+        assert!(
+            !root.join("kv/state-0").exists(),
+            "the previous state directory was not removed"
+        );
     }
 }
 
 #[test]
-fn a_cold_block_is_found_by_the_scrub_within_its_time() {
+fn scrub_detects_corruption_in_an_unread_block() {
     let (mut cluster, victim, _) = cluster_with_one_stopped();
     assert!(matches!(start(cluster.member_mut(victim)), Started::Serves));
     let began = Instant::now();
@@ -452,7 +456,7 @@ fn a_cold_block_is_found_by_the_scrub_within_its_time() {
     let size = |file: &PathBuf| fs::metadata(state.join(file)).map_or(0, |meta| meta.len());
     let table = tables.max_by_key(size).expect("a table of the state");
     flip_bit(&state.join(&table), size(&table) / 2);
-    // Nobody reads it.
+    // No client reads the block, so only the scrub can find it.
     let exit = cluster
         .member_mut(victim)
         .await_exit(raft_node::limits::SCRUB_AFTER + SCRUB_SLACK);
@@ -465,17 +469,17 @@ fn a_cold_block_is_found_by_the_scrub_within_its_time() {
     for other in (0..3).filter(|i| *i != victim) {
         Rpc::connect(cluster.client_url(other))
             .put(b"after", b"v")
-            .expect("the others go on");
+            .expect("the other members keep serving");
     }
 }
 
 #[test]
-fn a_torn_tail_behind_mark_is_cut_silently_and_counted() {
+fn torn_wal_tail_after_mark_is_truncated_and_counted() {
     let (mut cluster, victim, old) = cluster_with_one_stopped();
     let raft = cluster.member(victim).data_dir.join("raft");
     let newest = wal::last(&raft).expect("its files").expect("a write-ahead log");
     let end = wal::tail(&newest).expect("its records").end;
-    // A record of 100 bytes that a power failure left half written: its header arrived, its content did not.
+    // Simulate a 100-byte record torn by a power failure: the header is intact, the payload is not.
     let number: u32 = newest
         .file_stem()
         .and_then(|stem| stem.to_str()?.parse().ok())
@@ -500,7 +504,7 @@ fn a_torn_tail_behind_mark_is_cut_silently_and_counted() {
     let leader = cluster.await_leader(Duration::from_secs(20));
     let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the leader serves");
     assert!(answers(&Rpc::connect(cluster.client_url(victim)), old).expect("it serves") == expected);
-    // Cut once: the next start finds nothing torn.
+    // The truncation is durable: the next start finds no torn tail.
     assert!(cluster.stop(victim, STOPS_WITHIN).success());
     cluster.restart_ready(victim);
     let (_, page) = cluster.http(victim, "/metrics").expect("its metrics");

@@ -1,8 +1,7 @@
-//! Dipper and a real etcd are asked the same random questions and must give the same answers.
+//! Differential tests: Dipper and a real etcd get the same random requests and must return the same responses.
 //!
-//! The sequence is generated, not recorded: `DIPPER_SEED` and `DIPPER_OPS` choose it, and
-//! `DIPPER_DIFFERENCES` how many differences are collected before a run ends. What may differ is
-//! listed in differential/compare.rs, each line with the etcd version that changed it.
+//! `DIPPER_SEED` and `DIPPER_OPS` select the generated sequence. `DIPPER_DIFFERENCES` sets how many differences end a
+//! run. `differential/compare.rs` lists the allowed differences, each with the etcd version that introduced it.
 
 mod compare;
 mod concurrent;
@@ -23,14 +22,14 @@ use crate::harness::{Cluster, Kind, peers, rpc::block_on};
 use run::Pair;
 use side::Side;
 
-/// The contract that Dipper follows.
+/// The etcd version whose behaviour Dipper follows.
 const DIPPER_CONTRACT: (u32, u32) = (3, 7);
-/// Operations of the main test; the issue asks for 20,000.
+/// Number of operations in the main test.
 const OPS: usize = 20_000;
-/// The next differences are mostly echoes of the first.
+/// Number of differences that ends a run. Later ones mostly follow from the first.
 const DIFFERENCES_MAX: usize = 10;
-/// Seeded bugs, each of which must be seen.
-const BREAKS: [&str; 5] = [
+/// Injected bugs that the comparison must detect.
+const INJECTED_BUGS: [&str; 5] = [
     "count-after-filter",
     "noop-delete-bumps",
     "value-compare-missing",
@@ -38,9 +37,9 @@ const BREAKS: [&str; 5] = [
     "compaction-off-by-one",
 ];
 
-/// Both follow the same contract: no difference is allowed for.
+/// Dipper follows etcd 3.7, so no version differences apply.
 #[test]
-fn dipper_answers_like_etcd_37() {
+fn dipper_matches_etcd_37() {
     let _alone = alone();
     let etcd = peers::etcd_37();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
@@ -48,11 +47,11 @@ fn dipper_answers_like_etcd_37() {
 }
 
 #[test]
-fn users_may_do_what_they_may_with_etcd_37() {
+fn authorization_matches_etcd_37() {
     const STEPS: usize = 3_000;
     let _alone = alone();
     let binary = peers::etcd_37();
-    // Passwords are to cost little here.
+    // Keep password hashing cheap.
     let flags = ["--bcrypt-cost=4"];
     let oracle = Cluster::start(Kind::Etcd { binary }, 1, &flags);
     let subject = Cluster::start(Kind::Dipper, 3, &flags);
@@ -74,7 +73,7 @@ fn users_may_do_what_they_may_with_etcd_37() {
 }
 
 #[test]
-fn dipper_answers_like_debians_etcd() {
+fn dipper_matches_debians_etcd() {
     let _alone = alone();
     let etcd = peers::etcd();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
@@ -82,16 +81,16 @@ fn dipper_answers_like_debians_etcd() {
 }
 
 #[test]
-fn dipper_answers_like_etcd_35() {
+fn dipper_matches_etcd_35() {
     let _alone = alone();
     let etcd = peers::etcd_35();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
     assert_same(oracle(&etcd), subject, OPS / 4);
 }
 
-/// The comparison itself must not find differences where there are none.
+/// Checks that the comparison has no false positives.
 #[test]
-fn etcd_answers_like_etcd() {
+fn etcd_matches_itself() {
     let _alone = alone();
     let etcd = peers::etcd();
     let subject = Side::new(
@@ -101,9 +100,9 @@ fn etcd_answers_like_etcd() {
     assert_same(oracle(&etcd), subject, OPS / 10);
 }
 
-/// What etcd itself changed between 3.4 and 3.5 is in the table, and nothing else differs.
+/// Checks that the table of allowed differences covers everything that changed between etcd 3.4 and 3.5.
 #[test]
-fn etcd_35_answers_like_debians_etcd() {
+fn etcd_35_matches_debians_etcd() {
     let _alone = alone();
     let (etcd, newer) = (peers::etcd(), peers::etcd_35());
     let subject = Side::new(
@@ -114,23 +113,23 @@ fn etcd_35_answers_like_debians_etcd() {
 }
 
 #[test]
-fn differential_catches_breaks() {
+fn differential_detects_injected_bugs() {
     let _alone = alone();
     let etcd = peers::etcd();
     let run = |bug| {
         let subject = Side::new(Cluster::start(Kind::Mutant(bug), 1, &[]), DIPPER_CONTRACT);
         differences(oracle(&etcd), subject, OPS / 5, 1)
     };
-    // Without a break the same build and sequence must be clean, or any difference would pass for the break.
+    // The same build and sequence must pass without a bug. Otherwise any difference would count as detection.
     let unbroken = run("");
     assert!(
         unbroken.is_empty(),
-        "without a break there is a difference: {}",
+        "difference without an injected bug: {}",
         unbroken[0]
     );
-    for name in BREAKS {
+    for name in INJECTED_BUGS {
         let found = run(name);
-        assert!(!found.is_empty(), "the break {name} was not seen");
+        assert!(!found.is_empty(), "the injected bug {name} was not detected");
         println!("{name} was seen: {}", found[0]);
     }
 }
@@ -178,7 +177,7 @@ fn from_environment(name: &str) -> Option<u64> {
     )
 }
 
-/// Each test starts up to four servers: one test at a time. A failed test does not spoil the others.
+/// Serializes the tests, because each starts up to four servers. Ignores poisoning by a failed test.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner)

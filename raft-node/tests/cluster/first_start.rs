@@ -1,5 +1,4 @@
-//! A first start seen from outside: what is on disk before anything is promised, and what a cluster can do that loses a
-//! member at once.
+//! A member's first start: directory fsyncs, losing a founding member immediately, and slow peers.
 
 use std::{
     collections::BTreeSet,
@@ -18,11 +17,11 @@ use crate::harness::{
     rpc::{block_on, runtime},
 };
 
-/// The founders of a cluster are awaited for 2 s.
+/// Timeout for the cluster to form. Founding members wait up to 2 s for each other.
 const WHOLE_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
-fn every_directory_on_the_way_to_the_data_and_to_the_log_is_synced() {
+fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
     let strace = peers::strace();
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let root = cluster.directory().canonicalize().unwrap();
@@ -31,7 +30,7 @@ fn every_directory_on_the_way_to_the_data_and_to_the_log_is_synced() {
     let member = cluster.member_mut(0);
     member.arguments.push(format!("--data-dir={}", data_dir.display()));
     member.arguments.push(format!("--wal-dir={}", wal_dir.display()));
-    // -D: the member is our child, not strace.
+    // With -D, our child process is the member rather than strace.
     let traced = [
         "-D",
         "-f",
@@ -64,9 +63,9 @@ fn every_directory_on_the_way_to_the_data_and_to_the_log_is_synced() {
     }
 }
 
-/// Users need a version of the cluster that is raised when all members have met.
+/// Adding users requires a cluster version that is only raised once all members have connected.
 #[test]
-fn a_founder_that_is_lost_at_once_keeps_no_cluster_from_users() {
+fn users_can_be_added_after_a_founding_member_is_lost_immediately() {
     for round in 0..4 {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
         (0..3).for_each(|i| cluster.restart(i));
@@ -78,7 +77,7 @@ fn a_founder_that_is_lost_at_once_keeps_no_cluster_from_users() {
                 cluster.member(2).log_tail()
             );
         }
-        // As long as it takes to tell the others its name.
+        // Give the member just enough time to publish its name.
         thread::sleep(Duration::from_millis(10));
         cluster.kill(2);
         let began = Instant::now();

@@ -1,4 +1,4 @@
-//! What flags do, seen from outside of a member: on its connections, ports and files.
+//! Observable effects of flags on a member's connections, ports and files.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ fn prepared(flags: &[&str]) -> Cluster {
     Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, flags)
 }
 
-/// A frame of HTTP/2: its type and content. None at the end of the connection.
+/// Reads an HTTP/2 frame and returns its type and payload, or `None` when the connection closes.
 fn frame(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
     let mut head = [0; 9];
     stream.read_exact(&mut head).ok()?;
@@ -31,7 +31,7 @@ fn frame(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
 }
 
 #[test]
-fn a_silent_client_is_pinged_and_given_up_and_told_how_many_requests_it_may_have() {
+fn keepalive_and_stream_limit_flags_apply_to_connections() {
     let flags = [
         "--max-concurrent-streams=7",
         "--grpc-keepalive-interval=200ms",
@@ -41,7 +41,7 @@ fn a_silent_client_is_pinged_and_given_up_and_told_how_many_requests_it_may_have
     let address = cluster.client_url(0).trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    // Empty settings of its own, and no answer to anything after that.
+    // Send the preface and an empty SETTINGS frame, then never respond.
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
         .unwrap();
@@ -63,7 +63,7 @@ fn a_silent_client_is_pinged_and_given_up_and_told_how_many_requests_it_may_have
 }
 
 #[test]
-fn a_port_is_shared_only_if_the_flag_says_so() {
+fn port_is_shared_only_with_socket_reuse_port() {
     for (flag, is_shared) in [("--socket-reuse-port", true), ("--socket-reuse-port=false", false)] {
         let cluster = Cluster::start(Kind::Dipper, 1, &[flag]);
         let address: SocketAddr = cluster.client_url(0).trim_start_matches("http://").parse().unwrap();
@@ -74,7 +74,7 @@ fn a_port_is_shared_only_if_the_flag_says_so() {
 }
 
 #[test]
-fn log_lines_go_to_files_in_the_form_that_was_asked_for() {
+fn log_file_uses_the_configured_format() {
     let mut cluster = prepared(&["--log-format=console"]);
     let path = cluster.directory().join("dipper.log");
     cluster
@@ -90,7 +90,7 @@ fn log_lines_go_to_files_in_the_form_that_was_asked_for() {
     assert_eq!(cluster.member(0).log_text(), file);
 }
 
-/// How many snapshots a member needed that was away for 500 entries.
+/// Returns the number of snapshots that a member installs after missing 500 entries.
 fn snapshots_needed(catchup: &str) -> u64 {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=50", catchup]);
     let lagging = (cluster.await_leader(Duration::from_secs(20)) + 1) % 3;
@@ -108,7 +108,7 @@ fn snapshots_needed(catchup: &str) -> u64 {
 }
 
 #[test]
-fn a_member_that_was_away_needs_no_snapshot_while_the_log_is_kept_for_it() {
+fn catchup_entries_let_a_lagging_member_avoid_a_snapshot() {
     assert_eq!(snapshots_needed("--snapshot-catchup-entries=10"), 1);
     assert_eq!(snapshots_needed("--snapshot-catchup-entries=1000"), 0);
 }
@@ -125,7 +125,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_check_says_what_a_start_would_say_and_changes_nothing() {
+fn check_reports_startup_errors_without_side_effects() {
     let mut cluster = prepared(&[]);
     let found = check(&cluster, &[]);
     let lines = text(&found.stdout);
@@ -144,7 +144,7 @@ fn a_check_says_what_a_start_would_say_and_changes_nothing() {
     assert_eq!(lines.lines().count(), parts.len());
     assert!(!cluster.member(0).data_dir.exists());
 
-    // While it runs its ports and its directory are taken; it does not notice.
+    // `--check` reports a running member's ports and directory as in use, without disturbing it.
     cluster.restart_ready(0);
     let found = check(
         &cluster,
@@ -166,7 +166,7 @@ fn a_check_says_what_a_start_would_say_and_changes_nothing() {
 }
 
 #[test]
-fn a_check_ends_as_the_start_would() {
+fn check_exits_with_the_same_code_as_a_start() {
     let cluster = prepared(&[]);
     for (flag, code) in [
         ("--no-such-flag", 2),
@@ -180,13 +180,13 @@ fn a_check_ends_as_the_start_would() {
 }
 
 #[test]
-fn clients_of_this_machine_may_use_a_socket() {
+fn clients_can_connect_over_a_unix_socket() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("dipper.sock");
     let flag = format!("--listen-client-http-urls=unix://{}", path.display());
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[&flag]);
     let put = |cluster: &mut Cluster| {
-        // After a kill the file is still there.
+        // A killed member leaves its socket file behind.
         cluster.kill(0);
         cluster.restart_ready(0);
         let mut stream = UnixStream::connect(&path).unwrap();

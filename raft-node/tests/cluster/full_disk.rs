@@ -1,5 +1,5 @@
-//! Disks that are full: growing writes end in time, everything else goes on, a member starts again, and what is deleted
-//! makes room for new values.
+//! Full disks. Writes that need space are rejected before the disk runs out, and other requests keep working. The
+//! member can restart, and deletes free space for new values.
 
 use std::{
     fs, thread,
@@ -18,14 +18,14 @@ use proto::etcdserverpb::{
 use tonic::Status;
 
 const FULL: &str = "etcdserver: mvcc: database space exceeded";
-/// Nothing is written to a disk for so long.
-const RESTS_AFTER: Duration = Duration::from_secs(2);
-/// A flush, a compaction, a look at the disk, and an alarm that is taken back.
+/// The disk counts as idle once its free space has not changed for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// Time allowed for a flush, a compaction, a free-space check and clearing the alarm.
 const ROOM_WITHIN: Duration = Duration::from_secs(30);
 const DISK_MEBIBYTES: u64 = 200;
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 
-/// One member on a disk of its own; the disk outlives its processes.
+/// One member on its own small disk, which survives restarts.
 struct Small {
     cluster: Cluster,
     disk: SmallDisk,
@@ -54,19 +54,19 @@ impl Small {
         let exit = self.cluster.member_mut(0).exited();
         assert!(
             exit.is_none(),
-            "it ended with {exit:?}:\n{}",
+            "the member exited with {exit:?}:\n{}",
             self.cluster.member(0).log_tail()
         );
     }
 }
 
-/// Bytes that no compression makes smaller.
+/// Returns incompressible bytes.
 fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let words = (0..bytes.div_ceil(8) as u64).map(|word| replica::mix((seed << 32) + word));
     words.flat_map(u64::to_le_bytes).take(bytes).collect()
 }
 
-/// `count` new keys below `v/` in one transaction.
+/// Puts `count` new keys under `v/` in one transaction.
 fn put(rpc: &Rpc, first: u64, count: u64, value_bytes: usize) -> Result<(), Status> {
     let puts = (first..first + count).map(|number| RequestOp {
         request: Some(Request::RequestPut(PutRequest {
@@ -84,7 +84,7 @@ fn put(rpc: &Rpc, first: u64, count: u64, value_bytes: usize) -> Result<(), Stat
     block_on(within(async move { client.txn(txn).await })).map(drop)
 }
 
-/// Puts values from this number on until the member refuses; the number of the refused one.
+/// Puts values, numbered from `from`, until the member rejects one. Returns that value's number.
 fn fill(rpc: &Rpc, from: u64, value_bytes: usize) -> u64 {
     let count = (1_000_000 / value_bytes).clamp(1, 128) as u64;
     for first in (from..10_000_000).step_by(count as usize) {
@@ -96,8 +96,8 @@ fn fill(rpc: &Rpc, from: u64, value_bytes: usize) -> u64 {
     panic!("the disk is never full");
 }
 
-/// Puts until hardly more room comes while the disk rests: a flush or a compaction takes some, and gives it back. The number of the
-/// refused value.
+/// Repeats `fill` until idling frees little more space, because flushes and compactions use space temporarily. Returns
+/// the number of the rejected value.
 fn fill_up(small: &Small, rpc: &Rpc, value_bytes: usize) -> u64 {
     let mut taken = 0;
     loop {
@@ -106,7 +106,7 @@ fn fill_up(small: &Small, rpc: &Rpc, value_bytes: usize) -> u64 {
         if taken - before <= before / 10 {
             return taken;
         }
-        await_rest(&small.disk);
+        await_idle(&small.disk);
     }
 }
 
@@ -124,10 +124,10 @@ fn delete_all(rpc: &Rpc) {
     };
     let mut client = rpc.kv.clone();
     let deleted = block_on(within(async move { client.delete_range(request).await }));
-    deleted.expect("a delete needs no room");
+    deleted.expect("a delete succeeds on a full disk");
 }
 
-/// Forgets all history.
+/// Compacts all history.
 fn compact(rpc: &Rpc) {
     let revision = rpc.get(b"v").unwrap().header.unwrap().revision;
     let request = CompactionRequest {
@@ -135,7 +135,7 @@ fn compact(rpc: &Rpc) {
         physical: false,
     };
     let mut client = rpc.kv.clone();
-    block_on(within(async move { client.compact(request).await })).expect("a compaction needs no room");
+    block_on(within(async move { client.compact(request).await })).expect("a compaction succeeds on a full disk");
 }
 
 fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
@@ -147,24 +147,25 @@ fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
     println!("{what}: after {:?}", began.elapsed());
 }
 
-fn await_rest(disk: &SmallDisk) {
+fn await_idle(disk: &SmallDisk) {
     let (mut free, mut since) = (0, Instant::now());
-    await_that("the disk rests", || {
+    await_that("the disk is idle", || {
         if disk.free_bytes() != free {
             (free, since) = (disk.free_bytes(), Instant::now());
         }
-        since.elapsed() >= RESTS_AFTER
+        since.elapsed() >= IDLE_AFTER
     });
 }
 
-/// Somebody else takes all but so many bytes, while the member does not flush: who takes all room within that moment ends it.
-fn fill_at_rest(disk: &SmallDisk, left_bytes: u64) {
-    await_rest(disk);
+/// Waits until the disk is idle, then fills it except for `left_bytes`. Filling it during a flush would make the member
+/// exit.
+fn fill_when_idle(disk: &SmallDisk, left_bytes: u64) {
+    await_idle(disk);
     disk.fill(left_bytes);
 }
 
 #[test]
-fn deletes_make_room_on_a_full_disk() {
+fn deletes_free_space_on_a_full_disk() {
     const MEBIBYTES: u64 = 200;
     for value_bytes in [1_000_000, 100] {
         let mut small = Small::start(MEBIBYTES);
@@ -176,10 +177,10 @@ fn deletes_make_room_on_a_full_disk() {
             "values of {value_bytes} bytes: {} MB were taken",
             taken_bytes / 1_000_000
         );
-        // A small value is there twice, for its key and for its event, and weighs less than what is kept with it.
+        // A small value is stored twice, with its key and with its event, and is smaller than its metadata.
         let least = if value_bytes > 1_000 { 55_000_000 } else { 15_000_000 };
         assert!(taken_bytes >= least, "only {taken_bytes} bytes of values");
-        // Files that nobody needs any more may have gone since the last put: then there is room again, until it is filled.
+        // Obsolete files may have been deleted since the last put. If so, fill the disk again.
         let is_refused = |id| {
             let refused = grant(&rpc, id).err();
             match &refused {
@@ -190,26 +191,26 @@ fn deletes_make_room_on_a_full_disk() {
             }
             refused.is_some()
         };
-        assert!((1..10).any(is_refused), "a lease is a growing write");
+        assert!((1..10).any(is_refused), "lease grants must be rejected on a full disk");
         delete_all(&rpc);
         if value_bytes < 1_000 {
             await_that("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
         }
-        // Of a large value there is one copy, which history needs.
+        // A large value is stored once, and history keeps it until it is compacted.
         small.assert_runs();
         compact(&rpc);
         await_that("the space is given back", || small.disk.free_bytes() >= empty / 10 * 8);
         await_that("a put works after the compaction", || rpc.put(b"after", b"v").is_ok());
         assert!(
             fill_up(&small, &rpc, value_bytes) >= taken / 10 * 6,
-            "the room was not found again"
+            "the freed space was not reused"
         );
         small.assert_runs();
     }
 }
 
 #[test]
-fn a_member_on_a_full_disk_is_killed_and_starts_again() {
+fn member_restarts_on_a_full_disk() {
     let mut small = Small::start(200);
     fill(&small.rpc(), 0, 1_000_000);
     small.cluster.kill(0);
@@ -223,7 +224,7 @@ fn a_member_on_a_full_disk_is_killed_and_starts_again() {
 }
 
 #[test]
-fn a_member_lives_on_what_it_has_in_reserve_when_somebody_else_fills_the_disk() {
+fn member_releases_its_reserve_when_another_process_fills_the_disk() {
     let mut small = Small::start(200);
     let rpc = small.rpc();
     put(&rpc, 0, 1, 1_000_000).unwrap();
@@ -231,7 +232,7 @@ fn a_member_lives_on_what_it_has_in_reserve_when_somebody_else_fills_the_disk() 
     await_that("there is a reserve", || {
         fs::metadata(&reserve).is_ok_and(|file| file.len() > 0)
     });
-    fill_at_rest(&small.disk, 1 << 20);
+    fill_when_idle(&small.disk, 1 << 20);
     await_that("the reserve is given up", || !reserve.exists());
     await_that("growing writes are refused", || {
         rpc.put(b"more", b"v").is_err_and(|status| status.message() == FULL)
@@ -250,7 +251,7 @@ fn a_member_lives_on_what_it_has_in_reserve_when_somebody_else_fills_the_disk() 
 }
 
 #[test]
-fn the_disk_of_the_log_is_watched() {
+fn full_wal_disk_rejects_puts() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let place = cluster.directory().join("log");
     let disk = SmallDisk::mount(&place, 100);
@@ -263,11 +264,11 @@ fn the_disk_of_the_log_is_watched() {
     assert!(matches!(started, Started::Serves), "{started:?}");
     let rpc = Rpc::connect(cluster.client_url(0));
     rpc.put(b"before", b"v").unwrap();
-    // More than it could hold: values stay with the state.
+    // Write more than the WAL disk can hold. Values are kept on the data disk.
     for number in 0..120 {
         put(&rpc, number, 1, 1_000_000).unwrap();
     }
-    fill_at_rest(&disk, 1 << 20);
+    fill_when_idle(&disk, 1 << 20);
     await_that("growing writes are refused", || {
         rpc.put(b"more", b"v").is_err_and(|status| status.message() == FULL)
     });
@@ -279,7 +280,7 @@ fn the_disk_of_the_log_is_watched() {
     assert!(cluster.member_mut(0).exited().is_none());
 }
 
-/// Three members, none of which runs yet, on disks of these sizes.
+/// Prepares three members on disks of these sizes, without starting them.
 fn three_on(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
     let disks = mebibytes.into_iter().enumerate().map(|(i, mebibytes)| {
@@ -292,9 +293,9 @@ fn three_on(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
 }
 
 #[test]
-fn a_follower_whose_disk_is_smaller_ends_growing_writes_in_time() {
+fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
     let (mut cluster, _disks) = three_on([4 * DISK_MEBIBYTES, 4 * DISK_MEBIBYTES, DISK_MEBIBYTES]);
-    // Those two have a leader before the third can stand.
+    // Elect a leader among the first two before the third can campaign.
     (0..2).for_each(|i| cluster.restart(i));
     let leader = cluster.await_leader(ROOM_WITHIN);
     cluster.restart(2);
@@ -311,13 +312,13 @@ fn a_follower_whose_disk_is_smaller_ends_growing_writes_in_time() {
 }
 
 #[test]
-fn the_log_is_not_kept_for_a_member_that_is_down_when_the_disk_is_full() {
+fn full_disk_stops_log_retention_for_a_down_member() {
     let (mut cluster, _disks) = three_on([DISK_MEBIBYTES; 3]);
     (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();
     cluster.kill(2);
     let rpc = Rpc::connect(cluster.client_url(cluster.await_leader(ROOM_WITHIN)));
-    // More than a disk holds: a log that is kept would fill it, whatever is deleted.
+    // Write more than a disk holds. A retained log would fill the disk regardless of deletes.
     let (began, mut taken) = (Instant::now(), 0);
     while taken < 2 * (DISK_MEBIBYTES << 20) {
         taken += fill(&rpc, 0, 1_000_000) * 1_000_000;

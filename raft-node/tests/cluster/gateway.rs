@@ -1,4 +1,4 @@
-//! The JSON gateway: the same requests to Dipper and to etcd 3.7, whose answers must be the same but for ids.
+//! The JSON gateway. Dipper and etcd 3.7 get the same requests and must return the same responses, except for IDs.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -21,8 +21,8 @@ use tokio_tungstenite::tungstenite::{
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What two clusters cannot have in common.
-const OWN: [&str; 14] = [
+/// Fields that differ between any two clusters.
+const CLUSTER_SPECIFIC: [&str; 14] = [
     "cluster_id",
     "member_id",
     "memberID",
@@ -51,21 +51,21 @@ fn post(url: &str, path: &str, body: &str) -> Answer {
     ask(url, "POST", path, "", body, 1)
 }
 
-/// The value without what is a cluster's own.
-fn common(mut value: Value) -> Value {
+/// Masks the cluster-specific fields in `value`.
+fn masked(mut value: Value) -> Value {
     match &mut value {
         Value::Object(fields) => {
-            // An empty state of Dipper has the hash 0, which is left out.
+            // Dipper's empty state has the hash 0, which JSON omits.
             fields.remove("hash");
             for (name, field) in fields.iter_mut() {
-                *field = if OWN.contains(&name.as_str()) {
+                *field = if CLUSTER_SPECIFIC.contains(&name.as_str()) {
                     json!("own")
                 } else {
-                    common(field.take())
+                    masked(field.take())
                 };
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| *item = common(item.take())),
+        Value::Array(items) => items.iter_mut().for_each(|item| *item = masked(item.take())),
         _ => {}
     }
     value
@@ -77,7 +77,7 @@ fn clusters(flags: &[&str]) -> [(&'static str, Cluster); 2] {
         .map(|(name, kind)| (name, Cluster::start(kind, 1, flags)))
 }
 
-/// Path, body, status, and how many lines come.
+/// Path, request body, expected status and expected number of response lines.
 const STEPS: &[(&str, &str, u16, usize)] = &[
     ("kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#, 200, 1),
     ("kv/range", r#"{"key":"Zm9v","unknown":3}"#, 200, 1),
@@ -208,8 +208,8 @@ const STEPS: &[(&str, &str, u16, usize)] = &[
 ];
 
 #[test]
-fn every_path_answers_as_etcd_does() {
-    // Changes of members are asked for right after the start.
+fn every_route_matches_etcd() {
+    // The steps change the membership right after startup.
     let clusters = clusters(&["--strict-reconfig-check=false"]);
     for &(path, body, status, lines) in STEPS {
         let mut answers = clusters.iter().map(|(name, cluster)| {
@@ -218,14 +218,14 @@ fn every_path_answers_as_etcd_does() {
             assert_eq!(answer.lines.len(), lines, "{name} {path} {body}: {:?}", answer.lines);
             assert_eq!(answer.header("content-type"), Some("application/json"), "{name} {path}");
             let is_marked = answer.header("grpc-metadata-content-type").is_some();
-            (json(&answer).into_iter().map(common).collect::<Vec<_>>(), is_marked)
+            (json(&answer).into_iter().map(masked).collect::<Vec<_>>(), is_marked)
         });
         let own = answers.next().unwrap();
         for of_etcd in answers {
             assert_eq!(own, of_etcd, "{path} {body}");
         }
     }
-    // What the table has is what etcd has, and all of it was asked for.
+    // Check that the steps cover every route in Dipper's table, except these three.
     let untried = |path: &&&str| !STEPS.iter().any(|(tried, ..)| tried == *path);
     let paths = Rpc::ALL.iter().flat_map(|rpc| rpc.paths());
     let untried: Vec<_> = paths.filter(untried).collect();
@@ -235,7 +235,7 @@ fn every_path_answers_as_etcd_does() {
     );
 }
 
-/// Makes the users' root, and tells its token.
+/// Creates the root user, enables authentication and returns root's token.
 fn root(url: &str) -> String {
     for (path, body) in [
         ("user/add", r#"{"name":"root","password":"p"}"#),
@@ -251,7 +251,7 @@ fn root(url: &str) -> String {
 }
 
 #[test]
-fn users_of_the_gateway_show_their_token() {
+fn gateway_authenticates_with_token_headers() {
     for (name, cluster) in clusters(&[]) {
         let url = cluster.client_url(0);
         let token = root(url);
@@ -275,7 +275,7 @@ fn users_of_the_gateway_show_their_token() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn bad_requests_get_the_same_status_as_from_etcd() {
     let clusters = clusters(&[]);
     for (method, path, body, status) in [
         ("GET", "/v3/kv/range", "", 501),
@@ -309,10 +309,10 @@ fn what_is_wrong_is_named() {
 }
 
 #[test]
-fn long_values_go_both_ways_and_too_long_ones_are_refused() {
+fn large_values_round_trip_and_oversized_ones_are_rejected() {
     for (name, cluster) in clusters(&[]) {
         let url = cluster.client_url(0);
-        // 1.2 MB, and 3 MB.
+        // 1.2 MB is accepted, and 3 MB is rejected.
         let value = "QUJD".repeat(400_000);
         let put = post(url, "/v3/kv/put", &format!(r#"{{"value":"{value}","key":"YQ=="}}"#));
         assert_eq!(put.status, 200, "{name} {:?}", put.lines);
@@ -330,12 +330,12 @@ fn long_values_go_both_ways_and_too_long_ones_are_refused() {
 }
 
 #[test]
-fn a_watch_takes_more_requests_while_it_runs() {
+fn open_watch_accepts_more_requests() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let url = cluster.client_url(0);
     let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    // Its chunks have a line with their length before each line of JSON.
+    // With chunked encoding, a length line precedes each line of JSON.
     let mut answer = BufReader::new(stream.try_clone().unwrap()).lines().map(Result::unwrap);
     let mut next = || answer.find(|line| line.starts_with('{')).unwrap();
     let head = "POST /v3/watch HTTP/1.1\r\nHost: m\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -355,11 +355,11 @@ fn a_watch_takes_more_requests_while_it_runs() {
 
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total ";
 
-/// A script's WebSocket to a path.
-struct Script(WebSocket<TcpStream>);
+/// A WebSocket client of one gateway route.
+struct WebSocketClient(WebSocket<TcpStream>);
 
-impl Script {
-    /// Asks for it as a browser does; the status of a refusal.
+impl WebSocketClient {
+    /// Opens a WebSocket as a browser does. Returns the HTTP status if the upgrade is rejected.
     fn open(
         url: &str,
         path: &str,
@@ -376,11 +376,11 @@ impl Script {
         }
     }
 
-    fn tell(&mut self, object: &str) {
+    fn send_json(&mut self, object: &str) {
         self.0.send(Message::text(object)).unwrap();
     }
 
-    fn hear(&mut self) -> Value {
+    fn receive_json(&mut self) -> Value {
         match self.0.read().unwrap() {
             Message::Text(line) => serde_json::from_str(&line).unwrap(),
             other => panic!("{other:?}"),
@@ -389,26 +389,26 @@ impl Script {
 }
 
 #[test]
-fn scripts_send_and_read_over_a_websocket() {
+fn watches_and_keep_alives_work_over_a_websocket() {
     for (name, cluster) in clusters(&[]) {
         let url = cluster.client_url(0);
-        let mut watch = Script::open(url, "watch", |asked| asked).unwrap();
+        let mut watch = WebSocketClient::open(url, "watch", |asked| asked).unwrap();
         for (key, id) in [("YQ==", None), ("Yg==", Some("1"))] {
-            watch.tell(&format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
-            let created = watch.hear();
+            watch.send_json(&format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
+            let created = watch.receive_json();
             assert_eq!(created["result"]["created"], true, "{name} {created}");
             assert_eq!(created["result"]["watch_id"].as_str(), id, "{name} {created}");
             post(url, "/v3/kv/put", &format!(r#"{{"key":"{key}"}}"#));
-            let event = watch.hear();
+            let event = watch.receive_json();
             assert_eq!(event["result"]["events"][0]["kv"]["key"], key, "{name} {event}");
         }
         post(url, "/v3/lease/grant", r#"{"ID":"7","TTL":"60"}"#);
-        let mut renewals = Script::open(url, "lease/keepalive", |asked| asked).unwrap();
+        let mut renewals = WebSocketClient::open(url, "lease/keepalive", |asked| asked).unwrap();
         for _ in 0..3 {
-            renewals.tell(r#"{"ID":"7"}"#);
-            assert_eq!(renewals.hear()["result"]["TTL"], "60", "{name}");
+            renewals.send_json(r#"{"ID":"7"}"#);
+            assert_eq!(renewals.receive_json()["result"]["TTL"], "60", "{name}");
         }
-        // One that leaves takes its watches along.
+        // Closing the socket cancels its watches.
         let watchers = || {
             let page = ask(url, "GET", "/metrics", "", "", usize::MAX);
             let count = page.lines.iter().find_map(|line| line.strip_prefix(WATCHERS));
@@ -430,12 +430,12 @@ fn scripts_send_and_read_over_a_websocket() {
 fn websockets_are_closed_when_the_member_stops() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let url = cluster.client_url(0);
-    let mut watch = Script::open(url, "watch", |asked| asked).unwrap();
-    watch.tell(r#"{"create_request":{"key":"YQ=="}}"#);
-    assert_eq!(watch.hear()["result"]["created"], true);
-    let silent = Script::open(url, "kv/put", |asked| asked).unwrap();
+    let mut watch = WebSocketClient::open(url, "watch", |asked| asked).unwrap();
+    watch.send_json(r#"{"create_request":{"key":"YQ=="}}"#);
+    assert_eq!(watch.receive_json()["result"]["created"], true);
+    let silent = WebSocketClient::open(url, "kv/put", |asked| asked).unwrap();
     assert!(cluster.stop(0, PATIENCE).success());
-    assert_eq!(watch.hear()["error"]["message"], "etcdserver: server stopped");
+    assert_eq!(watch.receive_json()["error"]["message"], "etcdserver: server stopped");
     for mut script in [watch, silent] {
         let last = script.0.read().unwrap();
         assert!(last.is_close(), "{last:?}");
@@ -443,31 +443,31 @@ fn websockets_are_closed_when_the_member_stops() {
 }
 
 #[test]
-fn a_websocket_has_a_user_and_limits() {
+fn websocket_enforces_authentication_origin_and_size_limit() {
     for (name, cluster) in clusters(&["--cors=http://a.example:80"]) {
         let url = cluster.client_url(0);
         let token = root(url);
-        let hear = |with: &dyn Fn(ClientRequestBuilder) -> ClientRequestBuilder| {
-            let mut watch = Script::open(url, "watch", with).unwrap();
-            watch.tell(r#"{"create_request":{"key":"YQ=="}}"#);
-            watch.hear()
+        let first_response = |with: &dyn Fn(ClientRequestBuilder) -> ClientRequestBuilder| {
+            let mut watch = WebSocketClient::open(url, "watch", with).unwrap();
+            watch.send_json(r#"{"create_request":{"key":"YQ=="}}"#);
+            watch.receive_json()
         };
-        let of_protocol = hear(&|asked| asked.with_sub_protocol("Bearer").with_sub_protocol(token.clone()));
+        let of_protocol = first_response(&|asked| asked.with_sub_protocol("Bearer").with_sub_protocol(token.clone()));
         assert_eq!(of_protocol["result"]["created"], true, "{name} {of_protocol}");
         assert!(of_protocol["result"]["canceled"].is_null(), "{name} {of_protocol}");
-        let of_cookie = hear(&|asked| asked.with_header("Cookie", format!("a=b; token={token}")));
+        let of_cookie = first_response(&|asked| asked.with_header("Cookie", format!("a=b; token={token}")));
         assert!(of_cookie["result"]["canceled"].is_null(), "{name} {of_cookie}");
-        let of_nobody = hear(&|asked| asked);
+        let of_nobody = first_response(&|asked| asked);
         assert_eq!(of_nobody["result"]["canceled"], true, "{name} {of_nobody}");
-        // The cookie with the token would come along from any site. etcd lets that happen.
-        let foreign = Script::open(url, "watch", |asked| asked.with_header("Origin", "http://b.example"));
+        // A browser would send the token cookie from any site, so Dipper rejects foreign origins. etcd accepts them.
+        let foreign = WebSocketClient::open(url, "watch", |asked| asked.with_header("Origin", "http://b.example"));
         assert_eq!(foreign.err(), (name == "dipper").then_some(403));
         if name == "etcd" {
             continue;
         }
-        assert_eq!(Script::open(url, "nothing", |asked| asked).err(), Some(404));
-        let mut long = Script::open(url, "kv/put", |asked| asked).unwrap();
-        // Only the head of a text of 1 GiB: it is refused before more of it comes.
+        assert_eq!(WebSocketClient::open(url, "nothing", |asked| asked).err(), Some(404));
+        let mut long = WebSocketClient::open(url, "kv/put", |asked| asked).unwrap();
+        // Send only the header of a 1 GiB text frame. It must be rejected before any payload arrives.
         let head = [&[0x81, 0xff][..], &(1_u64 << 30).to_be_bytes(), &[0; 4]].concat();
         long.0.get_mut().write_all(&head).unwrap();
         match long.0.read().unwrap() {
@@ -478,7 +478,7 @@ fn a_websocket_has_a_user_and_limits() {
 }
 
 #[test]
-fn scripts_of_known_sites_and_known_names_are_served() {
+fn cors_and_host_whitelist_are_enforced() {
     let flags = ["--cors=http://a.example:80", "--host-whitelist=good.example,127.0.0.1"];
     for (name, cluster) in clusters(&flags) {
         let url = cluster.client_url(0);
@@ -510,7 +510,7 @@ fn scripts_of_known_sites_and_known_names_are_served() {
 }
 
 #[test]
-fn it_can_be_switched_off() {
+fn gateway_can_be_disabled() {
     for (name, cluster) in clusters(&["--enable-grpc-gateway=false"]) {
         let url = cluster.client_url(0);
         assert_eq!(post(url, "/v3/kv/range", r#"{"key":"YQ=="}"#).status, 404, "{name}");

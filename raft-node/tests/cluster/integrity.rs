@@ -1,5 +1,5 @@
-//! A member whose state is wrong is found, named and ended within a minute, and the others go on. The wrong states come from
-//! seeded bugs.
+//! A member with corrupt state is detected within a minute, raises an alarm and exits, while the other members keep
+//! serving. Injected bugs cause the corruption.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use dipper_client::{Client, ConnectOptions, etcdserverpb::AlarmType};
 
 const FOUND_WITHIN: Duration = Duration::from_mins(1);
 
-/// Three members of which the last has a seeded bug.
+/// Starts three members, the last with `bug` injected.
 fn with_bug(bug: &'static str, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, flags);
     let (last, mutant) = (cluster.member_mut(2), Kind::Mutant(bug));
@@ -29,8 +29,8 @@ fn client(cluster: &Cluster, members: &[usize]) -> Client {
     Client::lazy(urls, ConnectOptions::default()).unwrap()
 }
 
-/// Writes on until the last member has ended; no write fails.
-fn is_found(mut cluster: Cluster) {
+/// Writes until the last member exits, then checks the alarm and the remaining members. No write may fail.
+fn assert_corruption_is_detected(mut cluster: Cluster) {
     let sound = client(&cluster, &[0, 1]);
     let id = Rpc::connect(cluster.client_url(2))
         .status()
@@ -64,7 +64,7 @@ fn is_found(mut cluster: Cluster) {
         [(id, AlarmType::Corrupt)]
     );
     for member in 0..2 {
-        // The damaged one may have led: a follower hears of the next leader a moment later than the leader itself.
+        // The corrupt member may have been the leader. A follower learns of the new leader slightly later.
         cluster
             .await_member(member, Instant::now() + Duration::from_secs(5))
             .unwrap();
@@ -75,7 +75,7 @@ fn is_found(mut cluster: Cluster) {
     for _ in 0..100 {
         block_on(sound.put("after", "v").send()).unwrap();
     }
-    // Not even the sound program may serve this state.
+    // A build without the bug must also refuse to serve this state.
     let last = cluster.member_mut(2);
     (last.binary, last.variables) = (Kind::Dipper.binary(), Vec::new());
     last.spawn();
@@ -84,17 +84,17 @@ fn is_found(mut cluster: Cluster) {
 }
 
 #[test]
-fn a_flipped_bit_is_found_and_the_others_go_on() {
+fn flipped_bit_is_detected_and_cluster_keeps_serving() {
     let cluster = with_bug("rotten-row", &[]);
     let sound = client(&cluster, &[0, 1]);
     for key in 0..150 {
         block_on(sound.put(format!("rot/{key}"), "value").send()).unwrap();
     }
-    is_found(cluster);
+    assert_corruption_is_detected(cluster);
 }
 
 #[test]
-fn a_member_that_makes_another_state_of_the_same_entries_is_found() {
+fn divergent_apply_is_detected() {
     let cluster = with_bug("unordered-apply", &[]);
     let sound = client(&cluster, &[0, 1]);
     for _ in 0..3 {
@@ -104,11 +104,11 @@ fn a_member_that_makes_another_state_of_the_same_entries_is_found() {
         }
         block_on(sound.lease_revoke(lease)).unwrap();
     }
-    is_found(cluster);
+    assert_corruption_is_detected(cluster);
 }
 
 #[test]
-fn a_member_looks_at_its_keys_before_it_serves_if_it_is_told_to() {
+fn initial_corrupt_check_rejects_corrupt_state() {
     let mut cluster = Cluster::start(Kind::Mutant("rotten-row"), 1, &[]);
     let all = client(&cluster, &[0]);
     for key in 0..150 {

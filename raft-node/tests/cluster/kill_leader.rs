@@ -1,5 +1,5 @@
-//! The leader killed and restarted twenty times under 64 writers: nothing acknowledged is lost or changed,
-//! nothing is done twice, watches miss nothing, and writes go on within a second.
+//! Kills and restarts the leader 20 times under 64 writers. No acknowledged write is lost, changed or applied twice,
+//! watches miss no event, and writes resume within 1 s.
 
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,12 @@ use crate::harness::{
 
 const WRITERS: usize = 64;
 const KILLS: usize = 20;
-/// What the issue promises of the write gap.
+/// Maximum median write outage after a kill.
 const GAP_MEDIAN_MAX: Duration = Duration::from_millis(300);
 const GAP_MAX: Duration = Duration::from_secs(1);
-/// How long after a kill silences count: longer than any election.
+/// Window after a kill in which write outages are measured. Longer than any election.
 const WATCHED_AFTER_KILL: Duration = Duration::from_millis(1500);
-/// Load between a complete cluster and the next kill.
+/// Duration of the load between a recovery and the next kill.
 const BETWEEN_KILLS: Duration = Duration::from_millis(500);
 
 struct Kill {
@@ -30,7 +30,7 @@ struct Kill {
 }
 
 #[test]
-fn twenty_killed_leaders_lose_no_acknowledged_write() {
+fn leader_failover_keeps_acknowledged_writes() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
     let watchers: Vec<Watcher> = urls.iter().map(|url| Watcher::start(url, 2)).collect();
@@ -68,7 +68,7 @@ fn twenty_killed_leaders_lose_no_acknowledged_write() {
         assert_dense(&log.events, 2, last, &format!("the watcher of member {member}"));
         assert_eq!(
             log.events, events,
-            "the watcher of member {member} saw something else than the history"
+            "the events of the watcher on member {member} differ from the history"
         );
         for (at, why) in &log.breaks {
             let is_its_own_kill = kills
@@ -76,7 +76,7 @@ fn twenty_killed_leaders_lose_no_acknowledged_write() {
                 .any(|k| k.leader == member && k.at <= *at && *at <= k.until);
             assert!(
                 is_its_own_kill,
-                "the watch on member {member} broke although it lived: {why}"
+                "the watch on member {member} broke while the member was running: {why}"
             );
         }
     }
@@ -95,7 +95,7 @@ fn kill_the_leader(cluster: &mut Cluster) -> Kill {
     Kill { at, leader, until }
 }
 
-/// The write gap of a kill is the longest silence of a surviving endpoint.
+/// Checks the write gaps. A kill's gap is the longest time that a surviving member acknowledged no write.
 fn check_gaps(writes: &[harness::load::Write], kills: &[Kill]) {
     let mut worst = Vec::new();
     for kill in kills {

@@ -1,5 +1,5 @@
-//! A member that was down while the log was truncated past it comes back by a snapshot of 200 MB while writes
-//! go on; the receiver and the sender are each killed with half of it on its way.
+//! A member that was down while the log was truncated catches up from a 200 MB snapshot while writes continue. The
+//! receiver and the sender are each killed halfway through a transfer.
 
 use std::{
     path::Path,
@@ -13,18 +13,18 @@ use crate::harness::{
 };
 use proto::etcdserverpb::PutRequest;
 
-/// Values that do not compress, so that the snapshot is as large as the data.
+/// Number of values. They are incompressible, so that the snapshot is as large as the data.
 const VALUES: usize = 51_200;
 const VALUE_BYTES: usize = 4096;
 const LOADERS: usize = 16;
-/// Entries between two flushes of the state; the log keeps half as many.
+/// Number of entries between state flushes. The log retains half as many.
 const SNAPSHOT_COUNT: &str = "--snapshot-count=200";
 const WRITERS: usize = 32;
-/// From the start of the lagging member to the end of its installation, a killed sender included.
+/// Timeout from starting the lagging member until it has installed the snapshot, including a sender restart.
 const INSTALLED_WITHIN: Duration = Duration::from_mins(2);
 
 #[test]
-fn a_member_behind_the_log_comes_back_by_snapshot() {
+fn lagging_member_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[SNAPSHOT_COUNT]);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
     let lagging = (cluster.await_leader(Duration::from_secs(10)) + 1) % 3;
@@ -41,7 +41,7 @@ fn a_member_behind_the_log_comes_back_by_snapshot() {
     let installed = metric(&cluster, lagging, "dipper_snapshots_installed_total");
     assert_eq!(
         installed as u64, 1,
-        "the log was not kept while a snapshot was installed: another one followed"
+        "a second snapshot was needed: the log was not retained during the installation"
     );
     let writes = writers.stop();
     let rpc = Rpc::connect(&urls[lagging]);
@@ -55,7 +55,7 @@ fn a_member_behind_the_log_comes_back_by_snapshot() {
     assert_eq!(events.pop().expect("the end").value, "end");
     let tally = judge(&writes, &events);
     println!("writes while members lagged: {tally:?}, revision {last}");
-    assert!(tally.acked > 1000, "too few writes went on: {tally:?}");
+    assert!(tally.acked > 1000, "too few writes succeeded: {tally:?}");
     rpc.delete(b"load/end").expect("a delete");
     let hash = assert_hashes_equal(&urls, last);
     println!("HashKV at revision {last}: {hash:x} on all members");
@@ -73,7 +73,7 @@ fn receiver_killed_half_way(cluster: &mut Cluster, lagging: usize) {
     println!("receiver killed with {arrived} of {total} bytes");
     assert!(
         arrived * 10 < total * 9,
-        "too late to be half-way: {arrived} of {total} bytes"
+        "the kill came too late in the transfer: {arrived} of {total} bytes"
     );
     let began = Instant::now();
     cluster.restart(lagging);
@@ -82,7 +82,7 @@ fn receiver_killed_half_way(cluster: &mut Cluster, lagging: usize) {
     println!("received since the restart: {received} bytes");
     assert!(
         received < total - arrived / 2,
-        "what had arrived was sent again: {received} of {total} bytes"
+        "the transfer did not resume: {received} of {total} bytes"
     );
 }
 
@@ -97,16 +97,15 @@ fn sender_killed_half_way(cluster: &mut Cluster, lagging: usize) {
     println!("sender killed with {arrived} of {total} bytes");
     assert!(
         arrived * 10 < total * 9,
-        "too late to be half-way: {arrived} of {total} bytes"
+        "the kill came too late in the transfer: {arrived} of {total} bytes"
     );
-    // The lagging member is now needed for a quorum: the rest serves only once it has what it needs.
+    // Without the sender, a quorum needs the lagging member, so the cluster cannot serve until one of them recovers.
     let began = Instant::now();
     cluster.restart_ready(sender);
     await_installed(cluster, lagging, began);
 }
 
-/// Starts the lagging member and waits until more than half of a snapshot has arrived there; how much there
-/// is to send.
+/// Starts the lagging member and waits until it has received more than half of a snapshot. Returns the snapshot's size.
 fn await_half_way(cluster: &mut Cluster, lagging: usize) -> u64 {
     cluster.restart(lagging);
     let deadline = Instant::now() + INSTALLED_WITHIN;
@@ -134,7 +133,7 @@ fn await_installed(cluster: &mut Cluster, lagging: usize, began: Instant) {
     assert!(installed >= 1.0, "it came back without a snapshot");
 }
 
-/// Where the log begins that reaches back furthest: any of those who run may be the next leader.
+/// Returns the lowest first log index among the running members, any of which may become leader.
 fn first_kept(cluster: &Cluster, lagging: usize) -> f64 {
     let running = (0..3).filter(|member| *member != lagging);
     running
@@ -142,14 +141,14 @@ fn first_kept(cluster: &Cluster, lagging: usize) -> f64 {
         .fold(f64::MAX, f64::min)
 }
 
-/// Asserts that no running member's log reaches back to where the killed one's ends.
+/// Asserts that all running members have truncated their logs past the end of the killed member's log.
 fn assert_truncated_past(cluster: &Cluster, lagging: usize) {
     let first = first_kept(cluster, lagging);
     println!("the others' logs begin at {first} or later; member {lagging} is down");
     assert!(first > 300.0, "a log was not truncated: it begins at {first}");
 }
 
-/// Writes on, until every log begins behind everything that is there now.
+/// Writes until every running member has truncated all entries that exist now.
 fn put_until_truncated(cluster: &Cluster, lagging: usize, url: &str) {
     let leader = cluster.await_leader(Duration::from_secs(10));
     let last = metric(cluster, leader, "dipper_log_last_index");
@@ -161,7 +160,7 @@ fn put_until_truncated(cluster: &Cluster, lagging: usize, url: &str) {
     }
 }
 
-/// 200 MB, each value its own.
+/// Writes 200 MB of distinct values.
 fn put_values(urls: &[String]) {
     let began = Instant::now();
     let tasks: Vec<_> = (0..LOADERS)
@@ -186,9 +185,9 @@ fn put_values(urls: &[String]) {
     println!("{megabytes} MB in {:?}", began.elapsed());
 }
 
-/// Bytes that no compression makes smaller (splitmix64).
+/// Returns incompressible bytes (SplitMix64).
 fn noise(seed: u64) -> Vec<u8> {
-    // Far apart: the sequences of two values must not overlap, or the pages that hold both would compress.
+    // Space the seeds far apart. Overlapping sequences would make blocks that hold two values compressible.
     let mut state = (seed + 1) << 32;
     let mut next = || {
         state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -209,7 +208,7 @@ fn count_values(url: &str) -> i64 {
     Rpc::connect(url).range(request).expect("a count").count
 }
 
-/// A metric's value, or the sum over its labels.
+/// Returns a metric's value, summed over its labels.
 fn metric(cluster: &Cluster, member: usize, name: &str) -> f64 {
     let (code, page) = cluster.http(member, "/metrics").expect("the metrics page");
     assert_eq!(code, 200, "{page}");
@@ -222,18 +221,18 @@ fn metric(cluster: &Cluster, member: usize, name: &str) -> f64 {
     values.iter().sum()
 }
 
-/// What has arrived of a snapshot that is not complete.
+/// Returns the bytes received so far of an incomplete snapshot.
 fn incoming_bytes(cluster: &Cluster, member: usize) -> u64 {
     bytes_below(&cluster.member(member).data_dir.join("kv/incoming"), "")
 }
 
-/// The checkpoint that is on its way to another member.
+/// Returns the size of the checkpoint that `member` is sending.
 fn outgoing_bytes(cluster: &Cluster, member: usize) -> u64 {
     bytes_below(&cluster.member(member).data_dir.join("kv"), "outgoing-")
 }
 
-/// Bytes of the files in the subdirectories whose names begin so. Files come and go meanwhile: what is not
-/// there any more counts as nothing.
+/// Returns the total size of the files in subdirectories whose names start with `prefix`. Files that are deleted during
+/// the scan count as 0.
 fn bytes_below(directory: &Path, prefix: &str) -> u64 {
     let entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
     entries(directory)

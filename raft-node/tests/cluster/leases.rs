@@ -1,4 +1,4 @@
-//! One client keeps many leases alive over one stream, as clientv3 does, and through a change of leader.
+//! One client keeps many leases alive over one stream, as clientv3 does, across a leader change.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest};
 use tokio_stream::wrappers::ReceiverStream;
 
-/// A round of consensus for each would take several times as long as a lease lives.
+/// Number of leases. One consensus round per renewal would take several times the TTL.
 const LEASES: i64 = 20_000;
 const TTL_S: i64 = 5;
 const KEPT_FOR: Duration = Duration::from_secs(3 * TTL_S as u64);
@@ -25,8 +25,7 @@ async fn grant(rpc: &Rpc) {
     granted.try_for_each(|_| async { Ok(()) }).await.unwrap();
 }
 
-/// Renews all of them again and again; one stream. Asks for each when the one before it in the list has been answered, at
-/// most a list's length apart.
+/// Renews all leases repeatedly on one stream. Each round sends all renewals and then reads all responses.
 async fn keep_alive(rpc: &Rpc, until: Instant) {
     let (requests, receive) = tokio::sync::mpsc::channel(LEASES as usize);
     let mut lease = rpc.lease.clone();
@@ -39,17 +38,17 @@ async fn keep_alive(rpc: &Rpc, until: Instant) {
         }
         for id in 1..=LEASES {
             let answer = answers.message().await.unwrap().unwrap();
-            assert_eq!((answer.id, answer.ttl), (id, TTL_S), "it has ended");
+            assert_eq!((answer.id, answer.ttl), (id, TTL_S), "the lease expired");
         }
         tokio::time::sleep(Duration::from_secs(1).saturating_sub(round.elapsed())).await;
     }
 }
 
 #[test]
-fn many_leases_live_on_one_stream_and_through_a_change_of_leader() {
+fn many_leases_on_one_stream_survive_a_leader_change() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));
-    // The stream is a follower's: it must outlive the change.
+    // Open the stream on a follower. It must survive the leader change.
     let others: Vec<_> = (0..cluster.len()).filter(|i| *i != leader).collect();
     let rpc = Rpc::connect(cluster.client_url(others[0]));
     let target_id = Rpc::connect(cluster.client_url(others[1]))

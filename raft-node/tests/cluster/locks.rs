@@ -1,5 +1,5 @@
-//! The Lock and Election services on three members, beside the client library's own queue, which uses the same keys. etcd 3.7
-//! goes through the same steps.
+//! The Lock and Election services on three members, together with the client library's queue, which uses the same keys.
+//! The basic scenarios also run against etcd 3.7.
 
 use std::{fs, future::Future, time::Duration};
 
@@ -34,10 +34,10 @@ async fn channel(url: &str) -> Channel {
 }
 
 async fn soon<T>(what: impl Future<Output = T>) -> T {
-    timeout(WITHIN, what).await.expect("it takes too long")
+    timeout(WITHIN, what).await.expect("timed out")
 }
 
-/// Waits until a key is there, or is not.
+/// Waits until the existence of `key` matches `is_there`.
 async fn until(client: &Client, key: &str, is_there: bool) {
     soon(async {
         while client.get(key.to_owned()).await.unwrap().kvs.is_empty() == is_there {
@@ -51,7 +51,7 @@ async fn lease(client: &Client) -> i64 {
     client.lease_grant(TTL_S).await.unwrap().id
 }
 
-fn ask(mut lock: LockClient<Channel>, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
+fn spawn_lock(mut lock: LockClient<Channel>, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
     let request = LockRequest {
         name: "l".into(),
         lease,
@@ -65,7 +65,7 @@ fn refusal<T>(result: Result<T, Status>) -> (Code, String) {
 }
 
 #[test]
-fn a_lock_goes_from_one_to_the_next_over_services_and_clients() {
+fn lock_is_handed_over_in_order_across_members_and_clients() {
     on_each(|urls| Box::pin(take_turns(urls)));
 }
 
@@ -81,19 +81,19 @@ async fn take_turns(urls: Vec<String>) {
         lease(&client).await,
         lease(&client).await,
     ];
-    let first = soon(ask(locks[0].clone(), a)).await.unwrap().unwrap();
+    let first = soon(spawn_lock(locks[0].clone(), a)).await.unwrap().unwrap();
     assert_eq!(first.key, format!("l/{a:x}"));
-    let again = soon(ask(locks[1].clone(), a)).await.unwrap().unwrap();
-    assert_eq!(again.key, first.key, "a lease that has the lock asks for it again");
-    let second = ask(locks[1].clone(), b);
+    let again = soon(spawn_lock(locks[1].clone(), a)).await.unwrap().unwrap();
+    assert_eq!(again.key, first.key, "the lock is reentrant for the same lease");
+    let second = spawn_lock(locks[1].clone(), b);
     until(&client, &format!("l/{b:x}"), true).await;
     let mut third = client.queue("l", "", TTL_S).await.unwrap();
     let third = tokio::spawn(async move { third.wait().await.map(|()| third) });
 
-    // Two who do not wait to the end: one goes away, one has a deadline. Neither stands in the way of those behind them.
-    // etcd leaves the key of a client that goes before its own member has applied the key, so that member is asked.
+    // Two waiters give up: one disconnects and one times out. Neither may block later waiters. etcd leaks the key of a
+    // client that disconnects before its member has applied the key, so poll that member first.
     let their_member = Client::builder().endpoints([&urls[2]]).connect().await.unwrap();
-    let leaver = ask(locks[2].clone(), c);
+    let leaver = spawn_lock(locks[2].clone(), c);
     until(&their_member, &format!("l/{c:x}"), true).await;
     leaver.abort();
     until(&client, &format!("l/{c:x}"), false).await;
@@ -107,19 +107,19 @@ async fn take_turns(urls: Vec<String>) {
     until(&client, &format!("l/{d:x}"), true).await;
     assert!(soon(brief).await.unwrap().is_err());
     until(&client, &format!("l/{d:x}"), false).await;
-    // A lease that ends while its client waits: they hear it when it would be their turn.
-    let late = ask(locks[0].clone(), c);
+    // A waiter whose lease is revoked gets the error when its turn comes.
+    let late = spawn_lock(locks[0].clone(), c);
     until(&client, &format!("l/{c:x}"), true).await;
     client.lease_revoke(c).await.unwrap();
     assert!(
         !second.is_finished() && !third.is_finished() && !late.is_finished(),
-        "the lock is taken"
+        "a waiter returned while the lock was held"
     );
 
     locks[2].unlock(UnlockRequest { key: first.key }).await.unwrap();
     let second = soon(second).await.unwrap().unwrap();
     assert_eq!(second.key, format!("l/{b:x}"));
-    assert!(!third.is_finished(), "the lock is taken");
+    assert!(!third.is_finished(), "a waiter returned while the lock was held");
     client.lease_revoke(b).await.unwrap();
     let third = soon(third).await.unwrap().unwrap();
     let revisions = [&first.header, &second.header].map(|header| header.as_ref().unwrap().revision);
@@ -133,35 +133,41 @@ async fn take_turns(urls: Vec<String>) {
         (Code::Unknown, "mutex: session is expired".to_owned())
     );
 
-    // Who brings no lease is given one.
-    let own = soon(ask(locks[0].clone(), 0)).await.unwrap().unwrap();
+    // A request without a lease is granted one.
+    let own = soon(spawn_lock(locks[0].clone(), 0)).await.unwrap().unwrap();
     assert_eq!(client.get(own.key).await.unwrap().kvs.len(), 1);
 }
 
 #[test]
-fn whoever_goes_while_their_key_is_made_leaves_none_behind() {
+fn lock_cancelled_during_key_creation_leaves_no_key() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let url = cluster.client_url(1).to_owned();
     block_on(async move {
         let client = Client::builder().endpoints([&url]).connect().await.unwrap();
         let lock = LockClient::new(channel(&url).await);
-        // Somebody holds it: a client that got the lock before it left would rightly keep it.
-        let holder = soon(ask(lock.clone(), lease(&client).await)).await.unwrap().unwrap();
+        // Hold the lock, because a client that acquired it before disconnecting would correctly keep it.
+        let holder = soon(spawn_lock(lock.clone(), lease(&client).await))
+            .await
+            .unwrap()
+            .unwrap();
         let before = holder.header.unwrap().revision;
         for step in 0..100 {
             let lease = lease(&client).await;
-            let leaver = ask(lock.clone(), lease);
+            let leaver = spawn_lock(lock.clone(), lease);
             sleep(Duration::from_micros(step * 50)).await;
             leaver.abort();
         }
         let released = client.delete(holder.key).await.unwrap().header.unwrap().revision;
-        assert!(released > before + 1, "nobody came so far");
-        soon(ask(lock, lease(&client).await)).await.unwrap().unwrap();
+        assert!(
+            released > before + 1,
+            "no cancelled request got as far as creating its key"
+        );
+        soon(spawn_lock(lock, lease(&client).await)).await.unwrap().unwrap();
     });
 }
 
 #[test]
-fn an_election_has_one_leader_whom_all_can_see() {
+fn election_has_one_leader_visible_to_all_observers() {
     on_each(|urls| Box::pin(elect(urls)));
 }
 
@@ -184,7 +190,7 @@ async fn elect(urls: Vec<String>) {
         (Code::Unknown, "election: no leader".to_owned())
     );
     let mut observer = three.clone();
-    // etcd answers with the first leader, not before.
+    // etcd does not respond until there is a leader.
     let seen = tokio::spawn(async move { observer.observe(LeaderRequest { name: "e".into() }).await });
     let mut seen_by_client = client.leaders("e");
 
@@ -213,16 +219,16 @@ async fn elect(urls: Vec<String>) {
         leader: Some(leader.clone()),
         value: value.into(),
     };
-    // More of others' changes than several pages of events look at.
+    // Write enough unrelated events to span several pages of the event scan.
     for _ in 0..3500 {
         client.put("other", "").await.unwrap();
     }
     one.proclaim(proclaim("a2")).await.unwrap();
     assert_eq!(three.leader(who()).await.unwrap().into_inner().kv.unwrap().value, "a2");
-    // Who leads may stand again, with another value.
+    // The leader may campaign again with a new value.
     soon(one.campaign(campaign(a, "a3"))).await.unwrap();
     hear(2).await;
-    assert!(!next.is_finished(), "there is a leader");
+    assert!(!next.is_finished(), "a second campaign won while there was a leader");
 
     let resign = ResignRequest {
         leader: Some(leader.clone()),

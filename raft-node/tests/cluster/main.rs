@@ -1,7 +1,7 @@
-//! What needs running members: each file is one subject, and `harness` starts and ends them.
-//! One program, because each one more would link everything again.
+//! Tests that need running members, one topic per file. `harness` starts and stops the members. They form one test
+//! binary to save link time.
 
-// A test that meets what it does not expect ends right there.
+// Tests may panic on unexpected results.
 #![allow(clippy::unwrap_used)]
 
 mod added_again;

@@ -1,4 +1,4 @@
-//! Members come, go and take each other's places in a running cluster, as an operator has it done.
+//! Membership changes in a running cluster: adding, promoting, removing and replacing members.
 
 use std::{
     thread,
@@ -19,7 +19,7 @@ use proto::{
 };
 use tonic::{Code, Status, transport::Endpoint};
 
-/// What etcd's rule asks for, and a little more.
+/// Slightly more than the 5 s for which members must be connected before a membership change, as in etcd.
 const SETTLED: Duration = Duration::from_millis(5_500);
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(30);
 
@@ -69,7 +69,7 @@ fn id_of(cluster: &Cluster, i: usize) -> u64 {
     status.header.unwrap().member_id
 }
 
-/// Waits until the table of members is as it should be.
+/// Waits until the member list satisfies `is_so`.
 fn await_members(rpc: &Rpc, what: &str, is_so: impl Fn(&[Member]) -> bool) {
     let began = Instant::now();
     loop {
@@ -83,7 +83,7 @@ fn await_members(rpc: &Rpc, what: &str, is_so: impl Fn(&[Member]) -> bool) {
 }
 
 #[test]
-fn a_learner_joins_catches_up_gets_its_vote_and_another_member_goes() {
+fn learner_is_added_and_promoted_and_a_voter_is_removed() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=100"]);
     let rpc = Rpc::connect(cluster.client_url(0));
     for i in 0..300 {
@@ -93,7 +93,7 @@ fn a_learner_joins_catches_up_gets_its_vote_and_another_member_goes() {
     assert_eq!(
         unhealthy.message(),
         "etcdserver: unhealthy cluster",
-        "its members have just met"
+        "the members have only just connected"
     );
     thread::sleep(SETTLED);
 
@@ -146,7 +146,7 @@ fn a_learner_joins_catches_up_gets_its_vote_and_another_member_goes() {
     }
     let voters = promote(&rpc, learner.id).unwrap();
     assert!(voters.len() == 4 && voters.iter().all(|member| !member.is_learner));
-    // Nobody who has promoted it is told that it is a learner.
+    // Once the promotion has returned, the member must not reject requests as a learner.
     assert_eq!(on_learner.get(b"k299").unwrap().kvs.len(), 1);
     on_learner.put(b"from the new one", b"v").unwrap();
 
@@ -159,7 +159,7 @@ fn a_learner_joins_catches_up_gets_its_vote_and_another_member_goes() {
         exit.success() && said.contains("was removed from the cluster"),
         "{exit}: {said}"
     );
-    // It comes back, and is told.
+    // After a restart, the removed member exits again.
     cluster.member_mut(2).spawn();
     let exit = cluster.member_mut(2).await_exit(Duration::from_secs(10));
     assert!(exit.success(), "{exit}: {}", cluster.member(2).log_tail());
@@ -172,14 +172,14 @@ fn a_learner_joins_catches_up_gets_its_vote_and_another_member_goes() {
     assert_hashes_equal(&urls, revision);
 }
 
-/// Which members there are, by their places in the harness.
+/// A cluster and the harness indexes of its current members.
 struct Changes {
     cluster: Cluster,
     here: Vec<usize>,
 }
 
 impl Changes {
-    /// Puts a new member in the place of another, which may be dead.
+    /// Replaces member `old` with a new one, killing it first if `is_killed`.
     fn replace(&mut self, old: usize, is_killed: bool) {
         let id = id_of(&self.cluster, old);
         if is_killed {
@@ -188,7 +188,7 @@ impl Changes {
         let asked = *self.here.iter().find(|member| **member != old).unwrap();
         let asked = self.cluster.client_url(asked).to_owned();
         let rpc = Rpc::connect(&asked);
-        // A change of members that is forwarded to a dead leader has an unknown outcome. One asked for in an election waits.
+        // A membership change forwarded to a dead leader has an unknown outcome, but one sent during an election waits.
         let until = Instant::now() + Duration::from_secs(5);
         while is_killed && rpc.status().unwrap().leader == id {
             assert!(Instant::now() < until, "the dead member still counts as the leader");
@@ -196,13 +196,17 @@ impl Changes {
         let new = self.cluster.lay_out_newcomer();
         let url = self.cluster.member(new).peer_url.clone();
         let added = replace(&asked, id, &url).unwrap();
-        assert_eq!(replace(&asked, id, &url).unwrap().id, added.id, "asked again, the same");
+        assert_eq!(
+            replace(&asked, id, &url).unwrap().id,
+            added.id,
+            "a repeated request is idempotent"
+        );
         self.cluster.member_mut(new).spawn();
-        await_members(&rpc, "the new member has not taken its place", |all| {
+        await_members(&rpc, "the new member has not replaced the old one", |all| {
             let is_voter = |member: &Member| member.id == added.id && !member.is_learner;
             assert!(
                 all.iter().filter(|member| !member.is_learner).count() <= 3,
-                "a fourth vote: {all:?}"
+                "more than three voters: {all:?}"
             );
             all.iter().any(is_voter) && all.iter().all(|member| member.id != id)
         });
@@ -222,8 +226,8 @@ impl Changes {
     }
 }
 
-/// Members that live, that were just killed and that lead are replaced one after the other, while clients write through all of
-/// them. What a client was told holds, whoever told it.
+/// Replaces live, just-killed and leading members in turn while clients write to all of them. Every acknowledged write
+/// must survive, whichever member acknowledged it.
 #[test]
 fn thirty_replacements_under_load_lose_nothing() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=500"]);
@@ -235,7 +239,7 @@ fn thirty_replacements_under_load_lose_nothing() {
     let began = Instant::now();
     let mut random = 7_u64;
     for round in 0..30 {
-        // A small generator of our own: the same changes in every run.
+        // A fixed-seed generator makes the same choices in every run.
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let old = changes.here[(random >> 33) as usize % 3];
         let writers = Writers::start_from(&changes.urls(), 6, first);
@@ -258,7 +262,7 @@ fn thirty_replacements_under_load_lose_nothing() {
 }
 
 #[test]
-fn a_survivor_goes_on_alone_and_the_lost_ones_are_told_when_they_come_back() {
+fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     for i in 0..50 {
         Rpc::connect(cluster.client_url(i % 3))
@@ -295,7 +299,7 @@ fn a_survivor_goes_on_alone_and_the_lost_ones_are_told_when_they_come_back() {
     let exit = cluster.member_mut(1).await_exit(Duration::from_secs(20));
     assert!(exit.success(), "{exit}: {}", cluster.member(1).log_tail());
 
-    // Another one comes, and the flag that still stands there does not throw it out.
+    // Add a new member. The flag is still set, but a restart must not remove that member.
     let new = cluster.lay_out_newcomer();
     let url = cluster.member(new).peer_url.clone();
     let known = ["m0", "m3"]

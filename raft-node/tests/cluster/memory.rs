@@ -27,7 +27,7 @@ const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 1 << 20;
 /// Allowed growth of a member that builds no large response.
 const GROWTH_MAX: u64 = 100 * MIB;
-/// Members of a loaded machine take long for hundreds of megabytes.
+/// Generous timeout, because handling hundreds of megabytes is slow on a loaded machine.
 const PATIENCE: Duration = Duration::from_mins(2);
 
 #[test]
@@ -37,7 +37,7 @@ fn followers_and_replay_build_no_response() {
 }
 
 #[test]
-fn members_that_build_every_response_are_noticed() {
+fn injected_bug_that_builds_every_response_is_detected() {
     let growths = growth_of_others(Kind::Mutant("every-member-builds-responses"));
     assert!(growths.iter().all(|growth| *growth > GROWTH_MAX), "{growths:?}");
 }
@@ -45,7 +45,7 @@ fn members_that_build_every_response_are_noticed() {
 /// Sends a write with a 256 MiB response to one member. Returns the growth of another member when it applies the write,
 /// and when it replays it after a crash.
 fn growth_of_others(kind: Kind) -> [u64; 2] {
-    // Less data than makes an idle member flush its state, so that a restart replays the write.
+    // Write too little to trigger an idle flush, so that a restart replays the write.
     let mut cluster = loaded(kind, 3, 2);
     let before = [0, 1].map(|member| resident_bytes_peak(cluster.pid(member)));
     let request = txn([vec![Request::RequestRange(all()); 127], vec![put("x")]].concat());
@@ -66,7 +66,7 @@ fn growth_of_others(kind: Kind) -> [u64; 2] {
 }
 
 #[test]
-fn an_oversized_transaction_applies_once_and_says_so() {
+fn transaction_with_oversized_response_applies_once_and_reports_it() {
     let cluster = loaded(Kind::Dipper, 3, 5);
     let before = [0, 1, 2].map(|member| resident_bytes_peak(cluster.pid(member)));
     let ranges = |count| vec![Request::RequestRange(all()); count];
@@ -133,7 +133,7 @@ fn the_gateway_translates_large_responses_up_to_its_limit() {
 }
 
 #[test]
-fn requests_over_much_data_hold_little_of_it() {
+fn requests_over_large_ranges_use_bounded_memory() {
     const KEYS: usize = 600;
     let mut cluster = loaded(Kind::Dipper, 1, KEYS);
     let sorted = RangeRequest {
@@ -168,7 +168,7 @@ fn requests_over_much_data_hold_little_of_it() {
         prev_kv: true,
     };
     let with_put = txn(vec![Request::RequestRange(all()), put("x")]);
-    // Each request meets a new process, because the peak never falls.
+    // Restart the member for each request, because peak memory never decreases.
     let mut failures = Vec::new();
     let mut check = |name: &str, expected: &str, send: &dyn Fn(Rpc) -> Result<(), tonic::Status>| {
         assert!(cluster.stop(0, PATIENCE).success());

@@ -1,4 +1,4 @@
-//! The metrics of a running cluster: true from the first scrape on, and no alert of etcd's mixin fires on healthy
+//! Metrics of a running cluster. They are correct from the first scrape, and no alert of etcd's mixin fires on healthy
 //! members.
 
 use std::{
@@ -23,7 +23,7 @@ fn scrape(cluster: &Cluster, member: usize) -> Page {
         .collect()
 }
 
-/// The sum of all series of a family whose labels contain one of `labels`.
+/// Sums the series of a metric family whose labels contain one of `labels`.
 fn sum(page: &Page, family: &str, labels: &[&str]) -> f64 {
     let series = page.iter().filter(|(series, _)| {
         let is_of_family = series.split('{').next() == Some(family);
@@ -33,7 +33,7 @@ fn sum(page: &Page, family: &str, labels: &[&str]) -> f64 {
 }
 
 #[test]
-fn counters_are_there_before_the_first_event() {
+fn counters_exist_before_the_first_event() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let page = scrape(&cluster, 0);
     let put = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
@@ -55,7 +55,7 @@ fn counters_are_there_before_the_first_event() {
 }
 
 #[test]
-fn pages_over_http_are_no_traffic_of_clients() {
+fn http_endpoints_do_not_count_as_grpc_traffic() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let sent = || scrape(&cluster, 0)["etcd_network_client_grpc_sent_bytes_total"];
     let before = sent();
@@ -63,18 +63,18 @@ fn pages_over_http_are_no_traffic_of_clients() {
         cluster.http(0, path).unwrap();
     }
     let page = cluster.http(0, "/metrics").unwrap().1.len() as f64;
-    // The connection that waited for the start may still say goodbye.
+    // The connection of the startup check may still send a few bytes as it closes.
     assert!(sent() - before < page / 10.0, "{before}, then {}", sent());
 }
 
-/// The rules of etcd's mixin that compare counts and sizes. Those on durations would judge this machine's disk, and
-/// `up` is Prometheus' own.
+/// Evaluates the mixin's rules on counts and sizes. Latency rules would measure this machine's disk, and `up` comes
+/// from Prometheus itself.
 #[test]
 fn no_alert_fires_on_a_healthy_member() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=50"]);
     let before: Vec<Page> = (0..3).map(|member| scrape(&cluster, member)).collect();
     let rpc = Rpc::connect(cluster.client_url(0));
-    // The same keys again and again: more is on disk than is alive.
+    // Overwrite the same keys, so that the disk holds more than the live data.
     let mut noise = 1_u32;
     for number in 0..200 {
         let value = std::iter::repeat_with(|| {
@@ -141,7 +141,7 @@ fn no_alert_fires_on_a_healthy_member() {
         assert!(firing.is_empty(), "member {member}: {firing:?}");
         assert!(
             (100_000.0..150_000.0).contains(&total),
-            "ten values of 10,000 bytes are alive: {total}"
+            "expected ten live values of 10,000 bytes: {total}"
         );
     }
 }

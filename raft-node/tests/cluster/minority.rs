@@ -1,6 +1,6 @@
-//! Two of three members gone, by SIGKILL and by SIGSTOP, with the last one leading and following: writes and
-//! linearizable reads end with the error that names the case and in time, serializable reads go on, and
-//! streams that require a leader end. When the others are back, everything goes on without a gap.
+//! Quorum loss: two of three members get SIGKILL or SIGSTOP, and the survivor is the leader or a follower. Writes and
+//! linearizable reads fail in time with the right error, serializable reads keep working, and streams that require a
+//! leader close. Once the members return, requests and watches continue without a gap.
 
 use std::time::{Duration, Instant};
 
@@ -17,21 +17,21 @@ use tokio::{sync::mpsc, task::JoinHandle};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
 
-/// What a request without a deadline of its own gets.
-const OWN_DEADLINE: Duration = Duration::from_secs(7);
-/// A read is refused by a member that has had no leader for so long: another one may have it. A write waits on, as
-/// nobody repeats it.
-const READS_GIVEN_UP: Duration = Duration::from_millis(500);
-/// From a deadline until its error is in the client's hands.
+/// The server's timeout for a request without a deadline.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time without a leader after which a member rejects reads, so that the client can try another member. Writes keep
+/// waiting, because clients do not retry them.
+const LEADERLESS_READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time allowed after a deadline for the error to reach the client.
 const GRACE: Duration = Duration::from_millis(500);
-/// Streams that require a leader end so long after the leader is gone.
+/// Time after the loss of the leader at which streams that require a leader close.
 const STREAM_END: Duration = Duration::from_secs(3);
 const STREAM_GRACE: Duration = Duration::from_secs(1);
-/// A refusal "at once".
+/// Maximum latency of a response that should be immediate.
 const AT_ONCE: Duration = Duration::from_millis(250);
 const NO_LEADER: &str = "etcdserver: no leader";
-/// What a write may hear that was on its way when the majority went.
-const ON_ITS_WAY: [&str; 3] = [
+/// Allowed errors for a write that was in flight when the quorum was lost.
+const IN_FLIGHT_ERRORS: [&str; 3] = [
     "etcdserver: request timed out",
     "etcdserver: request timed out, possibly due to previous leader failure",
     "etcdserver: request timed out, possibly due to connection lost",
@@ -50,22 +50,22 @@ enum Survivor {
 }
 
 #[test]
-fn the_killed_majority_of_a_follower() {
+fn follower_loses_quorum_to_sigkill() {
     one_member_left(Fault::Killed, Survivor::Follower);
 }
 
 #[test]
-fn the_killed_majority_of_a_leader() {
+fn leader_loses_quorum_to_sigkill() {
     one_member_left(Fault::Killed, Survivor::Leader);
 }
 
 #[test]
-fn the_stopped_majority_of_a_follower() {
+fn follower_loses_quorum_to_sigstop() {
     one_member_left(Fault::Stopped, Survivor::Follower);
 }
 
 #[test]
-fn the_stopped_majority_of_a_leader() {
+fn leader_loses_quorum_to_sigstop() {
     one_member_left(Fault::Stopped, Survivor::Leader);
 }
 
@@ -97,14 +97,14 @@ fn one_member_left(fault: Fault, survivor: Survivor) {
     let writers = std::thread::spawn(move || writers.stop());
     await_leaderless(&rpc, gone_at);
     let answers = ask_everything(&rpc);
-    check_what_goes_on(&rpc);
+    check_immediate_responses(&rpc);
     check_stream(watch_ends, "watch", gone_at);
     check_stream(keep_alive_ends, "keep-alive", gone_at);
     for answer in answers {
         answer.check();
     }
     let writes = writers.join().expect("the writers end");
-    check_on_their_way(&writes, gone_at, survivor);
+    check_in_flight_writes(&writes, gone_at, survivor);
     assert!(
         watcher.lock().breaks.is_empty(),
         "a watch without hasleader broke: {:?}",
@@ -123,7 +123,7 @@ fn one_member_left(fault: Fault, survivor: Survivor) {
     check_afterwards(&urls, left, &writes, watcher);
 }
 
-/// The watch went on, and the history holds what was acknowledged and nothing that was refused.
+/// Checks that the watch continued, and that the history has all acknowledged writes and no rejected ones.
 fn check_afterwards(urls: &[String], left: usize, writes: &[Write], watcher: Watcher) {
     let rpc = Rpc::connect(&urls[left]);
     let last = rpc.put(b"load/end", b"end").expect("a put to a complete cluster again");
@@ -137,7 +137,7 @@ fn check_afterwards(urls: &[String], left: usize, writes: &[Write], watcher: Wat
         "a watch without hasleader broke: {:?}",
         log.breaks
     );
-    assert_eq!(log.events, events, "the watch saw something else than the history");
+    assert_eq!(log.events, events, "the watch's events differ from the history");
     events.pop();
     println!("{:?}", judge(writes, &events));
     assert_hashes_equal(urls, last);
@@ -147,22 +147,22 @@ fn await_leaderless(rpc: &Rpc, gone_at: Instant) {
     while rpc.status().expect("Status needs no leader").leader != 0 {
         assert!(
             gone_at.elapsed() < Duration::from_secs(3),
-            "a member still believes in a leader"
+            "the member still reports a leader"
         );
         std::thread::sleep(Duration::from_millis(5));
     }
     println!("leaderless after {:?}", gone_at.elapsed());
 }
 
-/// A call that is under way.
-struct Asked {
+/// A request in flight.
+struct PendingRequest {
     what: &'static str,
     deadline: Duration,
     answer: JoinHandle<(Duration, Result<(), Status>)>,
 }
 
-impl Asked {
-    /// It fails for want of a leader: not before it has waited for one, and in time.
+impl PendingRequest {
+    /// Asserts that the request waited for a leader and then failed with "no leader" in time.
     fn check(self) {
         let (took, answer) = block_on(self.answer).expect("a call does not panic");
         let status = answer.expect_err(self.what);
@@ -180,7 +180,7 @@ impl Asked {
             self.deadline
         );
         let end = match self.what {
-            "range" => self.deadline.min(READS_GIVEN_UP),
+            "range" => self.deadline.min(LEADERLESS_READ_TIMEOUT),
             _ => self.deadline,
         };
         assert!(took <= end + GRACE, "{}: {took:?} for {end:?}", self.what);
@@ -188,12 +188,12 @@ impl Asked {
     }
 }
 
-fn ask_everything(rpc: &Rpc) -> Vec<Asked> {
+fn ask_everything(rpc: &Rpc) -> Vec<PendingRequest> {
     let given = [Some(Duration::from_secs(1)), Some(Duration::from_secs(3)), None];
     given.into_iter().flat_map(|deadline| ask_with(rpc, deadline)).collect()
 }
 
-fn ask_with(rpc: &Rpc, deadline: Option<Duration>) -> Vec<Asked> {
+fn ask_with(rpc: &Rpc, deadline: Option<Duration>) -> Vec<PendingRequest> {
     let put = || PutRequest {
         key: b"refused".to_vec().into(),
         ..PutRequest::default()
@@ -247,7 +247,7 @@ fn ask_with(rpc: &Rpc, deadline: Option<Duration>) -> Vec<Asked> {
     ]
 }
 
-fn ask<R, C, F>(what: &'static str, deadline: Option<Duration>, message: R, call: C) -> Asked
+fn ask<R, C, F>(what: &'static str, deadline: Option<Duration>, message: R, call: C) -> PendingRequest
 where
     C: FnOnce(Request<R>) -> F,
     F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -262,12 +262,12 @@ where
         let answer = asked.await;
         (began.elapsed(), answer)
     });
-    let deadline = deadline.unwrap_or(OWN_DEADLINE);
-    Asked { what, deadline, answer }
+    let deadline = deadline.unwrap_or(DEFAULT_TIMEOUT);
+    PendingRequest { what, deadline, answer }
 }
 
-/// Serializable reads are answered; whoever requires a leader is refused at once.
-fn check_what_goes_on(rpc: &Rpc) {
+/// Checks that serializable reads succeed, and that requests with `hasleader` are rejected immediately.
+fn check_immediate_responses(rpc: &Rpc) {
     let serializable = || RangeRequest {
         key: b"kept".to_vec().into(),
         serializable: true,
@@ -320,7 +320,7 @@ fn requiring_leader<T>(message: T) -> Request<T> {
     request
 }
 
-/// When an open stream ended, and how.
+/// Task that returns the time and status with which a stream closed.
 type End = JoinHandle<(Instant, Status)>;
 
 fn open_watch(rpc: &Rpc) -> End {
@@ -385,7 +385,7 @@ fn open_keep_alive(rpc: &Rpc) -> End {
     })
 }
 
-/// It was cut for want of a leader: not at the first doubt, and in time.
+/// Asserts that the stream closed with "no leader", in time but not prematurely.
 fn check_stream(end: End, what: &str, gone_at: Instant) {
     let (ended_at, status) = block_on(end).expect("the reader of a stream does not panic");
     let after = ended_at - gone_at;
@@ -396,29 +396,30 @@ fn check_stream(end: End, what: &str, gone_at: Instant) {
         "{what}"
     );
     assert!(after <= STREAM_END + STREAM_GRACE, "{what} ended after {after:?}");
-    assert!(after >= STREAM_END / 3, "{what} was cut at once: {after:?}");
+    assert!(after >= STREAM_END / 3, "{what} closed too early: {after:?}");
 }
 
-/// Writes that were under way heard what may have happened to them, in time.
-fn check_on_their_way(writes: &[Write], gone_at: Instant, survivor: Survivor) {
+/// Checks that writes in flight completed in time with an accurate outcome.
+fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor) {
     let mut said = std::collections::BTreeMap::<&str, usize>::new();
     for write in writes {
         let took = write.ended - write.sent;
-        assert!(took <= OWN_DEADLINE + GRACE, "{write:?} took {took:?}");
+        assert!(took <= DEFAULT_TIMEOUT + GRACE, "{write:?} took {took:?}");
         let text = match &write.outcome {
             Outcome::Acked(_) => "acknowledged",
             Outcome::Refused(text) | Outcome::Unknown(text) => text,
         };
         *said.entry(text).or_default() += 1;
-        let is_named = matches!(write.outcome, Outcome::Acked(_)) || text == NO_LEADER || ON_ITS_WAY.contains(&text);
-        assert!(is_named, "an error that names no case: {write:?}");
+        let is_named =
+            matches!(write.outcome, Outcome::Acked(_)) || text == NO_LEADER || IN_FLIGHT_ERRORS.contains(&text);
+        assert!(is_named, "unexpected error: {write:?}");
         assert!(
             write.ended > gone_at || matches!(write.outcome, Outcome::Acked(_)),
             "failed before the fault: {write:?}"
         );
     }
     println!("{survivor:?}: {said:?}");
-    assert!(said.len() > 1, "no write was under way when the majority went");
+    assert!(said.len() > 1, "no write was in flight when the quorum was lost");
     if survivor == Survivor::Leader {
         let sent = writes
             .iter()
@@ -426,7 +427,7 @@ fn check_on_their_way(writes: &[Write], gone_at: Instant, survivor: Survivor) {
             .count();
         assert!(
             sent > 0,
-            "no write was in the leader's log when the majority went: {said:?}"
+            "no write was in the leader's log when the quorum was lost: {said:?}"
         );
     }
 }

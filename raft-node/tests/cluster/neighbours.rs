@@ -1,5 +1,6 @@
-//! What one client sends, or one member is configured to take, ends no member, and holds up no other client: deep transactions,
-//! requests that only one member admits, more connections than there are file descriptors, floods of lists and of writes.
+//! Isolation: one client's requests, or one member's limits, must not crash a member or block other clients. Covers
+//! deep transactions, requests that only one member accepts, more connections than file descriptors, and floods of
+//! lists and writes.
 
 use std::{
     fs,
@@ -33,7 +34,7 @@ use tonic::{
 };
 
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
-/// What a member's hard limit of open files is at the least.
+/// The lowest open-file limit that a member accepts.
 const OPEN_FILES: usize = 1024;
 
 fn nested(depth: usize, key: &str) -> TxnRequest {
@@ -51,7 +52,7 @@ fn nested(depth: usize, key: &str) -> TxnRequest {
 }
 
 #[test]
-fn transactions_of_any_depth_end_no_member_whichever_way_they_come() {
+fn deeply_nested_transactions_crash_no_member() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.await_leader(LEADER_WITHIN);
     let mut admitted = 0;
@@ -78,7 +79,7 @@ fn transactions_of_any_depth_end_no_member_whichever_way_they_come() {
             }
         }
     }
-    // The log is read again, too.
+    // Restart all members, so that the transactions are also replayed from the log.
     for i in 0..cluster.len() {
         cluster.kill(i);
     }
@@ -101,7 +102,7 @@ fn transactions_of_any_depth_end_no_member_whichever_way_they_come() {
 }
 
 #[test]
-fn what_one_member_admits_every_member_takes() {
+fn request_accepted_by_one_member_replicates_to_all() {
     const LARGE: usize = 20 << 20;
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
     let flag = format!("--max-request-bytes={}", 2 * LARGE);
@@ -110,7 +111,7 @@ fn what_one_member_admits_every_member_takes() {
         cluster.restart(i);
     }
     cluster.await_ready(Duration::from_mins(1)).unwrap();
-    // Whoever leads: the large request is forwarded or appended.
+    // Try two leaders, so that the large request is once appended directly and once forwarded.
     for leader in [0, 1] {
         let leads = cluster.await_leader(LEADER_WITHIN);
         if leads != leader {
@@ -136,7 +137,7 @@ fn what_one_member_admits_every_member_takes() {
 }
 
 #[test]
-fn connections_leave_a_member_the_files_that_it_needs() {
+fn connections_cannot_exhaust_file_descriptors() {
     let scripts = tempfile::tempdir().unwrap();
     let binary = scripts.path().join("dipper");
     let dipper = env!("CARGO_BIN_EXE_dipper");
@@ -161,7 +162,7 @@ fn connections_leave_a_member_the_files_that_it_needs() {
         .filter_map(|address| TcpStream::connect(address).ok())
         .collect();
     assert!(idle.len() > OPEN_FILES / 2, "only {} connections", idle.len());
-    // Enough for the log and the state to open new files.
+    // Write enough to make the log and the state open new files.
     for i in 0..100 {
         rpc.put(format!("key/{i}").as_bytes(), &vec![i; 1 << 20]).unwrap();
     }
@@ -169,7 +170,7 @@ fn connections_leave_a_member_the_files_that_it_needs() {
     drop(idle);
 }
 
-/// Lists without an end, read and thrown away, until it is dropped.
+/// Clients that list all keys in a loop and discard the responses, until this is dropped.
 struct Lists(tokio::runtime::Runtime);
 
 impl Lists {
@@ -217,7 +218,7 @@ async fn list(mut channel: Channel, url: String, body: Vec<u8>) {
         poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
         let mut answer = channel.call(request.body(body).unwrap()).await.unwrap().into_body();
         while let Some(frame) = answer.frame().await {
-            // The member may end meanwhile, as the test does.
+            // The member may exit at the end of the test.
             if frame.is_err() {
                 return;
             }
@@ -226,7 +227,7 @@ async fn list(mut channel: Channel, url: String, body: Vec<u8>) {
 }
 
 #[test]
-fn a_flood_of_lists_and_writes_is_slow_and_others_are_served() {
+fn flood_of_lists_and_writes_does_not_starve_other_clients() {
     const BYTES: usize = 100 << 20;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
@@ -259,7 +260,7 @@ fn a_flood_of_lists_and_writes_is_slow_and_others_are_served() {
     let ttl = LeaseTimeToLiveRequest { id: 7, keys: false };
     assert!(
         block_on(lease.lease_time_to_live(ttl)).unwrap().into_inner().ttl > 0,
-        "the lease was renewed"
+        "the lease expired during the flood"
     );
     drop(kept);
     drop(writes.stop());
@@ -270,7 +271,7 @@ fn a_flood_of_lists_and_writes_is_slow_and_others_are_served() {
 }
 
 #[test]
-fn long_lists_of_the_past_wait_for_room() {
+fn large_historical_lists_use_bounded_memory() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url(0));

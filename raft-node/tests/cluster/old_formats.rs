@@ -1,6 +1,6 @@
-//! Data directories of earlier versions are opened by this one, and give the same answers; those of later versions
-//! are refused by name. `fixtures/data-v1` was written by the first version and is never written again: each change of
-//! format adds another beside it.
+//! Data format compatibility. Directories of earlier versions open and return the same responses. Those of later
+//! versions are rejected with a clear error. Fixtures such as `fixtures/data-v1` are never regenerated: each format
+//! change adds a new one.
 
 use std::{
     fmt::Write as _,
@@ -36,16 +36,16 @@ use replica::log::{Log as _, LogWrite, rocks::RocksLog};
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
-/// The format that older directories get. Only those of a cluster that was made to follow another one have the next.
+/// The format that older directories are upgraded to. Only a cluster restored with `--follow` uses the next one.
 const RAISED_TO: u64 = 5;
-/// The whole fixture; it is in every clone of the repository.
+/// Size limit of a fixture, which is part of every clone of the repository.
 const FIXTURE_BYTES_MAX: u64 = 200 << 10;
-/// Ids are made from this URL, so it must be the one that the fixture was made with. Nobody listens there.
+/// IDs are derived from this URL, so it must match the one that the fixtures were made with. It is never bound.
 const PEER_URL: &str = "http://127.0.0.1:23800";
-/// The revision that the fixture's history is compacted to, and one behind it.
+/// The fixture's compaction revision. `OLD` is a later historical revision.
 const COMPACTED: i64 = 6;
 const OLD: i64 = 9;
-/// The lease of the fixture, for longer than anybody will run it.
+/// ID of the fixture's lease, whose TTL is too long to ever expire.
 const LEASE: i64 = 7;
 const LEASE_SECONDS: i64 = 8_000_000_000;
 
@@ -57,7 +57,7 @@ fn expected_answers(version: u64) -> PathBuf {
     fixture(version).with_extension("answers")
 }
 
-/// A single member that has the fixture's identity, not started.
+/// Prepares a single member with the fixture's identity, without starting it.
 fn member() -> Cluster {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     for argument in &mut cluster.member_mut(0).arguments {
@@ -70,7 +70,7 @@ fn member() -> Cluster {
     cluster
 }
 
-/// The same with a copy of the fixture as its directory.
+/// Like `member`, with a copy of the fixture as its data directory.
 fn member_with_fixture(version: u64) -> Cluster {
     let cluster = member();
     copy_tree(&fixture(version), &cluster.member(0).data_dir);
@@ -80,11 +80,14 @@ fn member_with_fixture(version: u64) -> Cluster {
 fn refusal(cluster: &mut Cluster) -> String {
     match start(cluster.member_mut(0)) {
         Started::Refused(said) => said,
-        Started::Serves => panic!("it serves what it cannot know:\n{}", cluster.member(0).log_tail()),
+        Started::Serves => panic!(
+            "the member serves data of an unknown format:\n{}",
+            cluster.member(0).log_tail()
+        ),
     }
 }
 
-/// Everything that a client can ask about the state, as text.
+/// Returns all client-visible state as text.
 fn answers(rpc: &Rpc) -> String {
     let mut text = String::new();
     let all = |revision| RangeRequest {
@@ -129,7 +132,7 @@ fn answers(rpc: &Rpc) -> String {
     text + &events(rpc)
 }
 
-/// All events that are left, from the compaction on.
+/// Returns all events from the compaction revision on, as text.
 fn events(rpc: &Rpc) -> String {
     let create = WatchCreateRequest {
         key: vec![0].into(),
@@ -175,7 +178,7 @@ fn events(rpc: &Rpc) -> String {
 }
 
 #[test]
-fn directories_of_every_version_are_opened_and_give_the_same_answers() {
+fn every_format_version_opens_with_the_same_contents() {
     for version in 1..=FORMAT_VERSION {
         let fixture = fixture(version);
         let bytes = |file: &PathBuf| fs::metadata(fixture.join(file)).map_or(0, |meta| meta.len());
@@ -183,12 +186,13 @@ fn directories_of_every_version_are_opened_and_give_the_same_answers() {
         assert!((1..FIXTURE_BYTES_MAX).contains(&bytes), "{bytes} bytes");
         let mut cluster = member_with_fixture(version);
         let expected = fs::read_to_string(expected_answers(version)).expect("the fixture's answers");
-        // Twice: what this version writes at its first stop is a directory of its own.
+        // Start twice, to also open the directory as this version left it.
         for _ in 0..2 {
             let started = start(cluster.member_mut(0));
             assert!(matches!(started, Started::Serves), "{started:?}");
             assert_eq!(answers(&Rpc::connect(cluster.client_url(0))), expected);
-            // An older version must not take what is new in it for damage. Alone, a member knows at once that all can read it.
+            // `FORMAT` must be upgraded, or an older version would mistake new data for corruption. A single member has
+            // no peers to wait for.
             let format = || fs::read_to_string(cluster.member(0).data_dir.join("FORMAT")).expect("FORMAT");
             let began = Instant::now();
             while !format().contains(&says(version.max(RAISED_TO))) {
@@ -209,7 +213,7 @@ fn says(version: u64) -> String {
 }
 
 #[test]
-fn a_newer_format_is_refused_by_name() {
+fn newer_format_is_rejected_with_its_version() {
     let mut cluster = member_with_fixture(FORMAT_VERSION);
     let path = cluster.member(0).data_dir.join("FORMAT");
     let text = fs::read_to_string(&path).expect("FORMAT");
@@ -222,9 +226,9 @@ fn a_newer_format_is_refused_by_name() {
         FORMAT_VERSION + 1
     );
     for words in [Cause::Newer.phrase(), "FORMAT", &versions] {
-        assert!(said.contains(words), "{words} is not said: {said}");
+        assert!(said.contains(words), "the error lacks {words}: {said}");
     }
-    // Nothing was touched: the version that wrote it still opens it.
+    // The rejected start changed nothing: with `FORMAT` restored, the directory opens.
     fs::write(&path, text).expect("the old FORMAT");
     assert!(matches!(start(cluster.member_mut(0)), Started::Serves));
 }
@@ -250,7 +254,7 @@ fn append_committed(raft: &Path, batch: &CommandBatch) -> u64 {
 }
 
 #[test]
-fn an_unknown_command_stops_the_member_by_name() {
+fn unknown_command_stops_the_member_with_a_clear_error() {
     let newer = CommandBatch {
         version: COMMAND_VERSION + 1,
         commands: Vec::new(),
@@ -280,7 +284,7 @@ fn an_unknown_command_stops_the_member_by_name() {
     }
 }
 
-/// A running member that has got `a = 1` by following, and takes writes now.
+/// Returns a running member that received `a = 1` by following another cluster and now accepts writes.
 fn member_that_followed() -> Cluster {
     let (mut source, mut cluster) = (member(), member());
     let client = |of: &Cluster| block_on(Client::builder().endpoints([of.client_url(0)]).connect()).expect("a client");
@@ -311,9 +315,9 @@ fn member_that_followed() -> Cluster {
     cluster
 }
 
-/// Writes the fixture. Run by hand, once for each format:
-/// `.ci/cargo test --release --workspace --test cluster -- --ignored make_fixture`
-/// with a TMPDIR that has less than a gibibyte free: elsewhere the log begins with megabytes to be written over.
+/// Writes the fixture. Run it manually, once per format, with
+/// `.ci/cargo test --release --workspace --test cluster -- --ignored make_fixture`. Use a `TMPDIR` with less than 1 GiB
+/// free, or the log preallocates megabytes of WAL.
 #[test]
 #[ignore = "writes the fixture that the other tests read"]
 fn make_fixture() {
@@ -370,10 +374,11 @@ fn make_fixture() {
         };
         kv.delete_range(delete).await.expect("a delete");
     });
-    // Tables of the log and of the state, and behind them a write-ahead log.
+    // Restart, so that the fixture has SSTs of the log and the state, followed by a WAL.
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster.restart_ready(0);
-    // After a start, what was written before is out of reach, and on a full disk a delete names it all the same.
+    // After a restart, earlier values are outside the back-reference window. With a NOSPACE alarm, a delete references
+    // them anyway.
     let alarm = |action| AlarmRequest {
         action,
         member_id: 1,
@@ -399,7 +404,7 @@ fn make_fixture() {
     copy_tree(&cluster.member(0).data_dir, &fixture);
     for file in files_below(&fixture) {
         let name = file.file_name().expect("a file").to_string_lossy().into_owned();
-        // Nothing reads them, and they name the directory that the fixture was made in.
+        // These files are never read, and they contain the path that the fixture was made in.
         if name == "LOCK" || name.starts_with("LOG") || name.starts_with("OPTIONS-") {
             fs::remove_file(fixture.join(file)).expect("removing what nothing reads");
         }

@@ -1,5 +1,5 @@
-//! What the operating system refuses at a start is not called damage, and nobody is told to delete anything: the refusal
-//! names the file, the reason and the remedy, and with the reason gone the member starts.
+//! Operating system errors at startup must not be reported as corruption or suggest deleting data. The error names the
+//! file, the cause and the fix, and the member starts once the cause is gone.
 
 use std::{
     fs,
@@ -23,11 +23,11 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const NOBODY: u32 = 65_534;
 
-/// Says to a child of this process what it is to be refused, and where.
+/// Environment variable that selects the error for the child process. `DIRECTORY` selects its directory.
 const REFUSED: &str = "DIPPER_TEST_REFUSED";
 const DIRECTORY: &str = "DIPPER_TEST_DIRECTORY";
 
-/// A log and a state, each with a table file.
+/// Creates a log and a state, each with an SST.
 fn build(directory: &Path) {
     for index in 1..=2 {
         let mut log = RocksLog::open(&directory.join("raft")).unwrap();
@@ -59,7 +59,7 @@ fn open_state(directory: &Path) -> Result<RocksEngine, FileError> {
     RocksEngine::open(&directory.join("state"), &options)
 }
 
-/// What both say that are opened on the same directory.
+/// Opens the log and the state in `directory` and returns their errors.
 fn errors(directory: &Path) -> [Option<FileError>; 2] {
     [
         RocksLog::open(&directory.join("raft")).err(),
@@ -85,7 +85,7 @@ fn table(directory: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_directory_in_the_place_of_a_file_is_a_refusal_and_a_missing_file_is_damage() {
+fn missing_file_is_corruption_but_a_directory_in_its_place_is_not() {
     let directory = tempfile::tempdir().unwrap();
     build(directory.path());
     let places = ["raft", "state"].map(|part| directory.path().join(part));
@@ -115,7 +115,8 @@ fn a_directory_in_the_place_of_a_file_is_a_refusal_and_a_missing_file_is_damage(
     assert_eq!(errors(directory.path()), [None, None]);
 }
 
-/// Not a test by itself: it opens what the tests below have built, with less than it needs.
+/// Helper that the tests below run as a child process. It opens their directory with too few file descriptors or as
+/// another user.
 #[test]
 fn child_that_is_refused() {
     let Ok(refused) = std::env::var(REFUSED) else { return };
@@ -127,7 +128,7 @@ fn child_that_is_refused() {
             maximum: few,
         };
         setrlimit(Resource::Nofile, limit).unwrap();
-        // Some are taken by whoever runs the tests; no more than RocksDB's first few are left.
+        // The test runner holds some descriptors. Take more, so that only RocksDB's first few opens succeed.
         let _taken: Vec<_> = (0..6).map_while(|_| fs::File::open("/dev/null").ok()).collect();
         assert_refused(
             &errors(&directory),
@@ -153,7 +154,7 @@ fn assert_child_is_refused(what: &str, directory: &Path) {
 }
 
 #[test]
-fn too_few_open_files_are_not_damage() {
+fn open_file_limit_is_not_reported_as_corruption() {
     let directory = tempfile::tempdir().unwrap();
     build(directory.path());
     assert_child_is_refused("files", directory.path());
@@ -161,10 +162,10 @@ fn too_few_open_files_are_not_damage() {
 }
 
 #[test]
-fn a_file_of_another_user_is_not_damage() {
+fn permission_error_is_not_reported_as_corruption() {
     let directory = tempfile::tempdir().unwrap();
     build(directory.path());
-    // All of it is anybody's, but for one file of each.
+    // Make everything world-accessible, except for one SST in each database.
     let mut open = vec![directory.path().to_owned()];
     while let Some(path) = open.pop() {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).unwrap();
@@ -180,7 +181,7 @@ fn a_file_of_another_user_is_not_damage() {
 }
 
 #[test]
-fn a_full_disk_at_the_start_is_not_damage() {
+fn full_disk_at_startup_is_not_reported_as_corruption() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let disk = SmallDisk::mount(&cluster.member(0).data_dir, 100);
     disk.serve(cluster.member_mut(0));
@@ -190,7 +191,7 @@ fn a_full_disk_at_the_start_is_not_damage() {
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     disk.fill(0);
     let Started::Refused(said) = start(cluster.member_mut(0)) else {
-        panic!("it started without a byte to write")
+        panic!("the member started on a full disk")
     };
     for words in ["cannot use", "No space left on device", "Free some space on its disk"] {
         assert!(said.contains(words), "{said}");

@@ -1,5 +1,4 @@
-//! A member settles when a burst of writes is over: its state is flushed without being asked, and the memory that the
-//! burst took is given back.
+//! After a burst of writes, an idle member flushes its state and releases the memory that the burst used.
 
 use std::{
     thread,
@@ -10,17 +9,17 @@ use crate::harness::files::{metric, resident_bytes};
 use crate::harness::{Cluster, Kind, rpc::Rpc};
 
 const VALUE_BYTES: usize = 256 << 10;
-/// 48 MiB: above what a member settles after, below what it flushes by itself.
+/// 48 MiB in total: enough to trigger an idle flush, but not a size-based one.
 const PUTS: usize = 192;
-/// The least of the burst's memory that comes back: the ring and the caches stay, a state's memtables do not.
+/// Minimum memory released. The state's memtables are freed, while the event cache and the other caches remain.
 const GIVEN_BACK_MIN: u64 = 24 << 20;
-/// The most that stays. The ring and the caches are about 60 MiB, and the log's memtables would be 32 more.
+/// Maximum memory retained. The caches use about 60 MiB, and the log's memtables would add 32 MiB.
 const KEPT_MAX: u64 = 80 << 20;
-/// Two silences, a flush, a second until it is noticed, and one until memory is given back.
+/// Covers two idle periods, a flush, 1 s to notice the flush and 1 s to release memory.
 const WITHIN: Duration = Duration::from_secs(20);
 
 #[test]
-fn silence_after_a_burst_flushes_the_state_and_gives_memory_back() {
+fn idle_member_flushes_and_releases_memory_after_a_burst() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(WITHIN);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -35,7 +34,7 @@ fn silence_after_a_burst_flushes_the_state_and_gives_memory_back() {
         rpc.put(key.as_bytes(), &vec![i as u8; VALUE_BYTES]).unwrap();
     }
     let during = resident();
-    assert!(unflushed(&page()) > 0.0, "it was flushed before it had a reason to be");
+    assert!(unflushed(&page()) > 0.0, "the state was flushed too early");
     let end = Instant::now() + WITHIN;
     loop {
         let (left, now) = (unflushed(&page()), resident());
@@ -61,7 +60,7 @@ fn silence_after_a_burst_flushes_the_state_and_gives_memory_back() {
 
 #[test]
 fn many_small_writes_are_flushed_after_a_pause() {
-    /// Together more revisions than a small state buffers, and too few bytes for any other flush.
+    /// Together, the writers create more revisions than a small state buffers, but too few bytes for any other flush.
     const WRITERS: usize = 50;
     const PUTS_OF_EACH: usize = 170;
     let began = Instant::now();

@@ -1,5 +1,5 @@
-//! Stopping a member on purpose: nothing acknowledged is lost, somebody else leads, requests end well or with an
-//! error that clients resume from, and the process is gone within its bound.
+//! Graceful shutdown. No acknowledged write is lost, leadership is transferred, requests succeed or fail with a
+//! retryable error, and the process exits within its time limit.
 
 use std::{
     collections::BTreeMap,
@@ -29,17 +29,17 @@ use rustix::{
 use tonic::{Request, Status, Streaming};
 
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
-/// What the process may need around its own bound: to hear the signal, and to be reaped.
+/// Time allowed beyond the shutdown limit for delivering the signal and reaping the process.
 const SLACK: Duration = Duration::from_millis(500);
 const WRITERS: usize = 16;
 
-/// Writers in closed loops on one member each, until told to stop: what was acknowledged, and what failed how.
+/// Closed-loop writers, each on one member, that record acknowledgements and errors until they are stopped.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<thread::JoinHandle<Written>>,
 }
 
-/// What one writer was told: acknowledged keys with their revisions, and failures.
+/// One writer's results: acknowledged keys with their revisions, and errors.
 type Written = (BTreeMap<String, i64>, Vec<Status>);
 
 impl Load {
@@ -80,7 +80,7 @@ fn write_until(rpc: &Rpc, writer: usize, stop: &AtomicBool) -> (BTreeMap<String,
             Ok(reply) => drop(acknowledged.insert(key, reply.header.map_or(0, |header| header.revision))),
             Err(status) => {
                 failed.push(status);
-                // The member is on its way out: somebody else's turn.
+                // Back off while the member is shutting down.
                 thread::sleep(Duration::from_millis(20));
             }
         }
@@ -108,7 +108,7 @@ fn assert_has_all(cluster: &Cluster, i: usize, acknowledged: &BTreeMap<String, i
 }
 
 #[test]
-fn a_leader_stopped_under_load_hands_over_and_loses_nothing() {
+fn leader_stopped_under_load_transfers_leadership_and_loses_nothing() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.await_leader(LEADER_WITHIN);
     let load = Load::on(&cluster);
@@ -148,8 +148,8 @@ fn a_leader_stopped_under_load_hands_over_and_loses_nothing() {
     }
     println!("{texts:#?}");
     assert!(acknowledged.len() > 100, "hardly any load: {}", acknowledged.len());
-    // Those on the stopped member fail while it is away, where the connection is, or in hyper's words when it closes
-    // just as a request is about to leave; a handed-over leadership fails nobody else's.
+    // Requests to the stopped member fail with a connection error, or with hyper's error if the connection closes just
+    // before they are sent. The leadership transfer must not fail requests to other members.
     let is_local = |status: &Status| status.message() == "operation was canceled" || is_unprocessed(status);
     let elsewhere = failed
         .iter()
@@ -160,7 +160,7 @@ fn a_leader_stopped_under_load_hands_over_and_loses_nothing() {
     }
 }
 
-/// The connection's last GOAWAY said that the server had not looked at the request. tonic has no code for that.
+/// Returns whether the final GOAWAY reported the request as unprocessed. tonic has no status code for that.
 fn is_unprocessed(status: &Status) -> bool {
     let sources = std::iter::successors(status.source(), |&error| error.source());
     sources
@@ -169,7 +169,7 @@ fn is_unprocessed(status: &Status) -> bool {
 }
 
 #[test]
-fn a_planned_change_of_leader_fails_no_request_on_the_others() {
+fn stopping_the_leader_fails_no_request_on_other_members() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let others = [(leader + 1) % 3, (leader + 2) % 3];
@@ -188,14 +188,14 @@ fn a_planned_change_of_leader_fails_no_request_on_the_others() {
         let (acknowledged, failed) = writer.join().expect("a writer does not panic");
         assert!(
             failed.is_empty(),
-            "{} writes passed, these did not: {failed:?}",
+            "{} writes succeeded, these failed: {failed:?}",
             acknowledged.len()
         );
         assert_has_all(&cluster, others[0], &acknowledged);
     }
 }
 
-/// A watch of everything below "w", from a revision on.
+/// Watches the prefix "w" from `start_revision`.
 async fn watch(rpc: &Rpc, start_revision: i64) -> Result<Streaming<WatchResponse>, Status> {
     let create = WatchCreateRequest {
         key: "w".into(),
@@ -218,7 +218,7 @@ async fn watch(rpc: &Rpc, start_revision: i64) -> Result<Streaming<WatchResponse
     Ok(replies)
 }
 
-/// Reads events until the stream ends; the last revision seen whole, and why it ended.
+/// Appends events to `seen`. Returns the error that closes the stream, or `None` once the key `until` arrives.
 async fn read_events(
     replies: &mut Streaming<WatchResponse>,
     seen: &mut Vec<(i64, String)>,
@@ -244,7 +244,7 @@ async fn read_events(
 }
 
 #[test]
-fn watches_end_with_an_error_that_a_client_resumes_from() {
+fn watches_close_with_a_resumable_error() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let stopped = cluster.await_leader(LEADER_WITHIN);
     let survivor = (stopped + 1) % 3;
@@ -295,8 +295,8 @@ fn watches_end_with_an_error_that_a_client_resumes_from() {
 }
 
 #[test]
-fn a_second_signal_stops_at_once() {
-    // Something that the first signal must wait for: a write that nobody can commit.
+fn second_signal_forces_an_immediate_exit() {
+    // Give the graceful shutdown something to wait for: a write that cannot commit.
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
     cluster.kill((alone + 1) % 3);
@@ -328,7 +328,7 @@ fn a_second_signal_stops_at_once() {
         cluster.member(alone).log_tail()
     );
     assert!(block_on(write).expect("the call does not panic").is_err());
-    // What it promised before is still there.
+    // The cluster recovers after the forced exit.
     for i in 0..3 {
         cluster.restart(i);
     }
@@ -336,7 +336,7 @@ fn a_second_signal_stops_at_once() {
 }
 
 #[test]
-fn a_member_without_a_quorum_stops_within_the_bound_too() {
+fn member_without_quorum_stops_within_the_time_limit() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url(alone));
@@ -365,7 +365,7 @@ fn a_member_without_a_quorum_stops_within_the_bound_too() {
     for write in open {
         let status = block_on(write)
             .expect("the call does not panic")
-            .expect_err("nobody could commit it");
+            .expect_err("there is no quorum to commit it");
         assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
     }
     let ended = block_on(read_events(&mut replies, &mut Vec::new(), None)).expect("it ends");
@@ -378,7 +378,7 @@ fn a_member_without_a_quorum_stops_within_the_bound_too() {
 }
 
 #[test]
-fn a_single_member_stops_and_keeps_everything() {
+fn single_member_keeps_acknowledged_writes_across_a_stop() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let load = Load::on(&cluster);
     thread::sleep(Duration::from_millis(500));
@@ -393,7 +393,7 @@ fn a_single_member_stops_and_keeps_everything() {
 }
 
 #[test]
-fn a_member_that_leads_since_a_moment_ago_ends_with_a_clean_stop() {
+fn newly_elected_leader_stops_cleanly() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     for round in 0..10 {
         cluster.kill(0);

@@ -1,5 +1,5 @@
-//! The client library's streams of operations against real members: the same results as calls, and the same
-//! guarantees when a member dies or stops.
+//! The client library's operation streams against real members. They give the same results as unary calls, and the same
+//! guarantees when a member crashes or stops.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ fn urls(cluster: &Cluster, first: usize) -> Vec<String> {
     (0..cluster.len()).map(url).collect()
 }
 
-/// How often any member was asked by the method.
+/// Returns the number of calls to `method`, summed over all members.
 fn started(cluster: &Cluster, method: &str) -> u64 {
     let pages = (0..cluster.len()).map(|i| cluster.http(i, "/metrics").unwrap().1);
     let name = format!("grpc_method=\"{method}\"");
@@ -44,7 +44,7 @@ fn started(cluster: &Cluster, method: &str) -> u64 {
 }
 
 #[test]
-fn operations_do_over_a_stream_what_calls_do() {
+fn streamed_operations_behave_like_unary_calls() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.await_leader(LEADER_WITHIN);
     let (streams_before, puts_before) = (started(&cluster, "Stream"), started(&cluster, "Put"));
@@ -76,7 +76,7 @@ fn operations_do_over_a_stream_what_calls_do() {
         assert!(!swap("2").send().await.unwrap().succeeded);
         let error = client.put("", "").send().await.unwrap_err();
         assert_eq!(error.row(), Some(&ServerError::EmptyKey));
-        // A caller that goes away takes nobody along.
+        // A caller that times out does not affect other callers on the stream.
         let hasty = client.with_deadline(Duration::from_micros(1));
         for _ in 0..20 {
             let outcome = hasty.put("hasty", "1").send().await;
@@ -90,12 +90,12 @@ fn operations_do_over_a_stream_what_calls_do() {
         }
         assert_eq!(client.get("a").send().await.unwrap().kvs[0].value, "3");
     });
-    assert_eq!(started(&cluster, "Put"), puts_before, "a put was a call");
+    assert_eq!(started(&cluster, "Put"), puts_before, "a put was sent as a unary call");
     let streams = started(&cluster, "Stream") - streams_before;
     assert!((1..=3).contains(&streams), "{streams} streams for one client");
 }
 
-/// Clients that share a stream per member and endpoint order, each writing keys of its own, each once.
+/// Writers that share one client per endpoint order. Each writes its own keys, once per key.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: JoinSet<Vec<(String, Instant, Result<i64, Error>)>>,
@@ -145,7 +145,7 @@ impl Load {
     }
 }
 
-/// Every acknowledged key is there once, at the revision that its writer was told.
+/// Asserts that every acknowledged key was written exactly once, at the acknowledged revision. Returns their number.
 async fn assert_kept(cluster: &Cluster, writes: &[Vec<(String, Instant, Result<i64, Error>)>]) -> usize {
     let client = Client::connect(urls(cluster, 0), options()).await.unwrap();
     let mut found = BTreeMap::new();
@@ -164,14 +164,14 @@ async fn assert_kept(cluster: &Cluster, writes: &[Vec<(String, Instant, Result<i
                 assert_eq!(found.get(key), Some(revision), "{key}");
             }
             Err(Error::UnknownOutcome { .. }) => {}
-            Err(_) => assert!(!found.contains_key(key), "{key} failed, and is there"),
+            Err(_) => assert!(!found.contains_key(key), "the put of {key} failed but was applied"),
         }
     }
     acknowledged
 }
 
 #[test]
-fn a_members_death_loses_nothing_that_was_acknowledged_over_a_stream() {
+fn leader_crash_keeps_writes_acknowledged_over_a_stream() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     block_on(async {
@@ -193,7 +193,7 @@ fn a_members_death_loses_nothing_that_was_acknowledged_over_a_stream() {
 }
 
 #[test]
-fn a_graceful_stop_fails_no_operation_of_a_stream() {
+fn graceful_stop_fails_no_streamed_operation() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     for _ in 0..3 {
         let leader = cluster.await_leader(LEADER_WITHIN);

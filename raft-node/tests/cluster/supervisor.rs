@@ -1,4 +1,4 @@
-//! systemd's `Type=notify` and `WatchdogSec=`, with a socket of ours in its place.
+//! systemd's `Type=notify` and `WatchdogSec=`, with a test socket in place of systemd.
 
 use std::{
     io::{BufRead as _, BufReader, Read, Write},
@@ -20,15 +20,15 @@ use proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest};
 
 /// Enough for a start on a busy machine.
 const SOON: Duration = Duration::from_secs(30);
-/// What a unit's WatchdogSec= would say.
+/// The value of `WatchdogSec=`.
 const WATCHDOG: Duration = Duration::from_secs(1);
 
-/// What systemd would have heard.
-struct Ear(UnixDatagram);
+/// The socket that receives notifications in place of systemd.
+struct NotifySocket(UnixDatagram);
 
-impl Ear {
-    /// The next message that contains `wanted`; what came before it is passed over.
-    fn hears(&self, wanted: &str, within: Duration) -> Option<String> {
+impl NotifySocket {
+    /// Returns the next message that contains `wanted`, skipping others, or `None` on timeout.
+    fn wait_for(&self, wanted: &str, within: Duration) -> Option<String> {
         let until = Instant::now() + within;
         let mut bytes = [0; 4096];
         loop {
@@ -47,7 +47,7 @@ impl Ear {
     }
 }
 
-/// A cluster whose first member notifies `socket`.
+/// Prepares a cluster whose first member notifies `socket`.
 fn cluster(members: usize, socket: &str, more: &[(&str, String)]) -> Cluster {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, &[]);
     let variables = more.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
@@ -58,7 +58,7 @@ fn cluster(members: usize, socket: &str, more: &[(&str, String)]) -> Cluster {
     cluster
 }
 
-/// The lines with `text` in the first member's log, which has a thread of its own and may be late.
+/// Waits for lines with `text` in the first member's log, which is written asynchronously, and returns them.
 fn log_lines(cluster: &Cluster, text: &str) -> Vec<String> {
     let until = Instant::now() + SOON;
     while Instant::now() < until {
@@ -77,41 +77,41 @@ fn log_lines(cluster: &Cluster, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn ready_is_said_when_clients_are_served_and_stopping_when_told_to_stop() {
+fn member_notifies_ready_and_stopping() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let name = format!("dipper-test-{}", std::process::id());
-    for (ear, socket) in [
+    for (systemd, socket) in [
         (UnixDatagram::bind(&path).unwrap(), path.to_str().unwrap().to_owned()),
         (
             UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap(),
             format!("@{name}"),
         ),
     ] {
-        let ear = Ear(ear);
+        let systemd = NotifySocket(systemd);
         let mut cluster = cluster(2, &socket, &[]);
-        // One of two serves nobody.
+        // One of two members has no quorum, so it is not ready.
         cluster.restart(0);
-        assert_eq!(ear.hears("", Duration::from_secs(1)), None);
+        assert_eq!(systemd.wait_for("", Duration::from_secs(1)), None);
         cluster.restart(1);
         assert!(
-            ear.hears("READY=1\nSTATUS=Serves clients, ", SOON).is_some(),
+            systemd.wait_for("READY=1\nSTATUS=Serves clients, ", SOON).is_some(),
             "{}",
             cluster.member(0).log_tail()
         );
         log_lines(&cluster, "ready to serve client requests");
         assert!(cluster.stop(0, raft_node::limits::STOP_MAX).success());
-        assert!(ear.hears("STOPPING=1", SOON).is_some());
-        // Without WATCHDOG_USEC nobody waits for it.
-        assert_eq!(ear.hears("WATCHDOG=1", Duration::from_millis(1)), None);
+        assert!(systemd.wait_for("STOPPING=1", SOON).is_some());
+        // Without `WATCHDOG_USEC`, no watchdog notifications are sent.
+        assert_eq!(systemd.wait_for("WATCHDOG=1", Duration::from_millis(1)), None);
     }
 }
 
-/// What arrives at a new port reaches `to` at no more than a megabyte a second; answers are not held up.
-fn slow_way_to(to: String) -> String {
+/// Starts a proxy that forwards to `to` at no more than 1 MB/s, and returns its URL. Responses are not throttled.
+fn throttling_proxy(to: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    // Ends with the test's process, as its connections end with the members'.
+    // The thread runs until the test process exits. Its connections close when the members exit.
     thread::spawn(move || {
         for stream in listener.incoming() {
             let (from, Ok(to)) = (stream.unwrap(), TcpStream::connect(&to)) else {
@@ -137,15 +137,15 @@ fn pass(mut from: TcpStream, mut to: TcpStream, pause: Duration) {
 }
 
 #[test]
-fn a_start_is_extended_while_the_state_arrives_and_not_while_nothing_does() {
+fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
-    let ear = Ear(UnixDatagram::bind(&path).unwrap());
+    let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     let mut random = 7_u64;
     for i in 0..8 {
-        // What does not compress.
+        // Incompressible bytes.
         let value: Vec<u8> = (0..1 << 20)
             .map(|_| {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -156,7 +156,7 @@ fn a_start_is_extended_while_the_state_arrives_and_not_while_nothing_does() {
     }
     let new = cluster.lay_out_newcomer();
     let real = cluster.member(new).peer_url.clone();
-    let slow = slow_way_to(real.trim_start_matches("http://").to_owned());
+    let slow = throttling_proxy(real.trim_start_matches("http://").to_owned());
     let request = MemberAddRequest {
         peer_ur_ls: vec![slow.clone()],
         is_learner: true,
@@ -172,32 +172,32 @@ fn a_start_is_extended_while_the_state_arrives_and_not_while_nothing_does() {
     }
     member.spawn();
     for _ in 0..2 {
-        let said = ear.hears("", SOON).unwrap();
+        let said = systemd.wait_for("", SOON).unwrap();
         assert!(
             said.starts_with("EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Receives the state, "),
             "{said}"
         );
     }
     assert!(
-        ear.hears("READY=1", SOON).is_some(),
+        systemd.wait_for("READY=1", SOON).is_some(),
         "{}",
         cluster.member(new).log_tail()
     );
 
-    // A learner without its leader gets nowhere.
+    // A learner without a leader makes no progress.
     cluster.stop(new, raft_node::limits::STOP_MAX);
     cluster.kill(0);
     cluster.restart(new);
-    assert!(ear.hears("STATUS=Waits for a majority", SOON).is_some());
-    assert_eq!(ear.hears("EXTEND_TIMEOUT_USEC", Duration::from_secs(5)), None);
+    assert!(systemd.wait_for("STATUS=Waits for a majority", SOON).is_some());
+    assert_eq!(systemd.wait_for("EXTEND_TIMEOUT_USEC", Duration::from_secs(5)), None);
 }
 
-/// For systemd a service that ends before it was ready has failed, and is started again.
+/// systemd treats an exit before `READY=1` as a failure and restarts the service.
 #[test]
-fn a_member_that_was_removed_ends_as_one_that_was_ready() {
+fn removed_member_notifies_ready_before_exiting() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
-    let ear = Ear(UnixDatagram::bind(&path).unwrap());
+    let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());
     let mut cluster = cluster(3, path.to_str().unwrap(), &[]);
     for i in 0..3 {
         cluster.restart(i);
@@ -210,7 +210,7 @@ fn a_member_that_was_removed_ends_as_one_that_was_ready() {
         .unwrap()
         .member_id;
     cluster.kill(0);
-    while ear.hears("", Duration::from_millis(1)).is_some() {}
+    while systemd.wait_for("", Duration::from_millis(1)).is_some() {}
     let mut client = Rpc::connect(cluster.client_url(1)).cluster;
     block_on(within(
         async move { client.member_remove(MemberRemoveRequest { id }).await },
@@ -218,15 +218,19 @@ fn a_member_that_was_removed_ends_as_one_that_was_ready() {
     .unwrap();
     cluster.restart(0);
     assert!(cluster.member_mut(0).await_exit(SOON).success());
-    assert!(ear.hears("READY=1", SOON).is_some(), "{}", cluster.member(0).log_tail());
+    assert!(
+        systemd.wait_for("READY=1", SOON).is_some(),
+        "{}",
+        cluster.member(0).log_tail()
+    );
     assert_eq!(
-        ear.hears("", SOON).as_deref(),
+        systemd.wait_for("", SOON).as_deref(),
         Some("STOPPING=1\nSTATUS=Was removed from the cluster")
     );
 }
 
 #[test]
-fn a_wrong_socket_is_a_line_in_the_log() {
+fn invalid_notify_socket_is_logged() {
     for (socket, why) in [
         ("/not/there", "No such file or directory"),
         ("notify", "neither an absolute path nor @ and a name"),
@@ -239,21 +243,21 @@ fn a_wrong_socket_is_a_line_in_the_log() {
 }
 
 #[test]
-fn the_watchdog_hears_of_a_member_without_a_leader_and_not_of_one_that_hangs() {
+fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
     let strace = peers::strace();
     let dir = tempfile::tempdir().unwrap();
     for thread in ["raft", "apply"] {
         let path = dir.path().join(thread);
-        let ear = Ear(UnixDatagram::bind(&path).unwrap());
+        let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());
         let interval = ("WATCHDOG_USEC", WATCHDOG.as_micros().to_string());
         let mut cluster = cluster(2, path.to_str().unwrap(), &[interval]);
         cluster.restart(0);
         cluster.restart(1);
-        assert!(ear.hears("READY=1", SOON).is_some());
+        assert!(systemd.wait_for("READY=1", SOON).is_some());
         cluster.kill(1);
-        assert!(ear.hears("has no leader", SOON).is_some());
+        assert!(systemd.wait_for("has no leader", SOON).is_some());
         for _ in 0..4 {
-            assert!(ear.hears("WATCHDOG=1", SOON).is_some(), "without a leader");
+            assert!(systemd.wait_for("WATCHDOG=1", SOON).is_some(), "without a leader");
         }
         // strace holds the thread at its next system call.
         let mut holder = Command::new(&strace)
@@ -269,8 +273,8 @@ fn the_watchdog_hears_of_a_member_without_a_leader_and_not_of_one_that_hangs() {
             .unwrap();
         assert!(line.contains("attached"), "{line}");
         let said = log_lines(&cluster, "this member hangs: its watchdog hears nothing");
-        while ear.hears("WATCHDOG=1", Duration::from_millis(1)).is_some() {}
-        assert_eq!(ear.hears("WATCHDOG=1", WATCHDOG), None);
+        while systemd.wait_for("WATCHDOG=1", Duration::from_millis(1)).is_some() {}
+        assert_eq!(systemd.wait_for("WATCHDOG=1", WATCHDOG), None);
         holder.kill().unwrap();
         holder.wait().unwrap();
         let name = format!("\"thread\":\"{thread}\"");
@@ -278,7 +282,7 @@ fn the_watchdog_hears_of_a_member_without_a_leader_and_not_of_one_that_hangs() {
     }
 }
 
-/// The id of a process's thread.
+/// Returns the ID of the thread called `name` in process `pid`.
 fn task(pid: u32, name: &str) -> String {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let tasks = tasks.map(|task| task.unwrap());

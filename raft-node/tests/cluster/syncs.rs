@@ -1,5 +1,5 @@
-//! That an acknowledged write is on two disks, seen from outside: strace counts the syncs of each member
-//! while one client puts one key after the other. A build that does not sync must fail the same check.
+//! Verifies from outside that an acknowledged write is on two disks: strace counts each member's fsyncs while one
+//! client puts keys sequentially. A build without fsync must fail the same check.
 
 use std::{
     io::{BufRead, BufReader},
@@ -10,7 +10,7 @@ use std::{
 use crate::harness::{Cluster, Kind, peers, rpc::Rpc};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Enough that the syncs of MARK, ten a second, cannot stand in for those of the writes.
+/// Enough puts that the fsyncs of `MARK`, 10 per second, cannot pass for those of the writes.
 const PUTS: usize = 400;
 
 #[test]
@@ -29,7 +29,7 @@ fn a_build_without_syncs_fails_the_same_check() {
     let syncs = syncs_of_members(&strace, Kind::Mutant("no-sync"));
     println!("{PUTS} puts by one client, syncs of members that do not sync: {syncs:?}");
     let why = check(&syncs).expect_err("a build without syncs passed the check");
-    println!("as it must: {why}");
+    println!("failed as expected: {why}");
 }
 
 fn check(syncs: &[usize]) -> Result<(), String> {
@@ -42,7 +42,7 @@ fn check(syncs: &[usize]) -> Result<(), String> {
     ))
 }
 
-/// How often each member called fsync or fdatasync while `PUTS` puts were acknowledged.
+/// Returns how often each member called fsync or fdatasync during `PUTS` acknowledged puts.
 fn syncs_of_members(strace: &Path, kind: Kind) -> Vec<usize> {
     let cluster = Cluster::start(kind, 3, &[]);
     let leader = cluster.await_leader(std::time::Duration::from_secs(10));
@@ -65,14 +65,14 @@ fn syncs_of_members(strace: &Path, kind: Kind) -> Vec<usize> {
     traces.into_iter().map(Trace::count).collect()
 }
 
-/// A strace at work on one member.
+/// An strace process attached to one member.
 struct Trace {
     child: Child,
     report: PathBuf,
 }
 
 impl Trace {
-    /// Returns when all threads of the member are traced.
+    /// Attaches strace and returns once all of the member's threads are traced.
     fn attach(strace: &Path, pid: u32, report: &Path) -> Trace {
         let mut child = Command::new(strace)
             .args(["-f", "-c", "-e", "trace=fdatasync,fsync", "-p"])
@@ -93,7 +93,7 @@ impl Trace {
                 "strace ended without attaching to {pid}: may this process trace another one?"
             );
         }
-        // It says a line for each new thread; nobody needs to read them, but it must be able to write.
+        // strace prints a line for each new thread. Drain the pipe, so that it does not block.
         std::thread::spawn(move || std::io::copy(&mut said, &mut std::io::sink()));
         Trace {
             child,
@@ -101,7 +101,7 @@ impl Trace {
         }
     }
 
-    /// Detaches, and adds up the table that strace writes.
+    /// Detaches and returns the total number of calls in strace's summary.
     fn count(mut self) -> usize {
         let pid = Pid::from_raw(self.child.id().cast_signed()).expect("a pid is not 0");
         kill_process(pid, Signal::INT).expect("a signal to our own child");
@@ -111,7 +111,7 @@ impl Trace {
     }
 }
 
-/// The calls in a line such as ` 99.12    0.012345          12      1024           fdatasync`.
+/// Parses the call count from a line such as ` 99.12    0.012345          12      1024           fdatasync`.
 fn calls(line: &str) -> Option<usize> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let name = words.last()?;

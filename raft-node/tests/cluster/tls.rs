@@ -1,5 +1,5 @@
-//! TLS as an operator meets it: a running cluster takes it up, certificates are renewed and revoked, and nobody comes in at
-//! any port who should not.
+//! TLS operations: migrating a running cluster, renewing and revoking certificates, and rejecting unauthorized
+//! connections on every port.
 
 mod chains;
 mod names;
@@ -26,14 +26,14 @@ use dipper_client::{Client, Tls};
 use proto::tls::{Trust, VERSIONS, certificates, client_config, key, provider, server_name};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-/// Within this a member has read its files again.
+/// Time within which a member reloads its certificate files.
 const READ_AGAIN: Duration = Duration::from_millis(2_500);
 
 fn flag(name: &str, value: &Path) -> String {
     format!("--{name}={}", value.display())
 }
 
-/// The flags that give a member certificates for both sides, and the authority by which it knows others.
+/// Returns the flags that set a member's certificate and trusted CA, for both clients and peers.
 fn flags(of: &Certified, ca: &Path) -> Vec<String> {
     let files = [("cert-file", &of.certificate), ("key-file", &of.key)];
     let both = files
@@ -57,11 +57,11 @@ fn client(urls: &[String], tls: Option<Tls>) -> Client {
         Some(tls) => builder.tls(tls),
         None => builder,
     };
-    // Within a runtime.
+    // The client must be built inside a runtime.
     block_on(async move { builder.lazy() }).unwrap()
 }
 
-/// Puts without a pause until it is stopped. No put may fail.
+/// A writer that puts continuously until it is stopped. No put may fail.
 struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
@@ -84,7 +84,7 @@ impl Load {
         Self { stop, done, task }
     }
 
-    /// Stops it, and says how many puts there were.
+    /// Stops the writer and returns the number of puts.
     fn finish(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         block_on(self.task).unwrap().unwrap();
@@ -113,7 +113,7 @@ fn https(url: &str) -> String {
 }
 
 #[test]
-fn a_running_cluster_moves_to_tls_and_no_request_fails() {
+fn running_cluster_migrates_to_tls_without_failed_requests() {
     let directory = tempfile::tempdir().unwrap();
     let ca = Authority::new(directory.path(), "ca");
     let own = ca.certify("member", 1);
@@ -123,7 +123,7 @@ fn a_running_cluster_moves_to_tls_and_no_request_fails() {
     let before = ids(&urls[0]);
     let plain = Load::start(client(&urls, None), "plain");
 
-    // Each member takes both kinds of connections on the ports that it has.
+    // Step 1: each member accepts both plaintext and TLS on its existing ports.
     for i in 0..3 {
         let member = cluster.member_mut(i);
         let (client, peer) = (member.client_url.clone(), member.peer_url.clone());
@@ -136,7 +136,7 @@ fn a_running_cluster_moves_to_tls_and_no_request_fails() {
         assert!(cluster.stop(i, Duration::from_secs(10)).success());
         cluster.restart_ready(i);
     }
-    // The members reach each other by TLS, and so do new clients.
+    // Step 2: peers and new clients switch to TLS.
     let secure: Vec<String> = urls.iter().map(|url| https(url)).collect();
     let over_tls = client(&secure, Some(tls(&ca.pem(), &user)));
     for member in block_on(over_tls.member_list()).unwrap().members {
@@ -147,7 +147,7 @@ fn a_running_cluster_moves_to_tls_and_no_request_fails() {
     std::thread::sleep(Duration::from_secs(1));
     assert!(plain.finish() > 100);
 
-    // Nothing is plain any more.
+    // Step 3: disable plaintext.
     for (i, url) in secure.iter().enumerate() {
         let member = cluster.member_mut(i);
         let (client, peer) = (https(&member.client_url), https(&member.peer_url));
@@ -173,7 +173,7 @@ fn a_running_cluster_moves_to_tls_and_no_request_fails() {
     after.sort_unstable();
     assert_eq!(after, before);
     let refused = knock(&urls[0], None).unwrap_err();
-    println!("a plain client hears: {refused}");
+    println!("a plaintext client gets: {refused}");
 }
 
 fn await_answer(url: &str, tls: &Tls) {
@@ -184,7 +184,7 @@ fn await_answer(url: &str, tls: &Tls) {
     }
 }
 
-/// What somebody hears who asks a port for `/version`, over TLS if there are terms for it.
+/// Requests `/version`. Uses TLS if `terms` gives a CA and, optionally, a client certificate.
 fn knock(url: &str, terms: Option<(&str, Option<&Certified>)>) -> io::Result<String> {
     let config = terms.map(|(ca, own)| {
         let trust = Trust::Signed(certificates(ca.as_bytes()).unwrap());
@@ -224,7 +224,7 @@ fn knock_with(url: &str, config: Option<ClientConfig>) -> io::Result<String> {
 }
 
 #[test]
-fn no_port_lets_in_whom_it_should_not() {
+fn every_port_rejects_missing_untrusted_and_revoked_certificates() {
     let directory = tempfile::tempdir().unwrap();
     let (ca, other) = (
         Authority::new(directory.path(), "ca"),
@@ -259,14 +259,14 @@ fn no_port_lets_in_whom_it_should_not() {
         let knock = |own| knock(port, Some((&ca.pem(), own)));
         assert!(knock(Some(&good)).is_ok(), "{port}: {:?}", knock(Some(&good)));
         for (who, own) in [
-            ("nobody", None),
-            ("a stranger", Some(&stranger)),
-            ("who was revoked", Some(&revoked)),
+            ("no certificate", None),
+            ("an untrusted certificate", Some(&stranger)),
+            ("a revoked certificate", Some(&revoked)),
         ] {
             let answer = knock(own);
-            assert!(answer.is_err(), "{port} lets in {who}: {answer:?}");
+            assert!(answer.is_err(), "{port} accepts {who}: {answer:?}");
         }
-        assert!(self::knock(port, None).is_err(), "{port} lets in plain connections");
+        assert!(self::knock(port, None).is_err(), "{port} accepts plaintext connections");
     }
     let log = cluster.member(0).log_text();
     for text in [
@@ -279,7 +279,7 @@ fn no_port_lets_in_whom_it_should_not() {
 }
 
 #[test]
-fn silent_connections_keep_nobody_out() {
+fn stalled_handshakes_do_not_block_other_clients() {
     let directory = tempfile::tempdir().unwrap();
     let ca = Authority::new(directory.path(), "ca");
     let own = ca.certify("member", 1);
@@ -294,7 +294,7 @@ fn silent_connections_keep_nobody_out() {
     let terms = tls(&ca.pem(), &own);
     await_answer(&url, &terms);
     let address = url.trim_start_matches("https://").to_owned();
-    // More than may be in their handshake at once; each says a little, and no more.
+    // Exceed the limit on concurrent handshakes. Each connection sends a few bytes and then stalls.
     let silent: Vec<TcpStream> = (0..1_500)
         .map(|_| {
             let mut stream = TcpStream::connect(&address).unwrap();
@@ -309,7 +309,7 @@ fn silent_connections_keep_nobody_out() {
 }
 
 #[test]
-fn certificates_are_renewed_and_revoked_while_watches_go_on() {
+fn certificates_are_renewed_and_revoked_without_breaking_watches() {
     const WATCHES: usize = 500;
     let directory = tempfile::tempdir().unwrap();
     let (old, new) = (
@@ -350,7 +350,7 @@ fn certificates_are_renewed_and_revoked_while_watches_go_on() {
         watchers
     });
 
-    // First everybody trusts both authorities, then the members show certificates of the new one.
+    // First trust both CAs, then switch the members to certificates from the new one.
     replace(&trusted, both.as_bytes());
     std::thread::sleep(READ_AGAIN);
     for (i, own) in own.iter().enumerate() {
@@ -358,18 +358,18 @@ fn certificates_are_renewed_and_revoked_while_watches_go_on() {
     }
     old.revoke(&list, &[&gone]);
     std::thread::sleep(READ_AGAIN);
-    // Whoever trusts the new one only is welcome where they show a good certificate, and the revoked one is not.
+    // A client that trusts only the new CA can connect with a valid certificate, but not with the revoked one.
     for url in &urls {
         assert!(
             knock(url, Some((&new.pem(), Some(&user)))).is_ok(),
-            "{url} shows the former certificate"
+            "{url} presents the old certificate"
         );
         assert!(
             knock(url, Some((&new.pem(), Some(&gone)))).is_err(),
-            "{url} lets in who was revoked"
+            "{url} accepts a revoked certificate"
         );
     }
-    // A member that comes back finds the others by the new certificates.
+    // A restarted member connects to its peers with the new certificates.
     assert!(cluster.stop(0, Duration::from_secs(10)).success());
     cluster.restart(0);
     await_answer(&urls[0], &tls(&new.pem(), &user));
@@ -385,7 +385,7 @@ fn certificates_are_renewed_and_revoked_while_watches_go_on() {
 }
 
 #[test]
-fn cipher_suites_that_are_not_safe_are_left_out() {
+fn insecure_cipher_suites_are_skipped() {
     let suites = "--cipher-suites=TLS_RSA_WITH_AES_256_GCM_SHA384,TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &["--auto-tls", suites]);
     let member = cluster.member_mut(0);

@@ -1,4 +1,4 @@
-//! A collector of OpenTelemetry gets the spans of one request from every member, and gets none when nobody asked.
+//! OpenTelemetry tracing. A collector receives a traced request's spans from every member, and none for other requests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,12 +31,12 @@ use tonic::{
     transport::{Endpoint, Server},
 };
 
-/// A batch of spans leaves every 5 s.
+/// Timeout for spans to arrive. They are exported every 5 s.
 const WITHIN: Duration = Duration::from_secs(20);
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const PARENT: &str = "b7ad6b7169203331";
 
-/// What came, with the name of its service.
+/// Collects spans with their service names.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<(String, Span)>>>);
 
@@ -70,7 +70,7 @@ impl Collector {
         (collector, address)
     }
 
-    /// Waits until there are spans that `enough` says are all.
+    /// Waits until the collected spans satisfy `enough`, and returns them.
     fn until(&self, enough: impl Fn(&[(String, Span)]) -> bool) -> Vec<(String, Span)> {
         let deadline = Instant::now() + WITHIN;
         loop {
@@ -101,7 +101,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A request of a client who traces it.
+/// Wraps `message` in a request with a sampled `traceparent` header.
 fn traced<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     let parent = format!("00-{TRACE}-{PARENT}-01").parse().unwrap();
@@ -110,7 +110,7 @@ fn traced<T>(message: T) -> Request<T> {
 }
 
 #[test]
-fn one_put_is_seen_from_its_client_to_the_apply_on_every_member() {
+fn put_is_traced_from_the_client_to_apply_on_every_member() {
     let (collector, address) = Collector::start();
     let flags = [
         "--enable-distributed-tracing",
@@ -118,7 +118,7 @@ fn one_put_is_seen_from_its_client_to_the_apply_on_every_member() {
     ];
     let cluster = Cluster::start(Kind::Dipper, 3, &flags);
     let leader = cluster.await_leader(Duration::from_secs(10));
-    // A follower, so that the request goes from member to member.
+    // Use a follower, so that the request is forwarded.
     let url = cluster.client_url((leader + 1) % 3).to_owned();
     let put = |key: &str| PutRequest {
         key: key.to_owned().into(),
@@ -181,7 +181,7 @@ fn one_put_is_seen_from_its_client_to_the_apply_on_every_member() {
     let events: Vec<_> = put.events.iter().map(|event| event.name.as_str()).collect();
     assert_eq!(events, ["Send raft proposal", "Receive raft result"]);
 
-    // What each member did for it.
+    // Group the put's child spans by member.
     let mut members = BTreeMap::<_, Vec<_>>::new();
     for (_, span) in spans.iter().filter(|(_, span)| span.parent_span_id == put.span_id) {
         assert!(span.start_time_unix_nano <= span.end_time_unix_nano, "{span:?}");
@@ -208,8 +208,8 @@ fn one_put_is_seen_from_its_client_to_the_apply_on_every_member() {
 }
 
 #[test]
-fn a_collector_that_is_not_there_is_named_and_holds_up_nobody() {
-    // Nobody listens there.
+fn unreachable_collector_is_logged_and_blocks_no_request() {
+    // Find an address without a listener.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);

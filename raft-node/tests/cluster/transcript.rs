@@ -1,7 +1,7 @@
-//! Debian's etcdctl runs one script (transcript/script.txt) against a real etcd and against Dipper: after
-//! masking what differs between any two clusters, no line may differ.
+//! Runs `transcript/script.txt` with Debian's etcdctl against a real etcd and against Dipper. After cluster-specific
+//! values are masked, the outputs must be identical.
 //!
-//! Nothing of the output is written down here: a new case costs one line of the script.
+//! No expected output is stored, so a new case takes only one line in the script.
 
 use std::{
     collections::BTreeMap,
@@ -19,9 +19,9 @@ use crate::harness::{
 use proto::etcdserverpb::{Member, MemberListRequest, MoveLeaderRequest};
 
 const SCRIPT: &str = include_str!("transcript/script.txt");
-/// A command that has not ended by then is ended, and its output is what it printed.
+/// Timeout after which a command is killed. Its output so far is used.
 const COMMAND_WITHIN: Duration = Duration::from_secs(10);
-/// What follows these words in any output belongs to the cluster and not to the API.
+/// Prefixes of cluster-specific values, which are masked.
 const MASKED_AFTER: &[&str] = &[
     "\"raft_term\":",
     "\"raftTerm\":",
@@ -64,8 +64,8 @@ fn etcdctl_cannot_tell_etcd_from_etcd() {
 
 fn assert_same(etcdctl: &Path, theirs: Kind, ours: Kind) {
     let (theirs, ours) = std::thread::scope(|scope| {
-        let theirs = scope.spawn(|| Speaker::new(etcdctl, theirs).transcript());
-        let ours = Speaker::new(etcdctl, ours).transcript();
+        let theirs = scope.spawn(|| ScriptRunner::new(etcdctl, theirs).transcript());
+        let ours = ScriptRunner::new(etcdctl, ours).transcript();
         (theirs.join().expect("its panic is printed above"), ours)
     });
     assert_eq!(theirs.len(), ours.len());
@@ -93,28 +93,28 @@ fn assert_same(etcdctl: &Path, theirs: Kind, ours: Kind) {
     );
 }
 
-/// A cluster, and what its ids and addresses are called in a transcript.
-struct Speaker {
+/// Runs the script on one cluster, replacing its IDs and addresses with stable names.
+struct ScriptRunner {
     etcdctl: PathBuf,
     cluster: Cluster,
-    /// What the script's {words} stand for.
+    /// Values of the script's `{placeholders}`.
     words: BTreeMap<String, String>,
-    /// What is replaced in outputs: (text, name), longest text first.
+    /// Output replacements as `(text, name)`, longest text first.
     names: Vec<(String, String)>,
     /// Commands that were started and not yet finished.
     running: BTreeMap<String, Running>,
 }
 
-/// An etcdctl that was started.
+/// A running etcdctl process.
 struct Running {
     child: Child,
     lines: mpsc::Receiver<String>,
 }
 
-impl Speaker {
-    fn new(etcdctl: &Path, kind: Kind) -> Speaker {
+impl ScriptRunner {
+    fn new(etcdctl: &Path, kind: Kind) -> ScriptRunner {
         let cluster = Cluster::start(kind, 3, &[]);
-        lead_by_first(&cluster);
+        make_first_member_leader(&cluster);
         let rpc = Rpc::connect(cluster.client_url(0));
         let mut client = rpc.cluster.clone();
         let list = block_on(within(async move {
@@ -122,7 +122,7 @@ impl Speaker {
         }))
         .expect("the member list");
         let cluster_id = list.header.expect("a header").cluster_id;
-        let mut speaker = Speaker {
+        let mut runner = ScriptRunner {
             etcdctl: etcdctl.to_owned(),
             cluster,
             words: BTreeMap::new(),
@@ -132,8 +132,8 @@ impl Speaker {
             ],
             running: BTreeMap::new(),
         };
-        list.members.iter().for_each(|member| speaker.learn_member(member));
-        speaker
+        list.members.iter().for_each(|member| runner.learn_member(member));
+        runner
     }
 
     fn learn_member(&mut self, member: &Member) {
@@ -148,7 +148,7 @@ impl Speaker {
         }
     }
 
-    /// Longer texts are replaced first, since one may be a part of another.
+    /// Registers an output replacement. Longer texts are replaced first, because one may contain another.
     fn name(&mut self, text: &str, name: &str) {
         self.names.push((text.to_owned(), name.to_owned()));
         self.names.sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
@@ -169,7 +169,7 @@ impl Speaker {
         transcript
     }
 
-    /// Runs one line of the script; the masked output, with the exit code.
+    /// Runs one line of the script and returns its masked output and exit code.
     fn run(&mut self, line: &str) -> String {
         let mut command = self
             .words
@@ -216,7 +216,7 @@ impl Speaker {
         }
     }
 
-    /// The first member, as an address without a scheme.
+    /// Returns the first member's address, without a scheme.
     fn endpoint(&self) -> &str {
         self.cluster.client_url(0).trim_start_matches("http://")
     }
@@ -241,7 +241,7 @@ impl Speaker {
             .stderr(Stdio::piped())
             .spawn()
             .expect("etcdctl starts");
-        // A command that does not read has closed its end; that is no failure of the test.
+        // Ignore write errors: a command that does not read stdin may have closed it.
         let _ = child
             .stdin
             .take()
@@ -249,7 +249,7 @@ impl Speaker {
             .write_all(stdin.replace("\\n", "\n").as_bytes());
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let (sender, lines) = mpsc::sync_channel(1024);
-        // Ends with the output, or when nobody wants more of it.
+        // The thread exits at the end of the output, or when the receiver is dropped.
         std::thread::spawn(move || {
             for line in stdout.split(b'\n').map_while(Result::ok) {
                 if sender.send(String::from_utf8_lossy(&line).into_owned()).is_err() {
@@ -260,7 +260,7 @@ impl Speaker {
         Running { child, lines }
     }
 
-    /// Remembers the lease id in `lease ID granted with ...` or in its JSON.
+    /// Saves the lease ID from `lease ID granted with ...` or its JSON form under `name`.
     fn save(&mut self, name: &str, output: &str) {
         let hex = output
             .split_whitespace()
@@ -286,7 +286,7 @@ impl Speaker {
             .iter()
             .fold(output.to_owned(), |output, (text, name)| output.replace(text, name));
         let mut lines: Vec<String> = named.lines().map(|line| masked_line(command, line)).collect();
-        // Ordered by ids, or by who answered first.
+        // These outputs are ordered by ID or by response time, so sort them.
         if ["member list", "endpoint health", "lease list"]
             .iter()
             .any(|listed| command.starts_with(listed))
@@ -306,8 +306,8 @@ impl Speaker {
     }
 }
 
-/// The order of a list and the leader's mark depend on who leads: let it be the first member in both.
-fn lead_by_first(cluster: &Cluster) {
+/// Makes the first member the leader, because list order and leader flags in the output depend on it.
+fn make_first_member_leader(cluster: &Cluster) {
     let deadline = Instant::now() + Duration::from_secs(20);
     let target = Rpc::connect(cluster.client_url(0))
         .status()
@@ -322,7 +322,7 @@ fn lead_by_first(cluster: &Cluster) {
         );
         let leader = cluster.await_leader(Duration::from_secs(10));
         let mut client = Rpc::connect(cluster.client_url(leader)).maintenance;
-        // Refused when the leader has just changed: asked again.
+        // This fails if the leader has just changed. The loop retries.
         let _ = block_on(within(async move {
             client.move_leader(MoveLeaderRequest { target_id: target }).await
         }));
@@ -330,7 +330,8 @@ fn lead_by_first(cluster: &Cluster) {
 }
 
 impl Running {
-    /// Reads until the end, `lines_max` lines, or the deadline: the output and how it ended.
+    /// Reads until EOF, `lines_max` lines or the timeout. Returns the output and a description of how the command
+    /// ended.
     fn finish(mut self, lines_max: Option<usize>) -> (String, String) {
         let deadline = Instant::now() + COMMAND_WITHIN;
         let mut lines = Vec::new();
@@ -346,7 +347,7 @@ impl Running {
         let enough = lines_max.is_some_and(|max| lines.len() >= max);
         let ended = enough || !await_end(&mut self.child, deadline);
         if ended {
-            // SIGKILL: a watch has no other end, and what it printed is already here.
+            // A watch never exits, so kill it. Its output has already been read.
             let _ = self.child.kill();
         }
         let status = self.child.wait().expect("our own child");
@@ -357,7 +358,7 @@ impl Running {
             .expect("piped")
             .read_to_string(&mut errors)
             .expect("text on stderr");
-        // Lines of the client's own log tell of retries and times, not of the answer.
+        // Skip the client's log lines, which describe retries and timing rather than the response.
         lines.extend(
             errors
                 .lines()
@@ -375,13 +376,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // After a panic; a finished one is reaped already, and then this does nothing.
+        // Clean up after a panic. This does nothing if the process was already reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Waits for the end of a process that closed its stdout; false when it does not end in time.
+/// Waits for a process that has closed its stdout to exit. Returns false on timeout.
 fn await_end(child: &mut Child, deadline: Instant) -> bool {
     while Instant::now() < deadline {
         if child.try_wait().expect("our own child").is_some() {
@@ -395,7 +396,7 @@ fn await_end(child: &mut Child, deadline: Instant) -> bool {
 fn masked_line(command: &str, line: &str) -> String {
     let mut line = line.to_owned();
     for word in MASKED_AFTER {
-        // A grant's or a keep-alive's TTL is the granted one: exact.
+        // Grants and keep-alives return the granted TTL, which must match exactly.
         let exact = word.to_lowercase().contains("ttl") && !command.contains("timetolive");
         let version = word.to_lowercase().contains("version") && !command.starts_with("endpoint status");
         if !exact && !version {
@@ -412,7 +413,7 @@ fn masked_line(command: &str, line: &str) -> String {
     line
 }
 
-/// Replaces the number, duration or version behind every `word` by `#`.
+/// Replaces the number, duration or version after each `word` with `#`.
 fn mask_after(line: &str, word: &str) -> String {
     let mut parts = line.split(word);
     let mut masked = parts.next().unwrap_or_default().to_owned();
@@ -423,7 +424,7 @@ fn mask_after(line: &str, word: &str) -> String {
     masked
 }
 
-/// Masks cells of a simple (`, `) or table (`|`) line; the widths of a table's cells follow their content.
+/// Masks `columns` in a comma-separated or table line. Also trims cells, whose widths depend on their content.
 fn mask_columns(line: &str, columns: &[usize]) -> String {
     if line.starts_with("+-") {
         return "+-".to_owned();
@@ -439,7 +440,7 @@ fn mask_columns(line: &str, columns: &[usize]) -> String {
     cells.iter().enumerate().map(cell).collect::<Vec<_>>().join(separator)
 }
 
-/// Splits at spaces; single quotes hold a word together, and '' is the empty word.
+/// Splits `command` at spaces. Single quotes group words, and `''` is an empty word.
 fn words(command: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;

@@ -1,5 +1,6 @@
-//! A cluster goes from each release to this build member by member, under load, and back as long as one member runs that release.
-//! Once all run this build it uses the formats of this one, and a release that has older ones says that it cannot read them.
+//! Rolling upgrades from each release to this build, under load. Rollback works as long as one member runs the old
+//! release. Once all members run this build, the cluster adopts its formats, and a release with older formats refuses
+//! to start.
 
 use std::{
     fs,
@@ -17,14 +18,14 @@ use crate::harness::{
 };
 use proto::{Error, etcdserverpb::MemberAddRequest};
 
-/// Of the directories that this build writes.
+/// The data directory format that this build writes.
 const FORMAT: u64 = 5;
 const WRITERS: usize = 16;
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
-/// Load on each mixture; longer than a leader takes to raise the version.
+/// Duration of the load on each mix of versions. Longer than a leader takes to raise the cluster version.
 const MIXED_FOR: Duration = Duration::from_secs(3);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
-/// Few enough that members lag behind the log, and get snapshots from members of the other release.
+/// Low enough that restarted members need snapshots from members of the other release.
 const SNAPSHOT_COUNT: &str = "--snapshot-count=500";
 
 fn format_of(cluster: &Cluster, member: usize) -> u64 {
@@ -33,7 +34,7 @@ fn format_of(cluster: &Cluster, member: usize) -> u64 {
     line.unwrap().parse().unwrap()
 }
 
-/// A leader raises the version of its cluster once it has heard of all members.
+/// Waits until all members use `format`. The leader raises the cluster version once all members have reported theirs.
 fn await_format(cluster: &Cluster, format: u64) {
     let began = Instant::now();
     while (0..3).any(|i| format_of(cluster, i) != format) {
@@ -42,7 +43,7 @@ fn await_format(cluster: &Cluster, format: u64) {
     }
 }
 
-/// The first release cannot read such a change.
+/// Adds a learner, which is a change that the first release cannot read.
 fn add_member(url: &str) -> Result<(), String> {
     let mut client = Rpc::connect(url).cluster;
     let request = MemberAddRequest {
@@ -54,28 +55,28 @@ fn add_member(url: &str) -> Result<(), String> {
 }
 
 #[test]
-fn members_go_from_the_first_release_to_this_one_and_back() {
+fn rolling_upgrade_and_rollback_with_the_first_release() {
     upgrade_from(&peers::first_release(), 2);
 }
 
 #[test]
-fn members_go_from_the_second_release_to_this_one_and_back() {
+fn rolling_upgrade_and_rollback_with_the_second_release() {
     upgrade_from(&peers::second_release(), FORMAT);
 }
 
 #[test]
-fn members_go_from_the_last_release_to_this_one_and_back() {
+fn rolling_upgrade_and_rollback_with_the_last_release() {
     upgrade_from(&peers::last_release(), FORMAT);
 }
 
-/// `format` is that of its directories.
+/// Upgrades from the release `previous`, whose data directories have the version `format`.
 fn upgrade_from(previous: &PathBuf, format: u64) {
     let (binary, new) = (previous.clone(), Kind::Dipper.binary());
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[SNAPSHOT_COUNT]);
     await_format(&cluster, format);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
     let writers = Writers::start(&urls, WRITERS);
-    // Up, back down, and up for good; each state of the cluster carries load for a while.
+    // Upgrade partly, roll back, then upgrade fully. Each step runs under load for a while.
     let steps = [
         (0, &new),
         (1, &new),
@@ -87,9 +88,9 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     ];
     for (member, binary) in steps {
         let is_early = (0..3).all(|i| format_of(&cluster, i) == format);
-        assert!(is_early, "too early for new formats");
+        assert!(is_early, "the format was upgraded too early");
         assert!(cluster.stop(member, STOPS_WITHIN).success());
-        // It lacks more than the others keep for it.
+        // Stay down long enough to need a snapshot.
         thread::sleep(MIXED_FOR / 3);
         cluster.member_mut(member).binary.clone_from(binary);
         cluster.restart_ready(member);
@@ -105,7 +106,7 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     match start(cluster.member_mut(0)) {
         Started::Refused(said) => assert!(said.contains("written by a newer dipper (format 5)"), "{said}"),
         Started::Serves => {
-            assert_eq!(format, FORMAT, "a release takes what it cannot read");
+            assert_eq!(format, FORMAT, "an old release opened a format that it cannot read");
             assert!(cluster.stop(0, STOPS_WITHIN).success());
         }
     }

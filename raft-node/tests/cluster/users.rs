@@ -1,5 +1,5 @@
-//! Users of a real cluster: where their passwords are not, what guessing them does to everybody else, and that a login needs no
-//! idle machine. What tokens are good for is asked of a real etcd, too.
+//! Authentication on a real cluster: passwords never reach disk or logs, password guessing does not block other
+//! clients, and logins work on a busy machine. `tokens` compares token handling with etcd.
 
 mod tokens;
 
@@ -78,13 +78,13 @@ fn a_password_is_in_no_file_and_no_log_line() {
     assert!(cluster.stop(0, Duration::from_secs(10)).success());
     let mut found = Vec::new();
     files_with("the value is here", cluster.directory(), &mut found);
-    assert!(!found.is_empty(), "the search finds nothing at all");
+    assert!(!found.is_empty(), "the search does not even find a stored value");
     found.clear();
     files_with(CANARY, cluster.directory(), &mut found);
     assert!(found.is_empty(), "{found:?}");
 }
 
-/// Keeps every core busy, twice over, until it is dropped.
+/// Runs two spinning threads per core until it is dropped.
 struct BusyCores(Arc<AtomicBool>);
 
 impl BusyCores {
@@ -108,7 +108,7 @@ impl Drop for BusyCores {
     }
 }
 
-/// Adds users who have never logged in, so that no member knows their password yet.
+/// Adds users that have never logged in, so that no member has cached their password.
 fn newcomers(urls: &[String], count: usize) -> Vec<String> {
     let names: Vec<_> = (0..count).map(|number| format!("newcomer {number}")).collect();
     block_on(async {
@@ -120,7 +120,7 @@ fn newcomers(urls: &[String], count: usize) -> Vec<String> {
     names
 }
 
-/// How long a login and the first answer take.
+/// Returns the latency of a login and the first request.
 fn login(url: &str, name: &str) -> Duration {
     let began = Instant::now();
     block_on(async {
@@ -144,7 +144,7 @@ fn users_log_in_while_every_core_is_busy() {
 }
 
 #[test]
-fn guesses_of_passwords_hold_up_nobody_else() {
+fn password_guessing_does_not_block_other_clients() {
     const GUESSERS: usize = 300;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let urls = urls(&cluster);
@@ -165,7 +165,7 @@ fn guesses_of_passwords_hold_up_nobody_else() {
                         .lazy()
                         .unwrap();
                     let refused = guess.get("x").await.unwrap_err();
-                    // Some are told that there are too many, or hear nothing in time.
+                    // Some guesses are throttled or time out instead.
                     if refused.row() == Some(&ServerError::AuthFailed) {
                         guesses.fetch_add(1, Ordering::Relaxed);
                     }
@@ -188,13 +188,13 @@ fn guesses_of_passwords_hold_up_nobody_else() {
     }
     let guesses = guesses.load(Ordering::Relaxed);
     println!("{guesses} guesses beside {puts} puts, the longest of {longest:?}; logins took {logins:?}");
-    assert!(guesses > 3, "nobody guessed anything");
+    assert!(guesses > 3, "too few guesses were checked");
     assert!(longest < Duration::from_secs(1), "a put took {longest:?}");
     assert_eq!(term(), before, "there was an election");
 }
 
 #[test]
-fn a_right_that_was_given_counts_on_every_member() {
+fn granted_permission_is_effective_on_every_member() {
     const ROUNDS: usize = 60;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let urls = urls(&cluster);
@@ -219,7 +219,7 @@ fn a_right_that_was_given_counts_on_every_member() {
                 .role_grant_permission("shop", permission)
                 .await
                 .unwrap();
-            // Whoever was told of it may use it at once, wherever they ask.
+            // Once the grant has returned, the permission must work immediately on any member.
             let at = (round + 1 + round / 3 % 2) % 3;
             anns[at]
                 .put(key, "v")

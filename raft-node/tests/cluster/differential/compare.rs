@@ -1,5 +1,5 @@
-//! When two answers are the same: ids and terms masked, ties of a sort as sets, seconds with tolerance, and
-//! the differences between etcd's versions that the contract (3.7) decides, one line each.
+//! Normalizes responses for comparison. IDs and terms are masked, sort ties are compared as sets, and TTLs have a
+//! tolerance. Responses of older etcd versions are rewritten to the behaviour of 3.7.
 
 use std::cmp::Ordering;
 
@@ -13,23 +13,23 @@ use proto::{
 
 use super::request::{Answer, Request};
 
-/// The clocks of the two systems, and the moments at which they granted, may differ by this.
+/// Allowed TTL difference, in seconds. The two systems have separate clocks and grant at different times.
 const TTL_TOLERANCE_S: i64 = 5;
 
 /// etcd 3.7 omits the lease from `keys_only` responses, unless they are sorted by value. Dipper keeps it, as earlier
 /// versions do, so only the comparisons with those check it.
 const KEYS_ONLY_OMITS_LEASE_SINCE: (u32, u32) = (3, 7);
 
-/// A difference between versions of etcd: what an older one answered, rewritten to what `since` answers.
+/// A known difference between etcd versions, with a rewrite from the older response to that of version `since`.
 pub struct Allowed {
     pub name: &'static str,
     pub since: (u32, u32),
     pub changed: &'static str,
-    /// Sees the newer answer too, for what the older one cannot know.
+    /// Also receives the newer response, for fields that the older one lacks.
     pub rewrite: fn(&Request, &mut Answer, &Answer),
 }
 
-/// Every difference that is accepted, with the version that made it.
+/// All allowed differences, each with the version that introduced it.
 pub const ALLOWED: &[Allowed] = &[
     Allowed {
         name: "hash_revision",
@@ -56,7 +56,7 @@ pub const ALLOWED: &[Allowed] = &[
         rewrite: invalid_sort_option,
     },
     Allowed {
-        name: "which reason a transaction names that fails for several",
+        name: "error of a transaction that fails for several reasons",
         since: (3, 7),
         changed: "etcd 3.7 names the first operation's, and a put's lease before its key; 3.5 looked at puts before \
                   ranges, 3.6 at a put's key before its lease",
@@ -64,7 +64,7 @@ pub const ALLOWED: &[Allowed] = &[
     },
 ];
 
-/// Brings both answers to the form in which equal means equal. `oracle` may follow an older version.
+/// Normalizes both responses so that they can be compared with `==`. The oracle may be an older version.
 pub fn canonical(
     request: &Request,
     oracle: Answer,
@@ -93,7 +93,7 @@ pub fn canonical(
     (oracle, subject)
 }
 
-/// What differs by version between these two, for the reader of a run.
+/// Prints the allowed differences between the two versions.
 pub fn print_allowed(oracle_version: (u32, u32), version: (u32, u32)) {
     for allowed in ALLOWED
         .iter()
@@ -103,7 +103,7 @@ pub fn print_allowed(oracle_version: (u32, u32), version: (u32, u32)) {
     }
 }
 
-/// One side's answer without what may differ between any two clusters.
+/// Masks the fields that may differ between any two clusters.
 fn masked(request: &Request, mut answer: Answer) -> Answer {
     if let Some(header) = answer.header() {
         if header.cluster_id == 0 || header.member_id == 0 || header.raft_term == 0 {
@@ -120,16 +120,16 @@ fn masked(request: &Request, mut answer: Answer) -> Answer {
         (Request::Range(range) | Request::RangeStream(range), Answer::Range(found)) => ties_as_sets(range, found),
         (Request::Txn(txn), Answer::Txn(done)) => txn_ties_as_sets(txn, done),
         (_, Answer::TimeToLive(lease)) => lease.keys.sort(),
-        // Ordered by expiry, of which only a leader knows; equal members must not differ by who leads.
+        // etcd orders leases by expiry, which only the leader knows. The result must not depend on which member leads.
         (_, Answer::Leases(leases)) => leases.leases.sort_by_key(|lease| lease.id),
-        // The hash is each implementation's own; members of one cluster are compared elsewhere.
+        // The hash is implementation-specific. Hashes within one cluster are compared separately.
         (_, Answer::HashKv(hash)) => hash.hash = 0,
         _ => {}
     }
     answer
 }
 
-/// Walks the executed branch of a txn next to its responses.
+/// Applies `ties_as_sets` to every range in the executed branch of a transaction.
 fn txn_ties_as_sets(txn: &TxnRequest, done: &mut TxnResponse) {
     each_response(txn, done, &mut |range, found| ties_as_sets(range, found));
 }
@@ -146,10 +146,10 @@ fn each_response(txn: &TxnRequest, done: &mut TxnResponse, visit: &mut dyn FnMut
     }
 }
 
-/// Orders keys within ties by key. Where a limit cut through the last tie, which of its keys came back is
-/// anyone's choice: there only the sort field is kept.
+/// Sorts tied keys by key. If the limit splits the last tie, any of its keys may be returned, so only the sort field is
+/// kept for them.
 fn ties_as_sets(range: &RangeRequest, found: &mut RangeResponse) {
-    // Sorted by values that are not in the answer: nothing in it tells where a tie ends.
+    // The response is sorted by values that it omits, so ties cannot be identified.
     if range.keys_only && range.sort_target == 4 {
         if found.more {
             found.kvs.iter_mut().for_each(|kv| *kv = KeyValue::default());

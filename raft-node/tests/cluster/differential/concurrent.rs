@@ -1,5 +1,5 @@
-//! Many tasks at once, each on keys of its own: every answer and every task's event sequence is determined
-//! but for the revisions, which depend on who came first. Those are masked; their sum is not.
+//! Concurrent tasks on disjoint keys. Responses and per-task events are deterministic except for revisions, which
+//! depend on scheduling. Individual revisions are masked, but their total is still compared.
 
 use bytes::Bytes;
 use proto::{
@@ -19,10 +19,10 @@ use super::{
 
 const TASKS: usize = 8;
 const OPERATIONS_PER_TASK: usize = 50;
-/// Operations of one phase.
+/// Number of operations in one phase.
 pub const OPERATIONS: usize = TASKS * OPERATIONS_PER_TASK;
 
-/// Runs the same tasks on both and returns what differed.
+/// Runs the same tasks on both systems and returns the differences.
 pub async fn phase(oracle: &mut Side, subject: &mut Side, random: &mut Random) -> Vec<String> {
     let scripts: Vec<Vec<Request>> = (0..TASKS).map(|task| script(random, task)).collect();
     let (theirs, ours) = tokio::join!(run(oracle, &scripts), run(subject, &scripts));
@@ -50,7 +50,7 @@ pub async fn phase(oracle: &mut Side, subject: &mut Side, random: &mut Random) -
     found
 }
 
-/// Removes the tasks' keys, and puts a key so that the last revision is not a tombstone's.
+/// Returns requests that delete the tasks' keys and then put a key, so that the last revision is not a tombstone.
 pub fn clean_up() -> [Request; 2] {
     let all = DeleteRangeRequest {
         key: b"p".to_vec().into(),
@@ -94,7 +94,7 @@ async fn run(side: &mut Side, scripts: &[Vec<Request>]) -> Outcome {
     }
 }
 
-/// One stream with a watch on each task's keys.
+/// Opens one stream with a watch on each task's keys.
 async fn watch_tasks(side: &Side) -> WatchStream {
     let member = side.rpcs.len() - 1;
     side.catch_up(member).await;
@@ -111,7 +111,7 @@ async fn watch_tasks(side: &Side) -> WatchStream {
     stream
 }
 
-/// A task's script ends with a put of this key, so that its events have an end.
+/// Each task writes this key last, to mark the end of its events.
 const END: &str = "~end";
 
 async fn events_until_end(watch: &mut WatchStream, task: usize) -> Vec<Event> {
@@ -133,7 +133,7 @@ async fn events_until_end(watch: &mut WatchStream, task: usize) -> Vec<Event> {
     }
 }
 
-/// Polls all tasks on this thread's runtime until each has ended.
+/// Polls all tasks on the current thread until they complete.
 async fn join_all<F: Future<Output = Vec<Answer>>>(tasks: impl Iterator<Item = F>) -> Vec<Vec<Answer>> {
     let mut tasks: Vec<_> = tasks.map(|task| (Box::pin(task), None)).collect();
     std::future::poll_fn(|context| {
@@ -214,7 +214,7 @@ fn operation(random: &mut Random, task: usize) -> Request {
     }
 }
 
-/// Without revisions, but with whether a key was just created.
+/// Masks the revisions, but keeps whether the key was just created.
 fn masked_record(kv: &mut KeyValue) {
     kv.create_revision = i64::from(kv.create_revision == kv.mod_revision);
     kv.mod_revision = 0;

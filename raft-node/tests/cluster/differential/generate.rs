@@ -1,5 +1,5 @@
-//! The random sequence: small alphabets, so that keys, leases and revisions collide, and every option and
-//! every refusal in reach. The same seed gives the same sequence as long as the oracle answers the same.
+//! Generates random requests that cover every option and error. Keys, leases and revisions come from small sets, so
+//! that they collide. A seed yields the same sequence as long as the oracle's responses are the same.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{
@@ -9,11 +9,11 @@ use proto::etcdserverpb::{
 
 use super::request::Request;
 
-/// Watch streams that are open at a time.
+/// Number of watch streams open at a time.
 pub const STREAMS: usize = 4;
-/// Watches opened on one stream before it is closed.
+/// Number of watches opened on a stream before it is closed.
 const WATCHES_PER_STREAM: usize = 10;
-/// Lease ids in play; grants and revokes collide on them.
+/// A small set of lease IDs, so that grants and revokes collide.
 const LEASES: [i64; 6] = [1, 7, 1001, -3, i64::MAX, 0x0123_4567_89ab];
 const KEYS: [&[u8]; 14] = [
     b"a",
@@ -63,7 +63,7 @@ impl Random {
     }
 }
 
-/// What the generator knows of the state, learnt from the oracle's answers.
+/// The generator's view of the state, derived from the oracle's responses.
 #[derive(Clone, Debug)]
 pub struct Known {
     pub revision: i64,
@@ -74,7 +74,7 @@ pub struct Known {
     pub watches: [usize; STREAMS],
 }
 
-/// The next step.
+/// Generates the next request.
 pub fn request(random: &mut Random, known: &Known) -> Request {
     match random.below(1000) {
         0..260 => Request::Put(put(random)),
@@ -115,7 +115,7 @@ fn key(random: &mut Random) -> Bytes {
     Bytes::from_static(random.pick(&KEYS))
 }
 
-/// One in fifty is empty: an error everywhere but in a watch.
+/// Returns a key that is empty 2% of the time. An empty key is an error except in a watch.
 fn key_or_none(random: &mut Random) -> Bytes {
     if random.percent(2) { Bytes::new() } else { key(random) }
 }
@@ -128,7 +128,7 @@ fn value(random: &mut Random) -> Bytes {
     }
 }
 
-/// Single keys, prefixes, everything from a key on, and ends at or before the key.
+/// Returns a range end for a single key, a prefix, an open-ended range or an empty range.
 fn range_end(random: &mut Random, key: &[u8]) -> Bytes {
     match random.below(10) {
         0..4 => Bytes::new(),
@@ -145,7 +145,7 @@ fn range_end(random: &mut Random, key: &[u8]) -> Bytes {
     }
 }
 
-/// Around every edge: now, the future, the compaction revision and what lies below it, negative ones.
+/// Returns a revision near a boundary: current, future, at or around the compaction revision, or negative.
 fn revision(random: &mut Random, known: &Known) -> i64 {
     match random.below(20) {
         0..6 => 0,
@@ -160,7 +160,7 @@ fn revision(random: &mut Random, known: &Known) -> i64 {
     }
 }
 
-/// In a write txn a failing range fails the whole txn, so most of them ask for now.
+/// Mostly returns the current revision, because a failing range fails a whole write transaction.
 fn txn_revision(random: &mut Random, known: &Known) -> i64 {
     if random.percent(80) || !known.txn_ranges_may_fail {
         0
@@ -196,7 +196,7 @@ fn range(random: &mut Random, known: &Known) -> RangeRequest {
     if random.percent(2) {
         request.sort_order = 3 + random.below(5) as i32;
     }
-    // Not an unknown sort_target: etcd before 3.6 dies of it.
+    // Never use an unknown `sort_target`: it crashes etcd before 3.6.
     request.serializable = random.percent(25);
     request.keys_only = random.percent(15);
     request.count_only = random.percent(15);
@@ -215,7 +215,8 @@ fn range(random: &mut Random, known: &Known) -> RangeRequest {
     request
 }
 
-/// An unknown sort order fails a whole txn since 3.6, and nothing of it before: states would part.
+/// Returns a range with a valid sort order. An unknown order fails the whole transaction only since etcd 3.6, so the
+/// states would diverge.
 fn known_sort_range(random: &mut Random, known: &Known) -> RangeRequest {
     let range = range(random, known);
     RangeRequest {
@@ -224,8 +225,8 @@ fn known_sort_range(random: &mut Random, known: &Known) -> RangeRequest {
     }
 }
 
-/// In the order of keys. etcd 3.7 takes another target without an order, too, but sorts each chunk by it and goes on behind
-/// its last key, so that it leaves keys out.
+/// Returns a range in key order. etcd 3.7 also accepts another sort target without an order, but then sorts each chunk
+/// and resumes after its last key, which skips keys.
 fn stream_range(random: &mut Random, known: &Known) -> RangeRequest {
     RangeRequest {
         sort_order: random.pick(&[0, 1]),
@@ -255,7 +256,7 @@ fn put(random: &mut Random) -> PutRequest {
     }
 }
 
-/// Puts that are refused before anything happens, and combinations of reasons: the order of checks shows.
+/// Returns a put that is often invalid, sometimes for several reasons, which exposes the order of the checks.
 fn wrong_put(random: &mut Random) -> PutRequest {
     PutRequest {
         key: if random.percent(30) { Bytes::new() } else { key(random) },
@@ -267,7 +268,7 @@ fn wrong_put(random: &mut Random) -> PutRequest {
     }
 }
 
-/// Passes every check of its form, and may fail for its lease, for its key, or for both.
+/// Returns a well-formed put that may fail because of a missing lease, a missing key or both.
 fn put_without_lease_and_key(random: &mut Random) -> PutRequest {
     PutRequest {
         key: key(random),
@@ -279,7 +280,7 @@ fn put_without_lease_and_key(random: &mut Random) -> PutRequest {
 
 fn delete(random: &mut Random) -> DeleteRangeRequest {
     let key = key_or_none(random);
-    // Deleting everything each time would leave nothing to collide with.
+    // Prefer single keys. Frequent range deletes would leave no keys to collide with.
     let range_end = if random.percent(60) {
         Bytes::new()
     } else {
@@ -299,7 +300,7 @@ fn txn(random: &mut Random, known: &Known, depth: u32) -> TxnRequest {
     let compares = random.below(3);
     let success = random.below(4);
     let failure = random.below(3);
-    // Writing a key twice is refused: hand the keys of puts out from a shuffled deck, but not always.
+    // Writing a key twice is an error, so most puts draw their keys without replacement.
     let mut deck = KEYS.to_vec();
     TxnRequest {
         compare: (0..compares).map(|_| compare(random, known)).collect(),
@@ -308,7 +309,7 @@ fn txn(random: &mut Random, known: &Known, depth: u32) -> TxnRequest {
     }
 }
 
-/// At the limit of operations and one beyond it.
+/// Returns a transaction just below, at or just above the limit on operations.
 fn long_txn(random: &mut Random) -> TxnRequest {
     let ops = 127 + random.below(3);
     let op = |i: u64| {
@@ -417,7 +418,7 @@ fn lease(random: &mut Random) -> i64 {
     }
 }
 
-/// Leases that outlive the test.
+/// Returns a grant whose lease outlives the test.
 fn grant(random: &mut Random) -> LeaseGrantRequest {
     let ttl = match random.below(10) {
         0 => 9_000_000_001,

@@ -1,17 +1,17 @@
-//! Values near and beyond the size limits: fragments of watch responses, and the two refusals for size.
+//! Values near and above the size limits: fragmented watch responses and the two size errors.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest};
 
 use super::{request::Request, run::Pair, watching::WatchStream};
 
-/// Below the request limit of 1.5 MiB; four of them exceed what one fragment may hold.
+/// Value size below the 1.5 MiB request limit. Four such values exceed one fragment.
 const LARGE: usize = 1_200_000;
 const LARGE_KEYS: usize = 4;
 
-/// Asks both; differences go into the pair's list.
+/// Sends large requests to both systems and records differences in `pair`.
 pub async fn compare(pair: &mut Pair) {
-    // Beyond the request limit, and beyond what gRPC receives at all.
+    // Sizes below the request limit, above it, and above gRPC's message limit.
     for bytes in [LARGE, 1_600_000, 2_200_000] {
         pair.step(&put(0, bytes)).await;
     }
@@ -19,7 +19,7 @@ pub async fn compare(pair: &mut Pair) {
         pair.step(&put(i, LARGE)).await;
     }
     pair.step(&Request::Range(all())).await;
-    // One revision whose events, with what they replaced, exceed any single response.
+    // Create one revision whose events, with their previous values, exceed a single response.
     let RangeRequest { key, range_end, .. } = all();
     let prev_kv = true;
     pair.step(&Request::DeleteRange(DeleteRangeRequest {
@@ -33,7 +33,7 @@ pub async fn compare(pair: &mut Pair) {
     }
 }
 
-/// A watch on both over the revision that deleted the large values.
+/// Watches the revision that deleted the large values on both systems, and compares the results.
 async fn fragments(pair: &mut Pair, fragment: bool) {
     let request = WatchCreateRequest {
         key: all().key,

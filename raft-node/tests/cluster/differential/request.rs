@@ -1,6 +1,6 @@
-//! What one step of the differential test asks, and what a cluster answered, as plain values.
+//! Requests and responses of the differential test, as plain values.
 //!
-//! Not here: how answers are compared (compare.rs) and how they are obtained (side.rs).
+//! `side.rs` sends the requests and `compare.rs` compares the responses.
 
 use proto::etcdserverpb::{
     AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvResponse,
@@ -9,18 +9,18 @@ use proto::etcdserverpb::{
     ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, request_op::Request as Op,
 };
 
-/// One step.
+/// One step of the test.
 #[derive(Clone, Debug)]
 pub enum Request {
     Range(RangeRequest),
-    /// The same question as a stream, where the server has it; its merged chunks must equal the unary answer.
+    /// A streamed range, if the server supports it. The merged chunks must equal the unary response.
     RangeStream(RangeRequest),
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
     Txn(TxnRequest),
     Compact(CompactionRequest),
     Grant(LeaseGrantRequest),
-    /// A grant whose lease would expire soon, or whose id the server picks: revoked in the same step.
+    /// A grant with a short TTL or a server-assigned ID. The lease is revoked in the same step.
     GrantThenRevoke(LeaseGrantRequest),
     Revoke(i64),
     TimeToLive(LeaseTimeToLiveRequest),
@@ -44,7 +44,7 @@ pub enum Request {
     },
 }
 
-/// What came back. `Refused` is a gRPC status.
+/// A response. `Refused` holds a gRPC error status.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
     Range(RangeResponse),
@@ -63,12 +63,12 @@ pub enum Answer {
         code: i32,
         text: String,
     },
-    /// A property that an answer must have by itself was missing.
+    /// The response violates an invariant, regardless of what the other system returned.
     Wrong(String),
 }
 
 impl Answer {
-    /// The top-level header, if the answer has one.
+    /// Returns the top-level header, if any.
     pub fn header(&mut self) -> Option<&mut ResponseHeader> {
         match self {
             Self::Range(answer) => answer.header.as_mut(),
@@ -87,19 +87,19 @@ impl Answer {
         }
     }
 
-    /// The store revision that the answer tells, 0 when it tells none.
+    /// Returns the header's revision, or 0 if there is no header.
     pub fn revision(&self) -> i64 {
         self.clone().header().map_or(0, |header| header.revision)
     }
 }
 
 impl Request {
-    /// May a member answer this from its own state alone? Then it must first have caught up with what the
-    /// other members acknowledged, or the comparison would see its lag, which is allowed.
+    /// Returns whether a member may serve this request from local state. Such a member must catch up first, or the
+    /// comparison would report its legitimate lag.
     pub fn is_local(&self) -> bool {
         match self {
             Self::Range(range) | Self::RangeStream(range) => range.serializable,
-            // A txn of serializable ranges, or of none, is answered locally; asking too often is harmless.
+            // A transaction with only serializable ranges, or none, is served locally. A needless catch-up is harmless.
             Self::Txn(txn) => !txn.success.iter().chain(&txn.failure).any(writes),
             Self::Leases
             | Self::KeepAlive(_)

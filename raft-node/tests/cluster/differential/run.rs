@@ -1,7 +1,6 @@
-//! The two systems side by side: each step asked of both, answers compared at once, watches at checkpoints.
+//! Runs each step on both systems. Responses are compared immediately, and watches at checkpoints.
 //!
-//! Revisions must be equal step by step, so nothing is mapped: a system that counts one revision too many
-//! is found by the next answer.
+//! Revisions must match exactly at every step, so an extra revision is detected in the next response.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,21 +22,21 @@ use super::{
     watching::WatchStream,
 };
 
-/// Steps between two comparisons of all watches and of the whole state.
+/// Number of steps between comparisons of all watches and the whole state.
 const CHECKPOINT_EVERY: usize = 250;
-/// Steps between two phases in which many tasks write at once.
+/// Number of steps between phases of concurrent writes.
 const CONCURRENT_EVERY: usize = 4000;
-/// Three of etcd's rounds over the watches that lag.
+/// Three iterations of etcd's sync loop for lagging watches.
 const SYNCED_WITHIN: Duration = Duration::from_millis(300);
-/// How many steps before a difference are shown.
+/// Number of preceding steps printed with a difference.
 const SHOWN_BEFORE: usize = 4;
 
-/// Two systems and what is known of their state.
+/// The two systems and their known state.
 pub struct Pair {
     pub oracle: Side,
     pub subject: Side,
     known: Known,
-    /// Every event since revision 2, as the oracle's own watch told it.
+    /// Reference watch on the oracle, with every event since revision 2.
     truth: WatchStream,
     opened: [Vec<Opened>; STREAMS],
     opened_in_the_past: Option<Instant>,
@@ -58,8 +57,9 @@ struct Opened {
     compact_revision: i64,
 }
 
-/// etcd 3.7 says nothing to a request for progress while any watch of the stream is not synced, and HashKV names the
-/// compaction before until the last one is done on disk. Older ones are asked both.
+/// Returns whether the oracle's response depends on timing. etcd 3.7 ignores a progress request while any watch on the
+/// stream is unsynced, and its HashKV reports the previous compaction until the latest one is complete on disk. Both
+/// requests are still sent to older versions.
 fn depends_on_the_moment(request: &Request, oracle: (u32, u32)) -> bool {
     oracle >= (3, 7) && matches!(request, Request::Progress { .. } | Request::HashKv(_))
 }
@@ -80,7 +80,7 @@ impl Pair {
             known: Known {
                 revision: 1,
                 compact_revision: -1,
-                // An older follower skips ranges whose answer nobody waits for, and applies the rest (#18667).
+                // Before 3.7, a follower skips ranges that no local client awaits and applies the rest (etcd #18667).
                 txn_ranges_may_fail: subject.version >= (3, 7) || subject.rpcs.len() == 1,
                 watches: [0; STREAMS],
             },
@@ -95,7 +95,7 @@ impl Pair {
         }
     }
 
-    /// The revision of the last answer.
+    /// Returns the revision of the last response.
     pub fn revision(&self) -> i64 {
         self.known.revision
     }
@@ -130,7 +130,7 @@ impl Pair {
         );
     }
 
-    /// One step, asked of both at the same time.
+    /// Runs one step on both systems concurrently.
     pub async fn step(&mut self, request: &Request) {
         *self.asked.entry(name(request)).or_default() += 1;
         match request {
@@ -148,8 +148,8 @@ impl Pair {
         }
     }
 
-    /// etcd cancels a watch from the past that it has not looked at yet when a compaction passes its start,
-    /// and it looks every 100 ms. That it has looked cannot be seen from outside when no event is due.
+    /// Waits until etcd has synced new historical watches, which it does every 100 ms. A compaction past the start of
+    /// an unsynced watch cancels it. The sync is not observable when no event is due, so this sleeps.
     async fn await_synced(&self) {
         if let Some(opened) = self.opened_in_the_past {
             tokio::time::sleep_until(tokio::time::Instant::from_std(opened + SYNCED_WITHIN)).await;
@@ -191,7 +191,7 @@ impl Pair {
     }
 
     async fn open_watch(&mut self, slot: usize, request: &WatchCreateRequest) {
-        // etcd 3.6.6 refuses negative starts; what older ones do with them is not a contract.
+        // etcd 3.6.6 rejects negative start revisions. The behaviour of older versions is unspecified.
         let negative_refused = (3, 6);
         let negative = request.start_revision < 0;
         if negative && self.subject.version < negative_refused {
@@ -236,7 +236,7 @@ impl Pair {
         });
     }
 
-    /// The contract's answer, for an oracle that does not know it yet; taken out of the log again.
+    /// Checks the subject's response to a negative start revision without the oracle, and removes it from the log.
     fn judge_negative_start(&mut self, slot: usize) {
         let revision = self.known.revision;
         let stream = self.subject.streams[slot].as_mut().expect("opened by the caller");
@@ -269,7 +269,7 @@ impl Pair {
         }
     }
 
-    /// Progress is due at once when there is a watch and none waits for the future; else not, or later.
+    /// Requests progress if a response is due immediately: a watch is open and none starts at a future revision.
     async fn progress(&mut self, slot: usize) {
         self.settle(slot).await;
         let open: Vec<_> = self.opened[slot]
@@ -297,7 +297,7 @@ impl Pair {
         }
     }
 
-    /// Waits until every event that is due on a stream has come on both sides, and compares the logs.
+    /// Waits until both systems have delivered all expected events on a stream, and compares the logs.
     async fn settle(&mut self, slot: usize) {
         self.await_truth().await;
         let truth = &self.truth.log.events[0];
@@ -312,8 +312,8 @@ impl Pair {
                 break;
             }
             let due: Vec<&Event> = truth.iter().filter(|event| opened.is_due(event)).collect();
-            // etcd before 3.6 loses the tombstone at exactly the compaction revision (#19179): then it is not
-            // compared, but who keeps it must tell it.
+            // etcd before 3.6 loses the tombstone at exactly the compaction revision (etcd #19179). It is then excluded
+            // from the comparison, but a system that keeps it must deliver it.
             let lost = |event: &Event, kept: bool| !kept && opened.is_compacted_tombstone(event);
             let due_of_oracle = due.iter().filter(|event| !lost(event, oracle_keeps)).count();
             let due_of_subject = due.iter().filter(|event| !lost(event, subject_keeps)).count();
@@ -352,7 +352,7 @@ impl Pair {
         }
         found.append(&mut subject.log.faults);
         if !found.is_empty() {
-            // What follows on this stream would only repeat it.
+            // Close the stream, which would only repeat the same difference.
             self.oracle.streams[slot] = None;
             self.subject.streams[slot] = None;
             self.opened[slot].clear();
@@ -363,7 +363,7 @@ impl Pair {
         }
     }
 
-    /// Every revision has an event, so the truth is complete when it has reached the known revision.
+    /// Waits until the reference watch reaches the known revision. Every revision has an event, so it is then complete.
     async fn await_truth(&mut self) {
         loop {
             let last = self.truth.log.events[0].last().map_or(1, mod_revision);
@@ -378,7 +378,7 @@ impl Pair {
         }
     }
 
-    /// All watches, the whole state now and at some older revision, and one hash over the subject's members.
+    /// Compares all watches, the current and historical states, and the hashes of the subject's members.
     async fn checkpoint(&mut self, random: &mut Random) {
         self.settle_all().await;
         let oldest = self.known.compact_revision.max(1);
@@ -416,7 +416,8 @@ impl Pair {
         }
     }
 
-    /// Streams are closed before and history is compacted after: inside, revisions depend on who was first.
+    /// Runs the concurrent tasks. Their revisions depend on scheduling, so streams are closed before the phase and
+    /// history is compacted after it.
     async fn concurrent_phase(&mut self, random: &mut Random) {
         for slot in 0..STREAMS {
             self.close_stream(slot).await;
@@ -442,7 +443,7 @@ impl Opened {
         let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
         // 0 is NOPUT, 1 is NODELETE.
         let filter = i32::from(event.r#type == EventType::Delete as i32);
-        // A watch's empty key means the smallest one.
+        // In a watch, an empty key means the smallest key.
         let from = if self.request.key.is_empty() {
             b"\0".to_vec().into()
         } else {
@@ -467,8 +468,8 @@ fn in_range(range: &KeyRange, key: &[u8]) -> bool {
     range.contains(key)
 }
 
-/// What a transaction deletes that it has put itself was, for etcd, what the key held before the transaction. Dipper tells
-/// what was deleted.
+/// Compares events, allowing one difference. When a transaction deletes a key that it has just put, etcd's `prev_kv` is
+/// the value before the transaction, and Dipper's is the deleted value.
 fn is_same(theirs: &Event, ours: &Event) -> bool {
     let is_replaced_in_place = ours.prev_kv.as_ref().map(|prev| prev.mod_revision) == Some(mod_revision(ours));
     let same_prev = is_replaced_in_place || theirs.prev_kv == ours.prev_kv;
@@ -486,7 +487,7 @@ fn first_difference(opened: &Opened, due: usize, theirs: &[Event], ours: &[Event
         .position(|(a, b)| !is_same(a, b))
         .unwrap_or(theirs.len().min(ours.len()));
     format!(
-        "watch {} {:?} from {}: {due} events are due, oracle told {}, subject {} (as far as comparable); \
+        "watch {} {:?} from {}: expected {due} events, oracle sent {}, subject {} (as far as comparable); \
          first difference at {at}:\n  oracle:  {:?}\n  subject: {:?}",
         opened.id,
         opened.request,

@@ -1,4 +1,4 @@
-//! One of the two systems: a cluster, the connections to its members, and how a step is asked of it.
+//! One of the two compared systems: its cluster, its connections and the code that sends it requests.
 
 use proto::etcdserverpb::{
     AlarmRequest, HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
@@ -18,9 +18,9 @@ use crate::harness::{
 
 /// A running system. Steps are rotated over its members.
 pub struct Side {
-    /// Held so that it runs as long as the side is asked.
+    /// Keeps the cluster running.
     _cluster: Cluster,
-    /// The etcd version whose contract it follows.
+    /// The etcd version whose behaviour this system follows.
     pub version: (u32, u32),
     pub has_range_stream: bool,
     pub rpcs: Vec<Rpc>,
@@ -44,7 +44,7 @@ impl Side {
         }
     }
 
-    /// Asks one step. Steps on watches are not asked here.
+    /// Sends a request to the next member. Watch requests use `stream` instead.
     pub async fn answer(&mut self, request: &Request) -> Answer {
         self.turn = (self.turn + 1) % self.rpcs.len();
         let rpc = self.rpcs[self.turn].clone();
@@ -54,7 +54,7 @@ impl Side {
         self.ask(rpc, request).await.unwrap_or_else(refused)
     }
 
-    /// Asks one member, without rotation.
+    /// Sends a request to the given member.
     pub async fn ask(&self, mut rpc: Rpc, request: &Request) -> Result<Answer, Status> {
         Ok(match request.clone() {
             Request::RangeStream(range) if self.has_range_stream => Answer::Range(range_stream(rpc, range).await?),
@@ -76,11 +76,11 @@ impl Side {
             Request::Watch { .. }
             | Request::CancelWatch { .. }
             | Request::Progress { .. }
-            | Request::CloseStream { .. } => unreachable!("asked of a stream"),
+            | Request::CloseStream { .. } => unreachable!("watch requests are sent on a stream"),
         })
     }
 
-    /// The stream in a slot, opened on the next member when there is none.
+    /// Returns the stream in `slot`, opening it on the next member if necessary.
     pub async fn stream(&mut self, slot: usize) -> &mut WatchStream {
         self.turn = (self.turn + 1) % self.rpcs.len();
         let member = self.streams[slot].as_ref().map_or(self.turn, |stream| stream.member);
@@ -88,7 +88,7 @@ impl Side {
         self.streams[slot].get_or_insert_with(|| WatchStream::open(&self.rpcs[member], member))
     }
 
-    /// A linearizable read: afterwards the member knows all that any member has acknowledged.
+    /// Runs a linearizable read, so that `member` has applied every acknowledged write.
     pub async fn catch_up(&self, member: usize) {
         if self.rpcs.len() > 1 {
             let mut kv = self.rpcs[member].kv.clone();
@@ -111,7 +111,7 @@ pub fn refused(status: Status) -> Answer {
     }
 }
 
-/// Merges the chunks as a client does, and judges what only a stream can get wrong.
+/// Merges the chunks as a client does, and validates their order and fields.
 async fn range_stream(mut rpc: Rpc, range: RangeRequest) -> Result<RangeResponse, Status> {
     let mut stream = rpc.kv.range_stream(range).await?.into_inner();
     let mut merged = RangeResponse::default();
@@ -142,7 +142,7 @@ async fn keep_alive(mut rpc: Rpc, id: i64) -> Result<Answer, Status> {
     ))
 }
 
-/// The answer to the grant, after the lease is gone again. A picked id is judged, then masked.
+/// Grants and revokes a lease, and returns the grant response. A server-assigned ID is validated and then masked.
 async fn grant_then_revoke(mut rpc: Rpc, grant: LeaseGrantRequest) -> Result<Answer, Status> {
     let picked = grant.id == 0;
     let mut granted = within(rpc.lease.lease_grant(grant)).await?;

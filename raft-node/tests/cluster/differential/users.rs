@@ -1,4 +1,4 @@
-//! Users, roles and what they allow: the same random steps for both systems, each by somebody who logs in for it.
+//! Users, roles and permissions. Both systems run the same random steps, each with a new login as a random user.
 
 use bytes::Bytes;
 use proto::{
@@ -23,7 +23,7 @@ use crate::harness::rpc::within;
 const USERS: [&str; 4] = ["root", "ann", "bob", ""];
 const ROLES: [&str; 4] = ["root", "a", "b", ""];
 const KEYS: [&str; 5] = ["a", "b", "b1", "c", "d"];
-/// What roles are allowed: one range from each key. With several etcd may keep a right that was replaced.
+/// Ranges that roles are granted, one per start key. With several, etcd may keep a permission that was replaced.
 const RANGES: [(&str, &str); 5] = [("a", ""), ("b", "c"), ("b1", ""), ("c", "\0"), ("d", "")];
 
 /// One of the two systems.
@@ -32,7 +32,7 @@ struct Side {
     kv: KvClient<Channel>,
 }
 
-/// Somebody with a password that may be wrong.
+/// Credentials for a step. The password may be wrong.
 #[derive(Clone, Copy, Debug)]
 struct Asker {
     name: &'static str,
@@ -106,7 +106,7 @@ fn txn(random: &mut Random, depth: u64) -> TxnRequest {
             let op = match random.below(if depth == 0 { 3 } else { 4 }) {
                 0 => Op::RequestRange(range(random)),
                 1 => Op::RequestPut(PutRequest {
-                    // Two puts of one key are refused before anybody is asked who they are.
+                    // Use unique keys: duplicate puts are rejected before the authorization check.
                     key: format!("{}{}", random.pick(&KEYS), random.next()).into(),
                     ..put(random)
                 }),
@@ -168,7 +168,7 @@ fn step(random: &mut Random) -> Step {
     }
 }
 
-/// What an answer says but for its header, or the refusal.
+/// Awaits a call and formats its response without the header. Errors pass through.
 macro_rules! said {
     ($call:expr) => {
         within($call).await.map(|mut answer| {
@@ -262,18 +262,18 @@ impl Side {
     }
 }
 
-/// The differences between two fresh systems, at most `max`.
+/// Runs random steps on two fresh systems and returns at most `max` differences.
 pub async fn differences(oracle: &str, subject: &str, seed: u64, steps: usize, max: usize) -> Vec<String> {
     let (mut oracle, mut subject) = (Side::connect(oracle).await, Side::connect(subject).await);
     let mut random = Random::new(seed);
     let (mut found, mut refused) = (Vec::new(), 0);
     for number in 0..steps {
-        // Root mostly knows their password, or nothing would ever change.
+        // Favour root and one password, or the state would rarely change.
         let name = random.pick(&["root", "root", "root", "ann", "ann", "bob", ""]);
         let password = random.pick(&["x", "x", "x", "y"]);
         let (asker, step) = (Asker { name, password }, step(&mut random));
         if matches!(step, Step::GetUser("")) {
-            // etcd takes nobody for the user without a name, who may ask for themselves.
+            // etcd treats an anonymous client as the user with an empty name, which may query itself.
             continue;
         }
         let (expected, answer) = tokio::join!(oracle.answer(asker, &step), subject.answer(asker, &step));
@@ -290,7 +290,7 @@ pub async fn differences(oracle: &str, subject: &str, seed: u64, steps: usize, m
     println!("{steps} steps on users and roles (seed {seed}); {refused} were denied");
     assert!(
         refused > steps / 100 || !found.is_empty(),
-        "nobody was ever denied anything"
+        "too few requests were denied to prove anything"
     );
     found
 }

@@ -1,5 +1,5 @@
-//! One watch stream as a log: what was created and canceled, and each watch's events in order, whatever the
-//! boundaries of the responses were. The properties that every single response must have are judged here.
+//! Records a watch stream: control responses, and each watch's events in order, regardless of response boundaries. Also
+//! checks the invariants of each response.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,12 +18,12 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::harness::rpc::{Rpc, runtime};
 
-/// An answer or an event that is due arrives within this time, or never.
+/// Timeout for an expected response or event.
 pub const DUE_WITHIN: Duration = Duration::from_secs(10);
-/// Responses between two drains; a full channel only holds the server back.
+/// Capacity of the response channel. A full channel only applies backpressure to the server.
 const RESPONSES: usize = 4096;
 
-/// A stream and everything it said so far.
+/// A watch stream and everything received on it so far.
 pub struct WatchStream {
     /// Index of the member that serves it.
     pub member: usize,
@@ -33,25 +33,25 @@ pub struct WatchStream {
     last_asked: String,
 }
 
-/// What a stream said, in the form that is compared.
+/// The responses of a stream, normalized for comparison.
 #[derive(Clone, Debug, Default)]
 pub struct WatchLog {
     /// Created, canceled and stream-wide progress responses, in order, without ids of cluster and member.
     pub controls: Vec<WatchResponse>,
     /// The events of each watch, in the order in which the watches were created.
     pub events: Vec<Vec<Event>>,
-    /// What no stream may ever say.
+    /// Protocol violations and stream failures.
     pub faults: Vec<String>,
-    /// How many responses said that they were fragments.
+    /// Number of responses marked as fragments.
     pub fragments: usize,
     live: BTreeMap<i64, usize>,
-    /// Ids that the server still knows: it answers a cancel of a watch that a compaction has ended.
+    /// Watch IDs whose cancellation gets a response. These include watches that a compaction has ended.
     cancelable: BTreeSet<i64>,
     unfinished: Option<i64>,
 }
 
 impl WatchStream {
-    /// Opens a stream; the server answers nothing before the first request.
+    /// Opens a stream. The server sends nothing before the first request.
     pub fn open(rpc: &Rpc, member: usize) -> WatchStream {
         let (requests, outgoing) = mpsc::channel(64);
         let (incoming, responses) = mpsc::channel(RESPONSES);
@@ -80,14 +80,14 @@ impl WatchStream {
         }
     }
 
-    /// Sends a create request and waits for its answer.
+    /// Sends a create request and waits for the response.
     pub async fn create(&mut self, request: WatchCreateRequest) {
         let expected = self.log.controls.len() + 1;
         self.send(RequestUnion::CreateRequest(request)).await;
         self.await_controls(expected).await;
     }
 
-    /// Sends a cancel request; one for an unknown id has no answer to wait for.
+    /// Sends a cancel request and waits for the response. An unknown ID gets none.
     pub async fn cancel(&mut self, watch_id: i64) {
         let expected = self.log.controls.len() + usize::from(self.log.cancelable.contains(&watch_id));
         self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
@@ -95,7 +95,7 @@ impl WatchStream {
         self.await_controls(expected).await;
     }
 
-    /// Asks for progress and waits for the answer.
+    /// Sends a progress request and waits for the response.
     pub async fn progress(&mut self) {
         let expected = self.log.controls.len() + 1;
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
@@ -116,7 +116,7 @@ impl WatchStream {
         }
     }
 
-    /// Waits until the log holds `expected` control responses, or long enough to be sure that it never will.
+    /// Waits until the log holds `expected` control responses. Records a fault on timeout.
     pub async fn await_controls(&mut self, expected: usize) {
         while self.log.controls.len() < expected {
             if !self.receive().await {
@@ -143,7 +143,7 @@ impl WatchStream {
         }
     }
 
-    /// Takes one response into the log; false when none comes.
+    /// Receives one response into the log. Returns false on timeout or when the stream has closed.
     async fn receive(&mut self) -> bool {
         match tokio::time::timeout(DUE_WITHIN, self.responses.recv()).await {
             Ok(Some(Ok(response))) => {
@@ -158,7 +158,7 @@ impl WatchStream {
         }
     }
 
-    /// Takes what is there already.
+    /// Moves responses that have already arrived into the log.
     pub fn drain(&mut self) {
         while let Ok(Ok(response)) = self.responses.try_recv() {
             self.log.absorb(response);
@@ -212,7 +212,7 @@ impl WatchLog {
             && first <= last
         {
             self.faults.push(format!(
-                "revision {first} comes after {last} was told whole: {response:?}"
+                "revision {first} arrived after revision {last} was complete: {response:?}"
             ));
         }
         for event in &response.events {
@@ -231,7 +231,7 @@ impl WatchLog {
         self.events[index].extend(response.events);
     }
 
-    /// Judges the header, masks its ids, and returns its revision.
+    /// Validates the header, masks its IDs and returns its revision.
     fn take_header(&mut self, response: &mut WatchResponse) -> i64 {
         let said = format!("{response:?}");
         match response.header.as_mut() {

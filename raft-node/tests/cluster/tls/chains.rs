@@ -1,4 +1,5 @@
-//! Whose certificates are taken, with certificates of openssl: the same as by etcd, which takes what Go takes.
+//! Certificate chain validation, with certificates made by openssl. Dipper must accept the same chains as etcd, which
+//! follows Go's rules.
 
 use std::{
     path::Path,
@@ -27,16 +28,16 @@ const HOST: &str = "subjectAltName=IP:127.0.0.1\n";
 const AUTHORITY: &str = "basicConstraints=CA:TRUE\n";
 const NO_AUTHORITY: &str = "basicConstraints=CA:FALSE\n";
 
-/// For a certificate `NAME`: who signed it, and its extensions.
+/// Name, issuer and extensions of each certificate.
 const SIGNED: &[(&str, &str, &[&str])] = &[
     ("plain", "ca", &[HOST]),
     ("version-1", "ca", &[]),
     ("authority", "ca", &[AUTHORITY, HOST]),
-    // Trusted themselves.
+    // Certificates that are trusted directly.
     ("old", "old", &[]),
     ("alone", "alone", &[NO_AUTHORITY, HOST]),
     ("pinned", "other", &[NO_AUTHORITY, HOST]),
-    // Others that are signed by these.
+    // Certificates issued by other test certificates.
     ("of-old", "old", &[]),
     ("of-alone", "alone", &[HOST]),
     ("of-version-1", "version-1", &[]),
@@ -44,7 +45,7 @@ const SIGNED: &[(&str, &str, &[&str])] = &[
     ("of-one", "one", &[AUTHORITY, HOST]),
     ("of-other", "other", &[]),
     ("authority-of-other", "other", &[AUTHORITY, HOST]),
-    // With an authority in between, and with one that vouches for other places.
+    // Intermediate CAs, including one with name constraints.
     ("between", "ca", &[AUTHORITY]),
     ("of-between", "between", &[]),
     ("authority-of-between", "between", &[AUTHORITY, HOST]),
@@ -56,7 +57,7 @@ const SIGNED: &[(&str, &str, &[&str])] = &[
     ),
     ("of-elsewhere", "elsewhere", &[AUTHORITY, HOST]),
     ("inside", "elsewhere", &[AUTHORITY, "subjectAltName=IP:10.0.0.1\n"]),
-    // For one usage.
+    // Certificates with an extended key usage.
     ("client", "ca", &[AUTHORITY, HOST, "extendedKeyUsage=clientAuth\n"]),
     ("server", "ca", &[AUTHORITY, HOST, "extendedKeyUsage=serverAuth\n"]),
     ("any", "ca", &[HOST, "extendedKeyUsage=anyExtendedKeyUsage\n"]),
@@ -67,7 +68,7 @@ const SIGNED: &[(&str, &str, &[&str])] = &[
     ),
 ];
 
-/// Whom somebody trusts, what a client shows, and whether it is taken.
+/// The trusted certificates, the client's chain, and whether the chain is accepted.
 const CLIENTS: &[(&str, &[&str], bool)] = &[
     ("ca", &["plain"], true),
     ("ca", &["version-1"], true),
@@ -90,7 +91,7 @@ const CLIENTS: &[(&str, &[&str], bool)] = &[
     ("one", &["one"], true),
     ("one", &["of-one"], true),
     ("one", &["version-1"], false),
-    // An authority of version 1 cannot say that it is one.
+    // An X.509 v1 certificate cannot mark itself as a CA.
     ("old", &["old"], true),
     ("old", &["of-old"], true),
     ("old", &["plain"], false),
@@ -103,14 +104,14 @@ const CLIENTS: &[(&str, &[&str], bool)] = &[
     ("pins", &["plain"], false),
 ];
 
-/// The same for servers at 127.0.0.1.
+/// Like `CLIENTS`, for a server at 127.0.0.1.
 const SERVERS: &[(&str, &[&str], bool)] = &[
     ("ca", &["plain"], true),
     ("ca", &["authority"], true),
     ("ca", &["authority-of-between", "between"], true),
     ("ca", &["server"], true),
     ("ca", &["any"], true),
-    // Nothing in it names the host.
+    // This certificate does not name the host.
     ("ca", &["version-1"], false),
     ("ca", &["inside", "elsewhere"], false),
     ("ca", &["of-elsewhere", "elsewhere"], false),
@@ -145,22 +146,22 @@ fn after(days: i64) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(now.cast_unsigned()))
 }
 
-fn takes_client(verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), rustls::Error> {
+fn verify_client(verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), rustls::Error> {
     verifier.verify_client_cert(&chain[0], &chain[1..], now).map(|_| ())
 }
 
-fn takes_server(verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), rustls::Error> {
+fn verify_server(verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), rustls::Error> {
     let host = server_name("127.0.0.1").unwrap();
     let judged = verifier.verify_server_cert(&chain[0], &chain[1..], &host, &[], now);
     judged.map(|_| ())
 }
 
 #[test]
-fn a_chain_is_taken_while_it_is_good() {
+fn valid_chains_are_accepted_only_within_their_validity_period() {
     let openssl = make();
     for (side, cases, takes) in [
-        ("client", CLIENTS, takes_client as fn(&_, &[_], _) -> _),
-        ("server", SERVERS, takes_server),
+        ("client", CLIENTS, verify_client as fn(&_, &[_], _) -> _),
+        ("server", SERVERS, verify_server),
     ] {
         for (trusted, shown, is_taken) in cases {
             let (verifier, chain) = (trusting(&openssl, trusted), openssl.chain(shown));
@@ -176,7 +177,7 @@ fn a_chain_is_taken_while_it_is_good() {
 }
 
 #[test]
-fn no_byte_of_a_certificate_can_be_changed() {
+fn tampered_certificates_are_rejected() {
     let openssl = make();
     for (trusted, shown) in [
         ("ca", "version-1"),
@@ -196,7 +197,7 @@ fn no_byte_of_a_certificate_can_be_changed() {
             let mut changed = chain[0].to_vec();
             let at = at.index(changed.len());
             changed[at] ^= change;
-            let judged = takes_client(&verifier, &[changed.into()], after(0));
+            let judged = verify_client(&verifier, &[changed.into()], after(0));
             assert!(judged.is_err(), "{shown}: byte {at} was changed by {change:x}");
             Ok(())
         };
@@ -204,7 +205,7 @@ fn no_byte_of_a_certificate_can_be_changed() {
     }
 }
 
-/// What a client shows, whoever the server is.
+/// Returns a client configuration that presents the chain `shown` and trusts any server.
 fn showing(openssl: &Openssl, shown: &[&str], whose_key: &str) -> ClientConfig {
     let provider = provider();
     let own = key(&std::fs::read(openssl.file(&format!("{whose_key}.key"))).unwrap()).unwrap();
@@ -215,7 +216,7 @@ fn showing(openssl: &Openssl, shown: &[&str], whose_key: &str) -> ClientConfig {
     config
 }
 
-/// One member that serves whoever `trusted` vouches for.
+/// Starts one member that accepts client certificates issued by `trusted`.
 fn member(kind: &Kind, openssl: &Openssl, trusted: &str) -> (Cluster, String) {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), kind, 1, &[]);
     let member = cluster.member_mut(0);
@@ -237,7 +238,7 @@ fn member(kind: &Kind, openssl: &Openssl, trusted: &str) -> (Cluster, String) {
 }
 
 #[test]
-fn dipper_and_etcd_take_the_same_clients() {
+fn dipper_and_etcd_accept_the_same_client_certificates() {
     let binary = peers::etcd_37();
     let openssl = make();
     for kind in [Kind::Dipper, Kind::Etcd { binary }] {
@@ -247,7 +248,7 @@ fn dipper_and_etcd_take_the_same_clients() {
             for (number, (_, shown, is_taken)) in cases.enumerate() {
                 let began = Instant::now();
                 let mut answer = knock_with(&url, Some(showing(&openssl, shown, shown[0])));
-                // The first one is good; until it is heard the member starts.
+                // The first case is valid, so retry it until the member has started.
                 while number == 0 && answer.is_err() && began.elapsed() < Duration::from_secs(30) {
                     std::thread::sleep(Duration::from_millis(50));
                     answer = knock_with(&url, Some(showing(&openssl, shown, shown[0])));
@@ -261,7 +262,7 @@ fn dipper_and_etcd_take_the_same_clients() {
     }
 }
 
-/// Certificates of members and of a client, and who vouches for them.
+/// Names of the member, peer-client, client and CA certificates of one setup.
 struct Files {
     member: &'static str,
     dialling: &'static str,
@@ -283,7 +284,7 @@ const OF_VERSION_1: Files = Files {
     trusted: "ca",
 };
 
-/// `put` by one of the programs that people have for it.
+/// Runs `put` with a command-line client.
 fn put(program: &Path, openssl: &Openssl, urls: &[String], trusted: &str, shown: &str) -> Result<String, String> {
     let mut command = Command::new(program);
     command.env("ETCDCTL_API", "3").env_remove("ETCDCTL_ENDPOINTS");
@@ -310,7 +311,7 @@ fn put(program: &Path, openssl: &Openssl, urls: &[String], trusted: &str, shown:
 }
 
 #[test]
-fn a_cluster_and_its_clients_do_with_what_openssl_makes() {
+fn cluster_and_clients_work_with_openssl_certificates() {
     let openssl = make();
     let dipperctl = Path::new(env!("CARGO_BIN_EXE_dipper")).with_file_name("dipperctl");
     assert!(
@@ -347,7 +348,7 @@ fn a_cluster_and_its_clients_do_with_what_openssl_makes() {
             read(format!("{}.key", files.client)),
         );
         let terms = terms.with_certificate(&certificate, &key).unwrap();
-        // A write needs a majority, so the members have found each other.
+        // A linearizable read needs a quorum, so it shows that the members are connected.
         for url in &urls {
             await_answer(url, &terms);
         }
@@ -358,7 +359,7 @@ fn a_cluster_and_its_clients_do_with_what_openssl_makes() {
             assert_eq!(put(files.client), Ok("OK\n".to_owned()), "{}", program.display());
             assert!(
                 put("of-other").is_err(),
-                "{} with a stranger's certificate",
+                "{} with an untrusted certificate",
                 program.display()
             );
         }
@@ -366,7 +367,7 @@ fn a_cluster_and_its_clients_do_with_what_openssl_makes() {
 }
 
 #[test]
-fn a_certificate_of_version_1_can_be_revoked() {
+fn x509_v1_certificate_can_be_revoked() {
     let openssl = make();
     let settings = "[ca]\ndefault_ca = own\n[own]\ndatabase = index\ndefault_md = sha256\ndefault_crl_days = 1\n";
     std::fs::write(openssl.file("ca.cnf"), settings).unwrap();

@@ -1,15 +1,16 @@
-//! Members whose certificates have a wildcard alone, as on Kubernetes: an address counts by the names that it has.
+//! Peer certificates with only a wildcard DNS name, as on Kubernetes. A peer's address is checked by reverse lookup.
 
 use std::{fs, path::Path, time::Duration};
 
 use super::{flag, openssl::Openssl};
 use crate::harness::{Cluster, Kind};
 
-/// Names and their server as this member alone sees them: hosts of the test's own, and nobody who answers about others.
+/// Script that runs a member with a private `/etc/hosts` and `resolv.conf`, so that only the test's names resolve.
 const PRIVATE: &str =
     r#"mount --bind "$0/hosts" /etc/hosts && mount --bind "$0/resolv.conf" /etc/resolv.conf && exec "$@""#;
 
-/// Three members at names that only `/etc/hosts` has. What each shows when it dials has these names.
+/// Starts three members whose names exist only in `/etc/hosts`. Their peer client certificate has the DNS name
+/// `dialling`.
 fn start(openssl: &Openssl, dialling: &str) -> Cluster {
     fs::write(
         openssl.file("hosts"),
@@ -64,14 +65,14 @@ fn start(openssl: &Openssl, dialling: &str) -> Cluster {
 }
 
 #[test]
-fn members_with_a_wildcard_name_alone_find_each_other() {
+fn peers_connect_with_only_a_wildcard_name() {
     let openssl = Openssl::new();
     let cluster = start(&openssl, "*.x.test");
     cluster.await_leader(Duration::from_secs(30));
 }
 
 #[test]
-fn a_member_whose_address_has_none_of_its_names_is_refused() {
+fn peer_whose_address_matches_no_certificate_name_is_rejected() {
     let openssl = Openssl::new();
     let cluster = start(&openssl, "*.y.test");
     let refusal = r#"127.0.0.1 is not among what its certificate names: [] ["*.y.test"]"#;

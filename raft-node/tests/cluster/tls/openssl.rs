@@ -1,4 +1,4 @@
-//! Certificates as people make them: the commands of `openssl` that pages about TLS tell them to type.
+//! Creates certificates with the `openssl` commands that common TLS guides recommend.
 
 use std::{fs, path::PathBuf, process::Command};
 
@@ -6,7 +6,7 @@ use proto::tls::certificates;
 use rustls::pki_types::CertificateDer;
 use x509_parser::parse_x509_certificate;
 
-/// A key without a password, on the curve that openssl has a name for in TLS.
+/// Arguments for an unencrypted P-256 key.
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
 
 /// A directory with `NAME.key` and `NAME.crt` for each certificate.
@@ -27,14 +27,14 @@ impl Openssl {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// One that has signed itself: what `openssl req -x509` makes, an authority unless it is told otherwise.
+    /// Creates a self-signed certificate with `openssl req -x509`. It is a CA unless `more` says otherwise.
     pub fn sign_itself(&self, name: &str, more: &str) {
         self.run(&format!(
             "req -x509 {NEW_KEY} -keyout {name}.key -out {name}.crt -subj /CN={name} -days 2 {more}"
         ));
     }
 
-    /// One that another has signed, or itself, with these extensions. Without any it is of version 1.
+    /// Creates a certificate signed by `by`, which may be `name` itself. Without extensions, it is X.509 v1.
     pub fn sign(&self, name: &str, by: &str, extensions: &str) {
         let files = format!("-in {name}.csr -out {name}.crt -days 2");
         let by = match by {
@@ -50,7 +50,7 @@ impl Openssl {
             let version = parse_x509_certificate(&chain[0]).unwrap().1.version();
             assert_eq!(
                 version.0, 0,
-                "from 3.2 on openssl makes them of version 3, and these tests need a former one"
+                "these tests need X.509 v1 certificates, which openssl 3.2 and later no longer create"
             );
         } else {
             fs::write(self.file("extensions"), extensions).unwrap();
@@ -62,13 +62,13 @@ impl Openssl {
         self.0.path().join(name)
     }
 
-    /// The certificates of these files, one after the other.
+    /// Reads the named certificates, in order.
     pub fn chain(&self, names: &[&str]) -> Vec<CertificateDer<'static>> {
         let read = |name: &&str| certificates(&fs::read(self.file(&format!("{name}.crt"))).unwrap()).unwrap();
         names.iter().flat_map(read).collect()
     }
 
-    /// Writes them to a file `NAME.crt`.
+    /// Concatenates the named certificates into `NAME.crt`.
     pub fn join(&self, name: &str, names: &[&str]) {
         let texts = names
             .iter()

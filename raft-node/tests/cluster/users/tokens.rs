@@ -1,5 +1,5 @@
-//! `--auth-token jwt` beside a real etcd with the same keys, which openssl makes: each takes the tokens of the other one, and
-//! both judge tokens alike that somebody else has made.
+//! `--auth-token jwt` compared with a real etcd that uses the same keys, made by openssl. Each accepts the other's
+//! tokens, and both treat third-party tokens alike.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use tonic::transport::Endpoint;
 
 use crate::harness::{Cluster, Kind, peers, rpc::block_on};
 
-/// Each sign-method, and how openssl makes a key for it: in the forms that its commands write by themselves.
+/// Each signing method and the openssl command that generates its key. The commands cover openssl's usual key formats.
 const METHODS: [(&str, &str); 13] = [
     ("HS256", "rand 32"),
     ("HS384", "rand 48"),
@@ -44,7 +44,7 @@ fn openssl(arguments: &str, directory: &Path) -> Vec<u8> {
     openssl.stdout
 }
 
-/// A file with a key, and one with its public half if it has one.
+/// Generates a key. Returns the paths of the private key and, for asymmetric methods, the public key.
 fn key(directory: &Path, method: &str, made_by: &str) -> (PathBuf, Option<PathBuf>) {
     let (private, public) = (directory.join(method), directory.join(format!("{method}.pub")));
     fs::write(&private, openssl(made_by, directory)).unwrap();
@@ -55,7 +55,7 @@ fn key(directory: &Path, method: &str, made_by: &str) -> (PathBuf, Option<PathBu
     (private, Some(public))
 }
 
-/// One member with the user root, who has to log in.
+/// Starts one member with a root user and authentication enabled.
 fn member(kind: Kind, token: &str) -> Cluster {
     let cluster = Cluster::start(kind, 1, &["--bcrypt-cost=4", token]);
     block_on(async {
@@ -68,7 +68,7 @@ fn member(kind: Kind, token: &str) -> Cluster {
     cluster
 }
 
-/// Dipper and etcd with the same keys and the same users.
+/// Starts Dipper and etcd with the same keys and users.
 fn pair(etcd: &Path, token: &str) -> [Cluster; 2] {
     thread::scope(|scope| {
         let binary = etcd.to_owned();
@@ -94,7 +94,7 @@ fn takes(cluster: &Cluster, token: &str) -> bool {
 }
 
 #[test]
-fn tokens_of_every_sign_method_are_those_of_etcd() {
+fn tokens_of_every_signing_method_interoperate_with_etcd() {
     let etcd = peers::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     for (method, made_by) in METHODS {
@@ -113,7 +113,7 @@ fn tokens_of_every_sign_method_are_those_of_etcd() {
     }
 }
 
-/// Signed by openssl, as by a program that has the key and nothing else.
+/// Returns a token signed by openssl, as a third party that holds the key would create it.
 fn signed(claims: &Value, directory: &Path) -> String {
     let part = |json: &Value| URL_SAFE_NO_PAD.encode(json.to_string());
     let text = format!("{}.{}", part(&json!({"alg": "RS256"})), part(claims));
@@ -123,7 +123,7 @@ fn signed(claims: &Value, directory: &Path) -> String {
 }
 
 #[test]
-fn tokens_of_others_count_when_they_do_with_etcd() {
+fn third_party_tokens_are_validated_as_by_etcd() {
     let etcd = peers::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "RS256", "genrsa 2048");
@@ -163,9 +163,9 @@ fn tokens_of_others_count_when_they_do_with_etcd() {
     }
 }
 
-/// `openssl ecparam` writes the name of the curve in front of the key, which etcd does not read.
+/// `openssl ecparam` writes the curve parameters before the key. etcd cannot read such a file.
 #[test]
-fn a_key_behind_the_name_of_its_curve_is_found() {
+fn key_after_ec_parameters_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "ES256", "ecparam -name prime256v1 -genkey");
     let file = fs::read_to_string(&private).unwrap();
