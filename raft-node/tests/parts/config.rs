@@ -1,4 +1,4 @@
-//! Flags and variables as etcd reads them: defaults, both spellings, precedence, notes.
+//! Parsing of flags and variables, compatible with etcd: defaults, both spellings, precedence and log notes.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -81,7 +81,7 @@ fn ids_are_those_that_etcd_computes_from_the_same_flags() {
 }
 
 #[test]
-fn one_dash_or_two_and_a_value_after_a_space_or_an_equals_sign() {
+fn flags_accept_one_or_two_dashes_and_both_value_forms() {
     for args in [
         &["-name", "a"][..],
         &["--name", "a"],
@@ -121,14 +121,14 @@ fn variables_set_flags_and_are_noted() {
 }
 
 #[test]
-fn clients_may_be_told_port_0_and_it_is_noted() {
+fn advertised_client_port_0_is_accepted_and_noted() {
     let url = "http://127.0.0.1:0";
     let (config, notes) = parse(&["--listen-client-urls", url, "--advertise-client-urls", url], &[]);
     assert_eq!(config.advertise_client_urls[0].as_str(), url);
     assert_eq!(notes, [LogNote::NoPort { url: url.to_owned() }]);
 }
 
-/// The flags that have no effect, as the notes name them.
+/// Returns the flags that `notes` report as having no effect.
 fn without_effect(notes: &[LogNote]) -> Vec<&str> {
     let mut origins = Vec::new();
     for note in notes {
@@ -154,7 +154,7 @@ fn every_flag_of_etcd_is_accepted_at_its_default_and_noted() {
 }
 
 #[test]
-fn a_boolean_stands_alone_or_with_an_equals_sign() {
+fn boolean_flags_accept_no_value_or_an_equals_sign() {
     for args in [
         &["--pre-vote", "--name=a"][..],
         &["-pre-vote", "--name", "a"],
@@ -172,7 +172,7 @@ fn a_boolean_stands_alone_or_with_an_equals_sign() {
 }
 
 #[test]
-fn older_names_of_flags_set_the_same() {
+fn deprecated_flag_names_are_aliases() {
     let name = "watch-progress-notify-interval";
     for (args, env) in [
         (vec![format!("--experimental-{name}=5s")], vec![]),
@@ -186,7 +186,6 @@ fn older_names_of_flags_set_the_same() {
     }
 }
 
-/// What others pass to etcd.
 #[test]
 fn revision_retention_compacts_every_five_minutes_by_default() {
     let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=1000"];
@@ -217,6 +216,7 @@ fn last_occurrence_of_another_list_flag_wins() {
     assert_eq!(texts(&parse(&flags, &[]).0.advertise_client_urls), ["http://c:1"]);
 }
 
+/// Uses the flags and variables that kubeadm, an operator and the Bitnami chart pass to etcd.
 #[test]
 fn manifests_for_etcd_start_a_member() {
     let kubeadm = "--advertise-client-urls=https://10.0.0.1:2379 --cert-file=/pki/server.crt --client-cert-auth=true \
@@ -257,7 +257,7 @@ fn manifests_for_etcd_start_a_member() {
 }
 
 #[test]
-fn a_flag_that_another_one_sets_by_default_can_be_given() {
+fn explicit_flag_overrides_a_derived_default() {
     let entries = |args: &[&str]| parse(args, &[]).0.snapshot_catchup_entries;
     assert_eq!(entries(&["--snapshot-count=300"]), 150);
     assert_eq!(entries(&["--snapshot-count=300", "--snapshot-catchup-entries=7"]), 7);
@@ -267,7 +267,7 @@ fn a_flag_that_another_one_sets_by_default_can_be_given() {
 }
 
 #[test]
-fn a_number_that_etcd_replaces_is_replaced_and_noted() {
+fn out_of_range_numbers_are_replaced_as_in_etcd_and_noted() {
     let (config, notes) = parse(
         &[
             "--snapshot-count=0",
@@ -303,7 +303,7 @@ fn a_number_that_etcd_replaces_is_replaced_and_noted() {
 }
 
 #[test]
-fn clients_can_be_told_of_a_socket() {
+fn unix_sockets_can_be_advertised_to_clients() {
     let urls = "unix:/run/d.sock,unix:///run/e.sock";
     let flags = [
         format!("--listen-client-urls={urls}"),
@@ -323,7 +323,7 @@ fn clients_can_be_told_of_a_socket() {
 }
 
 #[test]
-fn http_pages_can_have_listeners_of_their_own() {
+fn http_endpoints_can_have_separate_listeners() {
     let (config, _) = parse(
         &[
             "--listen-metrics-urls=http://127.0.0.1:1",
@@ -336,7 +336,7 @@ fn http_pages_can_have_listeners_of_their_own() {
 }
 
 #[test]
-fn listening_on_port_zero_is_for_tests() {
+fn listen_urls_accept_port_0() {
     let (config, _) = parse(
         &[
             "--listen-client-urls",
@@ -350,15 +350,15 @@ fn listening_on_port_zero_is_for_tests() {
 }
 
 #[test]
-fn localhost_and_its_address_are_one_place() {
+fn localhost_matches_its_address() {
     let (config, _) = parse(&["--initial-cluster=default=http://127.0.0.1:2380"], &[]);
     config.check_places(|host| panic!("{host} is resolved")).unwrap();
-    // The ids come from the cluster's own spelling, as in etcd.
+    // As in etcd, IDs are derived from the URLs as spelled in `--initial-cluster`.
     assert_eq!(texts(&config.initial_cluster[0].peer_urls), ["http://127.0.0.1:2380"]);
 }
 
 #[test]
-fn a_host_name_and_its_address_are_one_place_and_the_id_is_that_of_the_text() {
+fn host_name_matches_its_address_and_id_derives_from_the_name() {
     let (config, _) = parse(&["--initial-cluster=default=http://node-a:2380"], &[]);
     let resolve = |host: &str| match host {
         "node-a" => Ok(vec!["127.0.0.1".parse().unwrap()]),
@@ -387,7 +387,7 @@ fn a_member_may_have_several_urls() {
 }
 
 #[test]
-fn help_and_version_are_for_main_to_print() {
+fn help_and_version_are_returned_as_text() {
     let ask = |arg: &str| Config::parse(std::iter::once(arg.into()), std::iter::empty()).unwrap();
     for arg in ["-h", "--help", "-help"] {
         let Parsed::Help(text) = ask(arg) else { panic!("{arg}") };

@@ -1,4 +1,4 @@
-//! The data directory through its door: first starts cut off anywhere, restarts, and peers' incarnations.
+//! The data directory's public API: interrupted first starts, restarts and peer incarnations.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +22,7 @@ fn newcomer() -> Newcomer {
 }
 
 #[test]
-fn a_directory_is_made_once_and_then_known_again() {
+fn directory_is_initialized_once_and_reopened() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("deep/er");
     let (mut made, lock) = open(&root, None);
@@ -35,15 +35,15 @@ fn a_directory_is_made_once_and_then_known_again() {
     assert!(!again.is_new);
     assert_eq!(again.incarnation, made.incarnation);
     assert_eq!(fs::read_to_string(again.raft.join("MARK")).unwrap(), "kept");
-    // It says itself whose it is: nobody is asked again.
+    // The directory stores its identity, so the callback is not called again.
     drop(lock);
-    let (last, _lock) = DataDir::open(&root, None, || panic!("it is no newcomer")).unwrap();
+    let (last, _lock) = DataDir::open(&root, None, || panic!("an existing directory asked for an identity")).unwrap();
     assert_eq!((last.cluster, last.member), (ClusterId(0xc1), MemberId(0xa1)));
 }
 
-/// Storage systems and users leave things behind in volumes, and give them modes of their own.
+/// Storage systems and users leave files in volumes and change their modes.
 #[test]
-fn a_volume_with_files_and_a_mode_of_its_own_is_taken_and_remarked_on() {
+fn volume_with_extra_files_or_loose_mode_is_accepted_with_a_warning() {
     for mode in [0o700, 0o750, 0o2775, 0o777] {
         for strange in [&["lost+found"][..], &[".profile", ".snapshot", "member_id", "tls"]] {
             let dir = tempfile::tempdir().unwrap();
@@ -94,7 +94,7 @@ fn the_data_of_other_programs_is_refused() {
 }
 
 #[test]
-fn a_log_of_its_own_disk() {
+fn log_can_use_a_separate_wal_dir() {
     let dir = tempfile::tempdir().unwrap();
     let (data, wal) = (dir.path().join("d"), dir.path().join("w"));
     let (mut made, lock) = open(&data, Some(&wal));
@@ -105,9 +105,9 @@ fn a_log_of_its_own_disk() {
     assert_eq!(open(&data, Some(&wal)).0.incarnation, made.incarnation);
 }
 
-/// The crash table of `data_dir`: whatever a first start leaves behind before `begin`, the next one starts over.
+/// Covers the crash table in `data_dir`: after a crash at any step before `begin`, the next start begins afresh.
 #[test]
-fn a_first_start_cut_off_anywhere_starts_over() {
+fn interrupted_first_start_is_redone() {
     for wal in [false, true] {
         for cut in 0..6 {
             let dir = tempfile::tempdir().unwrap();
@@ -150,7 +150,7 @@ fn a_failed_join_leaves_the_directories_empty() {
 
 fn leave_after_step(step: usize, made: &DataDir, data: &Path, wal_dir: Option<&Path>) {
     if step >= 4 {
-        // What the log made before `begin`.
+        // A file that the log created before `begin`.
         return fs::write(made.raft.join("MARK"), "half").unwrap();
     }
     fs::remove_file(data.join("FORMAT")).unwrap();
@@ -172,7 +172,7 @@ fn leave_after_step(step: usize, made: &DataDir, data: &Path, wal_dir: Option<&P
 }
 
 #[test]
-fn a_peer_with_another_directory_has_amnesia_also_after_a_restart() {
+fn changed_peer_incarnation_is_detected_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let (peer, first, second) = (MemberId(7), Incarnation::random(), Incarnation::random());
     let (mut made, lock) = open(dir.path().join("d").as_path(), None);
@@ -191,7 +191,7 @@ fn a_peer_with_another_directory_has_amnesia_also_after_a_restart() {
 }
 
 #[test]
-fn incarnations_are_random_and_readable() {
+fn incarnations_are_random_and_round_trip_as_hex() {
     let one = Incarnation::random();
     assert_ne!(one, Incarnation::random());
     assert_eq!(Incarnation::from_hex(&one.to_string()), Some(one));
@@ -206,7 +206,7 @@ fn incarnations_are_random_and_readable() {
 }
 
 #[test]
-fn the_limit_of_open_files_is_raised_and_judged() {
+fn open_file_limit_is_raised_and_checked() {
     assert!(check_open_files(1024).is_ok() && check_open_files(1023).is_err());
     assert!(raise_open_files().unwrap() >= 1024);
 }

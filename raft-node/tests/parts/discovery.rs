@@ -1,4 +1,4 @@
-//! `--discovery-srv`, and names of addresses, against a DNS server of the test's own.
+//! `--discovery-srv` and reverse lookups, against a test DNS server.
 
 use std::{
     io::{Read, Write},
@@ -17,10 +17,10 @@ use simple_dns::{
     rdata::{PTR, RData, SRV},
 };
 
-/// What the server knows. An address in place of a name needs no other server.
+/// The server's SRV records. Their targets are IP addresses, so no further lookup is needed.
 const RECORDS: &[(&str, u16)] = &[("127.0.0.1", 2380), ("127.0.0.2", 2380), ("127.0.0.3", 2380)];
 const NAME: &str = "_etcd-server._tcp.dipper.test";
-/// The names of 192.0.2.1, and under which name they are asked for.
+/// The PTR records of 192.0.2.1, which are queried as `REVERSED`.
 const NAMES: &[&str] = &["m1.dipper.test", "1.dipper.test"];
 const REVERSED: &str = "1.2.0.192.in-addr.arpa";
 
@@ -28,11 +28,11 @@ const REVERSED: &str = "1.2.0.192.in-addr.arpa";
 #[derive(Clone, Copy, PartialEq)]
 enum Answers {
     Whole,
-    /// Cut short: the rest is to be had over TCP.
+    /// Truncated, so the client must retry over TCP.
     Cut,
-    /// As a server that is not asked by everybody.
+    /// REFUSED, as from a server that restricts its clients.
     Refused,
-    /// As a server that does not know the zone.
+    /// NXDOMAIN, as from a server that does not know the zone.
     Unknown,
 }
 
@@ -67,11 +67,11 @@ fn answer(question: &[u8], answers: Answers) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-/// Answers so many questions over UDP, and those that are asked again over TCP.
+/// Serves `questions` queries over UDP, and their retries over TCP.
 fn serve(questions: usize, answers: Answers) -> (SocketAddr, JoinHandle<()>) {
     let (udp, tcp) = loop {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-        // Both have one port; another process may have this one already.
+        // UDP and TCP need the same port, which another process may hold for TCP.
         if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()) {
             break (udp, tcp);
         }
@@ -104,13 +104,13 @@ fn config(flags: &[&str]) -> Config {
     *config
 }
 
-#[allow(clippy::unnecessary_wraps)] // As a resolver answers.
+#[allow(clippy::unnecessary_wraps)] // Matches the resolver's signature.
 fn resolve(host: &str) -> std::io::Result<Vec<IpAddr>> {
     Ok(vec![host.parse().expect("the server's hosts are addresses")])
 }
 
 #[test]
-fn the_records_found_the_cluster_that_the_same_urls_would_found() {
+fn srv_records_yield_the_same_ids_as_initial_cluster() {
     let own = "--initial-advertise-peer-urls=http://127.0.0.2:2380";
     let members = "--initial-cluster=a=http://127.0.0.1:2380,default=http://127.0.0.2:2380,c=http://127.0.0.3:2380";
     let named = config(&[own, members]);
@@ -129,7 +129,7 @@ fn the_records_found_the_cluster_that_the_same_urls_would_found() {
 }
 
 #[test]
-fn an_address_has_all_its_names() {
+fn reverse_lookup_returns_all_names() {
     for answers in [Answers::Whole, Answers::Cut] {
         let (server, serving) = serve(2, answers);
         let servers = NameServers(vec![server]);
@@ -154,7 +154,7 @@ fn serve_slowly(delay: Duration) -> (SocketAddr, JoinHandle<()>) {
 }
 
 #[test]
-fn a_slow_response_counts() {
+fn slow_response_is_accepted() {
     thread::scope(|scope| {
         for delay in [600, 2500, 5000].map(Duration::from_millis) {
             scope.spawn(move || {
@@ -184,7 +184,7 @@ fn a_fallback_server_without_records_does_not_overtake_a_slow_one() {
 }
 
 #[test]
-fn silent_servers_are_left_before_a_member_gives_up() {
+fn silent_servers_are_skipped_within_the_handshake_timeout() {
     let silent: Vec<UdpSocket> = (0..2).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
     let mut servers: Vec<SocketAddr> = silent.iter().map(|server| server.local_addr().unwrap()).collect();
     let (answering, answered) = serve(1, Answers::Whole);

@@ -1,6 +1,5 @@
-//! The Raft log through its own door: one conformance suite over the log in RocksDB and the simulated one, random
-//! operations against a plain Vec, and what MARK must look like around each kind of write.
-//! Damaged files are the business of `log_damage`.
+//! The Raft log's public API: a conformance suite for the RocksDB and in-memory logs, random operations checked against
+//! a `Vec`, and the contents of `MARK` after each kind of write. `log_damage` covers corrupt files.
 
 use proptest::prelude::*;
 use raft::eraftpb::{Entry, HardState};
@@ -49,13 +48,13 @@ fn id(index: u64, term: u64) -> EntryId {
     EntryId { index, term }
 }
 
-/// Index and term of all entries behind `truncated`.
+/// Returns the index and term of all entries after `truncated`.
 fn ids<L: Log>(log: &L, truncated: u64) -> Vec<(u64, u64)> {
     let entries = log.reader().entries(truncated + 1, u64::MAX, u64::MAX);
     entries.iter().map(|entry| (entry.index, entry.term)).collect()
 }
 
-/// A disk that a log can be opened on again and again.
+/// Storage on which a log can be opened and reopened.
 trait Disk: Default {
     type Log: Log;
     fn open(&mut self) -> Self::Log;
@@ -110,7 +109,7 @@ conformance!(
     merges_a_group,
     truncates,
     resets,
-    keeps_the_intent
+    persists_the_install_intent
 );
 
 fn new_log_is_empty<D: Disk>() {
@@ -233,7 +232,7 @@ fn resets<D: Disk>() {
     }
 }
 
-fn keeps_the_intent<D: Disk>() {
+fn persists_the_install_intent<D: Disk>() {
     let mut disk = D::default();
     let mut log = disk.open();
     let intent = InstallIntent {
@@ -310,9 +309,9 @@ fn a_crash_keeps_what_was_synced_and_a_prefix_of_the_rest() {
     assert_eq!(log.recovered().last, id(6, 2));
 }
 
-/// What RocksDB notes of a WAL in its list of files is synced, too.
+/// A write must fsync only the WAL. RocksDB also fsyncs WAL records in its MANIFEST, so that file must not grow.
 #[test]
-fn a_write_is_synced_in_one_file_also_behind_a_change_of_wals() {
+fn writes_after_wal_rotation_do_not_touch_the_manifest() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open_sized(directory.path(), 16 << 20).unwrap();
     let first = wal::last(directory.path()).unwrap();
@@ -362,13 +361,13 @@ fn mark_is_synced_with_a_vote_and_lowered_before_an_overwrite() {
     log.write(&[entries(4, 5, 1), state(1, 2, 0)]);
     assert_eq!((mark().entry, mark().term, mark().vote), (id(5, 1), 1, 2));
     log.write(&[entries(6, 9, 1), state(1, 2, 3)]);
-    assert_eq!(mark().entry, id(5, 1), "a commit index is no promise");
+    assert_eq!(mark().entry, id(5, 1), "a commit index alone does not update MARK");
     log.mark();
     assert_eq!(mark().entry, id(9, 1));
     log.write(&[entries(9, 12, 2)]);
     assert_eq!((mark().entry, mark().term, mark().vote), (id(8, 1), 1, 2));
     log.write(&[entries(10, 10, 3)]);
-    assert_eq!(mark().entry, id(8, 1), "the overwritten suffix is behind MARK");
+    assert_eq!(mark().entry, id(8, 1), "the overwritten suffix comes after MARK");
     log.write(&[state(2, 0, 3)]);
     assert_eq!((mark().entry, mark().term, mark().vote), (id(10, 3), 2, 0));
     log.write(&[entries(4, 4, 3), state(4, 1, 3)]);
@@ -382,8 +381,8 @@ fn mark_is_synced_with_a_vote_and_lowered_before_an_overwrite() {
 #[test]
 fn random_operations_agree_with_a_vec() {
     proptest!(ProptestConfig { cases: 60, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() }, |(steps in prop::collection::vec(step(), 1..40))| {
-        follow_a_vec::<Files>(&steps);
-        follow_a_vec::<Memory>(&steps);
+        check_against_model::<Files>(&steps);
+        check_against_model::<Memory>(&steps);
     });
 }
 
@@ -412,14 +411,14 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The naive log: all entries it ever kept in a Vec, of which those up to `truncated` are forgotten.
-struct Plain {
+/// Reference model of the log: a `Vec` of entries, of which those up to `truncated` are ignored.
+struct Model {
     all: Vec<Entry>,
     truncated: EntryId,
     hard_state: HardState,
 }
 
-impl Plain {
+impl Model {
     fn last(&self) -> EntryId {
         self.all
             .last()
@@ -439,7 +438,7 @@ impl Plain {
         assert_eq!(reader.term(self.last().index + 1), None);
     }
 
-    /// A new leader's entries from `from` on, and the term they come with.
+    /// Replaces the entries from `from` on, as a new leader does. Returns the write, including its hard state.
     fn overwrite(&mut self, from: u64, count: u64) -> LogWrite {
         let from = from.max(self.truncated.index.max(self.hard_state.commit) + 1);
         self.all.retain(|entry| entry.index < from);
@@ -451,7 +450,7 @@ impl Plain {
         }
     }
 
-    /// What the step asks to be written, if it is a write.
+    /// Applies `step` to the model and returns its log write, if it has one.
     fn write(&mut self, step: &Step) -> Option<LogWrite> {
         let next = self.last().index + 1;
         match *step {
@@ -482,48 +481,48 @@ impl Plain {
     }
 }
 
-fn follow_a_vec<D: Disk>(steps: &[Step]) {
+fn check_against_model<D: Disk>(steps: &[Step]) {
     let mut disk = D::default();
     let mut log = disk.open();
-    let mut plain = Plain {
+    let mut model = Model {
         all: Vec::new(),
         truncated: id(0, 0),
         hard_state: hard_state(1, 0, 0),
     };
     log.write(&[state(1, 0, 0)]);
     for step in steps {
-        if let Some(write) = plain.write(step) {
+        if let Some(write) = model.write(step) {
             log.write(&[write]);
         }
         match *step {
             Step::Truncate { back } => {
-                let at = plain
+                let at = model
                     .all
                     .iter()
                     .rev()
                     .nth(back as usize)
-                    .map_or(plain.truncated, |e| id(e.index, e.term));
-                plain.truncated = plain.truncated.max(at);
-                log.truncate(plain.truncated);
+                    .map_or(model.truncated, |e| id(e.index, e.term));
+                model.truncated = model.truncated.max(at);
+                log.truncate(model.truncated);
             }
             Step::Reset { ahead } => {
-                let term = plain.hard_state.term + 1;
-                plain.truncated = id(plain.hard_state.commit.max(plain.truncated.index) + 1 + ahead, term);
-                plain.hard_state = hard_state(term, 0, plain.truncated.index);
-                plain.all.clear();
-                log.reset(plain.truncated, &plain.hard_state);
+                let term = model.hard_state.term + 1;
+                model.truncated = id(model.hard_state.commit.max(model.truncated.index) + 1 + ahead, term);
+                model.hard_state = hard_state(term, 0, model.truncated.index);
+                model.all.clear();
+                log.reset(model.truncated, &model.hard_state);
             }
             Step::Mark => log.mark(),
             Step::Reopen => log = disk.reopen(log),
             _ => {}
         }
-        plain.agrees_with(&log);
+        model.agrees_with(&log);
     }
     let log = disk.reopen(log);
-    plain.agrees_with(&log);
+    model.agrees_with(&log);
     let recovered = log.recovered();
     assert_eq!(
         (&recovered.hard_state, recovered.last),
-        (&plain.hard_state, plain.last())
+        (&model.hard_state, model.last())
     );
 }

@@ -1,8 +1,8 @@
-//! What a damaged disk may do to the Raft log: it is reported by name, or nothing that MARK vouches for is gone.
+//! Corruption of the Raft log. Either the error names the file, or every entry that `MARK` records as durable survives.
 //!
-//! A log with a flushed file and a live WAL is built once, closed cleanly and copied; every copy gets one fault: a
-//! flipped bit, a cut, or a missing file, in each file of the directory at several places. The judge is the list of
-//! entries that was written, not anything the log says about itself.
+//! A log with an SST and a live WAL is built once and copied. Each copy gets one fault: a flipped bit or a truncation
+//! at one of several offsets in a file, or a missing file. Results are checked against the entries that were written,
+//! not against the log's own metadata.
 
 use kv::engine::FileError;
 use raft::eraftpb::{Entry, HardState};
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 const TRUNCATED: u64 = 20;
 const MARKED: u64 = 300;
 const LAST: u64 = 340;
-/// Places in each file where a bit is flipped and where it is cut, besides its ends.
+/// Number of offsets per file at which faults are injected, in addition to its ends.
 const PLACES: u64 = 24;
 
 fn entry(index: u64, term: u64) -> Entry {
@@ -46,7 +46,7 @@ fn write(log: &mut RocksLog, from: u64, to: u64, vote: u64) {
     }
 }
 
-/// Lets the next entries be written over a WAL that holds former ones.
+/// Rotates the WAL until the next entries go to a recycled file that still holds old records.
 fn recycle(log: &mut RocksLog, directory: &Path, from: u64) {
     write(log, from, from + 49, 2);
     for _ in 0..10 {
@@ -64,7 +64,7 @@ fn is_recycled(directory: &Path) -> bool {
     wal::tail(&wal).unwrap().end < fs::metadata(&wal).unwrap().len()
 }
 
-/// A log with entries in flushed files, in a live WAL up to MARK, and behind MARK, as a kill leaves it.
+/// Builds a log as a kill leaves it, with entries in SSTs and in a live WAL, both before and after `MARK`.
 fn build(directory: &Path) {
     let open = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open(open.path()).unwrap();
@@ -108,24 +108,24 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     names
 }
 
-/// What is said of a file that is not as it was written.
+/// Returns the message of a corruption error. Panics on an operating system error.
 fn damage(error: FileError) -> String {
     match error {
         FileError::Damaged(text) => text,
-        FileError::Refused(text) => panic!("damage is taken for a refusal: {text}"),
+        FileError::Refused(text) => panic!("corruption was reported as an operating system error: {text}"),
     }
 }
 
 #[derive(Debug)]
 enum Outcome {
-    /// Open said no, with this text.
+    /// Opening failed with this message.
     Refused(String),
-    /// Open said yes, and the log ends here.
+    /// Opening succeeded. `last` is the last index, and `cut` the number of torn bytes removed.
     Intact { last: u64, cut: u64 },
 }
 
-/// Opens the log and holds what it returns against what was written.
-fn judge(directory: &Path, what: &str) -> Outcome {
+/// Opens the log and checks its contents against what was written.
+fn open_and_check(directory: &Path, what: &str) -> Outcome {
     let log = match RocksLog::open(directory) {
         Ok(log) => log,
         Err(error) => {
@@ -140,7 +140,7 @@ fn judge(directory: &Path, what: &str) -> Outcome {
     let recovered = log.recovered();
     assert!(
         recovered.last.index >= MARKED,
-        "{what}: silently lost entries behind {:?}",
+        "{what}: silently lost entries after {:?}",
         recovered.last
     );
     assert_eq!(
@@ -165,7 +165,7 @@ fn every_damaged_file_is_reported_or_harmless() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     assert!(matches!(
-        judge(copy(whole.path()).path(), "untouched"),
+        open_and_check(copy(whole.path()).path(), "untouched"),
         Outcome::Intact { last: LAST, cut: 0 }
     ));
     let last = last_wal(whole.path());
@@ -189,7 +189,7 @@ fn every_damaged_file_is_reported_or_harmless() {
             }
             let what = format!("{} {fault}", file.display());
             let counts = outcomes.entry(file.display().to_string()).or_default();
-            match judge(directory.path(), &what) {
+            match open_and_check(directory.path(), &what) {
                 Outcome::Intact { last: LAST, .. } => counts[0] += 1,
                 Outcome::Intact { .. } => counts[1] += 1,
                 Outcome::Refused(text) => {
@@ -230,7 +230,7 @@ fn faults(content: &[u8], length: u64) -> Vec<(String, Option<Vec<u8>>)> {
     faults
 }
 
-/// A write of the WAL's last bytes that did not reach the disk: the file ends there, or holds what it held before.
+/// Simulates a torn write of the WAL's last `bytes`: the file is either truncated or has garbage there.
 fn tear(directory: &Path, bytes: u64, is_cut: bool) {
     let wal = last_wal(directory);
     let from = wal::tail(&wal).unwrap().end - bytes;
@@ -248,7 +248,7 @@ fn tear(directory: &Path, bytes: u64, is_cut: bool) {
 }
 
 #[test]
-fn a_torn_tail_behind_mark_is_cut_and_counted() {
+fn torn_tail_after_mark_is_truncated_and_counted() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     for is_cut in [true, false] {
@@ -256,13 +256,13 @@ fn a_torn_tail_behind_mark_is_cut_and_counted() {
         for torn in [1, 200, 5000] {
             let directory = copy(whole.path());
             tear(directory.path(), torn, is_cut);
-            let Outcome::Intact { last, cut } = judge(directory.path(), "torn") else {
+            let Outcome::Intact { last, cut } = open_and_check(directory.path(), "torn") else {
                 panic!("a torn tail was refused")
             };
             assert!(last < last_seen || torn == 200, "{torn} bytes torn, last {last}");
             assert!(cut > 0, "{torn} bytes torn and not counted");
             last_seen = last;
-            let Outcome::Intact { last: again, cut } = judge(directory.path(), "again") else {
+            let Outcome::Intact { last: again, cut } = open_and_check(directory.path(), "again") else {
                 panic!("refused the second time")
             };
             assert_eq!((again, cut), (last, 0), "what was cut stays cut, and is counted once");
@@ -276,9 +276,9 @@ fn a_torn_tail_behind_mark_is_cut_and_counted() {
     }
 }
 
-/// What lies behind a damaged record was written too, and is gone with it.
+/// Intact records after a corrupt one are discarded with it, so they count as torn.
 #[test]
-fn whole_records_behind_a_damaged_one_are_counted() {
+fn intact_records_after_a_corrupt_one_count_as_torn() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     let wal = last_wal(whole.path());
@@ -300,7 +300,7 @@ fn a_wal_cut_before_mark_is_refused() {
     build(whole.path());
     let directory = copy(whole.path());
     tear(directory.path(), 40 * 400, true);
-    let Outcome::Refused(text) = judge(directory.path(), "cut before MARK") else {
+    let Outcome::Refused(text) = open_and_check(directory.path(), "cut before MARK") else {
         panic!("accepted")
     };
     assert!(
@@ -315,20 +315,20 @@ fn a_log_without_its_mark_or_a_mark_without_its_log_is_refused() {
     build(whole.path());
     let without_mark = copy(whole.path());
     fs::remove_file(without_mark.path().join(MARK_FILE)).unwrap();
-    let Outcome::Refused(text) = judge(without_mark.path(), "no MARK") else {
+    let Outcome::Refused(text) = open_and_check(without_mark.path(), "no MARK") else {
         panic!("accepted without MARK")
     };
     assert!(text.contains("MARK is missing"), "{text}");
     let only_mark = tempfile::tempdir().unwrap();
     fs::copy(whole.path().join(MARK_FILE), only_mark.path().join(MARK_FILE)).unwrap();
     assert!(
-        matches!(judge(only_mark.path(), "only MARK"), Outcome::Refused(_)),
-        "an empty log forgot its promises"
+        matches!(open_and_check(only_mark.path(), "only MARK"), Outcome::Refused(_)),
+        "an empty log was accepted although MARK records durable entries"
     );
 }
 
 #[test]
-fn a_first_start_cut_short_starts_again() {
+fn interrupted_first_open_starts_over() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("MARK.new"), b"torn").unwrap();
     let log = RocksLog::open(directory.path()).unwrap();
@@ -342,9 +342,9 @@ fn a_first_start_cut_short_starts_again() {
     assert_eq!(log.recovered().last, EntryId::default());
 }
 
-/// The crash between two steps of one write, made of the files before it and after it.
+/// Simulates a crash between the two steps of a write by combining files from before and after it.
 #[test]
-fn mark_goes_down_before_an_overwrite_and_up_after_a_vote() {
+fn mark_is_lowered_before_an_overwrite_and_raised_after_a_vote() {
     let before = tempfile::tempdir().unwrap();
     build(before.path());
     let overwritten = copy(before.path());
@@ -365,23 +365,23 @@ fn mark_goes_down_before_an_overwrite_and_up_after_a_vote() {
     }]);
     drop(log);
 
-    // Lowered, then the crash: the old suffix is still there and is kept.
+    // Crash after lowering `MARK`: the old suffix is still present and is kept.
     let crashed = copy(before.path());
     fs::copy(overwritten.path().join(MARK_FILE), crashed.path().join(MARK_FILE)).unwrap();
     assert!(matches!(
-        judge(crashed.path(), "lowered only"),
+        open_and_check(crashed.path(), "lowered only"),
         Outcome::Intact { last: LAST, cut: 0 }
     ));
-    // The other order would have left this, which is refused: the test above would fail if MARK were not lowered.
+    // The opposite order would leave these files, which are rejected. That is why `MARK` is lowered first.
     let wrong = copy(overwritten.path());
     fs::copy(before.path().join(MARK_FILE), wrong.path().join(MARK_FILE)).unwrap();
     let Err(error) = RocksLog::open(wrong.path()) else {
-        panic!("another entry than MARK's was accepted")
+        panic!("an entry that differs from MARK's was accepted")
     };
     let text = damage(error);
     assert!(text.contains("term: 4"), "{text}");
 
-    // A vote: the log first, so a crash in between leaves MARK behind it. MARK without the vote's log is refused.
+    // A vote goes to the log first, so a crash can leave `MARK` lagging. A vote that is only in `MARK` is rejected.
     let voted = copy(before.path());
     let mut log = RocksLog::open(voted.path()).unwrap();
     let vote = HardState {
@@ -409,7 +409,7 @@ fn mark_goes_down_before_an_overwrite_and_up_after_a_vote() {
     );
 }
 
-/// The files of a running process, as a kill leaves them: nothing that `write` returned from is missing.
+/// Copies the files of an open log, as a kill would leave them. Every completed `write` must be present.
 #[test]
 fn a_killed_process_loses_nothing() {
     let directory = tempfile::tempdir().unwrap();
@@ -430,7 +430,7 @@ fn a_killed_process_loses_nothing() {
 }
 
 #[test]
-fn a_second_process_is_told_so() {
+fn second_open_reports_the_log_as_in_use() {
     let directory = tempfile::tempdir().unwrap();
     let _log = RocksLog::open(directory.path()).unwrap();
     let Err(FileError::Refused(text)) = RocksLog::open(directory.path()) else {
@@ -439,7 +439,7 @@ fn a_second_process_is_told_so() {
     assert!(text.contains("is in use by another process"), "{text}");
 }
 
-/// The scrub reads the disk while the log is open, and names the file.
+/// The scrub reads from disk while the log is open, and its error names the file.
 #[test]
 fn a_scrub_finds_a_file_damaged_under_an_open_log() {
     let whole = tempfile::tempdir().unwrap();
@@ -463,7 +463,7 @@ fn a_scrub_finds_a_file_damaged_under_an_open_log() {
 const CHILD: &str = "DIPPER_TEST_WRITE_TO";
 const CHILD_WRITES: u64 = 50;
 
-/// Not a test by itself: what `every_write_is_synced` runs under strace.
+/// Helper that `every_write_is_synced` runs as a child process under strace.
 #[test]
 fn child_that_writes() {
     let Ok(directory) = std::env::var(CHILD) else { return };
@@ -477,7 +477,7 @@ fn child_that_writes() {
     }
 }
 
-/// Asks the kernel, not the log: one sync of the WAL for each group. A build with syncing off fails here.
+/// Uses strace to check that each write group fsyncs the WAL. A build without fsync fails this test.
 #[test]
 fn every_write_is_synced() {
     let directory = tempfile::tempdir().unwrap();
@@ -511,7 +511,7 @@ fn every_write_is_synced() {
 }
 
 #[test]
-fn a_torn_write_of_mark_leaves_the_one_before() {
+fn torn_mark_write_keeps_the_previous_mark() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open(directory.path()).unwrap();
     for index in 1..=5 {

@@ -1,6 +1,6 @@
-//! The parts of a member by themselves, without a running one.
+//! Tests of a member's components in isolation, without a running member.
 
-// A test that meets what it does not expect ends right there.
+// Tests may panic on unexpected results.
 #![allow(clippy::unwrap_used)]
 
 mod config;

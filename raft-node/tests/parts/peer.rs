@@ -1,6 +1,6 @@
-//! Members on loopback talk to each other, to impostors and to noise; ports come from the kernel.
+//! The peer transport on loopback, with valid members, impostors and garbage. The kernel assigns the ports.
 
-#![allow(clippy::disallowed_methods, reason = "a test knows how much it sends")]
+#![allow(clippy::disallowed_methods, reason = "tests send a bounded number of messages")]
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ const CLUSTER: u64 = 0xc1;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
-enum Heard {
+enum Event {
     Frame(u64, Body),
     Connected(u64),
     Unreachable(u64),
@@ -40,47 +40,47 @@ enum Heard {
     Sent(bool),
 }
 
-struct Ear(Mutex<Sender<Heard>>);
+struct EventSink(Mutex<Sender<Event>>);
 
-impl Ear {
-    fn hear(&self, heard: Heard) {
+impl EventSink {
+    fn hear(&self, heard: Event) {
         let _gone = self.0.lock().unwrap().send(heard);
     }
 }
 
-/// As the driver does it, one frame a turn.
+/// Sends one frame and flushes, as the driver does in each event-loop iteration.
 fn send(net: &PeerNet, to: u64, lane: Lane, frame: PeerFrame) -> Sent {
     let sent = net.send(to, lane, frame);
     net.flush();
     sent
 }
 
-impl PeerSink for Ear {
+impl PeerSink for EventSink {
     fn flush_inbox(&self) {}
 
     fn frame(&self, from: u64, frame: PeerFrame) {
-        self.hear(Heard::Frame(from, frame.body.unwrap()));
+        self.hear(Event::Frame(from, frame.body.unwrap()));
     }
     fn connected(&self, peer: u64) {
-        self.hear(Heard::Connected(peer));
+        self.hear(Event::Connected(peer));
     }
     fn unreachable(&self, peer: u64) {
-        self.hear(Heard::Unreachable(peer));
+        self.hear(Event::Unreachable(peer));
     }
     fn gone(&self, peer: u64) {
-        self.hear(Heard::Gone(peer));
+        self.hear(Event::Gone(peer));
     }
     fn amnesia(&self, reason: String) {
-        self.hear(Heard::Amnesia(reason));
+        self.hear(Event::Amnesia(reason));
     }
     fn removed(&self, _: String) {
-        self.hear(Heard::Removed);
+        self.hear(Event::Removed);
     }
     fn snapshot_received(&self, _from: u64, snapshot: ReceivedSnapshot) {
-        self.hear(Heard::Received(snapshot));
+        self.hear(Event::Received(snapshot));
     }
     fn snapshot_sent(&self, _to: u64, ok: bool) {
-        self.hear(Heard::Sent(ok));
+        self.hear(Event::Sent(ok));
     }
 }
 
@@ -102,8 +102,8 @@ impl Incarnations for Memory {
     }
 }
 
-/// What survives a restart of a member.
-struct Seat {
+/// A member's state that survives a restart.
+struct MemberState {
     id: u64,
     address: SocketAddr,
     listener: Option<TcpListener>,
@@ -115,13 +115,13 @@ struct Seat {
 
 struct Member {
     net: PeerNet,
-    heard: Receiver<Heard>,
+    heard: Receiver<Event>,
 }
 
-impl Seat {
-    fn new(id: u64) -> Seat {
+impl MemberState {
+    fn new(id: u64) -> MemberState {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        Seat {
+        MemberState {
             id,
             address: listener.local_addr().unwrap(),
             listener: Some(listener),
@@ -160,15 +160,15 @@ impl Seat {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         Member {
-            net: PeerNet::start(config, logger, Ear(Mutex::new(sender))).unwrap(),
+            net: PeerNet::start(config, logger, EventSink(Mutex::new(sender))).unwrap(),
             heard,
         }
     }
 }
 
 impl Member {
-    /// Skips to the first event that `pick` takes.
-    fn wait<T>(&self, mut pick: impl FnMut(Heard) -> Option<T>) -> T {
+    /// Skips events until `pick` returns `Some`.
+    fn wait<T>(&self, mut pick: impl FnMut(Event) -> Option<T>) -> T {
         let until = Instant::now() + PATIENCE;
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -179,16 +179,16 @@ impl Member {
     }
 
     fn wait_connected(&self, peer: u64) {
-        self.wait(|heard| matches!(heard, Heard::Connected(id) if id == peer).then_some(()));
+        self.wait(|heard| matches!(heard, Event::Connected(id) if id == peer).then_some(()));
     }
 
     fn wait_sent(&self) -> bool {
-        self.wait(|heard| if let Heard::Sent(ok) = heard { Some(ok) } else { None })
+        self.wait(|heard| if let Event::Sent(ok) = heard { Some(ok) } else { None })
     }
 
     fn wait_received(&self) -> ReceivedSnapshot {
         self.wait(|heard| {
-            if let Heard::Received(snapshot) = heard {
+            if let Event::Received(snapshot) = heard {
                 Some(snapshot)
             } else {
                 None
@@ -205,8 +205,8 @@ impl Member {
     }
 }
 
-fn pair() -> (Seat, Seat, Member, Member) {
-    let (mut a, mut b) = (Seat::new(1), Seat::new(2));
+fn pair() -> (MemberState, MemberState, Member, Member) {
+    let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
     let first = a.start(&[(2, b.url())]);
     let second = b.start(&[(1, a.url())]);
     first.wait_connected(2);
@@ -232,7 +232,7 @@ fn hello() -> Hello {
     }
 }
 
-fn say(address: SocketAddr, hello: &Hello) -> (TcpStream, Welcome) {
+fn handshake(address: SocketAddr, hello: &Hello) -> (TcpStream, Welcome) {
     let mut stream = TcpStream::connect(address).unwrap();
     let mut bytes = BytesMut::from(&b"DIPP"[..]);
     frame::put(&mut bytes, hello);
@@ -242,7 +242,7 @@ fn say(address: SocketAddr, hello: &Hello) -> (TcpStream, Welcome) {
 }
 
 #[test]
-fn frames_of_each_lane_come_in_order() {
+fn frames_arrive_in_order_within_each_lane() {
     let (_a, _b, first, second) = pair();
     let mut expected = BTreeMap::from([('u', 0), ('b', 0)]);
     for n in 0..5000 {
@@ -251,7 +251,7 @@ fn frames_of_each_lane_come_in_order() {
     }
     for _ in 0..10_000 {
         let text = second.wait(|heard| match heard {
-            Heard::Frame(1, Body::Raft(text)) => Some(String::from_utf8(text.to_vec()).unwrap()),
+            Event::Frame(1, Body::Raft(text)) => Some(String::from_utf8(text.to_vec()).unwrap()),
             other => panic!("{other:?}"),
         });
         let (lane, n) = text.split_at(1);
@@ -259,10 +259,10 @@ fn frames_of_each_lane_come_in_order() {
         assert_eq!(n, next.to_string());
         *next += 1;
     }
-    // Pings are answered, so the round trip is known; and an answer goes the other way.
+    // Pings yield a round-trip time. Frames also flow in the opposite direction.
     first.wait_stats(|stats| stats.peers[&2].round_trips.last.is_some());
     assert_eq!(send(&second.net, 1, Lane::Urgent, raft("back".into())), Sent::Queued);
-    first.wait(|heard| matches!(heard, Heard::Frame(2, Body::Raft(text)) if text == "back").then_some(()));
+    first.wait(|heard| matches!(heard, Event::Frame(2, Body::Raft(text)) if text == "back").then_some(()));
     let stats = first.net.stats().peers[&2].clone();
     assert!(
         stats.connected && stats.drops == 0 && stats.sent_bytes > 100_000,
@@ -272,10 +272,10 @@ fn frames_of_each_lane_come_in_order() {
 }
 
 #[test]
-fn three_members_find_each_other_and_a_large_frame_passes() {
-    let mut seats = [Seat::new(1), Seat::new(2), Seat::new(3)];
+fn three_members_connect_and_exchange_large_frames() {
+    let mut seats = [MemberState::new(1), MemberState::new(2), MemberState::new(3)];
     let urls: Vec<_> = seats.iter().map(|seat| (seat.id, seat.url())).collect();
-    // The own id among the peers is left out.
+    // A member ignores its own ID in the peer list.
     let members: Vec<_> = seats.iter_mut().map(|seat| seat.start(&urls)).collect();
     for (member, other) in [(0, 2), (1, 3), (2, 1)] {
         members[member].wait_stats(|stats| stats.peers.len() == 2 && stats.peers.values().all(|peer| peer.connected));
@@ -284,7 +284,7 @@ fn three_members_find_each_other_and_a_large_frame_passes() {
         };
         assert_eq!(send(&members[member].net, other, Lane::Bulk, large), Sent::Queued);
         let bytes = members[other as usize - 1].wait(|heard| match heard {
-            Heard::Frame(_, Body::Raft(bytes)) => Some(bytes),
+            Event::Frame(_, Body::Raft(bytes)) => Some(bytes),
             _ => None,
         });
         assert!(bytes.len() == 4_000_000 && bytes.iter().all(|byte| *byte == other as u8));
@@ -300,20 +300,20 @@ fn three_members_find_each_other_and_a_large_frame_passes() {
 }
 
 #[test]
-fn a_member_that_restarts_is_found_again() {
+fn restarted_member_is_reconnected() {
     let (a, mut b, first, second) = pair();
     second.net.stop();
-    first.wait(|heard| matches!(heard, Heard::Gone(2)).then_some(()));
+    first.wait(|heard| matches!(heard, Event::Gone(2)).then_some(()));
     first.wait_stats(|stats| stats.peers[&2].disconnects == 2);
     assert_eq!(send(&first.net, 2, Lane::Urgent, raft("lost".into())), Sent::Dropped);
     let second = b.start(&[(1, a.url())]);
     first.wait_connected(2);
     assert_eq!(send(&first.net, 2, Lane::Urgent, raft("again".into())), Sent::Queued);
-    second.wait(|heard| matches!(heard, Heard::Frame(1, Body::Raft(text)) if text == "again").then_some(()));
+    second.wait(|heard| matches!(heard, Event::Frame(1, Body::Raft(text)) if text == "again").then_some(()));
 }
 
 #[test]
-fn what_was_queued_before_a_stop_still_leaves() {
+fn frames_queued_before_a_stop_are_delivered() {
     let (_a, _b, first, second) = pair();
     for n in 0..200 {
         assert_eq!(
@@ -325,14 +325,14 @@ fn what_was_queued_before_a_stop_still_leaves() {
     first.net.stop();
     assert!(began.elapsed() < Duration::from_secs(3));
     for _ in 0..200 {
-        second.wait(|heard| matches!(heard, Heard::Frame(1, _)).then_some(()));
+        second.wait(|heard| matches!(heard, Event::Frame(1, _)).then_some(()));
     }
 }
 
 #[test]
-fn a_peer_that_does_not_read_costs_a_bounded_queue_and_then_its_connection() {
+fn peer_that_does_not_read_gets_a_bounded_queue_and_is_disconnected() {
     let deaf = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut seat = Seat::new(1);
+    let mut seat = MemberState::new(1);
     let member = seat.start(&[(2, vec![format!("http://{}", deaf.local_addr().unwrap())])]);
     let _silent: Vec<TcpStream> = (0..2)
         .map(|_| {
@@ -370,49 +370,49 @@ fn a_peer_that_does_not_read_costs_a_bounded_queue_and_then_its_connection() {
         "{queued} {peer:?}"
     );
     assert!(peer.queued_bytes <= 8 << 20, "{peer:?}");
-    member.wait(|heard| matches!(heard, Heard::Unreachable(2)).then_some(()));
+    member.wait(|heard| matches!(heard, Event::Unreachable(2)).then_some(()));
     member.wait_stats(|stats| stats.peers[&2].queued_bytes == 0);
 }
 
 #[test]
-fn a_peer_that_refuses_at_once_is_not_dialled_in_a_spin() {
+fn refused_connections_are_retried_with_a_delay() {
     let nobody = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = nobody.local_addr().unwrap();
     drop(nobody);
-    let mut seat = Seat::new(1);
+    let mut seat = MemberState::new(1);
     let began = Instant::now();
     let member = seat.start(&[(2, vec![format!("http://{address}")])]);
-    // Two lanes: 6 failures are at least two pauses of each.
+    // With two lanes, 6 failures take at least two retry delays.
     for _ in 0..6 {
-        member.wait(|heard| matches!(heard, Heard::Unreachable(2)).then_some(()));
+        member.wait(|heard| matches!(heard, Event::Unreachable(2)).then_some(()));
     }
     assert!(began.elapsed() >= Duration::from_millis(150));
 }
 
 #[test]
-fn a_peer_that_still_speaks_is_not_gone_though_its_port_refuses() {
+fn peer_that_still_sends_is_not_reported_gone_when_its_port_refuses() {
     let nobody = TcpListener::bind("127.0.0.1:0").unwrap();
     let closed = vec![format!("http://{}", nobody.local_addr().unwrap())];
     drop(nobody);
-    let (mut a, mut b) = (Seat::new(1), Seat::new(2));
+    let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
     let first = a.start(&[(2, closed)]);
     let second = b.start(&[(1, a.url())]);
     second.wait_connected(1);
     assert_eq!(send(&second.net, 1, Lane::Urgent, raft("here".into())), Sent::Queued);
-    first.wait(|heard| matches!(heard, Heard::Frame(2, _)).then_some(()));
+    first.wait(|heard| matches!(heard, Event::Frame(2, _)).then_some(()));
     for _ in 0..4 {
         first.wait(|heard| match heard {
-            Heard::Gone(_) => panic!("it was heard a moment ago"),
-            heard => matches!(heard, Heard::Unreachable(2)).then_some(()),
+            Event::Gone(_) => panic!("the peer sent a frame a moment ago"),
+            heard => matches!(heard, Event::Unreachable(2)).then_some(()),
         });
     }
     second.net.stop();
-    first.wait(|heard| matches!(heard, Heard::Gone(2)).then_some(()));
+    first.wait(|heard| matches!(heard, Event::Gone(2)).then_some(()));
 }
 
 #[test]
-fn whoever_is_not_a_member_of_this_cluster_is_refused_with_a_reason() {
-    let mut seat = Seat::new(1);
+fn invalid_handshakes_are_rejected_with_a_reason() {
+    let mut seat = MemberState::new(1);
     let member = seat.start(&[(2, vec!["http://127.0.0.1:1".into()])]);
     member.wait_stats(|stats| stats.peers.contains_key(&2));
     let cases = [
@@ -471,7 +471,7 @@ fn whoever_is_not_a_member_of_this_cluster_is_refused_with_a_reason() {
         ),
     ];
     for (hello, refusal, reason) in cases {
-        let (mut stream, welcome) = say(seat.address, &hello);
+        let (mut stream, welcome) = handshake(seat.address, &hello);
         assert_eq!((welcome.refusal(), welcome.reason.as_str()), (refusal, reason));
         assert_eq!((welcome.member_id, &welcome.incarnation[..]), (1, &[1; 16][..]));
         if refusal != Refusal::Accepted {
@@ -483,17 +483,17 @@ fn whoever_is_not_a_member_of_this_cluster_is_refused_with_a_reason() {
 }
 
 #[test]
-fn a_member_with_a_lost_directory_is_told_so_and_never_heard() {
+fn member_with_a_lost_directory_is_rejected_and_notified() {
     let (a, b, first, second) = pair();
     second.net.stop();
-    let mut reborn = Seat {
+    let mut reborn = MemberState {
         incarnation: [9; 16],
         memory: Memory::default(),
         ..b
     };
     let third = reborn.start(&[(1, a.url())]);
     let text = third.wait(|heard| {
-        if let Heard::Amnesia(text) = heard {
+        if let Event::Amnesia(text) = heard {
             Some(text)
         } else {
             None
@@ -506,12 +506,12 @@ fn a_member_with_a_lost_directory_is_told_so_and_never_heard() {
         first
             .heard
             .try_iter()
-            .all(|heard| !matches!(heard, Heard::Frame(..) | Heard::Connected(_)))
+            .all(|heard| !matches!(heard, Event::Frame(..) | Event::Connected(_)))
     );
 }
 
 #[test]
-fn noise_on_the_peer_port_is_counted_and_closed() {
+fn garbage_on_the_peer_port_is_counted_and_disconnected() {
     let (a, _b, first, second) = pair();
     let mut oversized = b"DIPP".to_vec();
     oversized.extend([0xff; 8]);
@@ -540,8 +540,8 @@ fn noise_on_the_peer_port_is_counted_and_closed() {
         assert!(rest.is_empty());
     }
     first.wait_stats(|stats| stats.garbage == noise.len() as u64);
-    // Behind a valid Hello a lie about the length ends the stream, too, and nothing is allocated for it.
-    let (mut stream, welcome) = say(
+    // After a valid Hello, an oversized length also closes the stream, without allocating a buffer for it.
+    let (mut stream, welcome) = handshake(
         a.address,
         &Hello {
             lane: Lane::Bulk.into(),
@@ -552,15 +552,15 @@ fn noise_on_the_peer_port_is_counted_and_closed() {
     stream.write_all(&[0xff; 8]).unwrap();
     let _reset = stream.read_to_end(&mut Vec::new());
     first.wait_stats(|stats| stats.garbage == noise.len() as u64 + 1);
-    // The other member still gets through, once it has dialled the lane that was taken from it.
+    // The real peer gets through again after redialling the lane that the impostor displaced.
     second.wait_stats(|stats| stats.peers[&1].connected && stats.peers[&1].disconnects > 0);
     assert_eq!(send(&second.net, 1, Lane::Bulk, raft("alive".into())), Sent::Queued);
-    first.wait(|heard| matches!(heard, Heard::Frame(2, Body::Raft(text)) if text == "alive").then_some(()));
+    first.wait(|heard| matches!(heard, Event::Frame(2, Body::Raft(text)) if text == "alive").then_some(()));
 }
 
 #[test]
 fn a_thousand_idle_connections_do_not_lock_a_member_out() {
-    let (mut a, mut b) = (Seat::new(1), Seat::new(2));
+    let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
     let first = a.start(&[(2, b.url())]);
     let idle: Vec<_> = (0..1000).map(|_| TcpStream::connect(a.address).unwrap()).collect();
     let second = b.start(&[(1, a.url())]);
@@ -570,8 +570,8 @@ fn a_thousand_idle_connections_do_not_lock_a_member_out() {
 }
 
 #[test]
-fn the_peer_port_serves_two_pages() {
-    let mut seat = Seat::new(1);
+fn peer_port_serves_http_pages() {
+    let mut seat = MemberState::new(1);
     let _member = seat.start(&[]);
     let get = |path: &str| {
         let mut stream = TcpStream::connect(seat.address).unwrap();
@@ -608,7 +608,7 @@ fn nowhere(id: u64) -> (u64, Vec<String>) {
 
 #[test]
 fn later_member_is_admitted_until_the_table_removes_it() {
-    let (mut returning, mut later) = (Seat::new(1), Seat::new(4));
+    let (mut returning, mut later) = (MemberState::new(1), MemberState::new(4));
     let old = [(1, returning.url()), nowhere(2), nowhere(3)];
     let new = [(1, returning.url()), nowhere(3), (4, later.url())];
     // The table of 1,000 removals exceeds the 4 KiB that a plain Hello may have.
@@ -618,16 +618,16 @@ fn later_member_is_admitted_until_the_table_removes_it() {
     first.wait_connected(4);
     fourth.wait_connected(1);
     assert_eq!(send(&fourth.net, 1, Lane::Bulk, raft("append".into())), Sent::Queued);
-    first.wait(|heard| matches!(heard, Heard::Frame(4, _)).then_some(()));
+    first.wait(|heard| matches!(heard, Event::Frame(4, _)).then_some(()));
 
     first.net.set_peers(old.to_vec(), table(&old, &[4]));
-    fourth.wait(|heard| matches!(heard, Heard::Removed).then_some(()));
+    fourth.wait(|heard| matches!(heard, Event::Removed).then_some(()));
     assert!(!first.net.stats().peers.contains_key(&4));
 }
 
 #[test]
 fn member_of_an_unrelated_table_is_refused() {
-    let (mut own, mut stranger) = (Seat::new(1), Seat::new(4));
+    let (mut own, mut stranger) = (MemberState::new(1), MemberState::new(4));
     let ours = [(1, own.url()), nowhere(2), nowhere(3)];
     let theirs = [(1, own.url()), nowhere(2), (4, stranger.url())];
     (own.table, stranger.table) = (table(&ours, &[]), table(&theirs, &[]));
@@ -639,7 +639,7 @@ fn member_of_an_unrelated_table_is_refused() {
 
 #[test]
 fn peer_that_moved_is_dialled_at_its_announced_url() {
-    let (mut returning, mut moved, mut other) = (Seat::new(1), Seat::new(2), Seat::new(3));
+    let (mut returning, mut moved, mut other) = (MemberState::new(1), MemberState::new(2), MemberState::new(3));
     // Another member listens at the old address.
     let old = [(1, returning.url()), (2, other.url())];
     let new = [(1, returning.url()), (2, moved.url())];
@@ -649,13 +649,13 @@ fn peer_that_moved_is_dialled_at_its_announced_url() {
 }
 
 #[test]
-fn a_peer_that_is_removed_is_heard_no_more_and_one_that_is_added_is() {
+fn removed_peer_is_disconnected_and_reconnects_when_added_again() {
     let (a, b, first, second) = pair();
     first.net.set_peers(vec![], Arc::default());
-    second.wait(|heard| matches!(heard, Heard::Unreachable(1)).then_some(()));
+    second.wait(|heard| matches!(heard, Event::Unreachable(1)).then_some(()));
     second.wait_stats(|stats| stats.peers[&1].disconnects == 2);
     assert_eq!(send(&first.net, 2, Lane::Urgent, raft("no".into())), Sent::Dropped);
-    assert_eq!(say(a.address, &hello()).1.refusal(), Refusal::NotAMember);
+    assert_eq!(handshake(a.address, &hello()).1.refusal(), Refusal::NotAMember);
     first.net.set_peers(vec![(2, b.url())], Arc::default());
     first.wait_connected(2);
     second.wait_connected(1);
@@ -672,7 +672,7 @@ fn noise(mut seed: u64, bytes: usize) -> Vec<u8> {
         .collect()
 }
 
-/// 20 MB: many small files, large ones, an empty one.
+/// Creates a 20 MB checkpoint with small, large and empty files.
 fn checkpoint() -> (TempDir, SnapshotSource) {
     let directory = tempfile::tempdir().unwrap();
     for (n, bytes) in [7_000_000, 6_000_001, 0, 262_144, 4_000_000, 524_289, 1, 3_000_000]
@@ -699,14 +699,14 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         .collect()
 }
 
-/// Stands between two members, counts the bytes of each connection and can cut the first that passes a limit.
-struct Cutter {
+/// A proxy that counts the bytes of each connection and closes the first one that exceeds `limit`.
+struct Proxy {
     url: Vec<String>,
     carried: Arc<Mutex<Vec<u64>>>,
     limit: Arc<AtomicU64>,
 }
 
-fn cutter(target: SocketAddr, limit: u64) -> Cutter {
+fn start_proxy(target: SocketAddr, limit: u64) -> Proxy {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = vec![format!("http://{}", listener.local_addr().unwrap())];
     let (carried, limit) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicU64::new(limit)));
@@ -720,7 +720,7 @@ fn cutter(target: SocketAddr, limit: u64) -> Cutter {
             thread::spawn(move || relay(near, far, &carried, &limit));
         }
     });
-    Cutter { url, carried, limit }
+    Proxy { url, carried, limit }
 }
 
 fn relay(mut near: TcpStream, mut far: TcpStream, carried: &Mutex<Vec<u64>>, limit: &AtomicU64) {
@@ -740,9 +740,9 @@ fn relay(mut near: TcpStream, mut far: TcpStream, carried: &Mutex<Vec<u64>>, lim
 }
 
 #[test]
-fn a_snapshot_resumes_behind_a_cut() {
-    let (mut a, mut b) = (Seat::new(1), Seat::new(2));
-    let between = cutter(b.address, 12_000_000);
+fn snapshot_transfer_resumes_after_a_disconnect() {
+    let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
+    let between = start_proxy(b.address, 12_000_000);
     let first = a.start(&[(2, between.url.clone())]);
     let second = b.start(&[(1, a.url())]);
     first.wait_connected(2);
@@ -760,7 +760,7 @@ fn a_snapshot_resumes_behind_a_cut() {
     assert_eq!(contents(&received.directory), contents(directory.path()));
     assert!(!leftover.exists());
     assert_eq!(between.limit.load(Ordering::SeqCst), u64::MAX, "the cut happened");
-    // What had arrived before the cut did not travel twice: 20.8 MB in all, less what was in flight.
+    // Bytes received before the disconnect are not resent. The total is 20.8 MB plus the bytes that were in flight.
     let until = Instant::now() + PATIENCE;
     while between.carried.lock().unwrap().len() < 2 && Instant::now() < until {
         thread::sleep(Duration::from_millis(1));
@@ -776,12 +776,12 @@ fn a_snapshot_resumes_behind_a_cut() {
 
 #[test]
 fn a_snapshot_survives_a_restart_of_its_receiver() {
-    let (mut a, mut b) = (Seat::new(1), Seat::new(2));
-    let between = cutter(b.address, 9_000_000);
+    let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
+    let between = start_proxy(b.address, 9_000_000);
     let first = a.start(&[(2, between.url.clone())]);
     let second = b.start(&[(1, a.url())]);
     first.wait_connected(2);
-    // Leftovers of two other snapshots are older than ours.
+    // Leave behind the directories of two older snapshots.
     for name in ["part-0000000000000001", "snap-0000000000000002"] {
         fs::create_dir(b.incoming.path().join(name)).unwrap();
     }
@@ -796,7 +796,7 @@ fn a_snapshot_survives_a_restart_of_its_receiver() {
     let second = b.start(&[(1, a.url())]);
     assert!(first.wait_sent());
     let early = second.heard.try_iter().find_map(|heard| match heard {
-        Heard::Received(snapshot) => Some(snapshot),
+        Event::Received(snapshot) => Some(snapshot),
         _ => None,
     });
     let complete = early.map_or_else(|| b.incoming.path().join("snap-000000000000004d"), |got| got.directory);
@@ -811,7 +811,7 @@ fn a_snapshot_that_was_complete_but_not_installed_is_not_sent_again() {
     first.net.send_snapshot(2, source.clone());
     assert!(first.wait_sent());
     second.wait_received();
-    // The verdict might have been lost: the same offer again is answered at once and the sink not told twice.
+    // The acknowledgement may have been lost. A repeated offer succeeds immediately and does not notify the sink again.
     first.net.send_snapshot(2, source.clone());
     assert!(first.wait_sent());
     second.net.stop();
@@ -819,7 +819,7 @@ fn a_snapshot_that_was_complete_but_not_installed_is_not_sent_again() {
         second
             .heard
             .try_iter()
-            .all(|heard| !matches!(heard, Heard::Received(..)))
+            .all(|heard| !matches!(heard, Event::Received(..)))
     );
     let second = b.start(&[(1, a.url())]);
     first.wait_connected(2);
@@ -832,7 +832,7 @@ fn a_snapshot_that_was_complete_but_not_installed_is_not_sent_again() {
 }
 
 #[test]
-fn a_snapshot_for_nobody_or_of_nothing_fails() {
+fn snapshot_to_unknown_peer_or_from_invalid_directory_fails() {
     let (_a, _b, first, second) = pair();
     let (directory, source) = checkpoint();
     first.net.send_snapshot(9, source.clone());
@@ -856,7 +856,7 @@ fn a_snapshot_for_nobody_or_of_nothing_fails() {
         second
             .heard
             .try_iter()
-            .all(|heard| !matches!(heard, Heard::Received(..)))
+            .all(|heard| !matches!(heard, Event::Received(..)))
     );
     second.net.stop();
 }

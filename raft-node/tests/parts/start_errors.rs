@@ -1,6 +1,6 @@
-//! Every refusal to start: its exact text, and that `docs/errors.md` explains it.
+//! Checks the exact text of every startup error, and that `docs/errors.md` explains it.
 //!
-//! A new cause without a case here, or without a row there, fails the last test.
+//! The last test fails if a cause has no case here or no row in that page.
 
 use std::fs;
 use std::io;
@@ -15,7 +15,7 @@ use host::{
 use raft_node::config::{Config, Parsed};
 use raft_node::node::joining;
 
-/// Command line (and `ETCD_*` variables, first), then what is printed.
+/// Command lines, with any `ETCD_*` variables first, and their error messages.
 const COMMAND_LINES: &[(&str, &str)] = &[
     ("--bogus", "--bogus is no flag of dipper. See 'dipper --help'."),
     (
@@ -23,7 +23,7 @@ const COMMAND_LINES: &[(&str, &str)] = &[
         "--listen-client-url is no flag of dipper; did you mean --listen-client-urls?",
     ),
     ("member", "unexpected argument 'member'. See 'dipper --help'."),
-    // A boolean takes no word of its own, as with Go's flag package.
+    // As with Go's flag package, a boolean flag does not consume the next argument.
     ("--pre-vote true", "unexpected argument 'true'. See 'dipper --help'."),
     (
         "--name=a --data-dir",
@@ -270,7 +270,7 @@ fn parse(line: &str) -> Result<Parsed, StartError> {
     Config::parse(args.into_iter().map(Into::into), env)
 }
 
-#[allow(clippy::unnecessary_wraps)] // Others may fail.
+#[allow(clippy::unnecessary_wraps)] // Matches the callback's signature.
 fn newcomer() -> Result<Newcomer, StartError> {
     Ok(Newcomer {
         cluster: ClusterId(0xc1),
@@ -282,7 +282,7 @@ fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartError> {
     DataDir::open(data_dir, wal_dir, newcomer).map(drop)
 }
 
-// A directory of a member that has begun.
+// Creates the data directory of a member whose first start has completed.
 fn made(data_dir: &Path, wal_dir: Option<&Path>) {
     let (mut dir, _lock) = DataDir::open(data_dir, wal_dir, newcomer).unwrap();
     dir.begin().unwrap();
@@ -290,7 +290,7 @@ fn made(data_dir: &Path, wal_dir: Option<&Path>) {
 
 type DirectoryCase = (&'static str, fn(&Path) -> StartError, &'static str);
 
-/// What is done in an empty directory `D`, then what is printed.
+/// Name, action in an empty directory `D`, and expected error message.
 const DIRECTORIES: &[DirectoryCase] = &[
     (
         "in use",
@@ -437,11 +437,11 @@ const DIRECTORIES: &[DirectoryCase] = &[
     ),
 ];
 
-/// Refusals that are found on the way to serving, by their constructors.
+/// Returns the errors that occur later in startup, with their expected messages.
 fn others() -> Vec<(StartError, &'static str)> {
     let in_use = io::Error::from_raw_os_error(98);
     let Ok(Parsed::Run { config, .. }) = parse("--initial-advertise-peer-urls=http://127.0.0.1:7") else {
-        panic!("other URLs are no reason to refuse a command line");
+        panic!("a different peer URL must parse");
     };
     let mut in_dns = Config {
         discovery: Some(Discovery {
@@ -510,7 +510,7 @@ fn others() -> Vec<(StartError, &'static str)> {
     ]
 }
 
-// Every case: a name, the refusal, and the text that it should have.
+// Returns the name, error and expected message of every case.
 fn all_cases() -> Vec<(String, StartError, String)> {
     let mut cases = Vec::new();
     for (line, text) in COMMAND_LINES {
@@ -532,7 +532,7 @@ fn all_cases() -> Vec<(String, StartError, String)> {
 }
 
 #[test]
-fn every_refusal_has_its_text() {
+fn every_startup_error_has_the_expected_text() {
     let mut wrong = Vec::new();
     for (name, refusal, text) in all_cases() {
         if refusal.to_string() != text {
@@ -543,7 +543,7 @@ fn every_refusal_has_its_text() {
 }
 
 #[test]
-fn the_exit_code_says_whether_another_start_can_help() {
+fn exit_code_matches_the_cause() {
     for (name, refusal, _) in all_cases() {
         let expected = match refusal.cause() {
             Cause::UnknownArgument | Cause::UnknownFlag | Cause::MissingValue => 2,
