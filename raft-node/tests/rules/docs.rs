@@ -1,7 +1,7 @@
-//! The documentation agrees with the tree: links lead somewhere, every page of the manual can be found from the README,
-//! and every flag has its row with its default.
+//! Checks the documentation against the repository: links resolve, every page of the manual is reachable from the
+//! README, and every flag is documented with its default.
 //!
-//! Not here: whether a sentence is true, and links to other sites.
+//! External links and the accuracy of the text are not checked.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use std::{
 
 use raft_node::config::{Effect, FLAGS, Flag};
 
-/// A page by its path in the tree, without its blocks of code.
+/// Markdown pages by relative path, with code blocks removed.
 type Pages = BTreeMap<PathBuf, String>;
 
 fn root() -> PathBuf {
@@ -33,7 +33,7 @@ fn pages() -> Pages {
             }
         }
     }
-    assert!(pages.len() > 5, "{:?} are not all pages", pages.keys());
+    assert!(pages.len() > 5, "too few pages were found: {:?}", pages.keys());
     pages
 }
 
@@ -42,13 +42,13 @@ fn without_code_blocks(text: &str) -> String {
     blocks.filter(|(at, _)| at % 2 == 0).map(|(_, block)| block).collect()
 }
 
-/// The targets of `[text](target)`, without those on other sites.
+/// Returns the targets of all `[text](target)` links, except external ones.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     targets.filter(|target| !target.contains("://"))
 }
 
-/// The anchors that GitHub gives to the headings of a page.
+/// Returns the anchors that GitHub generates for a page's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     let headings = text.lines().filter_map(|line| line.strip_prefix('#'));
     let letters = headings.map(|heading| heading.trim_start_matches('#').trim().to_lowercase());
@@ -58,7 +58,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Where a link leads from a page: `docs/../a.md` is `a.md`.
+/// Resolves a link relative to `page`. For example, `docs/../a.md` becomes `a.md`.
 fn resolved(page: &Path, target: &str) -> PathBuf {
     let mut path = page.parent().unwrap().to_owned();
     for part in Path::new(target).components() {
@@ -71,7 +71,7 @@ fn resolved(page: &Path, target: &str) -> PathBuf {
     path
 }
 
-/// What is wrong with a link of a page, if anything is.
+/// Returns an error message if `link` on `page` is broken.
 fn broken(pages: &Pages, page: &Path, link: &str) -> Option<String> {
     let (target, anchor) = link
         .split_once('#')
@@ -135,7 +135,7 @@ fn the_readme_leads_to_every_page_of_the_manual() {
 }
 
 #[test]
-fn every_flag_has_its_place_on_the_page_about_configuration() {
+fn every_flag_is_documented_with_its_default() {
     let page = fs::read_to_string(root().join("docs/configuration.md")).unwrap();
     let wanted = |flag: &Flag| match (flag.effect, flag.default) {
         (Effect::Read, "") => format!("| `--{}` | |", flag.name),

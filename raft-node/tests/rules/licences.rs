@@ -1,9 +1,8 @@
-//! Dependencies are what `deny.toml` says they are: permissive licences, crates.io only, no surprise
-//! duplicates, and no exception that outlived its reason.
+//! Checks the dependencies against `deny.toml`: permissive licences, crates.io only, no unlisted duplicates and no
+//! stale exceptions.
 //!
-//! An offline stand-in for `cargo deny check licenses bans sources`: it reads the same file and asks only
-//! `cargo metadata`. It is not a check for new advisories; that needs the advisory database and is
-//! `cargo deny check advisories` on a machine that can fetch it.
+//! This is an offline substitute for `cargo deny check licenses bans sources` that needs only `cargo metadata`. It does
+//! not find new advisories. For those, run `cargo deny check advisories` with network access.
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +19,7 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-/// The values of `key = "..."` in the lines of the list `name = [ ... ]`; without a key, all that is quoted.
+/// Returns the values of `key = "..."` in the TOML list `name`. Without a key, returns each line's first quoted string.
 fn list(toml: &str, name: &str, key: Option<&str>) -> Vec<String> {
     let start = toml
         .find(&format!("\n{name} = ["))
@@ -46,7 +45,7 @@ struct Package {
     source: Option<String>,
 }
 
-/// What this machine's builds really use, build and test dependencies included.
+/// Returns the packages used on this platform, including build and test dependencies.
 fn packages() -> Vec<Package> {
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -79,7 +78,7 @@ fn packages() -> Vec<Package> {
         .collect()
 }
 
-/// An SPDX expression, decided with the licences that are allowed; notes those that it needed.
+/// Evaluates an SPDX expression against the allowed licences and records which ones it uses.
 struct Expression<'a> {
     tokens: Vec<&'a str>,
     allowed: &'a BTreeSet<String>,
@@ -87,9 +86,9 @@ struct Expression<'a> {
 }
 
 impl<'a> Expression<'a> {
-    /// Which allowed licences satisfy the expression; `None` where none do.
+    /// Returns the allowed licences that satisfy the expression, or `None` if it cannot be satisfied.
     fn needs(text: &'a str, allowed: &'a BTreeSet<String>) -> Option<BTreeSet<String>> {
-        // Before SPDX a slash meant "or". Brackets become words of their own.
+        // The pre-SPDX syntax uses a slash for OR. Parentheses become separate tokens.
         let mut tokens = Vec::new();
         for word in text.split([' ', '/']).filter(|word| !word.is_empty()) {
             let opened = word.trim_start_matches('(');
@@ -98,7 +97,7 @@ impl<'a> Expression<'a> {
             tokens.push(closed);
             tokens.extend(std::iter::repeat_n(")", opened.len() - closed.len()));
         }
-        // `A/B`: two names side by side.
+        // Adjacent names come from `A/B`, so insert OR.
         let mut spelled: Vec<&str> = Vec::new();
         for token in tokens {
             let is_name = |token: &str| !["AND", "OR", "WITH", "(", ")"].contains(&token);
@@ -168,10 +167,7 @@ fn every_licence_is_allowed_and_every_allowance_needed() {
         needed.extend(found.unwrap_or_else(|| panic!("{name} {version}: licence `{licence}` is not allowed")));
     }
     let unused: Vec<_> = allowed.difference(&needed).collect();
-    assert!(
-        unused.is_empty(),
-        "deny.toml allows licences that nobody uses: {unused:?}"
-    );
+    assert!(unused.is_empty(), "deny.toml allows unused licences: {unused:?}");
 }
 
 #[test]
@@ -204,11 +200,14 @@ fn duplicates_are_the_known_ones() {
         new.is_empty(),
         "new duplicates, to be avoided or to be listed in deny.toml: {new:?}"
     );
-    assert!(gone.is_empty(), "deny.toml lists duplicates that are none: {gone:?}");
+    assert!(
+        gone.is_empty(),
+        "deny.toml lists duplicates that no longer exist: {gone:?}"
+    );
 }
 
 #[test]
-fn accepted_advisories_are_about_crates_that_we_have() {
+fn ignored_advisories_refer_to_current_dependencies() {
     let names: BTreeSet<String> = packages().into_iter().map(|package| package.name).collect();
     let toml = deny_toml();
     let ids = list(&toml, "ignore", Some("id"));
@@ -227,7 +226,7 @@ fn accepted_advisories_are_about_crates_that_we_have() {
 }
 
 #[test]
-fn the_licence_of_dipper_is_apaches_in_full() {
+fn license_file_has_the_full_apache_text() {
     let licence = std::fs::read_to_string(root().join("LICENSE")).expect("LICENSE is in the tree");
     assert!(licence.trim_start().starts_with("Apache License"));
     assert!(licence.contains("END OF TERMS AND CONDITIONS"));

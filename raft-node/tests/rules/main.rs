@@ -1,6 +1,6 @@
-//! The rules of the tree: its shape, its documentation, its dependencies.
+//! Repository rules for source layout, documentation and dependencies.
 
-// A test that meets what it does not expect ends right there.
+// Tests may panic on unexpected results.
 #![allow(clippy::unwrap_used)]
 
 mod docs;

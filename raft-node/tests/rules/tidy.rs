@@ -1,8 +1,8 @@
-//! The shape of the tree, as an ordinary test: how long files and functions are, that the judge shares no code with the judged,
-//! and that every error a client can see is provoked by some test.
+//! Source rules, run as ordinary tests: file and function lengths, the independence of Jepsen's checkers from the code
+//! under test, and test coverage of every client-visible error.
 //!
-//! Here the tree is read and the findings are printed; `rules` decides, `source` reads Rust. Not here: format
-//! and lints (rustfmt, clippy), licences and advisories (`licences.rs`).
+//! This file reads the repository and prints violations. `rules` defines the rules and `source` lexes Rust. rustfmt and
+//! clippy check formatting and lints, and `licences.rs` checks dependencies.
 
 mod rules;
 mod source;
@@ -12,13 +12,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Rows of the error table that no test provokes yet, with the capability that they wait for. A row that a test
-/// does provoke must leave the list.
+/// Errors that no test triggers yet, each with the missing feature or another reason. Remove an entry once a test
+/// triggers it.
 const PENDING: &[(&str, &str)] = &[
-    (
-        "ClusterIDMismatch",
-        "etcd's peer protocol, which peers of ours do not speak",
-    ),
+    ("ClusterIDMismatch", "etcd's peer protocol, which Dipper does not use"),
     ("WrongDowngradeVersionFormat", "downgrade"),
     ("InvalidDowngradeTargetVersion", "downgrade"),
     ("ClusterVersionUnavailable", "downgrade"),
@@ -26,9 +23,9 @@ const PENDING: &[(&str, &str)] = &[
     ("NoInflightDowngrade", "downgrade"),
     (
         "WatchCanceled",
-        "none: only etcd's Go client makes it, when its own context ends",
+        "none: only etcd's Go client returns it, when its context is done",
     ),
-    ("Canceled", "none: a client that has canceled hears nothing any more"),
+    ("Canceled", "none: a client that has canceled receives no response"),
     (
         "DeadlineExceeded",
         "none: gRPC itself ends a call at its client's deadline, on both sides",
@@ -43,7 +40,7 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-/// Every text file that is tracked or would be, by its path in the tree.
+/// Returns all tracked and unignored text files, by relative path.
 fn tree() -> BTreeMap<String, String> {
     let root = root();
     let git = Command::new("git")
@@ -55,7 +52,7 @@ fn tree() -> BTreeMap<String, String> {
             let listed = String::from_utf8(output.stdout).expect("paths of this tree are UTF-8");
             listed.split_terminator('\0').map(str::to_owned).collect()
         }
-        // An unpacked archive.
+        // Not a Git checkout, for example an unpacked archive.
         _ => walk(&root, &root),
     };
     let text = |path: String| Some((path.clone(), std::fs::read_to_string(root.join(&path)).ok()?));
@@ -104,13 +101,13 @@ fn assert_none(broken: &[String]) {
 }
 
 #[test]
-fn every_rust_file_keeps_the_rules() {
+fn rust_files_follow_the_rules() {
     let broken: Vec<_> = rust_files().iter().flat_map(rules::broken_by).collect();
     assert_none(&broken);
 }
 
 #[test]
-fn every_other_file_keeps_the_rules() {
+fn other_files_follow_the_rules() {
     let mut broken = Vec::new();
     for (path, text) in tree() {
         broken.extend(rules::machine_facts(&path, &text));
@@ -122,11 +119,11 @@ fn every_other_file_keeps_the_rules() {
 }
 
 #[test]
-fn every_error_is_provoked_or_waits_for_something() {
+fn every_error_is_tested_or_listed_as_pending() {
     let tests: String = tree()
         .iter()
-        // The table of pending rows would provoke them all, the table of errors itself is no test, and the
-        // fake member of http's tests can claim any error.
+        // Exclude files that name errors without triggering them: `PENDING`, the error table itself, and the HTTP
+        // tests, whose fake member can return any error.
         .filter(|(path, _)| {
             !path.starts_with("raft-node/tests/rules/")
                 && *path != "proto/src/error.rs"
@@ -149,21 +146,21 @@ fn every_error_is_provoked_or_waits_for_something() {
             .map(|(_, capability)| *capability);
         match (rules::is_provoked(name, error.text(), &tests), waits_for) {
             (false, None) => broken.push(format!("{name}: no test provokes \"{}\"", error.text())),
-            (true, Some(capability)) => broken.push(format!(
-                "{name} is provoked; it does not wait for {capability} any more"
-            )),
+            (true, Some(capability)) => {
+                broken.push(format!("{name} is now tested: remove it from PENDING ({capability})"))
+            }
             _ => {}
         }
     }
     for (name, _) in PENDING {
         if !proto::Error::TABLE.iter().any(|error| error.name() == *name) {
-            broken.push(format!("{name} is no row of the table"));
+            broken.push(format!("{name} is not in the error table"));
         }
     }
     assert_none(&broken);
 }
 
-/// Tests, scripts and transcripts of theirs; nothing of what is only read by people.
+/// Returns `text` if the file belongs to a test, including scripts and transcripts, and an empty string otherwise.
 fn test_script(path: &str, text: &str) -> String {
     if is_test(path) {
         format!("{text}\n")

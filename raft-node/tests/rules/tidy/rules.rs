@@ -1,25 +1,25 @@
-//! The rules, each a function from the tree to what breaks it: `path:line: what, and why that matters`.
+//! The source rules. Each is a function that returns violations as `path:line: message`.
 //!
-//! Only what neither Cargo nor clippy can say: `Cargo.toml` has who may depend on whom, `clippy.toml` what `kv` and `replica` may
-//! not use. Each rule is shown to fail on a small bad tree at the end of this file: a rule that cannot fail guards nothing.
+//! Only rules that Cargo and clippy cannot express are here. `Cargo.toml` controls dependencies between crates, and
+//! `clippy.toml` restricts what `kv` and `replica` may use. The tests at the end show that each rule can fail.
 
 use super::source::{Source, Word, functions, words};
 
-/// Most lines of a file, tests not counted.
+/// Maximum number of lines in a file, excluding tests.
 pub const FILE_LINES_MAX: usize = 500;
-/// Most lines of a function, tests not counted.
+/// Maximum number of lines in a function, excluding tests.
 pub const FUNCTION_LINES_MAX: usize = 70;
 
-/// Who decides what is right, with what that stands on: an error that it shared with the judged, both would make.
-const JUDGES: &[&str] = &[
+/// Jepsen's checkers and their dependencies. They must not share code with Dipper, or a shared bug would go unnoticed.
+const CHECKER_PATHS: &[&str] = &[
     "jepsen/src/checkers/",
     "jepsen/src/model/",
     "jepsen/src/history.rs",
     "jepsen/src/expectations.rs",
 ];
 
-/// The crates of the judged, by the names that they have in `use` and in Cargo.toml.
-const JUDGED: &[&str] = &[
+/// The crates under test, by their names in `use` and in `Cargo.toml`.
+const CRATES_UNDER_TEST: &[&str] = &[
     "kv",
     "replica",
     "host",
@@ -38,14 +38,14 @@ const EMPTY_NAMES: &[&str] = &[
     "Manager", "Helper", "Util", "Utils", "Impl", "Data", "Info", "Base", "Common",
 ];
 
-/// Everything that code of this project must not do, file by file.
+/// Returns all rule violations in a Rust file.
 pub fn broken_by(source: &Source) -> Vec<String> {
     let rules = [
-        judges_alone,
-        has_an_essay,
+        checkers_are_independent,
+        has_module_summary,
         is_short,
         has_short_functions,
-        has_telling_names,
+        has_descriptive_names,
         is_written_by_hand,
     ];
     rules.iter().flat_map(|rule| rule(source)).collect()
@@ -55,30 +55,30 @@ fn at(source: &Source, word: &Word, message: &str) -> String {
     format!("{}:{}: `{}`: {message}", source.path, word.line, word.text)
 }
 
-fn judges_alone(source: &Source) -> Vec<String> {
-    if !JUDGES.iter().any(|path| source.path.starts_with(path)) {
+fn checkers_are_independent(source: &Source) -> Vec<String> {
+    if !CHECKER_PATHS.iter().any(|path| source.path.starts_with(path)) {
         return Vec::new();
     }
     let shared = words(&source.shipped).filter(|word| {
-        // `kv` is a field as well: a crate stands first in a path, or alone behind `use`.
+        // `kv` is also a field name. A crate name comes first in a path or directly after `use`.
         let is_first = !word.is_preceded_by("::") || [" ::", "(::"].iter().any(|root| word.is_preceded_by(root));
         let is_used = ["use", "crate"].iter().any(|keyword| word.is_preceded_by(keyword));
-        let is_crate = JUDGED.contains(&word.text) && (is_used || (is_first && word.is_followed_by("::")));
-        // The simulator and the clients are made of those crates.
+        let is_crate = CRATES_UNDER_TEST.contains(&word.text) && (is_used || (is_first && word.is_followed_by("::")));
+        // `world` holds the simulator and the clients, which are built on those crates.
         let is_world = word.text == "world" && (word.is_preceded_by("::") || word.is_followed_by("::"));
         is_crate || is_world
     });
     shared
-        .map(|word| at(source, &word, "the judge shares no code with the judged"))
+        .map(|word| at(source, &word, "checkers must not share code with the system under test"))
         .collect()
 }
 
-fn has_an_essay(source: &Source) -> Vec<String> {
+fn has_module_summary(source: &Source) -> Vec<String> {
     if source.text.starts_with("//! ") {
         return Vec::new();
     }
     vec![format!(
-        "{}:1: begins without a `//!` essay: what is the file for, and what is it not?",
+        "{}:1: the file must start with a `//!` summary of its purpose",
         source.path
     )]
 }
@@ -88,7 +88,7 @@ fn is_short(source: &Source) -> Vec<String> {
         return Vec::new();
     }
     vec![format!(
-        "{}: {} lines without tests, {FILE_LINES_MAX} is the end",
+        "{}: {} lines without tests, the limit is {FILE_LINES_MAX}",
         source.path, source.shipped_lines
     )]
 }
@@ -99,14 +99,14 @@ fn has_short_functions(source: &Source) -> Vec<String> {
         .filter(|(_, _, lines)| *lines > FUNCTION_LINES_MAX);
     long.map(|(name, line, lines)| {
         format!(
-            "{}:{line}: fn {name}: {lines} lines, {FUNCTION_LINES_MAX} is the end",
+            "{}:{line}: fn {name}: {lines} lines, the limit is {FUNCTION_LINES_MAX}",
             source.path
         )
     })
     .collect()
 }
 
-fn has_telling_names(source: &Source) -> Vec<String> {
+fn has_descriptive_names(source: &Source) -> Vec<String> {
     let mut broken = Vec::new();
     let stem = source
         .path
@@ -115,7 +115,10 @@ fn has_telling_names(source: &Source) -> Vec<String> {
         .unwrap_or_default()
         .trim_end_matches(".rs");
     if ["util", "utils", "helper", "helpers", "common", "misc"].contains(&stem) {
-        broken.push(format!("{}: a file is one idea and is called by it", source.path));
+        broken.push(format!(
+            "{}: name the file after the one idea that it contains",
+            source.path
+        ));
     }
     for name in words(&source.shipped) {
         let is_declared = ["struct", "enum", "trait"].iter().any(|kind| {
@@ -133,7 +136,7 @@ fn has_telling_names(source: &Source) -> Vec<String> {
                 .match_indices(**part)
                 .any(|(at, _)| ends_word(at + part.len()))
         };
-        // The data directory is etcd's word, and a thing.
+        // "Data directory" is etcd's term, so it is allowed.
         let is_etcds = name.text.starts_with("DataDir");
         if is_declared
             && !is_etcds
@@ -150,16 +153,16 @@ fn has_telling_names(source: &Source) -> Vec<String> {
 }
 
 fn is_written_by_hand(source: &Source) -> Vec<String> {
-    // Spelled in two halves, or this file would break its own rule.
+    // The markers are split, or this file would break its own rule.
     let marks = [concat!("@gene", "rated"), concat!("DO NOT ", "EDIT")];
     let found = marks.iter().find(|mark| source.text.contains(**mark));
     found
-        .map(|mark| format!("{}: \"{mark}\": what is generated stays in OUT_DIR", source.path))
+        .map(|mark| format!("{}: \"{mark}\": generated code belongs in OUT_DIR", source.path))
         .into_iter()
         .collect()
 }
 
-/// Messages that are replicated or sent are the same bytes everywhere: maps have no order.
+/// Reports protobuf map fields. They are unordered, and messages must encode to the same bytes on every member.
 pub fn proto_maps(path: &str, text: &str) -> Vec<String> {
     let lines = text.lines().enumerate();
     let maps = lines.filter(|(_, line)| {
@@ -171,7 +174,7 @@ pub fn proto_maps(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Directories and hosts of one machine have no place in a tree that others clone.
+/// Reports machine-specific paths, and unknown hosts in build files.
 pub fn machine_facts(path: &str, text: &str) -> Vec<String> {
     let directories = [
         concat!("/wo", "rk/"),
@@ -184,7 +187,7 @@ pub fn machine_facts(path: &str, text: &str) -> Vec<String> {
         let found = directories.iter().find(|directory| content.contains(**directory));
         broken.extend(found.map(|directory| format!("{path}:{}: {directory} exists on one machine", line + 1)));
         if is_build_file(path) {
-            // A namespace looks like a URL and is only a name.
+            // An XML namespace looks like a URL but is never fetched.
             let content = content.replace(concat!("xmlns=\"http", "://"), "");
             let strange = hosts(&content).find(|host| !is_known_host(host));
             broken.extend(strange.map(|host| format!("{path}:{}: {host} may not be reachable elsewhere", line + 1)));
@@ -208,7 +211,7 @@ fn hosts(line: &str) -> impl Iterator<Item = &str> {
 }
 
 fn is_known_host(host: &str) -> bool {
-    // An empty one is a variable of a script.
+    // An empty host comes from a variable in a script.
     [
         "",
         "localhost",
@@ -223,13 +226,13 @@ fn is_known_host(host: &str) -> bool {
     .contains(&host)
 }
 
-/// Whether the error table's row is named, or spelled out, in what tests say.
+/// Returns whether `tests` mention the error by name or by its message.
 pub fn is_provoked(name: &str, text: &str, tests: &str) -> bool {
     let named = format!("Error::{name}");
     let names = tests.match_indices(&named).any(|(at, _)| {
         !tests[at + named.len()..].starts_with(|letter: char| letter.is_ascii_alphanumeric() || letter == '_')
     });
-    // A text may be the beginning of another row's: it must end where it ends.
+    // One message may be a prefix of another, so require the match to end there.
     let spelled = tests.match_indices(text).any(|(at, _)| {
         !tests[at + text.len()..]
             .starts_with(|letter: char| letter.is_ascii_alphanumeric() || letter == ',' || letter == ' ')
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_judge_that_shares_code_with_the_judged_is_found() {
+    fn checker_that_uses_code_under_test_is_reported() {
         let judges = [
             "jepsen/src/checkers/canonical.rs",
             "jepsen/src/model/execute.rs",
@@ -265,17 +268,17 @@ mod tests {
             "jepsen/src/expectations.rs",
         ];
         for path in judges {
-            fails(path, "use kv::Store;", "shares no code");
+            fails(path, "use kv::Store;", "must not share code");
         }
         let path = judges[0];
-        fails(path, "use dipper_kv::Store;", "shares no code");
-        fails(path, "let x = ::raft_node::replica::f();", "shares no code");
-        fails(path, "use proto::KeyRange;", "shares no code");
-        fails(path, "use client as other;", "shares no code");
-        fails(path, "extern crate kv;", "shares no code");
-        fails(path, "f(replica::f());", "shares no code");
-        fails(path, "use crate::world::sim::run;", "shares no code");
-        fails(path, "use crate::{history, world::sim::run};", "shares no code");
+        fails(path, "use dipper_kv::Store;", "must not share code");
+        fails(path, "let x = ::raft_node::replica::f();", "must not share code");
+        fails(path, "use proto::KeyRange;", "must not share code");
+        fails(path, "use client as other;", "must not share code");
+        fails(path, "extern crate kv;", "must not share code");
+        fails(path, "f(replica::f());", "must not share code");
+        fails(path, "use crate::world::sim::run;", "must not share code");
+        fails(path, "use crate::{history, world::sim::run};", "must not share code");
         holds(
             path,
             "// unlike kv::Store\nlet kv = event.kv.key; x::kv(kv); crate::history::client();",
@@ -284,10 +287,10 @@ mod tests {
     }
 
     #[test]
-    fn shapelessness_is_found() {
+    fn summary_length_and_naming_violations_are_reported() {
         assert!(
             !broken_by(&Source::new("kv/src/x.rs", "use a;\n")).is_empty(),
-            "no essay"
+            "a missing summary is not reported"
         );
         fails(
             "kv/src/x.rs",
@@ -326,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_rust_is_looked_at_too() {
+    fn violations_in_non_rust_files_are_reported() {
         assert_eq!(
             proto_maps("a.proto", "// map<a, b>\n  map <string, bytes> x = 1;\n").len(),
             1
@@ -341,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_counts_only_if_it_is_meant() {
+    fn only_exact_error_matches_count_as_tested() {
         let text = "etcdserver: request timed out";
         assert!(is_provoked("Timeout", text, "== Err(Error::Timeout)"));
         assert!(is_provoked("Timeout", text, "\"etcdserver: request timed out\""));

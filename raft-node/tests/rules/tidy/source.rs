@@ -1,18 +1,17 @@
-//! A Rust file as `tidy` sees it: the text, the code without comments and literals, and the code without tests.
+//! A Rust file as `tidy` sees it: the original text, and the code without comments, literals and tests.
 //!
-//! A lexer of the few things that matter, not a parser: the rules are about words, braces and lines, and must
-//! hold for macros' bodies too, which a parser would not look into. Positions never move: what is taken away
-//! is replaced by spaces, so that line numbers stay true.
+//! This is a minimal lexer rather than a parser. The rules only concern words, braces and lines, and must also apply
+//! inside macros, which a parser would skip. Removed text is replaced with spaces, so line numbers stay correct.
 
-/// One file of the tree.
+/// A Rust source file.
 pub struct Source {
     /// Relative to the workspace, with forward slashes.
     pub path: String,
-    /// As it is.
+    /// The original text.
     pub text: String,
-    /// Comments, strings, characters and everything under `#[cfg(test)]` blanked; empty for files of tests.
+    /// The code with comments, literals and `#[cfg(test)]` items blanked. Empty for test files.
     pub shipped: String,
-    /// Lines that are not tests.
+    /// Number of lines outside tests.
     pub shipped_lines: usize,
 }
 
@@ -34,11 +33,11 @@ impl Source {
         }
     }
 
-    /// What only tests say, strings included.
+    /// Returns the lines that contain no production code, with their strings intact.
     pub fn test_text(&self) -> String {
         let shipped = self.shipped.bytes().chain(std::iter::repeat(b' '));
-        // Blanked code may be a comment or a string of shipped code: those are no words of tests either,
-        // so a line counts as a test's only if nothing of it is shipped.
+        // Strings and comments in production code are blanked too, so a line counts as test text only if all of it is
+        // blank in `shipped`.
         let mut text = String::new();
         let mut shipped = shipped;
         for line in self.text.split_inclusive('\n') {
@@ -54,12 +53,12 @@ impl Source {
     }
 }
 
-/// Whether a path holds nothing but tests.
+/// Returns whether the file at `path` contains only tests.
 pub fn is_test(path: &str) -> bool {
     path.split('/').any(|part| part == "tests" || part == "benches") || path.ends_with("/tests.rs")
 }
 
-/// Comments, strings and characters become spaces, one for each byte; newlines stay.
+/// Replaces each byte of comments, strings and character literals with a space. Newlines are kept.
 pub fn code_of(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut code = Vec::with_capacity(bytes.len());
@@ -81,7 +80,7 @@ pub fn code_of(text: &str) -> String {
     String::from_utf8(code).expect("only ASCII was pushed")
 }
 
-/// Where the comment, string or character that begins at `at` ends; `at` itself where none begins.
+/// Returns the end of the comment or literal that starts at `at`, or `at` if none starts there.
 fn literal_end(bytes: &[u8], at: usize) -> usize {
     let rest = &bytes[at..];
     let after_word = at > 0 && is_word(bytes[at - 1]);
@@ -134,7 +133,7 @@ fn raw(rest: &[u8], hashes_from: usize) -> usize {
     found.map_or(rest.len(), |at| body + at + end.len())
 }
 
-/// A character; a lifetime (no second quote behind one character) is code.
+/// Returns the length of a character literal, or 0 for a lifetime.
 fn character(rest: &[u8]) -> usize {
     if rest.get(1) == Some(&b'\\') {
         let close = rest.iter().skip(3).position(|byte| *byte == b'\'');
@@ -150,7 +149,7 @@ fn character(rest: &[u8]) -> usize {
     }
 }
 
-/// The code with every item under `#[cfg(test)]` blanked, and how many lines that were.
+/// Blanks every `#[cfg(test)]` item. Returns the remaining code and the number of blanked lines.
 pub fn without_tests(code: &str) -> (String, usize) {
     const MARK: &str = "#[cfg(test)]";
     let (mut shipped, mut lines, mut from) = (String::with_capacity(code.len()), 0, 0);
@@ -169,7 +168,7 @@ pub fn without_tests(code: &str) -> (String, usize) {
     (shipped, lines)
 }
 
-/// Behind the first `;` or the brace that closes the first `{`.
+/// Returns the offset after the item that starts at `from`: after its `;` or its closing brace.
 fn item_end(code: &str, from: usize) -> usize {
     match code[from..].find([';', '{']).map(|at| from + at) {
         Some(at) if code.as_bytes()[at] == b'{' => closing(code, at),
@@ -178,7 +177,7 @@ fn item_end(code: &str, from: usize) -> usize {
     }
 }
 
-/// Behind the brace that closes the one at `open`.
+/// Returns the offset after the brace that closes the one at `open`.
 fn closing(code: &str, open: usize) -> usize {
     let mut depth = 0_i32;
     for (at, byte) in code.bytes().enumerate().skip(open) {
@@ -194,7 +193,7 @@ fn is_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_'
 }
 
-/// A word of code and what stands around it, spaces left out.
+/// A word of code with its surrounding text.
 #[derive(Clone, Copy, Debug)]
 pub struct Word<'a> {
     pub text: &'a str,
@@ -204,23 +203,23 @@ pub struct Word<'a> {
 }
 
 impl<'a> Word<'a> {
-    /// Whether `text` follows.
+    /// Returns whether `text` follows the word, ignoring whitespace.
     pub fn is_followed_by(&self, text: &str) -> bool {
         self.after.trim_start().starts_with(text)
     }
 
-    /// Whether `text` precedes.
+    /// Returns whether `text` precedes the word, ignoring whitespace.
     pub fn is_preceded_by(&self, text: &str) -> bool {
         self.before.trim_end().ends_with(text)
     }
 
-    /// What follows.
+    /// Returns all code after the word.
     pub fn rest(&self) -> &'a str {
         self.after
     }
 }
 
-/// Every identifier, keyword and number of the code.
+/// Returns every identifier, keyword and number in `code`.
 pub fn words(code: &str) -> impl Iterator<Item = Word<'_>> {
     let (mut at, mut line) = (0, 1);
     std::iter::from_fn(move || {
@@ -240,7 +239,7 @@ pub fn words(code: &str) -> impl Iterator<Item = Word<'_>> {
     })
 }
 
-/// Name, first line and number of lines of every function with a body.
+/// Returns the name, first line and line count of every function with a body.
 pub fn functions(code: &str) -> Vec<(&str, usize, usize)> {
     let named = words(code)
         .zip(words(code).skip(1))
@@ -250,8 +249,8 @@ pub fn functions(code: &str) -> Vec<(&str, usize, usize)> {
         .collect()
 }
 
-/// Lines from here to the end of the body; none for a declaration. Brackets of arguments, array types and the
-/// like may hold `;` and braces, so only those outside of brackets count.
+/// Returns the number of lines up to the end of the function body, or `None` for a declaration. Ignores `;` and braces
+/// inside parentheses and brackets, such as those of array types.
 fn body_lines(rest: &str) -> Option<usize> {
     let mut depth = 0_i32;
     for (at, byte) in rest.bytes().enumerate() {
@@ -267,7 +266,7 @@ fn body_lines(rest: &str) -> Option<usize> {
 }
 
 #[test]
-fn comments_strings_and_characters_are_no_code() {
+fn comments_and_literals_are_blanked() {
     let cases = [
         ("a // b\nc", "a     \nc"),
         ("a /* b /* c */ d */ e", "a                   e"),
@@ -284,7 +283,7 @@ fn comments_strings_and_characters_are_no_code() {
 }
 
 #[test]
-fn tests_are_not_shipped() {
+fn test_code_is_excluded() {
     let code = "fn a() {}\n#[cfg(test)]\nmod tests {\n  fn b() { {} }\n}\nfn c() {}\n#[cfg(test)]\nmod d;\nfn e() {}\n";
     let (shipped, lines) = without_tests(code);
     let left: Vec<_> = words(&shipped)
@@ -299,7 +298,7 @@ fn tests_are_not_shipped() {
 }
 
 #[test]
-fn functions_have_lengths() {
+fn function_lengths_are_measured() {
     let code = "trait T { fn a(&self) -> [u8; 3]; }\nfn b(x: [u8; 2]) -> u8\nwhere T: Sized\n{\n  if x {}\n}\nlet f: fn(u8) = g;\n";
     assert_eq!(functions(code), [("b", 2, 5)]);
 }
