@@ -147,7 +147,7 @@ fn every_error_is_tested_or_listed_as_pending() {
         match (rules::is_provoked(name, error.text(), &tests), waits_for) {
             (false, None) => broken.push(format!("{name}: no test provokes \"{}\"", error.text())),
             (true, Some(capability)) => {
-                broken.push(format!("{name} is now tested: remove it from PENDING ({capability})"))
+                broken.push(format!("{name} is now tested: remove it from PENDING ({capability})"));
             }
             _ => {}
         }
