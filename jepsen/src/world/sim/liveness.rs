@@ -20,6 +20,9 @@ use std::collections::BTreeSet;
 const PROBE_LEASES: i64 = 1 << 60;
 /// Longer than the liveness phase, so that only the probe's own revoke ends its lease.
 const PROBE_TTL_S: i64 = 600;
+/// One-way network delays from an election until a follower serves: 2 to commit the leader's first entry, 2 for a read
+/// round that is already in flight, and 4 for the follower's own read.
+const STARTUP_READ_HOPS: u32 = 8;
 
 /// Returns whether a request to a healed cluster ended as it must.
 pub fn is_completed(open: &PendingOp, outcome: &Outcome) -> bool {
@@ -42,6 +45,7 @@ impl World {
         let leader_within = self.swarm.stretched(2 * S) + 20 * self.swarm.latency;
         self.run_until(healed + leader_within);
         self.check_leader(leader_within);
+        self.await_serving();
         let elected = self.now;
         self.swarm.healthy_apply = healthy_apply;
         self.clients.probes_from = Some(self.clients.next);
@@ -108,7 +112,15 @@ impl World {
             leaders.len() == 1 && !leaders.contains(&0),
             "no leader {within:?} after everything was healed: {leaders:x?}"
         );
-        assert!(self.statuses().all(|status| status.serving), "a member does not serve");
+    }
+
+    /// Waits for the startup reads, which begin only once there is a leader.
+    fn await_serving(&mut self) {
+        let end = self.now + STARTUP_READ_HOPS * self.swarm.latency;
+        while !self.statuses().all(|status| status.serving) {
+            assert!(self.now < end, "a member does not serve");
+            self.run_until(end.min(self.now + 20 * MS));
+        }
     }
 
     fn check_end(&mut self) {
