@@ -5,7 +5,7 @@
 #
 # Build products live outside of the clone, so that a clean clone need not compile RocksDB again.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/dipper-target
-CARGO := .ci/cargo
+CARGO := scripts/cargo
 BIN := $(CARGO_TARGET_DIR)/dist
 RELEASE := $(CARGO_TARGET_DIR)/release
 JEPSEN := $(CARGO_TARGET_DIR)/sim/jepsen
@@ -22,23 +22,23 @@ help: ## this text
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
 
 setup: ## installs what is missing to build and to run (apt packages when root)
-	@.ci/setup build
+	@scripts/setup build
 
 build: setup ## the binaries dipper and dipperctl as they are measured and shipped
 	$(CARGO) build --profile dist -p dipper-raft-node -p dipperctl --bins
 
 dist: build ## packages of them: tarball, Debian package, OCI image; see docs/deploy.md
-	@.ci/setup dist
-	.ci/package $(BIN) $(CARGO_TARGET_DIR)/packages
+	@scripts/setup dist
+	scripts/package $(BIN) $(CARGO_TARGET_DIR)/packages
 
 # The build of the tests: whole-program optimization takes minutes, and nothing is measured here.
 run: setup ## three members on loopback; Ctrl-C stops all
 	$(CARGO) build --release -p dipper-raft-node -p dipperctl --bins
-	@.ci/cluster $(RELEASE)/dipper
+	@scripts/cluster $(RELEASE)/dipper
 
 kubernetes: setup ## a Kubernetes over three members, ready for kubectl; Ctrl-C stops it. STORE=etcd: over etcd
 	$(CARGO) build --release -p dipper-raft-node -p dipperctl --bins
-	@.ci/kubernetes up $(RELEASE)/dipper
+	@scripts/kubernetes up $(RELEASE)/dipper
 
 lint: setup ## formatting and clippy
 	$(CARGO) fmt --all --check
@@ -48,18 +48,18 @@ lint: setup ## formatting and clippy
 # holds up syncs: they run beside etcd's tests, whose time limits are wide, and only what writes little runs beside our own.
 test: ## what proves the product, within 75 minutes on two cores with nothing cached
 	@mkdir -p $(CARGO_TARGET_DIR) && rm -f $(CARGO_TARGET_DIR)/minutes $(CARGO_TARGET_DIR)/failures
-	@.ci/part "system packages" .ci/setup test
-	@.ci/part "RocksDB" $(CARGO) --version
-	.ci/part "dipper, dipperctl and jepsen" $(BUILD_TESTED)
-	.ci/part "etcd's own tests; beside them all other builds" .ci/beside $(MAKE) test-builds ::: .ci/etcd-tests $(RELEASE)/dipper
-	.ci/part "tests; beside them simulations and clippy" .ci/beside $(MAKE) test-simulated lint ::: \
-		.ci/tests $(TEST) --no-fail-fast -- --nocapture --test-threads=1 --skip sim:: --skip package::
-	.ci/part "clients in Python and Go, and a browser" .ci/clients $(RELEASE)/dipper python grpcio go browser
-	@.ci/part
+	@scripts/part "system packages" scripts/setup test
+	@scripts/part "RocksDB" $(CARGO) --version
+	scripts/part "dipper, dipperctl and jepsen" $(BUILD_TESTED)
+	scripts/part "etcd's own tests; beside them all other builds" scripts/beside $(MAKE) test-builds ::: scripts/etcd-tests $(RELEASE)/dipper
+	scripts/part "tests; beside them simulations and clippy" scripts/beside $(MAKE) test-simulated lint ::: \
+		scripts/tests $(TEST) --no-fail-fast -- --nocapture --test-threads=1 --skip sim:: --skip package::
+	scripts/part "clients in Python and Go, and a browser" scripts/clients $(RELEASE)/dipper python grpcio go browser
+	@scripts/part
 
 test-builds:
 	$(TEST) --no-run
-	.ci/etcd-3.5 && .ci/etcd-3.7 && .ci/release first && .ci/release second && .ci/release last
+	scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release first && scripts/release second && scripts/release last
 	$(TEST) --test library package::
 
 test-simulated:
@@ -83,7 +83,7 @@ judge: setup ## simulated seeds with debug assertions, traces compared with the 
 JUDGED = $(BIN)/dipper
 RESULTS = $(CARGO_TARGET_DIR)/judge-results/$(shell git rev-parse --short=12 HEAD)
 judge-full: build ## the whole judge for 90 minutes on a quiet machine, and its report (needs root)
-	@.ci/setup test
+	@scripts/setup test
 	$(BUILD_JEPSEN)
 	well=0; $(JEPSEN) full --dipper $(JUDGED) --dir $(RESULTS) $(FULL) || well=$$?; \
 		$(JEPSEN) report --from $(RESULTS) --to $(RESULTS)/report && exit $$well
@@ -93,41 +93,41 @@ sim: setup ## a thousand simulated seeds, and how many cluster-hours a CPU-hour 
 	$(JEPSEN) sim --seeds 0..1000 --jobs 2
 
 test-packages: dist ## installs and runs the packages in a clean Debian, with and without systemd (needs root)
-	@.ci/setup packages
-	.ci/package-test $(CARGO_TARGET_DIR)/packages
+	@scripts/setup packages
+	scripts/package-test $(CARGO_TARGET_DIR)/packages
 
 test-large: build ## one member in 1 GiB of memory with 8 GB of data (needs root and 30 GB of disk)
-	python3 -B .ci/benchmark/beyond_memory.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl
+	python3 -B bench/beyond_memory.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl
 
 test-archive: setup ## fifty restores from the bucket of a real S3 server that fails meanwhile (needs root)
 	$(BUILD_TESTED)
-	DIPPER_S3=$$(.ci/s3) DIPPER_RESTORES=50 $(TEST) --test commands bucket:: -- --ignored --nocapture
+	DIPPER_S3=$$(scripts/s3) DIPPER_RESTORES=50 $(TEST) --test commands bucket:: -- --ignored --nocapture
 
 test-move: setup ## a live etcd of 1 GB moves to Dipper and back, and so does a Kubernetes
 	$(BUILD_TESTED)
 	$(TEST) --test commands moving:: -- --ignored --nocapture
-	.ci/kubernetes move $(RELEASE)/dipper --nodes 50 --pods 500
+	scripts/kubernetes move $(RELEASE)/dipper --nodes 50 --pods 500
 
 test-etcd: setup ## etcd's own package of tests `e2e`, whole; `make test` runs its package `common`
-	@.ci/setup test
+	@scripts/setup test
 	$(BUILD_TESTED)
-	.ci/etcd-tests $(RELEASE)/dipper --e2e
+	scripts/etcd-tests $(RELEASE)/dipper --e2e
 
 test-kubernetes: setup ## its own tests; 1,000 nodes and 5,000 pods while the store is hurt, beside the same over etcd
 	$(BUILD_TESTED)
-	.ci/kubernetes-tests $(RELEASE)/dipper
-	.ci/kubernetes test $(RELEASE)/dipper --nodes 1000 --pods 5000
+	scripts/kubernetes-tests $(RELEASE)/dipper
+	scripts/kubernetes test $(RELEASE)/dipper --nodes 1000 --pods 5000
 
 test-clients: setup ## client libraries of five languages, each against three members
-	@.ci/setup clients
+	@scripts/setup clients
 	$(BUILD_TESTED)
-	.ci/clients $(RELEASE)/dipper
+	scripts/clients $(RELEASE)/dipper
 
 test-monitoring: build ## alerts and dashboard, with a Prometheus that scrapes three members
-	.ci/monitoring $(BIN)/dipper
+	scripts/monitoring $(BIN)/dipper
 
 test-patroni: build ## PostgreSQL under Patroni, with failures: no acknowledged row is lost
-	.ci/patroni $(BIN)/dipper --logs $(CARGO_TARGET_DIR)/patroni-logs
+	scripts/patroni $(BIN)/dipper --logs $(CARGO_TARGET_DIR)/patroni-logs
 
 # The limit of what is measured: a service that does nothing.
 .PHONY: null
@@ -135,27 +135,27 @@ null: build
 	$(CARGO) build --profile dist -p dipper-raft-node --example null_service
 
 bench: null ## side by side with etcd 3.7; BENCH=--quick: five minutes
-	.ci/bench $(BIN)
+	scripts/bench $(BIN)
 
 bench-large: null ## its rows of 20 GB, ten million keys, five million revisions; GB=4: less
-	BENCH="--large $(or $(GB),20) $(BENCH)" .ci/bench $(BIN)
+	BENCH="--large $(or $(GB),20) $(BENCH)" scripts/bench $(BIN)
 
 bench-nodes: build ## a million nodes, leases and pods on one member in 4 GB, and 300,000 on three (needs root and 40 GB of disk)
-	python3 -B .ci/benchmark/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 1000000 --members 1
-	python3 -B .ci/benchmark/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 300000 --members 3
+	python3 -B bench/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 1000000 --members 1
+	python3 -B bench/nodes.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --nodes 300000 --members 3
 
 bench-backup: build ## puts while a snapshot of 2 GB is saved, beside etcd 3.5.1
-	python3 -B .ci/benchmark/backup.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(.ci/etcd-3.5)
+	python3 -B bench/backup.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(scripts/etcd-3.5)
 
 bench-flood: build ## writes and renewals beside a flood of lists and one of puts, beside etcd 3.7 (needs h2load)
-	python3 -B .ci/benchmark/flood.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(.ci/etcd-3.7)
+	python3 -B bench/flood.py --dipper $(BIN)/dipper --load $(BIN)/dipperctl --peer $$(scripts/etcd-3.7)
 
 MEASURED = --dipper $(BIN)/dipper --load $(BIN)/dipperctl --svg $(CARGO_TARGET_DIR)
 curve: null ## cost per operation over keys, connections and watches, as a table and a picture
-	python3 -B .ci/benchmark/curve.py $(MEASURED)/curve.svg --null $(BIN)/examples/null_service
+	python3 -B bench/curve.py $(MEASURED)/curve.svg --null $(BIN)/examples/null_service
 
 soak: build ## an hour at half load: memory as a table and a picture, and why operations were slow
-	python3 -B .ci/benchmark/soak.py $(MEASURED)/soak.svg
+	python3 -B bench/soak.py $(MEASURED)/soak.svg
 
 clean: ## removes the build products, RocksDB's included
 	rm -rf $(CARGO_TARGET_DIR)

@@ -78,7 +78,7 @@ class Run:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog=".ci/patroni", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/patroni", description=__doc__)
     parser.add_argument("store", type=pathlib.Path, help="a dipper or an etcd")
     parser.add_argument("--logs", type=pathlib.Path, help="keep all logs in this directory")
     options = parser.parse_args()

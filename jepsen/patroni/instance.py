@@ -76,7 +76,7 @@ def programs() -> pathlib.Path:
     installed = map(str, pathlib.Path("/usr/lib/postgresql").glob("*/bin"))
     postgres = shutil.which("postgres", path=os.pathsep.join([os.environ["PATH"], *installed]))
     if not postgres:
-        raise SystemExit("missing: PostgreSQL's server; .ci/setup patroni installs it")
+        raise SystemExit("missing: PostgreSQL's server; scripts/setup patroni installs it")
     return pathlib.Path(postgres).resolve().parent
 
 

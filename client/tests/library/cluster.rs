@@ -116,7 +116,7 @@ impl Member {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        self.child = Some(child.expect("etcd should be installed: run `.ci/setup test`"));
+        self.child = Some(child.expect("etcd should be installed: run `scripts/setup test`"));
     }
 
     /// Kills the member with SIGKILL.
@@ -150,7 +150,7 @@ pub fn run(program: &str, endpoint: &str, args: &[&str], input: &str) -> Output 
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .unwrap_or_else(|error| panic!("{program}: {error}: `.ci/setup test` installs what tests need"));
+        .unwrap_or_else(|error| panic!("{program}: {error}: `scripts/setup test` installs what tests need"));
     // Ignore write errors: the program may exit without reading its input.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()

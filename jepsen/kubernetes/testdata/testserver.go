@@ -1,5 +1,5 @@
 // Package testserver takes the place of the one with which k8s.io/apiserver tests its storage. That one starts an etcd inside of the
-// test's process; this one runs the `etcd` on the PATH. .ci/kubernetes-tests puts it there.
+// test's process; this one runs the `etcd` on the PATH. scripts/kubernetes-tests puts it there.
 package testserver
 
 import (

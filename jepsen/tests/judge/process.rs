@@ -20,7 +20,7 @@ fn short_set_finds_no_anomalies() {
 
 #[test]
 fn locks_auth_and_mixed_versions_hold_under_faults() {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci/release");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/release");
     let previous = Command::new(script)
         .arg("last")
         .stderr(Stdio::inherit())

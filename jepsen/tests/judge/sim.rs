@@ -1,6 +1,6 @@
 //! Simulator tests: the regression seeds, 1,000 further seeds, every named scenario, and determinism.
 //!
-//! `JEPSEN_SEEDS=10000 .ci/cargo test --release --workspace --test judge sim::` runs more of them.
+//! `JEPSEN_SEEDS=10000 scripts/cargo test --release --workspace --test judge sim::` runs more of them.
 
 use jepsen::{
     campaign::{judged, progress, regressions, run_all},

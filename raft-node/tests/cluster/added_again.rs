@@ -12,7 +12,7 @@ use host::Cause;
 use kv::backup::Import;
 use proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
-use crate::harness::{
+use testkit::{
     Cluster, Kind, files,
     rpc::{Rpc, block_on, within},
 };

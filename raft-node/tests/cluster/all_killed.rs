@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{
+use rustix::process::Signal;
+use testkit::{
     Cluster, Kind,
     load::{
         Outcome, Read, Readers, Write, Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge,
     },
     rpc::Rpc,
 };
-use rustix::process::Signal;
 
 const WRITERS: usize = 32;
 const ROUNDS: usize = 5;

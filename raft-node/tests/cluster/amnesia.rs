@@ -5,9 +5,11 @@ use std::{fs, time::Duration};
 
 use host::Cause;
 
-use crate::harness::files;
-use crate::harness::files::{Started, start};
-use crate::harness::{Cluster, Kind, rpc::Rpc};
+use testkit::{
+    Cluster, Kind, files,
+    files::{Started, start},
+    rpc::Rpc,
+};
 
 /// Time limit for a rejected member to complete a handshake and exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);

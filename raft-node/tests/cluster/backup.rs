@@ -2,15 +2,15 @@
 //! `DIPPER_BACKUP_KEYS=2000000` for a large run, which takes minutes.
 
 use std::{
-    fs::{self, File},
+    fs::{
+        File, {self},
+    },
     io::Write as _,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
 };
 
-use crate::harness;
-use crate::harness::{Cluster, Kind, peers, rpc::Rpc, rpc::block_on};
 use dipper_client::{Client, ConnectOptions, Error, etcdserverpb as pb, mvccpb::KeyValue};
 use host::{
     NewMember,
@@ -19,13 +19,17 @@ use host::{
 };
 use pb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, request_op::Request};
 use raft_node::config::{Config, Parsed};
+use testkit::{
+    Cluster, Kind, programs,
+    rpc::{Rpc, block_on},
+};
 
 const KEYS: usize = 20_000;
 /// A quota high enough for the large values and for a large run.
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 fn client(cluster: &Cluster, member: usize) -> Client {
-    let _inside = harness::rpc::runtime().enter();
+    let _inside = testkit::rpc::runtime().enter();
     Client::lazy([cluster.client_url(member)], ConnectOptions::default()).unwrap()
 }
 
@@ -183,7 +187,7 @@ fn raise_alarm(cluster: &Cluster) {
 
 #[test]
 fn etcd_restores_dipper_snapshot() {
-    let etcd = peers::etcd_37();
+    let etcd = programs::etcd_37();
     let dipper = Cluster::start(Kind::Dipper, 3, &[QUOTA]);
     let from = client(&dipper, 1);
     block_on(fill(&from, keys()));
@@ -292,17 +296,17 @@ fn dipper_restores_etcd_snapshot(etcd: PathBuf) {
 
 #[test]
 fn dipper_restores_etcd_37_snapshot() {
-    dipper_restores_etcd_snapshot(peers::etcd_37());
+    dipper_restores_etcd_snapshot(programs::etcd_37());
 }
 
 #[test]
 fn dipper_restores_etcd_35_snapshot() {
-    dipper_restores_etcd_snapshot(peers::etcd_35());
+    dipper_restores_etcd_snapshot(programs::etcd_35());
 }
 
 #[test]
 fn dipper_restores_etcd_34_snapshot() {
-    dipper_restores_etcd_snapshot(peers::etcd());
+    dipper_restores_etcd_snapshot(programs::etcd());
 }
 
 /// A restored cluster holds an older state, so neither members nor clients may mistake it for the original.

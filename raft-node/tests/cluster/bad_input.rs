@@ -9,12 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::files::{metric, resident_bytes, resident_bytes_peak};
-use crate::harness::raw;
-use crate::harness::{
-    Cluster, Kind,
-    rpc::{Rpc, block_on, runtime, within},
-};
 use kv::{MemoryEngine, Store, StoreOptions};
 use prost::Message as _;
 use proto::{
@@ -35,6 +29,12 @@ use proto::{
 use replica::{
     Answer, Input, Replica, ReplicaConfig, Role, Time, founding,
     log::{Log as _, LogWrite, memory::MemoryLog},
+};
+use testkit::{
+    Cluster, Kind,
+    files::{metric, resident_bytes, resident_bytes_peak},
+    raw,
+    rpc::{Rpc, block_on, runtime, within},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};

@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{Cluster, Kind, rpc::Rpc};
 use proto::{Error, etcdserverpb::RangeRequest};
+use testkit::{Cluster, Kind, rpc::Rpc};
 
 /// Many times the compaction intervals of these tests.
 const COMPACTED_WITHIN: Duration = Duration::from_secs(20);

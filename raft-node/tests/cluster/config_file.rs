@@ -2,11 +2,11 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use crate::harness::{Cluster, Kind, rpc::Rpc};
 use api::tls::{Allowed, Shown};
 use host::{Cause, StartError};
 use raft_node::config::{Config, LogNote, Parsed};
 use tempfile::TempDir;
+use testkit::{Cluster, Kind, rpc::Rpc};
 
 fn saved(content: impl AsRef<[u8]>) -> (TempDir, PathBuf) {
     let directory = tempfile::tempdir().unwrap();

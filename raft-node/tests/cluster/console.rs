@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Kind, http::ask, peers};
+use testkit::{Cluster, Kind, http::ask, programs};
 
 const LOOK: &str = "/console/rpc/dipper.overview.Overview/Look";
 /// Browsers always send a `Host` header.
@@ -23,7 +23,7 @@ fn members(url: &str) -> Vec<(String, Value)> {
 
 #[test]
 fn overview_has_status_of_all_members_except_earlier_releases() {
-    let binary = peers::second_release();
+    let binary = programs::second_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
     let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     for member in [0, 1] {

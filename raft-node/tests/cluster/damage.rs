@@ -12,12 +12,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::files;
-use crate::harness::files::{Fault, Started, copy_tree, damage, files_below, flip_bit, metric, replace_tree, start};
-use crate::harness::{
-    Cluster, Kind,
-    rpc::{Rpc, block_on, within},
-};
 use host::state_directory::{StateDirectory, active_line};
 use proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp,
@@ -26,6 +20,11 @@ use proto::etcdserverpb::{
 use replica::log::{
     InstallIntent, Log as _,
     rocks::{RocksLog, wal},
+};
+use testkit::{
+    Cluster, Kind, files,
+    files::{Fault, Started, copy_tree, damage, files_below, flip_bit, metric, replace_tree, start},
+    rpc::{Rpc, block_on, within},
 };
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);

@@ -18,9 +18,9 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use crate::harness::{Cluster, Kind, peers, rpc::block_on};
 use run::Pair;
 use side::Side;
+use testkit::{Cluster, Kind, programs, rpc::block_on};
 
 /// The etcd version whose behaviour Dipper follows.
 const DIPPER_CONTRACT: (u32, u32) = (3, 7);
@@ -41,7 +41,7 @@ const INJECTED_BUGS: [&str; 5] = [
 #[test]
 fn dipper_matches_etcd_37() {
     let _alone = alone();
-    let etcd = peers::etcd_37();
+    let etcd = programs::etcd_37();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
     assert_same(oracle(&etcd), subject, OPS);
 }
@@ -50,7 +50,7 @@ fn dipper_matches_etcd_37() {
 fn authorization_matches_etcd_37() {
     const STEPS: usize = 3_000;
     let _alone = alone();
-    let binary = peers::etcd_37();
+    let binary = programs::etcd_37();
     // Keep password hashing cheap.
     let flags = ["--bcrypt-cost=4"];
     let oracle = Cluster::start(Kind::Etcd { binary }, 1, &flags);
@@ -75,7 +75,7 @@ fn authorization_matches_etcd_37() {
 #[test]
 fn dipper_matches_debians_etcd() {
     let _alone = alone();
-    let etcd = peers::etcd();
+    let etcd = programs::etcd();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
     assert_same(oracle(&etcd), subject, OPS);
 }
@@ -83,7 +83,7 @@ fn dipper_matches_debians_etcd() {
 #[test]
 fn dipper_matches_etcd_35() {
     let _alone = alone();
-    let etcd = peers::etcd_35();
+    let etcd = programs::etcd_35();
     let subject = Side::new(Cluster::start(Kind::Dipper, 3, &[]), DIPPER_CONTRACT);
     assert_same(oracle(&etcd), subject, OPS / 4);
 }
@@ -92,10 +92,10 @@ fn dipper_matches_etcd_35() {
 #[test]
 fn etcd_matches_itself() {
     let _alone = alone();
-    let etcd = peers::etcd();
+    let etcd = programs::etcd();
     let subject = Side::new(
         Cluster::start(Kind::Etcd { binary: etcd.clone() }, 3, &[]),
-        peers::version(&etcd),
+        programs::version(&etcd),
     );
     assert_same(oracle(&etcd), subject, OPS / 10);
 }
@@ -104,10 +104,10 @@ fn etcd_matches_itself() {
 #[test]
 fn etcd_35_matches_debians_etcd() {
     let _alone = alone();
-    let (etcd, newer) = (peers::etcd(), peers::etcd_35());
+    let (etcd, newer) = (programs::etcd(), programs::etcd_35());
     let subject = Side::new(
         Cluster::start(Kind::Etcd { binary: newer.clone() }, 1, &[]),
-        peers::version(&newer),
+        programs::version(&newer),
     );
     assert_same(oracle(&etcd), subject, OPS / 10);
 }
@@ -115,7 +115,7 @@ fn etcd_35_matches_debians_etcd() {
 #[test]
 fn differential_detects_injected_bugs() {
     let _alone = alone();
-    let etcd = peers::etcd();
+    let etcd = programs::etcd();
     let run = |bug| {
         let subject = Side::new(Cluster::start(Kind::Mutant(bug), 1, &[]), DIPPER_CONTRACT);
         differences(oracle(&etcd), subject, OPS / 5, 1)
@@ -142,7 +142,7 @@ fn oracle(etcd: &Path) -> Side {
         1,
         &[],
     );
-    Side::new(cluster, peers::version(etcd))
+    Side::new(cluster, programs::version(etcd))
 }
 
 fn assert_same(oracle: Side, subject: Side, ops: usize) {

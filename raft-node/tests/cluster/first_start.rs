@@ -12,8 +12,8 @@ use std::{
 use proto::etcdserverpb::{AuthUserAddRequest, auth_client::AuthClient};
 use tonic::transport::Endpoint;
 
-use crate::harness::{
-    Cluster, Kind, files, peers,
+use testkit::{
+    Cluster, Kind, files, programs,
     rpc::{block_on, runtime},
 };
 
@@ -22,7 +22,7 @@ const WHOLE_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
 fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
-    let strace = peers::strace();
+    let strace = programs::strace();
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let root = cluster.directory().canonicalize().unwrap();
     let report = root.join("strace");

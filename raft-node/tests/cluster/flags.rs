@@ -9,9 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness;
-use crate::harness::{Cluster, Kind, rpc::Rpc};
 use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
+use testkit::{Cluster, Kind, rpc::Rpc};
 
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
@@ -203,7 +202,7 @@ fn clients_can_connect_over_a_unix_socket() {
     put(&mut cluster);
     put(&mut cluster);
     let socket = format!("unix://{}", path.display());
-    let got = Command::new(harness::peers::etcdctl())
+    let got = Command::new(testkit::programs::etcdctl())
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &socket, "get", "a", "--keys-only"])
         .output()

@@ -6,14 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::files::{Started, start};
-use crate::harness::small_disk::SmallDisk;
-use crate::harness::{
-    Cluster, Kind,
-    rpc::{Rpc, block_on, within},
-};
 use proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest, request_op::Request,
+};
+use testkit::{
+    Cluster, Kind,
+    files::{Started, start},
+    rpc::{Rpc, block_on, within},
+    small_disk::SmallDisk,
 };
 use tonic::Status;
 

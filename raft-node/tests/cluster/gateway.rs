@@ -7,13 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{
-    Cluster, Kind,
-    http::{Answer, ask},
-    peers,
-};
 use api::grpc::Rpc;
 use serde_json::{Value, json};
+use testkit::{
+    Cluster, Kind,
+    http::{Answer, ask},
+    programs,
+};
 use tokio_tungstenite::tungstenite::{
     Error, HandshakeError, Message, WebSocket,
     client::{ClientRequestBuilder, client},
@@ -72,7 +72,7 @@ fn masked(mut value: Value) -> Value {
 }
 
 fn clusters(flags: &[&str]) -> [(&'static str, Cluster); 2] {
-    let binary = peers::etcd_37();
+    let binary = programs::etcd_37();
     [("dipper", Kind::Dipper), ("etcd", Kind::Etcd { binary })]
         .map(|(name, kind)| (name, Cluster::start(kind, 1, flags)))
 }

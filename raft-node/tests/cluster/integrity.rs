@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{
+use dipper_client::{Client, ConnectOptions, etcdserverpb::AlarmType};
+use testkit::{
     Cluster, Kind,
     rpc::{Rpc, block_on, runtime},
 };
-use dipper_client::{Client, ConnectOptions, etcdserverpb::AlarmType};
 
 const FOUND_WITHIN: Duration = Duration::from_mins(1);
 

@@ -3,8 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness;
-use crate::harness::{
+use testkit::{
     Cluster, Kind,
     load::{
         Outcome, Watcher, Writers, assert_dense, assert_final_state, assert_hashes_equal, distribution, history, judge,
@@ -96,7 +95,7 @@ fn kill_the_leader(cluster: &mut Cluster) -> Kill {
 }
 
 /// Checks the write gaps. A kill's gap is the longest time that a surviving member acknowledged no write.
-fn check_gaps(writes: &[harness::load::Write], kills: &[Kill]) {
+fn check_gaps(writes: &[testkit::load::Write], kills: &[Kill]) {
     let mut worst = Vec::new();
     for kill in kills {
         let until = kill.at + WATCHED_AFTER_KILL;

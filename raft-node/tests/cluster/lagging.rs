@@ -6,12 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{
+use proto::etcdserverpb::PutRequest;
+use testkit::{
     Cluster, Kind,
     load::{Writers, assert_final_state, assert_hashes_equal, history, judge},
     rpc::{Rpc, block_on, runtime},
 };
-use proto::etcdserverpb::PutRequest;
 
 /// Number of values. They are incompressible, so that the snapshot is as large as the data.
 const VALUES: usize = 51_200;

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest};
+use testkit::{
     Cluster, Kind,
     rpc::{Rpc, block_on},
 };
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest};
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Number of leases. One consensus round per renewal would take several times the TTL.

@@ -3,13 +3,13 @@
 
 use std::{fs, future::Future, time::Duration};
 
-use crate::harness::{Cluster, Kind, peers, rpc::block_on};
 use dipper_client::{Client, ConnectOptions, Writes};
 use proto::{
     etcdserverpb::{RangeRequest, kv_client::KvClient},
     v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient},
 };
+use testkit::{Cluster, Kind, programs, rpc::block_on};
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
@@ -20,7 +20,7 @@ const WITHIN: Duration = Duration::from_secs(20);
 const TTL_S: i64 = 60;
 
 fn on_each(steps: fn(Vec<String>) -> std::pin::Pin<Box<dyn Future<Output = ()>>>) {
-    let binary = peers::etcd_37();
+    let binary = programs::etcd_37();
     for kind in [Kind::Dipper, Kind::Etcd { binary }] {
         println!("{kind:?}");
         let cluster = Cluster::start(kind, 3, &[]);

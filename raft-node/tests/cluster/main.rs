@@ -18,7 +18,6 @@ mod first_start;
 mod flags;
 mod full_disk;
 mod gateway;
-mod harness;
 mod integrity;
 mod kill_leader;
 mod lagging;

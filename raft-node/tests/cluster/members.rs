@@ -5,17 +5,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{
-    Cluster, Kind,
-    load::{Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge},
-    rpc::{Rpc, block_on, within},
-};
 use proto::{
     cluster::{MemberReplaceRequest, cluster_client::ClusterClient},
     etcdserverpb::{
         Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
         RangeRequest,
     },
+};
+use testkit::{
+    Cluster, Kind,
+    load::{Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge},
+    rpc::{Rpc, block_on, within},
 };
 use tonic::{Code, Status, transport::Endpoint};
 

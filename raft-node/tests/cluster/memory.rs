@@ -15,7 +15,7 @@ use proto::etcdserverpb::{
 };
 use serde_json::Value;
 
-use crate::harness::{
+use testkit::{
     Cluster, Kind,
     files::resident_bytes_peak,
     http::ask,

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{Cluster, Kind, rpc::Rpc};
+use testkit::{Cluster, Kind, rpc::Rpc};
 
 /// Series and their values.
 type Page = BTreeMap<String, f64>;

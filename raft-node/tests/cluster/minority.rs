@@ -4,14 +4,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{
-    Cluster, Kind,
-    load::{Outcome, Watcher, Write, Writers, assert_dense, assert_hashes_equal, history, judge},
-    rpc::{Rpc, block_on, runtime},
-};
 use proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op, watch_request::RequestUnion,
+};
+use testkit::{
+    Cluster, Kind,
+    load::{Outcome, Watcher, Write, Writers, assert_dense, assert_hashes_equal, history, judge},
+    rpc::{Rpc, block_on, runtime},
 };
 use tokio::{sync::mpsc, task::JoinHandle};
 use tokio_stream::wrappers::ReceiverStream;

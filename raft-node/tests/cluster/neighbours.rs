@@ -10,14 +10,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::raw;
-use crate::harness::raw::unary;
-use crate::harness::{
-    Cluster, Kind,
-    files::resident_bytes_peak,
-    load::Writers,
-    rpc::{Rpc, block_on},
-};
 use dipper_client::{Client, ConnectOptions};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
@@ -26,6 +18,14 @@ use proto::{
     etcdserverpb::{
         LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
+};
+use testkit::{
+    Cluster, Kind,
+    files::resident_bytes_peak,
+    load::Writers,
+    raw,
+    raw::unary,
+    rpc::{Rpc, block_on},
 };
 use tonic::{
     Code,

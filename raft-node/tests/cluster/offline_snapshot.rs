@@ -16,7 +16,7 @@ use proto::{
 use raft::eraftpb::Entry;
 use replica::log::{InstallIntent, Log as _, LogWrite, rocks::RocksLog};
 
-use crate::harness::{Cluster, Kind, files, rpc::Rpc};
+use testkit::{Cluster, Kind, files, rpc::Rpc};
 
 const STOPS_WITHIN: Duration = Duration::from_secs(30);
 

@@ -11,11 +11,6 @@ use std::{
 };
 
 use crate::backup::{restore_with, save};
-use crate::harness::files::{Started, copy_tree, files_below, start};
-use crate::harness::{
-    Cluster, Kind,
-    rpc::{Rpc, block_on, within},
-};
 use dipper_client::{
     Client,
     follow::{ArchivedEntry, ArchivedEvent, FollowRequest, Journal, Place},
@@ -33,6 +28,11 @@ use proto::{
 };
 use raft::eraftpb::Entry;
 use replica::log::{Log as _, LogWrite, rocks::RocksLog};
+use testkit::{
+    Cluster, Kind,
+    files::{Started, copy_tree, files_below, start},
+    rpc::{Rpc, block_on, within},
+};
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
@@ -316,7 +316,7 @@ fn member_that_followed() -> Cluster {
 }
 
 /// Writes the fixture. Run it manually, once per format, with
-/// `.ci/cargo test --release --workspace --test cluster -- --ignored make_fixture`. Use a `TMPDIR` with less than 1 GiB
+/// `scripts/cargo test --release --workspace --test cluster -- --ignored make_fixture`. Use a `TMPDIR` with less than 1 GiB
 /// free, or the log preallocates megabytes of WAL.
 #[test]
 #[ignore = "writes the fixture that the other tests read"]

@@ -9,9 +9,6 @@ use std::{
     time::Duration,
 };
 
-use crate::harness::files::{Started, start};
-use crate::harness::small_disk::SmallDisk;
-use crate::harness::{Cluster, Kind, rpc::Rpc};
 use kv::{
     RocksEngine, RocksOptions,
     engine::{Batch, Engine, Family, FileError},
@@ -19,6 +16,12 @@ use kv::{
 use raft::eraftpb::{Entry, HardState};
 use replica::log::{Log, LogWrite, rocks::RocksLog};
 use rustix::process::{Resource, Rlimit, setrlimit};
+use testkit::{
+    Cluster, Kind,
+    files::{Started, start},
+    rpc::Rpc,
+    small_disk::SmallDisk,
+};
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const NOBODY: u32 = 65_534;

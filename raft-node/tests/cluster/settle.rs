@@ -5,8 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::files::{metric, resident_bytes};
-use crate::harness::{Cluster, Kind, rpc::Rpc};
+use testkit::{
+    Cluster, Kind,
+    files::{metric, resident_bytes},
+    rpc::Rpc,
+};
 
 const VALUE_BYTES: usize = 256 << 10;
 /// 48 MiB in total: enough to trigger an idle flush, but not a size-based one.

@@ -20,8 +20,8 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::harness::{
-    Cluster, Kind, peers,
+use testkit::{
+    Cluster, Kind, programs,
     rpc::{Rpc, block_on, runtime, within},
 };
 
@@ -172,7 +172,7 @@ impl StalledApply {
             std::fs::read_to_string(task.join("comm")).is_ok_and(|name| name.trim() == "apply")
         };
         let task = tasks.find(is_apply).unwrap();
-        let strace = Command::new(peers::strace())
+        let strace = Command::new(programs::strace())
             .args(["-e", "trace=futex", "-e", "inject=futex:delay_exit=100000000", "-p"])
             .arg(task.file_name().unwrap())
             .stderr(Stdio::null())

@@ -13,11 +13,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::files;
-use crate::harness::{
-    Cluster, Kind,
-    rpc::{Rpc, block_on, runtime},
-};
 use proto::{
     Error,
     etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
@@ -25,6 +20,10 @@ use proto::{
 use rustix::{
     fs::{CWD, Mode, OFlags, mkfifoat},
     process::{Pid, Signal, getuid, kill_process},
+};
+use testkit::{
+    Cluster, Kind, files,
+    rpc::{Rpc, block_on, runtime},
 };
 use tonic::{Request, Status, Streaming};
 

@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{Cluster, Kind, rpc::block_on};
 use dipper_client::{Client, Compare, ConnectOptions, Error, ServerError, Writes};
+use testkit::{Cluster, Kind, rpc::block_on};
 use tokio::task::JoinSet;
 
 const LEADER_WITHIN: Duration = Duration::from_secs(20);

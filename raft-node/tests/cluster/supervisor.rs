@@ -12,11 +12,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{
-    Cluster, Kind, peers,
+use proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest};
+use testkit::{
+    Cluster, Kind, programs,
     rpc::{Rpc, block_on, within},
 };
-use proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest};
 
 /// Enough for a start on a busy machine.
 const SOON: Duration = Duration::from_secs(30);
@@ -244,7 +244,7 @@ fn invalid_notify_socket_is_logged() {
 
 #[test]
 fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
-    let strace = peers::strace();
+    let strace = programs::strace();
     let dir = tempfile::tempdir().unwrap();
     for thread in ["raft", "apply"] {
         let path = dir.path().join(thread);

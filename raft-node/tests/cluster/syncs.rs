@@ -7,15 +7,15 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use crate::harness::{Cluster, Kind, peers, rpc::Rpc};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::{Cluster, Kind, programs, rpc::Rpc};
 
 /// Enough puts that the fsyncs of `MARK`, 10 per second, cannot pass for those of the writes.
 const PUTS: usize = 400;
 
 #[test]
 fn two_members_sync_at_least_once_for_each_acknowledged_put() {
-    let strace = peers::strace();
+    let strace = programs::strace();
     let syncs = syncs_of_members(&strace, Kind::Dipper);
     println!("{PUTS} puts by one client, syncs of the members: {syncs:?}");
     if let Err(why) = check(&syncs) {
@@ -25,7 +25,7 @@ fn two_members_sync_at_least_once_for_each_acknowledged_put() {
 
 #[test]
 fn a_build_without_syncs_fails_the_same_check() {
-    let strace = peers::strace();
+    let strace = programs::strace();
     let syncs = syncs_of_members(&strace, Kind::Mutant("no-sync"));
     println!("{PUTS} puts by one client, syncs of members that do not sync: {syncs:?}");
     let why = check(&syncs).expect_err("a build without syncs passed the check");

@@ -7,7 +7,9 @@ mod openssl;
 
 use std::{
     fs,
-    io::{self, Read as _, Write as _},
+    io::{
+        Read as _, Write as _, {self},
+    },
     net::TcpStream,
     path::Path,
     sync::{
@@ -17,14 +19,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{
-    Cluster, Kind,
-    authority::{Authority, Certified, replace},
-    rpc::{Rpc, block_on, runtime},
-};
 use dipper_client::{Client, Tls};
 use proto::tls::{Trust, VERSIONS, certificates, client_config, key, provider, server_name};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use testkit::{
+    Cluster, Kind,
+    ca::{Authority, Certified, replace},
+    rpc::{Rpc, block_on, runtime},
+};
 
 /// Time within which a member reloads its certificate files.
 const READ_AGAIN: Duration = Duration::from_millis(2_500);

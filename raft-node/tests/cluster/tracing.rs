@@ -7,11 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness;
-use crate::harness::{
-    Cluster, Kind,
-    rpc::{block_on, runtime},
-};
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
         ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -23,6 +18,10 @@ use opentelemetry_proto::tonic::{
 use proto::etcdserverpb::{
     PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient, watch_client::WatchClient,
     watch_request::RequestUnion,
+};
+use testkit::{
+    Cluster, Kind,
+    rpc::{block_on, runtime},
 };
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -222,7 +221,7 @@ fn unreachable_collector_is_logged_and_blocks_no_request() {
     let url = cluster.client_url(0).to_owned();
     let began = Instant::now();
     let said = loop {
-        let rpc = harness::rpc::Rpc::connect(&url);
+        let rpc = testkit::rpc::Rpc::connect(&url);
         rpc.put(b"k", b"v").unwrap();
         let said = cluster.member(0).log_text();
         if said.contains("cannot export traces") {

@@ -12,11 +12,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{
-    Cluster, Kind, peers,
+use proto::etcdserverpb::{Member, MemberListRequest, MoveLeaderRequest};
+use testkit::{
+    Cluster, Kind, programs,
     rpc::{Rpc, block_on, within},
 };
-use proto::etcdserverpb::{Member, MemberListRequest, MoveLeaderRequest};
 
 const SCRIPT: &str = include_str!("transcript/script.txt");
 /// Timeout after which a command is killed. Its output so far is used.
@@ -47,14 +47,14 @@ const MASKED_AFTER: &[&str] = &[
 
 #[test]
 fn etcdctl_cannot_tell_dipper_from_etcd() {
-    let (etcd, etcdctl) = (peers::etcd(), peers::etcdctl());
+    let (etcd, etcdctl) = (programs::etcd(), programs::etcdctl());
     assert_same(&etcdctl, Kind::Etcd { binary: etcd }, Kind::Dipper);
 }
 
 /// The masks must cover what differs between two clusters of the same program.
 #[test]
 fn etcdctl_cannot_tell_etcd_from_etcd() {
-    let (etcd, etcdctl) = (peers::etcd(), peers::etcdctl());
+    let (etcd, etcdctl) = (programs::etcd(), programs::etcdctl());
     assert_same(
         &etcdctl,
         Kind::Etcd { binary: etcd.clone() },

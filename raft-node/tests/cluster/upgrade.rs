@@ -9,14 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::files::{Started, start};
-use crate::harness::{
+use proto::{Error, etcdserverpb::MemberAddRequest};
+use testkit::{
     Cluster, Kind,
+    files::{Started, start},
     load::{Writers, assert_dense, assert_final_state, assert_hashes_equal, history, judge},
-    peers,
+    programs,
     rpc::{Rpc, block_on, within},
 };
-use proto::{Error, etcdserverpb::MemberAddRequest};
 
 /// The data directory format that this build writes.
 const FORMAT: u64 = 5;
@@ -56,17 +56,17 @@ fn add_member(url: &str) -> Result<(), String> {
 
 #[test]
 fn rolling_upgrade_and_rollback_with_the_first_release() {
-    upgrade_from(&peers::first_release(), 2);
+    upgrade_from(&programs::first_release(), 2);
 }
 
 #[test]
 fn rolling_upgrade_and_rollback_with_the_second_release() {
-    upgrade_from(&peers::second_release(), FORMAT);
+    upgrade_from(&programs::second_release(), FORMAT);
 }
 
 #[test]
 fn rolling_upgrade_and_rollback_with_the_last_release() {
-    upgrade_from(&peers::last_release(), FORMAT);
+    upgrade_from(&programs::last_release(), FORMAT);
 }
 
 /// Upgrades from the release `previous`, whose data directories have the version `format`.

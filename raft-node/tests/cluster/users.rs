@@ -14,11 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{
+use dipper_client::{Client, ServerError, authpb::Permission, prefix_end};
+use testkit::{
     Cluster, Kind,
     rpc::{block_on, runtime},
 };
-use dipper_client::{Client, ServerError, authpb::Permission, prefix_end};
 
 const CANARY: &str = "canary-that-nobody-may-see";
 

@@ -15,7 +15,7 @@ use proto::{
 use serde_json::Value;
 use tonic::{Request, transport::Endpoint};
 
-use crate::harness::{
+use testkit::{
     Cluster, Kind,
     rpc::{Rpc, block_on, within},
 };
@@ -39,7 +39,7 @@ fn libfaketime() -> PathBuf {
         .chain(["/usr/lib".into(), "/usr/lib64".into()])
         .map(|directory| directory.join("faketime/libfaketimeMT.so.1"));
     let found = candidates.find(|path| path.exists());
-    found.expect("libfaketime is not installed: `.ci/setup test` installs it")
+    found.expect("libfaketime is not installed: `scripts/setup test` installs it")
 }
 
 /// Restarts a member with its wall clock off by `skew_s`, and checks that the skew took effect.

@@ -1,6 +1,6 @@
 //! Tests `--backup-to` against a real S3 server that is killed, paused and filled up during the run.
 //!
-//! `DIPPER_S3` is the path of the server binary (see `.ci/s3`). `DIPPER_RESTORES` is the number of restores to check;
+//! `DIPPER_S3` is the path of the server binary (see `scripts/s3`). `DIPPER_RESTORES` is the number of restores to check;
 //! `make test-full` uses 50.
 
 use std::{

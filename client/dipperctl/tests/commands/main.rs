@@ -19,8 +19,7 @@ mod members;
 mod mirror;
 mod moving;
 mod offline;
-#[allow(dead_code, reason = "the cluster tests in raft-node use the rest")]
-#[path = "../../../../raft-node/tests/cluster/harness/peers.rs"]
-mod peers;
 mod replace;
 mod top;
+
+use testkit::programs as peers;

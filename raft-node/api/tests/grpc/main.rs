@@ -4,9 +4,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod auth_service;
-#[path = "../../../tests/cluster/harness/authority.rs"]
-#[allow(dead_code, unreachable_pub)] // Only other test programs use its revocation helpers.
-mod authority;
 mod cluster_service;
 mod fake;
 mod kv_service;
@@ -17,3 +14,5 @@ mod rpcs;
 mod serving;
 mod snapshot;
 mod watch_service;
+
+use testkit::ca as authority;

@@ -11,7 +11,7 @@ use super::{
     request::{Answer, Request},
     watching::WatchStream,
 };
-use crate::harness::{
+use testkit::{
     Cluster,
     rpc::{Rpc, within},
 };

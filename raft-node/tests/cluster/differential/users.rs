@@ -18,7 +18,7 @@ use tonic::{
 };
 
 use super::generate::Random;
-use crate::harness::rpc::within;
+use testkit::rpc::within;
 
 const USERS: [&str; 4] = ["root", "ann", "bob", ""];
 const ROLES: [&str; 4] = ["root", "a", "b", ""];

@@ -16,7 +16,7 @@ use proto::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::harness::rpc::{Rpc, runtime};
+use testkit::rpc::{Rpc, runtime};
 
 /// Timeout for an expected response or event.
 pub const DUE_WITHIN: Duration = Duration::from_secs(10);

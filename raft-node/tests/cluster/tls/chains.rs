@@ -22,7 +22,7 @@ use rustls::{
 };
 
 use super::{await_answer, client, flag, https, knock_with, openssl::Openssl};
-use crate::harness::{Cluster, Kind, peers, rpc::block_on};
+use testkit::{Cluster, Kind, programs, rpc::block_on};
 
 const HOST: &str = "subjectAltName=IP:127.0.0.1\n";
 const AUTHORITY: &str = "basicConstraints=CA:TRUE\n";
@@ -239,7 +239,7 @@ fn member(kind: &Kind, openssl: &Openssl, trusted: &str) -> (Cluster, String) {
 
 #[test]
 fn dipper_and_etcd_accept_the_same_client_certificates() {
-    let binary = peers::etcd_37();
+    let binary = programs::etcd_37();
     let openssl = make();
     for kind in [Kind::Dipper, Kind::Etcd { binary }] {
         for trusted in ["ca", "one", "old", "pins"] {
@@ -318,7 +318,11 @@ fn cluster_and_clients_work_with_openssl_certificates() {
         dipperctl.is_file(),
         "dipperctl is built with the tests of the workspace"
     );
-    let programs = [dipperctl, peers::etcdctl(), peers::etcd_37().with_file_name("etcdctl")];
+    let programs = [
+        dipperctl,
+        programs::etcdctl(),
+        programs::etcd_37().with_file_name("etcdctl"),
+    ];
     for files in [ONE_FOR_EVERYTHING, OF_VERSION_1] {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
         for i in 0..3 {

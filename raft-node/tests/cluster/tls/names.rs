@@ -3,7 +3,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use super::{flag, openssl::Openssl};
-use crate::harness::{Cluster, Kind};
+use testkit::{Cluster, Kind};
 
 /// Script that runs a member with a private `/etc/hosts` and `resolv.conf`, so that only the test's names resolve.
 const PRIVATE: &str =

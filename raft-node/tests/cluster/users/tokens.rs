@@ -14,7 +14,7 @@ use proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 
-use crate::harness::{Cluster, Kind, peers, rpc::block_on};
+use testkit::{Cluster, Kind, programs, rpc::block_on};
 
 /// Each signing method and the openssl command that generates its key. The commands cover openssl's usual key formats.
 const METHODS: [(&str, &str); 13] = [
@@ -95,7 +95,7 @@ fn takes(cluster: &Cluster, token: &str) -> bool {
 
 #[test]
 fn tokens_of_every_signing_method_interoperate_with_etcd() {
-    let etcd = peers::etcd_37();
+    let etcd = programs::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     for (method, made_by) in METHODS {
         let (private, public) = key(directory.path(), method, made_by);
@@ -124,7 +124,7 @@ fn signed(claims: &Value, directory: &Path) -> String {
 
 #[test]
 fn third_party_tokens_are_validated_as_by_etcd() {
-    let etcd = peers::etcd_37();
+    let etcd = programs::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "RS256", "genrsa 2048");
     let members = pair(

@@ -197,7 +197,9 @@ pub fn machine_facts(path: &str, text: &str) -> Vec<String> {
 }
 
 fn is_build_file(path: &str) -> bool {
-    path.starts_with(".ci/")
+    [".ci/", ".github/", "bench/", "scripts/"]
+        .iter()
+        .any(|directory| path.starts_with(directory))
         || path.starts_with(".cargo/")
         || path.ends_with("Makefile")
         || [".toml", ".lock", ".sh"].iter().any(|end| path.ends_with(end))

@@ -55,7 +55,9 @@ impl Source {
 
 /// Returns whether the file at `path` contains only tests.
 pub fn is_test(path: &str) -> bool {
-    path.split('/').any(|part| part == "tests" || part == "benches") || path.ends_with("/tests.rs")
+    path.split('/')
+        .any(|part| ["tests", "benches", "testkit"].contains(&part))
+        || path.ends_with("/tests.rs")
 }
 
 /// Replaces each byte of comments, strings and character literals with a space. Newlines are kept.

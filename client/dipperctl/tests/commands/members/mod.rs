@@ -1,7 +1,6 @@
 //! Test harness: starts `dipper` clusters and runs `dipperctl`.
 
-#[path = "../../../../../raft-node/tests/cluster/harness/http.rs"]
-pub mod http;
+pub use testkit::http;
 
 use std::{
     path::{Path, PathBuf},

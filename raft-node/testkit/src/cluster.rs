@@ -4,29 +4,16 @@
 //! The expected responses are defined by each test.
 #![allow(clippy::needless_pass_by_value)] // `Cluster::start(Kind::Dipper, 3, &[])` reads better than with a reference.
 
-pub mod authority;
-pub mod files;
-pub mod http;
-pub mod load;
-pub mod member;
-pub mod peers;
-pub mod raw;
-pub mod rpc;
-pub mod small_disk;
-
 use std::{
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
-use member::Member;
-use rpc::Rpc;
+use crate::{member::Member, ports::Port, programs, rpc::Rpc};
 
 /// Startup timeout. A loaded CI machine needs several seconds to start three members.
 const READY_WITHIN: Duration = Duration::from_mins(1);
-/// Starts are retried because another process may take a reserved port before the member binds it.
-const START_ATTEMPTS: usize = 3;
 
 /// Which program the members run.
 #[derive(Clone, Debug)]
@@ -44,8 +31,8 @@ pub enum Kind {
 impl Kind {
     pub fn binary(&self) -> PathBuf {
         match self {
-            Self::Dipper => PathBuf::from(env!("CARGO_BIN_EXE_dipper")),
-            Self::Mutant(_) => PathBuf::from(env!("CARGO_BIN_EXE_dipper-mutant")),
+            Self::Dipper => programs::dipper(),
+            Self::Mutant(_) => programs::built("dipper-mutant"),
             Self::Other { binary } | Self::Etcd { binary } => binary.clone(),
         }
     }
@@ -69,6 +56,7 @@ impl Kind {
 /// A cluster on loopback. Dropping it kills its processes and removes its directory.
 pub struct Cluster {
     members: Vec<Member>,
+    ports: Vec<Port>,
     // Declared last, so that it is removed after the processes have exited.
     directory: tempfile::TempDir,
 }
@@ -82,21 +70,17 @@ impl Cluster {
 
     /// Like [`Cluster::start`], but puts the data directories under `parent`.
     pub fn start_in(parent: &Path, kind: Kind, members: usize, flags: &[&str]) -> Cluster {
-        for attempt in 1..=START_ATTEMPTS {
-            let mut cluster = Self::prepare(parent, &kind, members, flags);
-            for member in &mut cluster.members {
-                member.spawn();
-            }
-            match cluster.await_ready(READY_WITHIN) {
-                Ok(()) => return cluster,
-                // etcd prints this error in lowercase, and Dipper capitalizes it.
-                Err(why) if why.to_lowercase().contains("address already in use") && attempt < START_ATTEMPTS => {
-                    println!("attempt {attempt} to start {kind:?}: a port was taken meanwhile; starting again");
-                }
-                Err(why) => panic!("{kind:?} with {members} members did not start (attempt {attempt}): {why}"),
-            }
+        let mut cluster = Self::prepare(parent, &kind, members, flags);
+        cluster.start_all();
+        cluster
+    }
+
+    /// Starts every member of a prepared cluster and waits until all of them serve.
+    pub fn start_all(&mut self) {
+        self.members.iter_mut().for_each(Member::spawn);
+        if let Err(why) = self.await_ready(READY_WITHIN) {
+            panic!("{} did not start: {why}", self.members[0].binary.display());
         }
-        unreachable!("the last attempt returns or panics")
     }
 
     /// Prepares directories, ports and command lines without starting any member.
@@ -105,15 +89,15 @@ impl Cluster {
             .prefix("dipper-test-")
             .tempdir_in(parent)
             .expect("a temporary directory");
-        let ports = free_ports(members * 2);
+        let ports = reserve(members * 2);
         let initial_cluster: Vec<String> = (0..members)
-            .map(|i| format!("m{i}=http://127.0.0.1:{}", ports[members + i]))
+            .map(|i| format!("m{i}={}", ports[members + i].url()))
             .collect();
         let initial_cluster = initial_cluster.join(",");
         let members = (0..members)
             .map(|i| {
-                let client_url = format!("http://127.0.0.1:{}", ports[i]);
-                let peer_url = format!("http://127.0.0.1:{}", ports[members + i]);
+                let client_url = ports[i].url();
+                let peer_url = ports[members + i].url();
                 let data_dir = directory.path().join(format!("m{i}"));
                 let mut arguments = vec![
                     format!("--name=m{i}"),
@@ -139,15 +123,19 @@ impl Cluster {
                 }
             })
             .collect();
-        Cluster { members, directory }
+        Cluster {
+            members,
+            ports,
+            directory,
+        }
     }
 
     /// Prepares an additional member and returns its index. Add its peer URL to the cluster before starting it.
     pub fn lay_out_newcomer(&mut self) -> usize {
-        let (i, ports) = (self.members.len(), free_ports(2));
+        let (i, ports) = (self.members.len(), reserve(2));
         let first = &self.members[0];
-        let client_url = format!("http://127.0.0.1:{}", ports[0]);
-        let peer_url = format!("http://127.0.0.1:{}", ports[1]);
+        let client_url = ports[0].url();
+        let peer_url = ports[1].url();
         let data_dir = self.directory.path().join(format!("m{i}"));
         let known = self.members.iter().enumerate();
         let mut cluster: Vec<String> = known.map(|(i, member)| format!("m{i}={}", member.peer_url)).collect();
@@ -172,6 +160,7 @@ impl Cluster {
             child: None,
         };
         self.members.push(member);
+        self.ports.extend(ports);
         i
     }
 
@@ -208,6 +197,7 @@ impl Cluster {
     }
 
     /// Returns the number of members, running or not.
+    #[allow(clippy::len_without_is_empty, reason = "a cluster is never empty")]
     pub fn len(&self) -> usize {
         self.members.len()
     }
@@ -328,15 +318,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns `count` distinct ports that were free a moment ago.
-fn free_ports(count: usize) -> Vec<u16> {
-    let listeners: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port on loopback"))
-        .collect();
-    listeners
-        .iter()
-        .map(|listener| listener.local_addr().expect("a bound address").port())
-        .collect()
+fn reserve(count: usize) -> Vec<Port> {
+    (0..count).map(|_| Port::reserve()).collect()
 }
 
 /// Sends a GET on a new connection. Returns the status code and body.

@@ -1,9 +1,26 @@
-//! Locates the external programs that tests need. A test fails if its program is missing.
+//! Locates the programs that tests need. A test fails if its program is missing.
 
 use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
+
+/// Returns the path of this build's `dipper`.
+pub fn dipper() -> PathBuf {
+    built("dipper")
+}
+
+/// Returns the path of a binary of this workspace. Cargo puts test executables one directory below those.
+pub fn built(name: &str) -> PathBuf {
+    let test = std::env::current_exe().expect("the path of the test executable");
+    let binary = test.ancestors().nth(2).expect("cargo's output directory").join(name);
+    assert!(
+        binary.is_file(),
+        "{} is not built: run `cargo test` from the workspace root, without -p",
+        binary.display()
+    );
+    binary
+}
 
 /// Returns the path of Debian's etcd.
 pub fn etcd() -> PathBuf {
@@ -44,14 +61,14 @@ pub fn last_release() -> PathBuf {
     made_by("release", &["last"])
 }
 
-/// Runs a script in `.ci` and returns the program path that it prints. The first run builds or fetches the program.
+/// Runs a script in `scripts` and returns the program path that it prints. The first run builds or fetches the program.
 fn made_by(script: &str, arguments: &[&str]) -> PathBuf {
     // Cargo runs a test in the directory of its crate.
     let here = std::env::current_dir().expect("the directory of the crate");
-    let mut scripts = here.ancestors().map(|above| above.join(".ci").join(script));
+    let mut scripts = here.ancestors().map(|above| above.join("scripts").join(script));
     let script = scripts
         .find(|path| path.is_file())
-        .expect("the script is in the checkout's .ci directory");
+        .expect("the script is in the checkout's scripts directory");
     let run = Command::new(&script).args(arguments).stderr(Stdio::inherit()).output();
     let output = run.expect("the script can be run");
     assert!(output.status.success(), "{} failed: see above", script.display());
@@ -62,7 +79,7 @@ fn installed(name: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut files = std::env::split_paths(&path).map(|directory| directory.join(name));
     let found = files.find(|file| file.is_file());
-    found.unwrap_or_else(|| panic!("{name} is not installed: `.ci/setup test` installs it"))
+    found.unwrap_or_else(|| panic!("{name} is not installed: `scripts/setup test` installs it"))
 }
 
 /// Returns the major and minor version that `etcd --version` prints.

@@ -15,7 +15,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::harness::rpc::{CALL_WITHIN, block_on, runtime};
+use crate::rpc::{CALL_WITHIN, block_on, runtime};
 
 /// A gRPC codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Default)]

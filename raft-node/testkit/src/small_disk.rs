@@ -13,7 +13,7 @@ use std::{
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use crate::harness::member::Member;
+use crate::member::Member;
 
 /// Maximum lifetime of the disk, so that a hung test does not leak it.
 const HELD_SECONDS_MAX: u32 = 900;

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::harness::{member::Member, rpc::Rpc};
+use crate::{member::Member, rpc::Rpc};
 
 /// Time limit for a starting member to either serve or exit.
 const DECIDES_WITHIN: Duration = Duration::from_mins(1);

@@ -1,0 +1,17 @@
+//! The harness that all of Dipper's Rust tests share: clusters of real processes, clients, load and certificates.
+
+#![allow(clippy::unwrap_used, reason = "test code fails by panicking")]
+
+pub mod ca;
+mod cluster;
+pub mod files;
+pub mod http;
+pub mod load;
+pub mod member;
+pub mod ports;
+pub mod programs;
+pub mod raw;
+pub mod rpc;
+pub mod small_disk;
+
+pub use cluster::{Cluster, Kind, http_get};

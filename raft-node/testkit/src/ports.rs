@@ -1,0 +1,65 @@
+//! Loopback ports that stay reserved for one test, so that tests can run in parallel.
+//!
+//! A reservation is a socket that is bound with `SO_REUSEADDR` and never listens. Linux does not hand such a port to
+//! another `bind` of port 0 or to an outgoing connection. A server that sets `SO_REUSEADDR`, as Dipper and etcd do, can
+//! still listen on it, also after a restart. While no server listens, connections are refused.
+
+use std::{
+    net::{Ipv4Addr, SocketAddrV4},
+    os::fd::OwnedFd,
+};
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt};
+
+/// A port on 127.0.0.1 that is reserved until the value is dropped.
+#[derive(Debug)]
+pub struct Port {
+    number: u16,
+    _socket: OwnedFd,
+}
+
+impl Port {
+    /// Reserves a port that the kernel chooses.
+    pub fn reserve() -> Self {
+        let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
+        sockopt::set_socket_reuseaddr(&socket, true).unwrap();
+        bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0)).expect("a free port on loopback");
+        let address = SocketAddrV4::try_from(getsockname(&socket).unwrap()).unwrap();
+        Self {
+            number: address.port(),
+            _socket: socket,
+        }
+    }
+
+    pub fn number(&self) -> u16 {
+        self.number
+    }
+
+    /// Returns `http://127.0.0.1:PORT`.
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn reserved_port_serves_its_owner_and_is_not_handed_out_again() {
+        let ports: Vec<Port> = (0..200).map(|_| Port::reserve()).collect();
+        let address = ("127.0.0.1", ports[0].number());
+        assert!(TcpStream::connect(address).is_err());
+        for _restart in 0..2 {
+            let _listener = TcpListener::bind(address).unwrap();
+            TcpStream::connect(address).unwrap();
+        }
+        // Without the reservations, about 30 of these would collide.
+        for _ in 0..2_000 {
+            let other = Port::reserve().number();
+            assert!(ports.iter().all(|port| port.number() != other));
+        }
+    }
+}
