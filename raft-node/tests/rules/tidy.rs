@@ -2,7 +2,7 @@
 //! under test, and test coverage of every client-visible error.
 //!
 //! This file reads the repository and prints violations. `rules` defines the rules and `source` lexes Rust. rustfmt and
-//! clippy check formatting and lints, and `licences.rs` checks dependencies.
+//! clippy check formatting and lints, and cargo-deny checks dependencies.
 
 mod rules;
 mod source;
