@@ -9,6 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use crate::{member::Member, rpc::Rpc};
 
 /// Time limit for a starting member to either serve or exit.
@@ -131,6 +133,18 @@ pub fn metric(page: &str, name: &str) -> Option<f64> {
             .is_some_and(|rest| rest.starts_with(' ') || rest.starts_with('{'))
     })?;
     line.rsplit(' ').next()?.parse().ok()
+}
+
+/// Raises this process's soft limit on open files to the hard limit, which must be at least `needed`. The limit is
+/// never lowered again, so tests on other threads are not disturbed.
+pub fn require_open_files(needed: u64) {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    assert!(
+        maximum.is_none_or(|maximum| maximum >= needed),
+        "this test needs {needed} open files: raise the hard limit (`ulimit -Hn`)"
+    );
+    let current = maximum;
+    setrlimit(Resource::Nofile, Rlimit { current, maximum }).expect("the soft limit can be raised to the hard limit");
 }
 
 /// Returns the resident memory of a process, in bytes.

@@ -14,8 +14,10 @@ use testkit::{
 
 const WRITERS: usize = 32;
 const ROUNDS: usize = 5;
-/// Duration of the load before each kill.
+/// Minimum duration of the load before each kill.
 const LOADED_FOR: Duration = Duration::from_millis(800);
+/// Number of sequential reads that the load outlasts, so that a slow machine also records enough requests.
+const LOADED_FOR_READS: usize = 30;
 
 #[test]
 fn killing_all_members_keeps_acknowledged_writes() {
@@ -25,7 +27,7 @@ fn killing_all_members_keeps_acknowledged_writes() {
     let readers = Readers::start(&urls);
     let mut served_again = Vec::new();
     for _ in 0..ROUNDS {
-        std::thread::sleep(LOADED_FOR);
+        let_load_run(&urls[0]);
         kill_all(&mut cluster);
         let began = Instant::now();
         (0..3).for_each(|i| cluster.restart(i));
@@ -34,7 +36,7 @@ fn killing_all_members_keeps_acknowledged_writes() {
             .expect("all members serve again");
         served_again.push(began.elapsed());
     }
-    std::thread::sleep(LOADED_FOR);
+    let_load_run(&urls[0]);
     let writes = writers.stop();
     let reads = readers.stop();
     println!("from the start of three killed members until all serve: {served_again:?}");
@@ -54,6 +56,15 @@ fn killing_all_members_keeps_acknowledged_writes() {
     }
     assert_hashes_equal(&urls, last);
     check_reads(&writes, &reads);
+}
+
+fn let_load_run(url: &str) {
+    std::thread::sleep(LOADED_FOR);
+    let rpc = Rpc::connect(url);
+    for _ in 0..LOADED_FOR_READS {
+        // Only the time that the read takes matters.
+        let _outcome = rpc.get(b"\0");
+    }
 }
 
 /// Sends SIGKILL to all members before reaping any of them.

@@ -186,6 +186,7 @@ fn raise_alarm(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
 fn etcd_restores_dipper_snapshot() {
     let etcd = programs::etcd_37();
     let dipper = Cluster::start(Kind::Dipper, 3, &[QUOTA]);
@@ -295,16 +296,19 @@ fn dipper_restores_etcd_snapshot(etcd: PathBuf) {
 }
 
 #[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
 fn dipper_restores_etcd_37_snapshot() {
     dipper_restores_etcd_snapshot(programs::etcd_37());
 }
 
 #[test]
+#[ignore = "make test-compat: needs etcd 3.5"]
 fn dipper_restores_etcd_35_snapshot() {
     dipper_restores_etcd_snapshot(programs::etcd_35());
 }
 
 #[test]
+#[ignore = "make test-compat: needs Debian's etcd"]
 fn dipper_restores_etcd_34_snapshot() {
     dipper_restores_etcd_snapshot(programs::etcd());
 }

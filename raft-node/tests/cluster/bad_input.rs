@@ -50,6 +50,11 @@ fn assert_is<T: std::fmt::Debug>(answer: Result<T, Status>, error: &Error) {
     assert_eq!((status.code() as i32, status.message()), expected, "{}", error.name());
 }
 
+#[track_caller]
+fn assert_small_growth(grown: u64) {
+    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
+}
+
 fn assert_serves(rpc: &Rpc) {
     let put = rpc.put(b"still", b"here");
     assert!(put.is_ok(), "the member stopped serving: {put:?}");
@@ -361,6 +366,17 @@ fn exceeded_quota_rejects_puts_but_allows_deletes() {
 
 #[test]
 fn oversized_requests_get_the_standard_grpc_error() {
+    check_oversized_requests();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts resident memory"]
+fn oversized_requests_are_not_buffered() {
+    assert_small_growth(check_oversized_requests());
+}
+
+/// Checks the errors for oversized requests. Returns the member's memory growth.
+fn check_oversized_requests() -> u64 {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--max-request-bytes=16384"]);
     let rpc = Rpc::connect(cluster.client_url(0));
     let bound = 16384 + api::limits::GRPC_OVERHEAD_BYTES;
@@ -399,8 +415,8 @@ fn oversized_requests_get_the_standard_grpc_error() {
         "{status:?}"
     );
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
     assert_serves(&rpc);
+    grown
 }
 
 /// Returns an encoded request with transactions nested `depth` levels deep.
@@ -480,6 +496,17 @@ fn noise(seed: u64, length: usize) -> Vec<u8> {
 
 #[test]
 fn garbage_on_the_client_port_is_harmless() {
+    check_garbage_on_the_client_port();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts resident memory"]
+fn garbage_on_the_client_port_uses_little_memory() {
+    assert_small_growth(check_garbage_on_the_client_port());
+}
+
+/// Checks that the member survives garbage from clients. Returns the member's memory growth.
+fn check_garbage_on_the_client_port() -> u64 {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     assert_serves(&rpc);
@@ -512,13 +539,13 @@ fn garbage_on_the_client_port_is_harmless() {
     }
     assert_serves(&rpc);
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
     assert!(cluster.member_mut(0).exited().is_none());
     assert!(
         !cluster.member(0).log_text().contains("panicked"),
         "{}",
         cluster.member(0).log_text()
     );
+    grown
 }
 
 fn frame(message: &impl prost::Message) -> Vec<u8> {
@@ -552,6 +579,17 @@ fn identity(cluster: &Cluster, i: usize) -> (u64, u64, Vec<u8>) {
 
 #[test]
 fn garbage_and_unknown_peers_on_the_peer_port_are_rejected() {
+    check_garbage_on_the_peer_port();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts resident memory"]
+fn garbage_on_the_peer_port_uses_little_memory() {
+    assert_small_growth(check_garbage_on_the_peer_port());
+}
+
+/// Checks that invalid handshakes and frames are rejected. Returns the member's memory growth.
+fn check_garbage_on_the_peer_port() -> u64 {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     assert_serves(&rpc);
@@ -578,8 +616,10 @@ fn garbage_and_unknown_peers_on_the_peer_port_are_rejected() {
     raw::poke(&address, b"DIPP\xff\xff\xff\xff\x00\x00\x00\x00", patience);
     raw::poke(&address, &[hello(&good), vec![0xff; 8]].concat(), patience);
 
+    // The member closes a refused connection, so only a failing test waits this long.
+    let refused_within = Duration::from_secs(20);
     let refused = |hello_: Hello| {
-        let answer = welcome(&raw::poke(&address, &hello(&hello_), patience));
+        let answer = welcome(&raw::poke(&address, &hello(&hello_), refused_within));
         assert!(!answer.reason.is_empty(), "{answer:?}");
         answer.refusal()
     };
@@ -624,7 +664,7 @@ fn garbage_and_unknown_peers_on_the_peer_port_are_rejected() {
             incarnation: vec![7; 3].into(),
             ..good.clone()
         }),
-        patience,
+        refused_within,
     ));
     assert_ne!(strange.refusal(), Refusal::Accepted, "an incarnation of three bytes");
 
@@ -701,8 +741,7 @@ fn garbage_and_unknown_peers_on_the_peer_port_are_rejected() {
             cluster.member(i).log_text()
         );
     }
-    let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
+    resident_bytes(cluster.pid(0)).saturating_sub(before)
 }
 
 /// Encodes a Raft message that has only a type, a sender and a recipient.
@@ -832,6 +871,17 @@ const WATCHES: usize = 10_000;
 
 #[test]
 fn ten_thousand_watches_on_one_stream() {
+    check_watches_on_one_stream();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts resident memory"]
+fn ten_thousand_watches_on_one_stream_use_little_memory() {
+    assert_small_growth(check_watches_on_one_stream());
+}
+
+/// Opens, uses and drops `WATCHES` watches on one stream. Returns the member's memory growth.
+fn check_watches_on_one_stream() -> u64 {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     assert_serves(&rpc);
@@ -866,17 +916,28 @@ fn ten_thousand_watches_on_one_stream() {
     });
     let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
     println!("{WATCHES} watches on one stream: {} KiB", grown >> 10);
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
     assert_serves(&rpc);
+    grown
 }
 
 #[test]
 fn ten_thousand_watches_on_as_many_streams() {
+    check_watches_on_separate_streams();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts resident memory"]
+fn ten_thousand_watch_streams_use_little_memory() {
+    assert_small_growth(check_watches_on_separate_streams());
+}
+
+/// Opens and uses `WATCHES` streams with one watch each. Returns the member's memory growth.
+fn check_watches_on_separate_streams() -> u64 {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     assert_serves(&rpc);
     let before = resident_bytes(cluster.pid(0));
-    block_on(async {
+    let grown = block_on(async {
         let mut streams = Vec::new();
         for connection in 0..10 {
             let rpc = Rpc::connect(cluster.client_url(0));
@@ -895,9 +956,10 @@ fn ten_thousand_watches_on_as_many_streams() {
         assert_eq!(event.events.len(), 1, "{event:?}");
         let grown = resident_bytes(cluster.pid(0)).saturating_sub(before);
         println!("{WATCHES} streams of one watch each: {} KiB", grown >> 10);
-        assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
+        grown
     });
     assert_serves(&rpc);
+    grown
 }
 
 /// Value size that far exceeds the per-stream buffer limit.
@@ -905,6 +967,17 @@ const LARGE_VALUE_BYTES: usize = 100_000;
 
 #[test]
 fn ten_thousand_unread_watches_share_large_values() {
+    check_unread_watches();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts resident memory"]
+fn ten_thousand_unread_watches_use_little_memory() {
+    assert_small_growth(check_unread_watches());
+}
+
+/// Checks that unread watches keep large events intact. Returns the member's memory growth.
+fn check_unread_watches() -> u64 {
     const PUTS: u64 = 8;
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -946,7 +1019,6 @@ fn ten_thousand_unread_watches_share_large_values() {
         opened >> 10,
         grown >> 10
     );
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
     // The buffered events are intact: the first two streams receive them, with and without `prev_kv`.
     block_on(async {
         for (stream, has_prev) in streams.iter_mut().zip([true, false]) {
@@ -964,6 +1036,7 @@ fn ten_thousand_unread_watches_share_large_values() {
         }
     });
     assert_serves(&rpc);
+    grown
 }
 
 /// Runs `count` transactions of ten 10 KB values each, overwriting the same keys repeatedly.
@@ -984,6 +1057,7 @@ fn write_large(rpc: &Rpc, count: usize) {
 const UNREAD_LARGE: usize = 60;
 
 #[test]
+#[ignore = "make test-faults: long run that asserts resident memory"]
 fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -1049,7 +1123,7 @@ fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
         "{UNREAD_LARGE} watches and as many RangeStreams that nobody reads, over 100 MB of events: {} KiB",
         grown >> 10
     );
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
+    assert_small_growth(grown);
     // The idle clients do not block a client that reads.
     block_on(async {
         let mut stream = watching(&rpc).await.expect("a stream");
@@ -1107,7 +1181,7 @@ fn a_thousand_idle_watches(cluster: &Cluster, rpc: &Rpc) {
         began.elapsed(),
         grown >> 10
     );
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
+    assert_small_growth(grown);
     drop(idle);
 }
 
@@ -1223,6 +1297,7 @@ fn forwarded_write_succeeds_when_the_leader_dies() {
 }
 
 #[test]
+#[ignore = "make test-faults: asserts resident memory, and needs to send 90 MiB before a write times out"]
 fn leaderless_member_bounds_its_queue_of_writes() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
@@ -1279,7 +1354,7 @@ fn leaderless_member_bounds_its_queue_of_writes() {
         grown >> 10
     );
     assert!((20..40).contains(&refused), "{refused} of 90");
-    assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes");
+    assert_small_growth(grown);
 }
 
 /// The read index is confirmed but never applied. Drives `Replica` directly, because no request can stall apply.

@@ -22,6 +22,7 @@ fn members(url: &str) -> Vec<(String, Value)> {
 }
 
 #[test]
+#[ignore = "make test-compat: needs an earlier release"]
 fn overview_has_status_of_all_members_except_earlier_releases() {
     let binary = programs::second_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);

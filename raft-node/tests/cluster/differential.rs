@@ -39,6 +39,7 @@ const INJECTED_BUGS: [&str; 5] = [
 
 /// Dipper follows etcd 3.7, so no version differences apply.
 #[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
 fn dipper_matches_etcd_37() {
     let _alone = alone();
     let etcd = programs::etcd_37();
@@ -47,6 +48,7 @@ fn dipper_matches_etcd_37() {
 }
 
 #[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
 fn authorization_matches_etcd_37() {
     const STEPS: usize = 3_000;
     let _alone = alone();
@@ -73,6 +75,7 @@ fn authorization_matches_etcd_37() {
 }
 
 #[test]
+#[ignore = "make test-compat: needs Debian's etcd"]
 fn dipper_matches_debians_etcd() {
     let _alone = alone();
     let etcd = programs::etcd();
@@ -81,6 +84,7 @@ fn dipper_matches_debians_etcd() {
 }
 
 #[test]
+#[ignore = "make test-compat: needs etcd 3.5"]
 fn dipper_matches_etcd_35() {
     let _alone = alone();
     let etcd = programs::etcd_35();
@@ -90,6 +94,7 @@ fn dipper_matches_etcd_35() {
 
 /// Checks that the comparison has no false positives.
 #[test]
+#[ignore = "make test-compat: needs Debian's etcd"]
 fn etcd_matches_itself() {
     let _alone = alone();
     let etcd = programs::etcd();
@@ -102,6 +107,7 @@ fn etcd_matches_itself() {
 
 /// Checks that the table of allowed differences covers everything that changed between etcd 3.4 and 3.5.
 #[test]
+#[ignore = "make test-compat: needs etcd 3.5 and Debian's etcd"]
 fn etcd_35_matches_debians_etcd() {
     let _alone = alone();
     let (etcd, newer) = (programs::etcd(), programs::etcd_35());
@@ -113,6 +119,7 @@ fn etcd_35_matches_debians_etcd() {
 }
 
 #[test]
+#[ignore = "make test-faults: runs builds with injected bugs, and needs Debian's etcd"]
 fn differential_detects_injected_bugs() {
     let _alone = alone();
     let etcd = programs::etcd();

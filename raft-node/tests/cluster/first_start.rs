@@ -21,6 +21,7 @@ use testkit::{
 const WHOLE_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
+#[ignore = "make test-faults: needs strace"]
 fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
     let strace = programs::strace();
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
@@ -65,6 +66,7 @@ fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
 
 /// Adding users requires a cluster version that is only raised once all members have connected.
 #[test]
+#[ignore = "make test-faults: needs a member to publish its name within 10 ms"]
 fn users_can_be_added_after_a_founding_member_is_lost_immediately() {
     for round in 0..4 {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);

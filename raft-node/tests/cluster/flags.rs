@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 use testkit::{Cluster, Kind, rpc::Rpc};
 
 const SETTINGS: u8 = 4;
@@ -66,7 +66,9 @@ fn port_is_shared_only_with_socket_reuse_port() {
     for (flag, is_shared) in [("--socket-reuse-port", true), ("--socket-reuse-port=false", false)] {
         let cluster = Cluster::start(Kind::Dipper, 1, &[flag]);
         let address: SocketAddr = cluster.client_url(0).trim_start_matches("http://").parse().unwrap();
-        let other = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+        let other = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
+        // `SO_REUSEADDR` avoids a conflict with the harness's port reservation, but not with a listening member.
+        sockopt::set_socket_reuseaddr(&other, true).unwrap();
         sockopt::set_socket_reuseport(&other, true).unwrap();
         assert_eq!(bind(&other, &address).is_ok(), is_shared, "{flag}");
     }
@@ -201,7 +203,15 @@ fn clients_can_connect_over_a_unix_socket() {
     };
     put(&mut cluster);
     put(&mut cluster);
-    let socket = format!("unix://{}", path.display());
+}
+
+#[test]
+#[ignore = "make test-compat: needs Debian's etcdctl"]
+fn etcdctl_connects_over_a_unix_socket() {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = format!("unix://{}", directory.path().join("dipper.sock").display());
+    let cluster = Cluster::start(Kind::Dipper, 1, &[&format!("--listen-client-http-urls={socket}")]);
+    Rpc::connect(cluster.client_url(0)).put(b"a", b"").unwrap();
     let got = Command::new(testkit::programs::etcdctl())
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &socket, "get", "a", "--keys-only"])

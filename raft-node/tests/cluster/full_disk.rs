@@ -165,6 +165,7 @@ fn fill_when_idle(disk: &SmallDisk, left_bytes: u64) {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
 fn deletes_free_space_on_a_full_disk() {
     const MEBIBYTES: u64 = 200;
     for value_bytes in [1_000_000, 100] {
@@ -210,6 +211,7 @@ fn deletes_free_space_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
 fn member_restarts_on_a_full_disk() {
     let mut small = Small::start(200);
     fill(&small.rpc(), 0, 1_000_000);
@@ -224,6 +226,7 @@ fn member_restarts_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
 fn member_releases_its_reserve_when_another_process_fills_the_disk() {
     let mut small = Small::start(200);
     let rpc = small.rpc();
@@ -251,6 +254,7 @@ fn member_releases_its_reserve_when_another_process_fills_the_disk() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
 fn full_wal_disk_rejects_puts() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let place = cluster.directory().join("log");
@@ -293,6 +297,7 @@ fn three_on(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
 fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
     let (mut cluster, _disks) = three_on([4 * DISK_MEBIBYTES, 4 * DISK_MEBIBYTES, DISK_MEBIBYTES]);
     // Elect a leader among the first two before the third can campaign.
@@ -312,6 +317,7 @@ fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
 fn full_disk_stops_log_retention_for_a_down_member() {
     let (mut cluster, _disks) = three_on([DISK_MEBIBYTES; 3]);
     (0..3).for_each(|i| cluster.restart(i));

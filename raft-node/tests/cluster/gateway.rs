@@ -71,10 +71,24 @@ fn masked(mut value: Value) -> Value {
     value
 }
 
-fn clusters(flags: &[&str]) -> [(&'static str, Cluster); 2] {
-    let binary = programs::etcd_37();
-    [("dipper", Kind::Dipper), ("etcd", Kind::Etcd { binary })]
-        .map(|(name, kind)| (name, Cluster::start(kind, 1, flags)))
+/// The program under test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Server {
+    Dipper,
+    Etcd,
+}
+
+impl Server {
+    /// Starts a single member.
+    fn start(self, flags: &[&str]) -> Cluster {
+        let kind = match self {
+            Self::Dipper => Kind::Dipper,
+            Self::Etcd => Kind::Etcd {
+                binary: programs::etcd_37(),
+            },
+        };
+        Cluster::start(kind, 1, flags)
+    }
 }
 
 /// Path, request body, expected status and expected number of response lines.
@@ -208,23 +222,8 @@ const STEPS: &[(&str, &str, u16, usize)] = &[
 ];
 
 #[test]
-fn every_route_matches_etcd() {
-    // The steps change the membership right after startup.
-    let clusters = clusters(&["--strict-reconfig-check=false"]);
-    for &(path, body, status, lines) in STEPS {
-        let mut answers = clusters.iter().map(|(name, cluster)| {
-            let answer = ask(cluster.client_url(0), "POST", &format!("/v3/{path}"), "", body, lines);
-            assert_eq!(answer.status, status, "{name} {path} {body}: {:?}", answer.lines);
-            assert_eq!(answer.lines.len(), lines, "{name} {path} {body}: {:?}", answer.lines);
-            assert_eq!(answer.header("content-type"), Some("application/json"), "{name} {path}");
-            let is_marked = answer.header("grpc-metadata-content-type").is_some();
-            (json(&answer).into_iter().map(masked).collect::<Vec<_>>(), is_marked)
-        });
-        let own = answers.next().unwrap();
-        for of_etcd in answers {
-            assert_eq!(own, of_etcd, "{path} {body}");
-        }
-    }
+fn every_route_responds_with_the_expected_status() {
+    run_steps(Server::Dipper);
     // Check that the steps cover every route in Dipper's table, except these three.
     let untried = |path: &&&str| !STEPS.iter().any(|(tried, ..)| tried == *path);
     let paths = Rpc::ALL.iter().flat_map(|rpc| rpc.paths());
@@ -233,6 +232,53 @@ fn every_route_matches_etcd() {
         untried,
         [&"maintenance/hash", &"maintenance/downgrade", &"auth/disable"]
     );
+}
+
+#[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+fn every_route_matches_etcd() {
+    let (ours, theirs) = (run_steps(Server::Dipper), run_steps(Server::Etcd));
+    for ((path, body, ..), (own, of_etcd)) in STEPS.iter().zip(ours.iter().zip(&theirs)) {
+        assert_eq!(own, of_etcd, "{path} {body}");
+    }
+}
+
+/// Runs `STEPS` on a new member. Returns each masked response, and whether it has the gRPC content type header.
+fn run_steps(server: Server) -> Vec<(Vec<Value>, bool)> {
+    // The steps change the membership right after startup.
+    let cluster = server.start(&["--strict-reconfig-check=false"]);
+    let mut responses = Vec::new();
+    for &(path, body, status, lines) in STEPS {
+        let answer = ask(cluster.client_url(0), "POST", &format!("/v3/{path}"), "", body, lines);
+        assert_eq!(answer.status, status, "{server:?} {path} {body}: {:?}", answer.lines);
+        assert_eq!(
+            answer.lines.len(),
+            lines,
+            "{server:?} {path} {body}: {:?}",
+            answer.lines
+        );
+        assert_eq!(
+            answer.header("content-type"),
+            Some("application/json"),
+            "{server:?} {path}"
+        );
+        let is_marked = answer.header("grpc-metadata-content-type").is_some();
+        responses.push((json(&answer).into_iter().map(masked).collect(), is_marked));
+    }
+    responses
+}
+
+/// Checks that the expectations of the tests below also hold for etcd.
+#[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+fn etcd_gateway_meets_the_same_expectations() {
+    check_token_headers(Server::Etcd);
+    check_bad_requests(Server::Etcd);
+    check_large_values(Server::Etcd);
+    check_websocket_streams(Server::Etcd);
+    check_websocket_limits(Server::Etcd);
+    check_cors_and_host_whitelist(Server::Etcd);
+    check_disabled_gateway(Server::Etcd);
 }
 
 /// Creates the root user, enables authentication and returns root's token.
@@ -252,31 +298,38 @@ fn root(url: &str) -> String {
 
 #[test]
 fn gateway_authenticates_with_token_headers() {
-    for (name, cluster) in clusters(&[]) {
-        let url = cluster.client_url(0);
-        let token = root(url);
-        for (header, status) in [
-            (format!("Authorization: {token}\r\n"), 200),
-            (format!("Authorization: Bearer {token}\r\n"), 200),
-            (format!("Grpc-Metadata-Token: {token}\r\n"), 200),
-            ("Authorization: nonsense\r\n".to_owned(), 401),
-            (String::new(), 400),
-        ] {
-            let answer = ask(url, "POST", "/v3/kv/range", &header, r#"{"key":"YQ=="}"#, 1);
-            assert_eq!(answer.status, status, "{name} {header}: {:?}", answer.lines);
-        }
-        let header = format!("Authorization: {token}\r\n");
-        assert_eq!(
-            ask(url, "POST", "/v3/auth/disable", &header, "{}", 1).status,
-            200,
-            "{name}"
-        );
+    check_token_headers(Server::Dipper);
+}
+
+fn check_token_headers(server: Server) {
+    let cluster = server.start(&[]);
+    let url = cluster.client_url(0);
+    let token = root(url);
+    for (header, status) in [
+        (format!("Authorization: {token}\r\n"), 200),
+        (format!("Authorization: Bearer {token}\r\n"), 200),
+        (format!("Grpc-Metadata-Token: {token}\r\n"), 200),
+        ("Authorization: nonsense\r\n".to_owned(), 401),
+        (String::new(), 400),
+    ] {
+        let answer = ask(url, "POST", "/v3/kv/range", &header, r#"{"key":"YQ=="}"#, 1);
+        assert_eq!(answer.status, status, "{server:?} {header}: {:?}", answer.lines);
     }
+    let header = format!("Authorization: {token}\r\n");
+    assert_eq!(
+        ask(url, "POST", "/v3/auth/disable", &header, "{}", 1).status,
+        200,
+        "{server:?}"
+    );
 }
 
 #[test]
 fn bad_requests_get_the_same_status_as_from_etcd() {
-    let clusters = clusters(&[]);
+    check_bad_requests(Server::Dipper);
+}
+
+fn check_bad_requests(server: Server) {
+    let cluster = server.start(&[]);
     for (method, path, body, status) in [
         ("GET", "/v3/kv/range", "", 501),
         ("PUT", "/v3/kv/put", "{}", 501),
@@ -290,18 +343,19 @@ fn bad_requests_get_the_same_status_as_from_etcd() {
         ("POST", "/v3/kv/range", "[]", 400),
         ("POST", "/v3/kv/range", "nonsense", 400),
     ] {
-        for (name, cluster) in &clusters {
-            let answer = ask(cluster.client_url(0), method, path, "", body, 1);
-            assert_eq!(
-                answer.status, status,
-                "{name} {method} {path} {body}: {:?}",
-                answer.lines
-            );
-            let code = &json(&answer)[0]["code"];
-            assert_eq!(code.is_null(), status == 200, "{name} {path} {body}: {code}");
-        }
+        let answer = ask(cluster.client_url(0), method, path, "", body, 1);
+        assert_eq!(
+            answer.status, status,
+            "{server:?} {method} {path} {body}: {:?}",
+            answer.lines
+        );
+        let code = &json(&answer)[0]["code"];
+        assert_eq!(code.is_null(), status == 200, "{server:?} {path} {body}: {code}");
     }
-    let text = post(clusters[0].1.client_url(0), "/v3/watch", r#"{"create_request":"#);
+    if server == Server::Etcd {
+        return;
+    }
+    let text = post(cluster.client_url(0), "/v3/watch", r#"{"create_request":"#);
     assert_eq!(
         (text.status, json(&text)[0]["error"]["message"].clone()),
         (400, json!("unexpected EOF"))
@@ -310,23 +364,26 @@ fn bad_requests_get_the_same_status_as_from_etcd() {
 
 #[test]
 fn large_values_round_trip_and_oversized_ones_are_rejected() {
-    for (name, cluster) in clusters(&[]) {
-        let url = cluster.client_url(0);
-        // 1.2 MB is accepted, and 3 MB is rejected.
-        let value = "QUJD".repeat(400_000);
-        let put = post(url, "/v3/kv/put", &format!(r#"{{"value":"{value}","key":"YQ=="}}"#));
-        assert_eq!(put.status, 200, "{name} {:?}", put.lines);
-        let got = json(&post(url, "/v3/kv/range", r#"{"key":"YQ=="}"#));
-        assert!(got[0]["kvs"][0]["value"] == json!(value), "{name}");
-        let too_long = post(
-            url,
-            "/v3/kv/put",
-            &format!(r#"{{"key":"YQ==","value":"{}"}}"#, "QUJD".repeat(1_000_000)),
-        );
-        assert_eq!(too_long.status, 429, "{name}");
-        let text = json(&too_long)[0]["message"].as_str().unwrap().to_owned();
-        assert!(text.contains("larger than max"), "{name} {text}");
-    }
+    check_large_values(Server::Dipper);
+}
+
+fn check_large_values(server: Server) {
+    let cluster = server.start(&[]);
+    let url = cluster.client_url(0);
+    // 1.2 MB is accepted, and 3 MB is rejected.
+    let value = "QUJD".repeat(400_000);
+    let put = post(url, "/v3/kv/put", &format!(r#"{{"value":"{value}","key":"YQ=="}}"#));
+    assert_eq!(put.status, 200, "{server:?} {:?}", put.lines);
+    let got = json(&post(url, "/v3/kv/range", r#"{"key":"YQ=="}"#));
+    assert!(got[0]["kvs"][0]["value"] == json!(value), "{server:?}");
+    let too_long = post(
+        url,
+        "/v3/kv/put",
+        &format!(r#"{{"key":"YQ==","value":"{}"}}"#, "QUJD".repeat(1_000_000)),
+    );
+    assert_eq!(too_long.status, 429, "{server:?}");
+    let text = json(&too_long)[0]["message"].as_str().unwrap().to_owned();
+    assert!(text.contains("larger than max"), "{server:?} {text}");
 }
 
 #[test]
@@ -390,39 +447,45 @@ impl WebSocketClient {
 
 #[test]
 fn watches_and_keep_alives_work_over_a_websocket() {
-    for (name, cluster) in clusters(&[]) {
-        let url = cluster.client_url(0);
-        let mut watch = WebSocketClient::open(url, "watch", |asked| asked).unwrap();
-        for (key, id) in [("YQ==", None), ("Yg==", Some("1"))] {
-            watch.send_json(&format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
-            let created = watch.receive_json();
-            assert_eq!(created["result"]["created"], true, "{name} {created}");
-            assert_eq!(created["result"]["watch_id"].as_str(), id, "{name} {created}");
-            post(url, "/v3/kv/put", &format!(r#"{{"key":"{key}"}}"#));
-            let event = watch.receive_json();
-            assert_eq!(event["result"]["events"][0]["kv"]["key"], key, "{name} {event}");
-        }
-        post(url, "/v3/lease/grant", r#"{"ID":"7","TTL":"60"}"#);
-        let mut renewals = WebSocketClient::open(url, "lease/keepalive", |asked| asked).unwrap();
-        for _ in 0..3 {
-            renewals.send_json(r#"{"ID":"7"}"#);
-            assert_eq!(renewals.receive_json()["result"]["TTL"], "60", "{name}");
-        }
-        // Closing the socket cancels its watches.
-        let watchers = || {
-            let page = ask(url, "GET", "/metrics", "", "", usize::MAX);
-            let count = page.lines.iter().find_map(|line| line.strip_prefix(WATCHERS));
-            count.unwrap().trim().parse::<f64>().unwrap()
-        };
-        assert!(watchers() >= 2.0, "{name}");
-        watch.0.close(None).unwrap();
-        let end = std::iter::repeat_with(|| watch.0.read()).find_map(Result::err).unwrap();
-        assert!(name == "etcd" || matches!(end, Error::ConnectionClosed), "{name} {end}");
-        let deadline = Instant::now() + PATIENCE;
-        while watchers() > 0.0 {
-            assert!(Instant::now() < deadline, "{name}");
-            thread::sleep(Duration::from_millis(20));
-        }
+    check_websocket_streams(Server::Dipper);
+}
+
+fn check_websocket_streams(server: Server) {
+    let cluster = server.start(&[]);
+    let url = cluster.client_url(0);
+    let mut watch = WebSocketClient::open(url, "watch", |asked| asked).unwrap();
+    for (key, id) in [("YQ==", None), ("Yg==", Some("1"))] {
+        watch.send_json(&format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
+        let created = watch.receive_json();
+        assert_eq!(created["result"]["created"], true, "{server:?} {created}");
+        assert_eq!(created["result"]["watch_id"].as_str(), id, "{server:?} {created}");
+        post(url, "/v3/kv/put", &format!(r#"{{"key":"{key}"}}"#));
+        let event = watch.receive_json();
+        assert_eq!(event["result"]["events"][0]["kv"]["key"], key, "{server:?} {event}");
+    }
+    post(url, "/v3/lease/grant", r#"{"ID":"7","TTL":"60"}"#);
+    let mut renewals = WebSocketClient::open(url, "lease/keepalive", |asked| asked).unwrap();
+    for _ in 0..3 {
+        renewals.send_json(r#"{"ID":"7"}"#);
+        assert_eq!(renewals.receive_json()["result"]["TTL"], "60", "{server:?}");
+    }
+    // Closing the socket cancels its watches.
+    let watchers = || {
+        let page = ask(url, "GET", "/metrics", "", "", usize::MAX);
+        let count = page.lines.iter().find_map(|line| line.strip_prefix(WATCHERS));
+        count.unwrap().trim().parse::<f64>().unwrap()
+    };
+    assert!(watchers() >= 2.0, "{server:?}");
+    watch.0.close(None).unwrap();
+    let end = std::iter::repeat_with(|| watch.0.read()).find_map(Result::err).unwrap();
+    assert!(
+        server == Server::Etcd || matches!(end, Error::ConnectionClosed),
+        "{server:?} {end}"
+    );
+    let deadline = Instant::now() + PATIENCE;
+    while watchers() > 0.0 {
+        assert!(Instant::now() < deadline, "{server:?}");
+        thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -444,81 +507,90 @@ fn websockets_are_closed_when_the_member_stops() {
 
 #[test]
 fn websocket_enforces_authentication_origin_and_size_limit() {
-    for (name, cluster) in clusters(&["--cors=http://a.example:80"]) {
-        let url = cluster.client_url(0);
-        let token = root(url);
-        let first_response = |with: &dyn Fn(ClientRequestBuilder) -> ClientRequestBuilder| {
-            let mut watch = WebSocketClient::open(url, "watch", with).unwrap();
-            watch.send_json(r#"{"create_request":{"key":"YQ=="}}"#);
-            watch.receive_json()
-        };
-        let of_protocol = first_response(&|asked| asked.with_sub_protocol("Bearer").with_sub_protocol(token.clone()));
-        assert_eq!(of_protocol["result"]["created"], true, "{name} {of_protocol}");
-        assert!(of_protocol["result"]["canceled"].is_null(), "{name} {of_protocol}");
-        let of_cookie = first_response(&|asked| asked.with_header("Cookie", format!("a=b; token={token}")));
-        assert!(of_cookie["result"]["canceled"].is_null(), "{name} {of_cookie}");
-        let of_nobody = first_response(&|asked| asked);
-        assert_eq!(of_nobody["result"]["canceled"], true, "{name} {of_nobody}");
-        // A browser would send the token cookie from any site, so Dipper rejects foreign origins. etcd accepts them.
-        let foreign = WebSocketClient::open(url, "watch", |asked| asked.with_header("Origin", "http://b.example"));
-        assert_eq!(foreign.err(), (name == "dipper").then_some(403));
-        if name == "etcd" {
-            continue;
-        }
-        assert_eq!(WebSocketClient::open(url, "nothing", |asked| asked).err(), Some(404));
-        let mut long = WebSocketClient::open(url, "kv/put", |asked| asked).unwrap();
-        // Send only the header of a 1 GiB text frame. It must be rejected before any payload arrives.
-        let head = [&[0x81, 0xff][..], &(1_u64 << 30).to_be_bytes(), &[0; 4]].concat();
-        long.0.get_mut().write_all(&head).unwrap();
-        match long.0.read().unwrap() {
-            Message::Close(Some(why)) => assert_eq!(u16::from(why.code), 1009, "{}", why.reason),
-            other => panic!("{other:?}"),
-        }
+    check_websocket_limits(Server::Dipper);
+}
+
+fn check_websocket_limits(server: Server) {
+    let cluster = server.start(&["--cors=http://a.example:80"]);
+    let url = cluster.client_url(0);
+    let token = root(url);
+    let first_response = |with: &dyn Fn(ClientRequestBuilder) -> ClientRequestBuilder| {
+        let mut watch = WebSocketClient::open(url, "watch", with).unwrap();
+        watch.send_json(r#"{"create_request":{"key":"YQ=="}}"#);
+        watch.receive_json()
+    };
+    let of_protocol = first_response(&|asked| asked.with_sub_protocol("Bearer").with_sub_protocol(token.clone()));
+    assert_eq!(of_protocol["result"]["created"], true, "{server:?} {of_protocol}");
+    assert!(of_protocol["result"]["canceled"].is_null(), "{server:?} {of_protocol}");
+    let of_cookie = first_response(&|asked| asked.with_header("Cookie", format!("a=b; token={token}")));
+    assert!(of_cookie["result"]["canceled"].is_null(), "{server:?} {of_cookie}");
+    let of_nobody = first_response(&|asked| asked);
+    assert_eq!(of_nobody["result"]["canceled"], true, "{server:?} {of_nobody}");
+    // A browser would send the token cookie from any site, so Dipper rejects foreign origins. etcd accepts them.
+    let foreign = WebSocketClient::open(url, "watch", |asked| asked.with_header("Origin", "http://b.example"));
+    assert_eq!(foreign.err(), (server == Server::Dipper).then_some(403));
+    if server == Server::Etcd {
+        return;
+    }
+    assert_eq!(WebSocketClient::open(url, "nothing", |asked| asked).err(), Some(404));
+    let mut long = WebSocketClient::open(url, "kv/put", |asked| asked).unwrap();
+    // Send only the header of a 1 GiB text frame. It must be rejected before any payload arrives.
+    let head = [&[0x81, 0xff][..], &(1_u64 << 30).to_be_bytes(), &[0; 4]].concat();
+    long.0.get_mut().write_all(&head).unwrap();
+    match long.0.read().unwrap() {
+        Message::Close(Some(why)) => assert_eq!(u16::from(why.code), 1009, "{}", why.reason),
+        other => panic!("{other:?}"),
     }
 }
 
 #[test]
 fn cors_and_host_whitelist_are_enforced() {
+    check_cors_and_host_whitelist(Server::Dipper);
+}
+
+fn check_cors_and_host_whitelist(server: Server) {
     let flags = ["--cors=http://a.example:80", "--host-whitelist=good.example,127.0.0.1"];
-    for (name, cluster) in clusters(&flags) {
-        let url = cluster.client_url(0);
-        for (headers, status, shared) in [
-            ("Host: good.example:2379\r\n", 200, None),
-            ("Host: bad.example\r\n", 421, None),
-            (
-                "Host: good.example\r\nOrigin: http://a.example:80\r\n",
-                200,
-                Some("http://a.example:80"),
-            ),
-            ("Host: good.example\r\nOrigin: http://b.example\r\n", 200, None),
+    let cluster = server.start(&flags);
+    let url = cluster.client_url(0);
+    for (headers, status, shared) in [
+        ("Host: good.example:2379\r\n", 200, None),
+        ("Host: bad.example\r\n", 421, None),
+        (
+            "Host: good.example\r\nOrigin: http://a.example:80\r\n",
+            200,
+            Some("http://a.example:80"),
+        ),
+        ("Host: good.example\r\nOrigin: http://b.example\r\n", 200, None),
+    ] {
+        for (method, path) in [
+            ("POST", "/v3/maintenance/status"),
+            ("OPTIONS", "/v3/kv/put"),
+            ("GET", "/health"),
         ] {
-            for (method, path) in [
-                ("POST", "/v3/maintenance/status"),
-                ("OPTIONS", "/v3/kv/put"),
-                ("GET", "/health"),
-            ] {
-                let answer = ask(url, method, path, headers, "", 1);
-                assert_eq!(answer.status, status, "{name} {method} {headers}");
-                assert_eq!(
-                    answer.header("access-control-allow-origin"),
-                    shared,
-                    "{name} {method} {headers}"
-                );
-            }
+            let answer = ask(url, method, path, headers, "", 1);
+            assert_eq!(answer.status, status, "{server:?} {method} {headers}");
+            assert_eq!(
+                answer.header("access-control-allow-origin"),
+                shared,
+                "{server:?} {method} {headers}"
+            );
         }
     }
 }
 
 #[test]
 fn gateway_can_be_disabled() {
-    for (name, cluster) in clusters(&["--enable-grpc-gateway=false"]) {
-        let url = cluster.client_url(0);
-        assert_eq!(post(url, "/v3/kv/range", r#"{"key":"YQ=="}"#).status, 404, "{name}");
-        assert_eq!(
-            ask(url, "GET", "/console/", "Host: localhost\r\n", "", 1).status,
-            404,
-            "{name}"
-        );
-        assert_eq!(ask(url, "GET", "/health", "", "", 1).status, 200, "{name}");
-    }
+    check_disabled_gateway(Server::Dipper);
+}
+
+fn check_disabled_gateway(server: Server) {
+    let cluster = server.start(&["--enable-grpc-gateway=false"]);
+    let url = cluster.client_url(0);
+    assert_eq!(post(url, "/v3/kv/range", r#"{"key":"YQ=="}"#).status, 404, "{server:?}");
+    assert_eq!(
+        ask(url, "GET", "/console/", "Host: localhost\r\n", "", 1).status,
+        404,
+        "{server:?}"
+    );
+    assert_eq!(ask(url, "GET", "/health", "", "", 1).status, 200, "{server:?}");
 }

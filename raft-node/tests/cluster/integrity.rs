@@ -16,10 +16,7 @@ fn with_bug(bug: &'static str, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, flags);
     let (last, mutant) = (cluster.member_mut(2), Kind::Mutant(bug));
     (last.binary, last.variables) = (mutant.binary(), mutant.variables());
-    for member in 0..3 {
-        cluster.restart(member);
-    }
-    cluster.await_ready(Duration::from_mins(1)).unwrap();
+    cluster.start_all();
     cluster
 }
 
@@ -84,6 +81,7 @@ fn assert_corruption_is_detected(mut cluster: Cluster) {
 }
 
 #[test]
+#[ignore = "make test-faults: runs a build with an injected bug"]
 fn flipped_bit_is_detected_and_cluster_keeps_serving() {
     let cluster = with_bug("rotten-row", &[]);
     let sound = client(&cluster, &[0, 1]);
@@ -94,6 +92,7 @@ fn flipped_bit_is_detected_and_cluster_keeps_serving() {
 }
 
 #[test]
+#[ignore = "make test-faults: runs a build with an injected bug"]
 fn divergent_apply_is_detected() {
     let cluster = with_bug("unordered-apply", &[]);
     let sound = client(&cluster, &[0, 1]);
@@ -108,6 +107,7 @@ fn divergent_apply_is_detected() {
 }
 
 #[test]
+#[ignore = "make test-faults: runs a build with an injected bug"]
 fn initial_corrupt_check_rejects_corrupt_state() {
     let mut cluster = Cluster::start(Kind::Mutant("rotten-row"), 1, &[]);
     let all = client(&cluster, &[0]);

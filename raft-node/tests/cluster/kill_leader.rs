@@ -1,4 +1,4 @@
-//! Kills and restarts the leader 20 times under 64 writers. No acknowledged write is lost, changed or applied twice,
+//! Kills and restarts the leader repeatedly under 64 writers. No acknowledged write is lost, changed or applied twice,
 //! watches miss no event, and writes resume within 1 s.
 
 use std::time::{Duration, Instant};
@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 use testkit::{
     Cluster, Kind,
     load::{
-        Outcome, Watcher, Writers, assert_dense, assert_final_state, assert_hashes_equal, distribution, history, judge,
-        longest_silence, median,
+        Outcome, Watcher, Write, Writers, assert_dense, assert_final_state, assert_hashes_equal, distribution, history,
+        judge, longest_silence, median,
     },
     rpc::Rpc,
 };
 
 const WRITERS: usize = 64;
-const KILLS: usize = 20;
 /// Maximum median write outage after a kill.
 const GAP_MEDIAN_MAX: Duration = Duration::from_millis(300);
 const GAP_MAX: Duration = Duration::from_secs(1);
@@ -30,6 +29,18 @@ struct Kill {
 
 #[test]
 fn leader_failover_keeps_acknowledged_writes() {
+    check_failovers(3);
+}
+
+#[test]
+#[ignore = "make test-faults: long run that asserts latency"]
+fn twenty_leader_failovers_lose_nothing_and_resume_writes_within_a_second() {
+    let (writes, kills) = check_failovers(20);
+    check_gaps(&writes, &kills);
+}
+
+/// Kills the leader `count` times under load, and checks the history, the final state and the watches.
+fn check_failovers(count: usize) -> (Vec<Write>, Vec<Kill>) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let urls: Vec<String> = (0..3).map(|i| cluster.client_url(i).to_owned()).collect();
     let watchers: Vec<Watcher> = urls.iter().map(|url| Watcher::start(url, 2)).collect();
@@ -37,7 +48,7 @@ fn leader_failover_keeps_acknowledged_writes() {
     std::thread::sleep(BETWEEN_KILLS);
 
     let mut kills = Vec::new();
-    for _ in 0..KILLS {
+    for _ in 0..count {
         kills.push(kill_the_leader(&mut cluster));
     }
     let writes = writers.stop();
@@ -53,7 +64,7 @@ fn leader_failover_keeps_acknowledged_writes() {
     let tally = judge(&writes, &events);
     println!("{tally:?}, revision {last}");
     assert!(
-        tally.acked > KILLS * WRITERS,
+        tally.acked > count * WRITERS,
         "too little load to prove anything: {tally:?}"
     );
     for url in &urls {
@@ -79,7 +90,7 @@ fn leader_failover_keeps_acknowledged_writes() {
             );
         }
     }
-    check_gaps(&writes, &kills);
+    (writes, kills)
 }
 
 /// Kills the leader, keeps it down for a while, restarts it and waits until it serves.
@@ -95,7 +106,7 @@ fn kill_the_leader(cluster: &mut Cluster) -> Kill {
 }
 
 /// Checks the write gaps. A kill's gap is the longest time that a surviving member acknowledged no write.
-fn check_gaps(writes: &[testkit::load::Write], kills: &[Kill]) {
+fn check_gaps(writes: &[Write], kills: &[Kill]) {
     let mut worst = Vec::new();
     for kill in kills {
         let until = kill.at + WATCHED_AFTER_KILL;

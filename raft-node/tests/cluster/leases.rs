@@ -45,6 +45,7 @@ async fn keep_alive(rpc: &Rpc, until: Instant) {
 }
 
 #[test]
+#[ignore = "make test-faults: needs to grant and renew 20,000 leases within their 5 s TTL"]
 fn many_leases_on_one_stream_survive_a_leader_change() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));

@@ -17,15 +17,19 @@ use tokio::{
 use tonic::{Code, Request, Status, transport::Channel};
 
 const WITHIN: Duration = Duration::from_secs(20);
-const TTL_S: i64 = 60;
+/// Long enough that no lease expires during a test, even on a loaded machine.
+const TTL_S: i64 = 600;
 
-fn on_each(steps: fn(Vec<String>) -> std::pin::Pin<Box<dyn Future<Output = ()>>>) {
-    let binary = programs::etcd_37();
-    for kind in [Kind::Dipper, Kind::Etcd { binary }] {
-        println!("{kind:?}");
-        let cluster = Cluster::start(kind, 3, &[]);
-        let urls = (0..3).map(|member| cluster.client_url(member).to_owned()).collect();
-        block_on(steps(urls));
+/// Runs `steps` with the client URLs of a new three-member cluster.
+fn on_cluster(kind: Kind, steps: impl AsyncFnOnce(Vec<String>)) {
+    let cluster = Cluster::start(kind, 3, &[]);
+    let urls = (0..3).map(|member| cluster.client_url(member).to_owned()).collect();
+    block_on(steps(urls));
+}
+
+fn etcd() -> Kind {
+    Kind::Etcd {
+        binary: programs::etcd_37(),
     }
 }
 
@@ -66,7 +70,13 @@ fn refusal<T>(result: Result<T, Status>) -> (Code, String) {
 
 #[test]
 fn lock_is_handed_over_in_order_across_members_and_clients() {
-    on_each(|urls| Box::pin(take_turns(urls)));
+    on_cluster(Kind::Dipper, take_turns);
+}
+
+#[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+fn etcd_hands_over_a_lock_in_the_same_order() {
+    on_cluster(etcd(), take_turns);
 }
 
 async fn take_turns(urls: Vec<String>) {
@@ -168,7 +178,13 @@ fn lock_cancelled_during_key_creation_leaves_no_key() {
 
 #[test]
 fn election_has_one_leader_visible_to_all_observers() {
-    on_each(|urls| Box::pin(elect(urls)));
+    on_cluster(Kind::Dipper, elect);
+}
+
+#[test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+fn etcd_runs_an_election_in_the_same_way() {
+    on_cluster(etcd(), elect);
 }
 
 async fn elect(urls: Vec<String>) {

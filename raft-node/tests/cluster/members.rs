@@ -86,15 +86,15 @@ fn await_members(rpc: &Rpc, what: &str, is_so: impl Fn(&[Member]) -> bool) {
 fn learner_is_added_and_promoted_and_a_voter_is_removed() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=100"]);
     let rpc = Rpc::connect(cluster.client_url(0));
-    for i in 0..300 {
-        rpc.put(format!("k{i}").as_bytes(), b"v").unwrap();
-    }
     let unhealthy = add(&rpc, "http://127.0.0.1:9", true).unwrap_err();
     assert_eq!(
         unhealthy.message(),
         "etcdserver: unhealthy cluster",
         "the members have only just connected"
     );
+    for i in 0..300 {
+        rpc.put(format!("k{i}").as_bytes(), b"v").unwrap();
+    }
     thread::sleep(SETTLED);
 
     let new = cluster.lay_out_newcomer();
@@ -229,6 +229,7 @@ impl Changes {
 /// Replaces live, just-killed and leading members in turn while clients write to all of them. Every acknowledged write
 /// must survive, whichever member acknowledged it.
 #[test]
+#[ignore = "make test-faults: long run"]
 fn thirty_replacements_under_load_lose_nothing() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=500"]);
     let mut changes = Changes {

@@ -31,12 +31,14 @@ const GROWTH_MAX: u64 = 100 * MIB;
 const PATIENCE: Duration = Duration::from_mins(2);
 
 #[test]
+#[ignore = "make test-faults: asserts resident memory"]
 fn followers_and_replay_build_no_response() {
     let growths = growth_of_others(Kind::Dipper);
     assert!(growths.iter().all(|growth| *growth < GROWTH_MAX), "{growths:?}");
 }
 
 #[test]
+#[ignore = "make test-faults: runs a build with an injected bug"]
 fn injected_bug_that_builds_every_response_is_detected() {
     let growths = growth_of_others(Kind::Mutant("every-member-builds-responses"));
     assert!(growths.iter().all(|growth| *growth > GROWTH_MAX), "{growths:?}");
@@ -67,6 +69,18 @@ fn growth_of_others(kind: Kind) -> [u64; 2] {
 
 #[test]
 fn transaction_with_oversized_response_applies_once_and_reports_it() {
+    check_oversized_responses();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts resident memory"]
+fn oversized_responses_are_not_built() {
+    let growths = check_oversized_responses();
+    assert!(growths.iter().all(|growth| *growth < GROWTH_MAX), "{growths:?}");
+}
+
+/// Sends transactions whose responses exceed the limit, and checks their outcome. Returns each member's growth.
+fn check_oversized_responses() -> [u64; 3] {
     let cluster = loaded(Kind::Dipper, 3, 5);
     let before = [0, 1, 2].map(|member| resident_bytes_peak(cluster.pid(member)));
     let ranges = |count| vec![Request::RequestRange(all()); count];
@@ -86,12 +100,12 @@ fn transaction_with_oversized_response_applies_once_and_reports_it() {
         assert!(error.to_string().contains("the answer is larger than"), "{error}");
     }
     let urls = [0, 1, 2].map(|member| cluster.client_url(member).to_owned());
-    for (member, url) in urls.iter().enumerate() {
+    for url in &urls {
         assert_eq!(Rpc::connect(url).get(b"x").unwrap().kvs[0].version, writes);
-        let growth = resident_bytes_peak(cluster.pid(member)) - before[member];
-        assert!(growth < GROWTH_MAX, "member {member} grew by {growth}");
     }
+    let growths = [0, 1, 2].map(|member| resident_bytes_peak(cluster.pid(member)).saturating_sub(before[member]));
     assert_hashes_equal(&urls, 6 + writes);
+    growths
 }
 
 #[test]
@@ -133,6 +147,7 @@ fn the_gateway_translates_large_responses_up_to_its_limit() {
 }
 
 #[test]
+#[ignore = "make test-faults: asserts resident memory"]
 fn requests_over_large_ranges_use_bounded_memory() {
     const KEYS: usize = 600;
     let mut cluster = loaded(Kind::Dipper, 1, KEYS);

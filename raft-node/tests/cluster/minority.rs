@@ -49,27 +49,49 @@ enum Survivor {
     Follower,
 }
 
+/// Whether a run also makes the checks that need an idle machine: how long responses take, short client deadlines, and
+/// that the fault hits writes in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Timing {
+    Checked,
+    Unchecked,
+}
+
 #[test]
+fn leader_without_quorum_rejects_requests_and_recovers() {
+    one_member_left(Fault::Killed, Survivor::Leader, Timing::Unchecked);
+}
+
+#[test]
+fn follower_without_quorum_rejects_requests_and_recovers() {
+    one_member_left(Fault::Stopped, Survivor::Follower, Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "make test-faults: asserts latency"]
 fn follower_loses_quorum_to_sigkill() {
-    one_member_left(Fault::Killed, Survivor::Follower);
+    one_member_left(Fault::Killed, Survivor::Follower, Timing::Checked);
 }
 
 #[test]
+#[ignore = "make test-faults: asserts latency"]
 fn leader_loses_quorum_to_sigkill() {
-    one_member_left(Fault::Killed, Survivor::Leader);
+    one_member_left(Fault::Killed, Survivor::Leader, Timing::Checked);
 }
 
 #[test]
+#[ignore = "make test-faults: asserts latency"]
 fn follower_loses_quorum_to_sigstop() {
-    one_member_left(Fault::Stopped, Survivor::Follower);
+    one_member_left(Fault::Stopped, Survivor::Follower, Timing::Checked);
 }
 
 #[test]
+#[ignore = "make test-faults: asserts latency"]
 fn leader_loses_quorum_to_sigstop() {
-    one_member_left(Fault::Stopped, Survivor::Leader);
+    one_member_left(Fault::Stopped, Survivor::Leader, Timing::Checked);
 }
 
-fn one_member_left(fault: Fault, survivor: Survivor) {
+fn one_member_left(fault: Fault, survivor: Survivor, timing: Timing) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(10));
     let left = if survivor == Survivor::Leader {
@@ -95,16 +117,16 @@ fn one_member_left(fault: Fault, survivor: Survivor) {
     }
     std::thread::sleep(Duration::from_millis(20));
     let writers = std::thread::spawn(move || writers.stop());
-    await_leaderless(&rpc, gone_at);
-    let answers = ask_everything(&rpc);
-    check_immediate_responses(&rpc);
-    check_stream(watch_ends, "watch", gone_at);
-    check_stream(keep_alive_ends, "keep-alive", gone_at);
+    await_leaderless(&rpc, gone_at, timing);
+    let answers = ask_everything(&rpc, timing);
+    check_immediate_responses(&rpc, timing);
+    check_stream(watch_ends, "watch", gone_at, timing);
+    check_stream(keep_alive_ends, "keep-alive", gone_at, timing);
     for answer in answers {
-        answer.check();
+        answer.check(timing);
     }
     let writes = writers.join().expect("the writers end");
-    check_in_flight_writes(&writes, gone_at, survivor);
+    check_in_flight_writes(&writes, gone_at, survivor, timing);
     assert!(
         watcher.lock().breaks.is_empty(),
         "a watch without hasleader broke: {:?}",
@@ -143,12 +165,13 @@ fn check_afterwards(urls: &[String], left: usize, writes: &[Write], watcher: Wat
     assert_hashes_equal(urls, last);
 }
 
-fn await_leaderless(rpc: &Rpc, gone_at: Instant) {
+fn await_leaderless(rpc: &Rpc, gone_at: Instant, timing: Timing) {
+    let within = match timing {
+        Timing::Checked => Duration::from_secs(3),
+        Timing::Unchecked => Duration::from_mins(1),
+    };
     while rpc.status().expect("Status needs no leader").leader != 0 {
-        assert!(
-            gone_at.elapsed() < Duration::from_secs(3),
-            "the member still reports a leader"
-        );
+        assert!(gone_at.elapsed() < within, "the member still reports a leader");
         std::thread::sleep(Duration::from_millis(5));
     }
     println!("leaderless after {:?}", gone_at.elapsed());
@@ -163,7 +186,7 @@ struct PendingRequest {
 
 impl PendingRequest {
     /// Asserts that the request waited for a leader and then failed with "no leader" in time.
-    fn check(self) {
+    fn check(self, timing: Timing) {
         let (took, answer) = block_on(self.answer).expect("a call does not panic");
         let status = answer.expect_err(self.what);
         println!(
@@ -179,6 +202,9 @@ impl PendingRequest {
             self.what,
             self.deadline
         );
+        if timing == Timing::Unchecked {
+            return;
+        }
         let end = match self.what {
             "range" => self.deadline.min(LEADERLESS_READ_TIMEOUT),
             _ => self.deadline,
@@ -188,8 +214,12 @@ impl PendingRequest {
     }
 }
 
-fn ask_everything(rpc: &Rpc) -> Vec<PendingRequest> {
-    let given = [Some(Duration::from_secs(1)), Some(Duration::from_secs(3)), None];
+fn ask_everything(rpc: &Rpc, timing: Timing) -> Vec<PendingRequest> {
+    // On a loaded machine, a client's own deadline can expire before the member's error arrives.
+    let given = match timing {
+        Timing::Checked => vec![Some(Duration::from_secs(1)), Some(Duration::from_secs(3)), None],
+        Timing::Unchecked => vec![None],
+    };
     given.into_iter().flat_map(|deadline| ask_with(rpc, deadline)).collect()
 }
 
@@ -267,7 +297,7 @@ where
 }
 
 /// Checks that serializable reads succeed, and that requests with `hasleader` are rejected immediately.
-fn check_immediate_responses(rpc: &Rpc) {
+fn check_immediate_responses(rpc: &Rpc, timing: Timing) {
     let serializable = || RangeRequest {
         key: b"kept".to_vec().into(),
         serializable: true,
@@ -276,11 +306,7 @@ fn check_immediate_responses(rpc: &Rpc) {
     let began = Instant::now();
     let read = rpc.range(serializable()).expect("a serializable read needs no leader");
     assert_eq!(read.kvs.first().map(|kv| &kv.value[..]), Some(&b"value"[..]));
-    assert!(
-        began.elapsed() < AT_ONCE,
-        "a serializable read took {:?}",
-        began.elapsed()
-    );
+    let read_took = began.elapsed();
 
     let began = Instant::now();
     let (mut kv, mut watch, mut lease) = (rpc.kv.clone(), rpc.watch.clone(), rpc.lease.clone());
@@ -305,11 +331,11 @@ fn check_immediate_responses(rpc: &Rpc) {
             "{what} with hasleader"
         );
     }
-    assert!(
-        began.elapsed() < AT_ONCE,
-        "refusals for hasleader took {:?}",
-        began.elapsed()
-    );
+    if timing == Timing::Checked {
+        let took = began.elapsed();
+        assert!(read_took < AT_ONCE, "a serializable read took {read_took:?}");
+        assert!(took < AT_ONCE, "refusals for hasleader took {took:?}");
+    }
 }
 
 fn requiring_leader<T>(message: T) -> Request<T> {
@@ -386,7 +412,7 @@ fn open_keep_alive(rpc: &Rpc) -> End {
 }
 
 /// Asserts that the stream closed with "no leader", in time but not prematurely.
-fn check_stream(end: End, what: &str, gone_at: Instant) {
+fn check_stream(end: End, what: &str, gone_at: Instant, timing: Timing) {
     let (ended_at, status) = block_on(end).expect("the reader of a stream does not panic");
     let after = ended_at - gone_at;
     println!("{what} with hasleader ended after {after:?}: {}", status.message());
@@ -395,16 +421,20 @@ fn check_stream(end: End, what: &str, gone_at: Instant) {
         (Code::Unavailable, NO_LEADER),
         "{what}"
     );
-    assert!(after <= STREAM_END + STREAM_GRACE, "{what} ended after {after:?}");
+    if timing == Timing::Checked {
+        assert!(after <= STREAM_END + STREAM_GRACE, "{what} ended after {after:?}");
+    }
     assert!(after >= STREAM_END / 3, "{what} closed too early: {after:?}");
 }
 
 /// Checks that writes in flight completed in time with an accurate outcome.
-fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor) {
+fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor, timing: Timing) {
     let mut said = std::collections::BTreeMap::<&str, usize>::new();
     for write in writes {
-        let took = write.ended - write.sent;
-        assert!(took <= DEFAULT_TIMEOUT + GRACE, "{write:?} took {took:?}");
+        if timing == Timing::Checked {
+            let took = write.ended - write.sent;
+            assert!(took <= DEFAULT_TIMEOUT + GRACE, "{write:?} took {took:?}");
+        }
         let text = match &write.outcome {
             Outcome::Acked(_) => "acknowledged",
             Outcome::Refused(text) | Outcome::Unknown(text) => text,
@@ -419,6 +449,9 @@ fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor
         );
     }
     println!("{survivor:?}: {said:?}");
+    if timing == Timing::Unchecked {
+        return;
+    }
     assert!(said.len() > 1, "no write was in flight when the quorum was lost");
     if survivor == Survivor::Leader {
         let sent = writes

@@ -3,10 +3,8 @@
 //! lists and writes.
 
 use std::{
-    fs,
     future::poll_fn,
-    net::{TcpListener, TcpStream},
-    os::unix::fs::PermissionsExt,
+    net::TcpStream,
     time::{Duration, Instant},
 };
 
@@ -21,8 +19,9 @@ use proto::{
 };
 use testkit::{
     Cluster, Kind,
-    files::resident_bytes_peak,
+    files::{require_open_files, resident_bytes_peak},
     load::Writers,
+    ports::Port,
     raw,
     raw::unary,
     rpc::{Rpc, block_on},
@@ -83,10 +82,7 @@ fn deeply_nested_transactions_crash_no_member() {
     for i in 0..cluster.len() {
         cluster.kill(i);
     }
-    for i in 0..cluster.len() {
-        cluster.restart(i);
-    }
-    cluster.await_ready(Duration::from_mins(1)).unwrap();
+    cluster.start_all();
     let all = proto::etcdserverpb::RangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
@@ -107,10 +103,7 @@ fn request_accepted_by_one_member_replicates_to_all() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
     let flag = format!("--max-request-bytes={}", 2 * LARGE);
     cluster.member_mut(0).arguments.push(flag);
-    for i in 0..cluster.len() {
-        cluster.restart(i);
-    }
-    cluster.await_ready(Duration::from_mins(1)).unwrap();
+    cluster.start_all();
     // Try two leaders, so that the large request is once appended directly and once forwarded.
     for leader in [0, 1] {
         let leads = cluster.await_leader(LEADER_WITHIN);
@@ -138,22 +131,18 @@ fn request_accepted_by_one_member_replicates_to_all() {
 
 #[test]
 fn connections_cannot_exhaust_file_descriptors() {
-    let scripts = tempfile::tempdir().unwrap();
-    let binary = scripts.path().join("dipper");
-    let dipper = env!("CARGO_BIN_EXE_dipper");
-    fs::write(
-        &binary,
-        format!("#!/bin/sh\nulimit -n {OPEN_FILES} && exec '{dipper}' \"$@\"\n"),
-    )
-    .unwrap();
-    fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
-    let kind = Kind::Other { binary };
-    let pages = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
-    let mut cluster = Cluster::start(kind, 1, &[&format!("--listen-metrics-urls=http://{pages}")]);
+    require_open_files(3 * OPEN_FILES as u64);
+    let metrics_port = Port::reserve();
+    let pages = format!("127.0.0.1:{}", metrics_port.number());
+    let flag = format!("--listen-metrics-urls={}", metrics_port.url());
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[&flag]);
+    let member = cluster.member_mut(0);
+    let dipper = std::mem::replace(&mut member.binary, "sh".into());
+    let script = format!(r#"ulimit -n {OPEN_FILES} && exec "$0" "$@""#);
+    member
+        .arguments
+        .splice(0..0, ["-c".to_owned(), script, dipper.display().to_string()]);
+    cluster.start_all();
     let rpc = Rpc::connect(cluster.client_url(0));
     rpc.put(b"before", b"1").unwrap();
     let clients = cluster.client_url(0).trim_start_matches("http://").to_owned();
@@ -227,6 +216,7 @@ async fn list(mut channel: Channel, url: String, body: Vec<u8>) {
 }
 
 #[test]
+#[ignore = "make test-faults: saturates the machine and asserts resident memory"]
 fn flood_of_lists_and_writes_does_not_starve_other_clients() {
     const BYTES: usize = 100 << 20;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
@@ -271,6 +261,7 @@ fn flood_of_lists_and_writes_does_not_starve_other_clients() {
 }
 
 #[test]
+#[ignore = "make test-faults: saturates the machine and asserts resident memory"]
 fn large_historical_lists_use_bounded_memory() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(LEADER_WITHIN);

@@ -316,7 +316,7 @@ fn member_that_followed() -> Cluster {
 }
 
 /// Writes the fixture. Run it manually, once per format, with
-/// `scripts/cargo test --release --workspace --test cluster -- --ignored make_fixture`. Use a `TMPDIR` with less than 1 GiB
+/// `scripts/cargo test --workspace --test cluster -- --ignored make_fixture`. Use a `TMPDIR` with less than 1 GiB
 /// free, or the log preallocates megabytes of WAL.
 #[test]
 #[ignore = "writes the fixture that the other tests read"]

@@ -15,7 +15,7 @@ use kv::{
 };
 use raft::eraftpb::{Entry, HardState};
 use replica::log::{Log, LogWrite, rocks::RocksLog};
-use rustix::process::{Resource, Rlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, Uid, geteuid, setrlimit};
 use testkit::{
     Cluster, Kind,
     files::{Started, start},
@@ -118,9 +118,10 @@ fn missing_file_is_corruption_but_a_directory_in_its_place_is_not() {
     assert_eq!(errors(directory.path()), [None, None]);
 }
 
-/// Helper that the tests below run as a child process. It opens their directory with too few file descriptors or as
-/// another user.
+/// Helper that the tests below run as a child process. It opens their directory with too few file descriptors or
+/// without root privileges.
 #[test]
+#[ignore = "subprocess of another test"]
 fn child_that_is_refused() {
     let Ok(refused) = std::env::var(REFUSED) else { return };
     let directory = PathBuf::from(std::env::var(DIRECTORY).unwrap());
@@ -139,15 +140,22 @@ fn child_that_is_refused() {
             "Raise the limit of open files",
         );
     } else {
-        let nobody = rustix::process::Uid::from_raw(NOBODY);
-        rustix::thread::set_thread_uid(nobody).unwrap();
+        // File modes do not restrict root.
+        if geteuid().is_root() {
+            rustix::thread::set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
+        }
         assert_refused(&errors(&directory), "Permission denied", "Give the file to the user");
     }
 }
 
 fn assert_child_is_refused(what: &str, directory: &Path) {
     let child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "refused_files::child_that_is_refused", "--nocapture"])
+        .args([
+            "--ignored",
+            "--exact",
+            "refused_files::child_that_is_refused",
+            "--nocapture",
+        ])
         .env(REFUSED, what)
         .env(DIRECTORY, directory)
         .output()
@@ -176,14 +184,20 @@ fn permission_error_is_not_reported_as_corruption() {
             open.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
         }
     }
-    for part in ["raft", "state"] {
-        fs::set_permissions(table(&directory.path().join(part)), fs::Permissions::from_mode(0o000)).unwrap();
-    }
+    let tables = ["raft", "state"].map(|part| table(&directory.path().join(part)));
+    let set_mode = |mode| {
+        for table in &tables {
+            fs::set_permissions(table, fs::Permissions::from_mode(mode)).unwrap();
+        }
+    };
+    set_mode(0o000);
     assert_child_is_refused("user", directory.path());
+    set_mode(0o600);
     assert_eq!(errors(directory.path()), [None, None]);
 }
 
 #[test]
+#[ignore = "make test-faults: needs root to mount a small disk"]
 fn full_disk_at_startup_is_not_reported_as_corruption() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let disk = SmallDisk::mount(&cluster.member(0).data_dir, 100);

@@ -22,6 +22,7 @@ const KEPT_MAX: u64 = 80 << 20;
 const WITHIN: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "make test-faults: asserts resident memory"]
 fn idle_member_flushes_and_releases_memory_after_a_burst() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(WITHIN);

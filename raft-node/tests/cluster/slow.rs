@@ -41,13 +41,6 @@ fn advertise(cluster: &mut Cluster, old: &str, new: &str) {
     }
 }
 
-fn start_all(cluster: &mut Cluster) {
-    for i in 0..cluster.len() {
-        cluster.restart(i);
-    }
-    cluster.await_ready(READY_WITHIN).unwrap();
-}
-
 /// Forwards each connection to `target`, and delays the bytes of both directions by `delay`.
 async fn delaying_proxy(listener: TcpListener, target: String, delay: Duration) {
     let mut pumps = JoinSet::new();
@@ -85,7 +78,6 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) 
 #[test]
 fn every_member_serves_over_links_with_300_ms_delay() {
     let flags = ["--heartbeat-interval=300", "--election-timeout=3000"];
-    // Bound first, so that they cannot take a port that is meant for a member.
     let listeners = [(); 3].map(|()| block_on(TcpListener::bind("127.0.0.1:0")).unwrap());
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
     let mut proxies = JoinSet::new();
@@ -100,7 +92,7 @@ fn every_member_serves_over_links_with_300_ms_delay() {
         let proxy = delaying_proxy(listener, target, Duration::from_millis(300));
         proxies.spawn_on(proxy, runtime().handle());
     }
-    start_all(&mut cluster);
+    cluster.start_all();
     grant(&Rpc::connect(cluster.client_url(0)), 1, 60);
     for i in 0..3 {
         let mut rpc = Rpc::connect(cluster.client_url(i));
@@ -144,7 +136,7 @@ int getaddrinfo(const char *name, const char *service, const struct addrinfo *hi
 fn members_connect_when_dns_lookups_take_3_s() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
     advertise(&mut cluster, "127.0.0.1", "localhost");
-    start_all(&mut cluster);
+    cluster.start_all();
     let (source, library) = (cluster.directory().join("slow.c"), cluster.directory().join("slow.so"));
     std::fs::write(&source, SLOW_RESOLVER).unwrap();
     let mut compiler = Command::new("cc");
@@ -158,7 +150,7 @@ fn members_connect_when_dns_lookups_take_3_s() {
         let preload = ("LD_PRELOAD".to_owned(), library.display().to_string());
         cluster.member_mut(i).variables.push(preload);
     }
-    start_all(&mut cluster);
+    cluster.start_all();
 }
 
 /// Holds a member's apply thread in its next futex call, until it is dropped.
@@ -189,6 +181,7 @@ impl Drop for StalledApply {
 }
 
 #[test]
+#[ignore = "make test-faults: needs strace"]
 fn renewed_lease_survives_a_stalled_apply() {
     const KEPT: i64 = 1;
     const REVOKED: i64 = 2;

@@ -294,6 +294,7 @@ fn watches_close_with_a_resumable_error() {
 }
 
 #[test]
+#[ignore = "make test-faults: asserts latency"]
 fn second_signal_forces_an_immediate_exit() {
     // Give the graceful shutdown something to wait for: a write that cannot commit.
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
@@ -335,6 +336,7 @@ fn second_signal_forces_an_immediate_exit() {
 }
 
 #[test]
+#[ignore = "make test-faults: asserts latency"]
 fn member_without_quorum_stops_within_the_time_limit() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
@@ -438,6 +440,7 @@ fn signal_as_pid_1(mut cluster: Cluster, signal: Signal, mut is_waiting: impl Fn
 }
 
 #[test]
+#[ignore = "make test-faults: needs a PID namespace"]
 fn pid_1_exits_on_a_signal_while_it_waits_to_join() {
     for signal in [Signal::TERM, Signal::INT] {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &[]);
@@ -450,6 +453,7 @@ fn pid_1_exits_on_a_signal_while_it_waits_to_join() {
 
 /// A FIFO stands for any system call that blocks, such as a DNS lookup or a read from a slow disk.
 #[test]
+#[ignore = "make test-faults: needs a PID namespace"]
 fn pid_1_exits_on_a_signal_while_a_read_blocks() {
     for (file, expected) in [("config.yaml", 128 + Signal::TERM.as_raw()), ("m0/FORMAT", 0)] {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);

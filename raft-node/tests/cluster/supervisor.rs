@@ -243,6 +243,7 @@ fn invalid_notify_socket_is_logged() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs strace"]
 fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
     let strace = programs::strace();
     let dir = tempfile::tempdir().unwrap();

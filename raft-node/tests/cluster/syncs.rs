@@ -14,6 +14,7 @@ use testkit::{Cluster, Kind, programs, rpc::Rpc};
 const PUTS: usize = 400;
 
 #[test]
+#[ignore = "make test-faults: needs strace"]
 fn two_members_sync_at_least_once_for_each_acknowledged_put() {
     let strace = programs::strace();
     let syncs = syncs_of_members(&strace, Kind::Dipper);
@@ -24,6 +25,7 @@ fn two_members_sync_at_least_once_for_each_acknowledged_put() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs strace, and runs a build with an injected bug"]
 fn a_build_without_syncs_fails_the_same_check() {
     let strace = programs::strace();
     let syncs = syncs_of_members(&strace, Kind::Mutant("no-sync"));

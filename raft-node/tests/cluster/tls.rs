@@ -25,6 +25,8 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use testkit::{
     Cluster, Kind,
     ca::{Authority, Certified, replace},
+    files::require_open_files,
+    ports::Port,
     rpc::{Rpc, block_on, runtime},
 };
 
@@ -242,10 +244,8 @@ fn every_port_rejects_missing_untrusted_and_revoked_certificates() {
     ca.revoke(&list, &[&revoked]);
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let member = cluster.member_mut(0);
-    let metrics = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        format!("https://{}", listener.local_addr().unwrap())
-    };
+    let metrics_port = Port::reserve();
+    let metrics = https(&metrics_port.url());
     member.arguments.push(format!("--listen-metrics-urls={metrics}"));
     member.arguments.extend(flags(&own, &ca.file()));
     member
@@ -281,7 +281,9 @@ fn every_port_rejects_missing_untrusted_and_revoked_certificates() {
 }
 
 #[test]
+#[ignore = "make test-faults: asserts latency"]
 fn stalled_handshakes_do_not_block_other_clients() {
+    require_open_files(2_048);
     let directory = tempfile::tempdir().unwrap();
     let ca = Authority::new(directory.path(), "ca");
     let own = ca.certify("member", 1);

@@ -21,6 +21,7 @@ use proto::etcdserverpb::{
 };
 use testkit::{
     Cluster, Kind,
+    ports::Port,
     rpc::{block_on, runtime},
 };
 use tokio::net::TcpListener;
@@ -208,10 +209,8 @@ fn put_is_traced_from_the_client_to_apply_on_every_member() {
 
 #[test]
 fn unreachable_collector_is_logged_and_blocks_no_request() {
-    // Find an address without a listener.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    drop(listener);
+    let closed = Port::reserve();
+    let address = format!("127.0.0.1:{}", closed.number());
     let flags = [
         "--enable-distributed-tracing",
         &format!("--distributed-tracing-address={address}"),
@@ -230,6 +229,6 @@ fn unreachable_collector_is_logged_and_blocks_no_request() {
         assert!(began.elapsed() < WITHIN, "{said}");
         std::thread::sleep(Duration::from_millis(50));
     };
-    assert!(said.contains(&address.to_string()), "{said}");
+    assert!(said.contains(&address), "{said}");
     assert!(cluster.stop(0, Duration::from_secs(10)).success());
 }

@@ -46,6 +46,7 @@ const MASKED_AFTER: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "make test-compat: needs Debian's etcd and etcdctl"]
 fn etcdctl_cannot_tell_dipper_from_etcd() {
     let (etcd, etcdctl) = (programs::etcd(), programs::etcdctl());
     assert_same(&etcdctl, Kind::Etcd { binary: etcd }, Kind::Dipper);
@@ -53,6 +54,7 @@ fn etcdctl_cannot_tell_dipper_from_etcd() {
 
 /// The masks must cover what differs between two clusters of the same program.
 #[test]
+#[ignore = "make test-compat: needs Debian's etcd and etcdctl"]
 fn etcdctl_cannot_tell_etcd_from_etcd() {
     let (etcd, etcdctl) = (programs::etcd(), programs::etcdctl());
     assert_same(

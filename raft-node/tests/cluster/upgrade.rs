@@ -55,16 +55,19 @@ fn add_member(url: &str) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "make test-compat: needs an earlier release"]
 fn rolling_upgrade_and_rollback_with_the_first_release() {
     upgrade_from(&programs::first_release(), 2);
 }
 
 #[test]
+#[ignore = "make test-compat: needs an earlier release"]
 fn rolling_upgrade_and_rollback_with_the_second_release() {
     upgrade_from(&programs::second_release(), FORMAT);
 }
 
 #[test]
+#[ignore = "make test-compat: needs an earlier release"]
 fn rolling_upgrade_and_rollback_with_the_last_release() {
     upgrade_from(&programs::last_release(), FORMAT);
 }

@@ -131,6 +131,7 @@ fn login(url: &str, name: &str) -> Duration {
 }
 
 #[test]
+#[ignore = "make test-faults: saturates the machine and asserts latency"]
 fn users_log_in_while_every_core_is_busy() {
     const LOGINS: usize = 10;
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
@@ -144,6 +145,7 @@ fn users_log_in_while_every_core_is_busy() {
 }
 
 #[test]
+#[ignore = "make test-faults: saturates the machine and asserts latency"]
 fn password_guessing_does_not_block_other_clients() {
     const GUESSERS: usize = 300;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);

@@ -119,6 +119,7 @@ fn all_accept(cluster: &Cluster, token: &str) -> bool {
 }
 
 #[test]
+#[ignore = "make test-faults: needs libfaketime"]
 fn tokens_are_valid_on_skewed_members_across_a_rolling_restart() {
     let mut cluster = skewed_cluster_with_auth("--auth-token=simple");
     let tokens = [0, 1, 2].map(|member| log_in(&cluster, member));
@@ -135,6 +136,7 @@ fn tokens_are_valid_on_skewed_members_across_a_rolling_restart() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs libfaketime"]
 fn tokens_expire_on_skewed_members() {
     const TTL: Duration = Duration::from_secs(3);
     let directory = tempfile::tempdir().unwrap();
@@ -178,6 +180,7 @@ fn backup_count(directory: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "make test-faults: needs libfaketime"]
 fn newest_backups_are_kept_after_clock_jumps() {
     const KEEP: usize = 2;
     let directory = tempfile::tempdir().unwrap();
@@ -197,6 +200,7 @@ fn newest_backups_are_kept_after_clock_jumps() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs libfaketime"]
 fn backup_age_recovers_after_the_clock_was_ahead() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);

@@ -184,15 +184,28 @@ fn a_fallback_server_without_records_does_not_overtake_a_slow_one() {
 }
 
 #[test]
+fn silent_servers_are_skipped() {
+    look_up_past_silent_servers();
+}
+
+#[test]
+#[ignore = "make test-faults: asserts latency"]
 fn silent_servers_are_skipped_within_the_handshake_timeout() {
+    let took = look_up_past_silent_servers();
+    assert!(took < PEER_HANDSHAKE, "{took:?}");
+}
+
+/// Checks a lookup in which only the third server responds, and returns its duration.
+fn look_up_past_silent_servers() -> Duration {
     let silent: Vec<UdpSocket> = (0..2).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
     let mut servers: Vec<SocketAddr> = silent.iter().map(|server| server.local_addr().unwrap()).collect();
     let (answering, answered) = serve(1, Answers::Whole);
     servers.push(answering);
     let began = Instant::now();
     assert_eq!(NameServers(servers).names([192, 0, 2, 1].into()).unwrap(), NAMES);
-    assert!(began.elapsed() < PEER_HANDSHAKE, "{:?}", began.elapsed());
+    let took = began.elapsed();
     answered.join().unwrap();
+    took
 }
 
 #[test]

@@ -465,6 +465,7 @@ const CHILD_WRITES: u64 = 50;
 
 /// Helper that `every_write_is_synced` runs as a child process under strace.
 #[test]
+#[ignore = "subprocess of another test"]
 fn child_that_writes() {
     let Ok(directory) = std::env::var(CHILD) else { return };
     let mut log = RocksLog::open(Path::new(&directory)).unwrap();
@@ -479,13 +480,14 @@ fn child_that_writes() {
 
 /// Uses strace to check that each write group fsyncs the WAL. A build without fsync fails this test.
 #[test]
+#[ignore = "make test-faults: needs strace"]
 fn every_write_is_synced() {
     let directory = tempfile::tempdir().unwrap();
     let trace = directory.path().join("trace");
     let status = std::process::Command::new("strace")
         .args(["-f", "-y", "-e", "trace=fsync,fdatasync", "-o", trace.to_str().unwrap()])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "log_damage::child_that_writes"])
+        .args(["--ignored", "--exact", "log_damage::child_that_writes"])
         .env(CHILD, directory.path().join("raft"))
         .stdout(std::process::Stdio::null())
         .status()

@@ -24,6 +24,7 @@ use raft_node::peer::{
     SnapshotSource, frame,
 };
 use tempfile::TempDir;
+use testkit::{files::require_open_files, ports::Port};
 
 const CLUSTER: u64 = 0xc1;
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -106,6 +107,8 @@ impl Incarnations for Memory {
 struct MemberState {
     id: u64,
     address: SocketAddr,
+    /// Keeps the address reserved while the member is stopped.
+    _port: Port,
     listener: Option<TcpListener>,
     memory: Memory,
     incarnation: [u8; 16],
@@ -120,10 +123,12 @@ struct Member {
 
 impl MemberState {
     fn new(id: u64) -> MemberState {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = Port::reserve();
+        let listener = TcpListener::bind(("127.0.0.1", port.number())).unwrap();
         MemberState {
             id,
             address: listener.local_addr().unwrap(),
+            _port: port,
             listener: Some(listener),
             memory: Memory::default(),
             incarnation: [id as u8; 16],
@@ -376,12 +381,10 @@ fn peer_that_does_not_read_gets_a_bounded_queue_and_is_disconnected() {
 
 #[test]
 fn refused_connections_are_retried_with_a_delay() {
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = nobody.local_addr().unwrap();
-    drop(nobody);
+    let closed = Port::reserve();
     let mut seat = MemberState::new(1);
     let began = Instant::now();
-    let member = seat.start(&[(2, vec![format!("http://{address}")])]);
+    let member = seat.start(&[(2, vec![closed.url()])]);
     // With two lanes, 6 failures take at least two retry delays.
     for _ in 0..6 {
         member.wait(|heard| matches!(heard, Event::Unreachable(2)).then_some(()));
@@ -391,11 +394,9 @@ fn refused_connections_are_retried_with_a_delay() {
 
 #[test]
 fn peer_that_still_sends_is_not_reported_gone_when_its_port_refuses() {
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap();
-    let closed = vec![format!("http://{}", nobody.local_addr().unwrap())];
-    drop(nobody);
+    let closed = Port::reserve();
     let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
-    let first = a.start(&[(2, closed)]);
+    let first = a.start(&[(2, vec![closed.url()])]);
     let second = b.start(&[(1, a.url())]);
     second.wait_connected(1);
     assert_eq!(send(&second.net, 1, Lane::Urgent, raft("here".into())), Sent::Queued);
@@ -560,6 +561,8 @@ fn garbage_on_the_peer_port_is_counted_and_disconnected() {
 
 #[test]
 fn a_thousand_idle_connections_do_not_lock_a_member_out() {
+    // Both ends of each connection are in this process.
+    require_open_files(3_000);
     let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
     let first = a.start(&[(2, b.url())]);
     let idle: Vec<_> = (0..1000).map(|_| TcpStream::connect(a.address).unwrap()).collect();

@@ -157,6 +157,7 @@ fn verify_server(verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTim
 }
 
 #[test]
+#[ignore = "make test-compat: needs openssl"]
 fn valid_chains_are_accepted_only_within_their_validity_period() {
     let openssl = make();
     for (side, cases, takes) in [
@@ -177,6 +178,7 @@ fn valid_chains_are_accepted_only_within_their_validity_period() {
 }
 
 #[test]
+#[ignore = "make test-compat: needs openssl"]
 fn tampered_certificates_are_rejected() {
     let openssl = make();
     for (trusted, shown) in [
@@ -238,6 +240,7 @@ fn member(kind: &Kind, openssl: &Openssl, trusted: &str) -> (Cluster, String) {
 }
 
 #[test]
+#[ignore = "make test-compat: needs openssl and etcd 3.7"]
 fn dipper_and_etcd_accept_the_same_client_certificates() {
     let binary = programs::etcd_37();
     let openssl = make();
@@ -311,6 +314,7 @@ fn put(program: &Path, openssl: &Openssl, urls: &[String], trusted: &str, shown:
 }
 
 #[test]
+#[ignore = "make test-compat: needs openssl and etcdctl"]
 fn cluster_and_clients_work_with_openssl_certificates() {
     let openssl = make();
     let dipperctl = Path::new(env!("CARGO_BIN_EXE_dipper")).with_file_name("dipperctl");
@@ -371,6 +375,7 @@ fn cluster_and_clients_work_with_openssl_certificates() {
 }
 
 #[test]
+#[ignore = "make test-compat: needs openssl"]
 fn x509_v1_certificate_can_be_revoked() {
     let openssl = make();
     let settings = "[ca]\ndefault_ca = own\n[own]\ndatabase = index\ndefault_md = sha256\ndefault_crl_days = 1\n";

@@ -65,6 +65,7 @@ fn start(openssl: &Openssl, dialling: &str) -> Cluster {
 }
 
 #[test]
+#[ignore = "make test-faults: needs openssl, and root for a private /etc/hosts"]
 fn peers_connect_with_only_a_wildcard_name() {
     let openssl = Openssl::new();
     let cluster = start(&openssl, "*.x.test");
@@ -72,6 +73,7 @@ fn peers_connect_with_only_a_wildcard_name() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs openssl, and root for a private /etc/hosts"]
 fn peer_whose_address_matches_no_certificate_name_is_rejected() {
     let openssl = Openssl::new();
     let cluster = start(&openssl, "*.y.test");

@@ -21,7 +21,9 @@ impl Openssl {
     pub fn run(&self, arguments: &str) -> String {
         let mut command = Command::new("openssl");
         command.current_dir(self.0.path()).args(arguments.split_whitespace());
-        let output = command.output().expect("openssl is installed (make test installs it)");
+        let output = command
+            .output()
+            .expect("openssl is not installed: `scripts/setup test` installs it");
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "openssl {arguments}: {errors}");
         String::from_utf8(output.stdout).unwrap()

@@ -94,6 +94,7 @@ fn takes(cluster: &Cluster, token: &str) -> bool {
 }
 
 #[test]
+#[ignore = "make test-compat: needs openssl and etcd 3.7"]
 fn tokens_of_every_signing_method_interoperate_with_etcd() {
     let etcd = programs::etcd_37();
     let directory = tempfile::tempdir().unwrap();
@@ -123,6 +124,7 @@ fn signed(claims: &Value, directory: &Path) -> String {
 }
 
 #[test]
+#[ignore = "make test-compat: needs openssl and etcd 3.7"]
 fn third_party_tokens_are_validated_as_by_etcd() {
     let etcd = programs::etcd_37();
     let directory = tempfile::tempdir().unwrap();
@@ -165,6 +167,7 @@ fn third_party_tokens_are_validated_as_by_etcd() {
 
 /// `openssl ecparam` writes the curve parameters before the key. etcd cannot read such a file.
 #[test]
+#[ignore = "make test-compat: needs openssl"]
 fn key_after_ec_parameters_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "ES256", "ecparam -name prime256v1 -genkey");
