@@ -137,6 +137,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, pause: Duration) {
 }
 
 #[test]
+#[ignore = "make test-faults: needs a snapshot transfer to start within 2 s"]
 fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
