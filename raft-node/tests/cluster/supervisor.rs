@@ -137,6 +137,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, pause: Duration) {
 }
 
 #[test]
+#[ignore = "make test-faults: needs a snapshot transfer to start within 2 s"]
 fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
@@ -243,6 +244,7 @@ fn invalid_notify_socket_is_logged() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs strace"]
 fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
     let strace = programs::strace();
     let dir = tempfile::tempdir().unwrap();
