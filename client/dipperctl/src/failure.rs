@@ -1,6 +1,8 @@
 //! Command failures: etcdctl's exit codes and its one-line message on standard error.
 
 use dipper_client::{Error, ServerError};
+use host::{StartError, backup::FileError};
+use prost::Message;
 
 /// etcdctl's exit codes (`pkg/cobrautl`), which scripts depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +57,24 @@ impl From<std::io::Error> for Failure {
     }
 }
 
+impl From<archive::Error> for Failure {
+    fn from(error: archive::Error) -> Self {
+        Self::new(Exit::Error, error.to_string())
+    }
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Self {
+        Self::new(Exit::Error, error.to_string())
+    }
+}
+
+impl From<FileError> for Failure {
+    fn from(error: FileError) -> Self {
+        Self::new(Exit::Error, error.to_string())
+    }
+}
+
 /// Returns etcdctl's text for an error. For timeouts and unreachable members that is only "context deadline exceeded".
 pub fn explain(error: &Error) -> String {
     match error {
@@ -63,4 +83,14 @@ pub fn explain(error: &Error) -> String {
         Error::Timeout { .. } | Error::Unavailable { .. } => "context deadline exceeded".to_owned(),
         other => other.to_string(),
     }
+}
+
+/// Fails with gRPC's error text if `message` is larger than `max` bytes. A `max` of 0 means unlimited.
+pub fn check_message_size(action: &str, message: &impl Message, max: usize) -> Result<(), Failure> {
+    let length = message.encoded_len();
+    if max == 0 || length <= max {
+        return Ok(());
+    }
+    let text = format!("rpc error: code = ResourceExhausted desc = {action} larger than max ({length} vs. {max})");
+    Err(Failure::new(Exit::Error, text))
 }

@@ -1,61 +1,43 @@
 //! `dipperctl`: an etcdctl-compatible command line client (same commands, output and exit codes) and a load generator,
 //! built on `dipper-client`.
 //!
-//! Each command has a module that parses its arguments and sends the request; `output` prints the response.
+//! This file parses the command line and dispatches to a command. Each module depends only on those listed after it:
+//!
+//! - `commands`: the commands and their arguments
+//! - `support`: member clients, archive access, retries and signal handling
+//! - `args`: global flags and shared argument parsing
+//! - `output`: printing in each `--write-out` format
+//! - `failure`: error messages and exit codes
 
-mod alarm;
-mod archive;
-mod auth;
-mod bench;
-mod check;
-mod cluster;
-mod completion;
-mod discovery;
-mod doctor;
-mod downgrade;
-mod everyone;
+mod args;
+mod commands;
 mod failure;
-mod follow;
-mod global;
-mod history;
-mod insist;
-mod interrupts;
-mod json;
-mod keys;
-mod lease;
-mod lock;
-mod man;
-mod member;
-mod mirror;
-mod moment;
-mod offline;
 mod output;
-mod quote;
-mod replace;
-mod role;
-mod secret;
-mod snapshot;
-mod switches;
-mod table;
-mod top;
-mod txn;
-mod user;
-mod watch;
+mod support;
 
 /// With the C library's allocator, allocation takes about 20% of the client's CPU time per request.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+use std::{ffi::OsString, process::ExitCode};
 
 use clap::{
-    Args, CommandFactory, FromArgMatches, Parser, Subcommand,
+    CommandFactory, FromArgMatches, Parser, Subcommand,
     error::{ContextKind, ErrorKind},
 };
 
 use crate::{
+    args::{
+        bool_flags,
+        global::{self, Global},
+    },
+    commands::{
+        alarm,
+        auth::{self, role, user},
+        bench, check, completion, defrag, doctor, downgrade, endpoint, follow, history, keys, lease, lock, man, member,
+        mirror, offline, snapshot, top, txn, watch,
+    },
     failure::{Exit, Failure},
-    global::Global,
 };
 
 /// The etcdctl version whose command line this program is compatible with.
@@ -113,12 +95,12 @@ enum Command {
     #[command(subcommand)]
     Role(role::Role),
     /// Query each endpoint for its health, status or hash
-    Endpoint(cluster::Endpoint),
+    Endpoint(endpoint::Endpoint),
     /// List or disarm alarms
     #[command(subcommand)]
     Alarm(alarm::Alarm),
     /// Defragment each endpoint (Dipper reclaims space automatically)
-    Defrag(Defrag),
+    Defrag(defrag::Defrag),
     /// Check whether another version can use a member's data directory
     Migrate(offline::Migrate),
     /// Print the hash of the key-value history in a snapshot
@@ -127,7 +109,7 @@ enum Command {
     #[command(subcommand)]
     Downgrade(downgrade::Downgrade),
     /// Transfer leadership to another member
-    MoveLeader(cluster::MoveLeader),
+    MoveLeader(endpoint::MoveLeader),
     /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
@@ -157,15 +139,6 @@ enum Command {
     Version,
 }
 
-#[derive(Debug, Args)]
-struct Defrag {
-    #[command(flatten)]
-    selection: cluster::EndpointSelection,
-    /// Accepted for etcdutl compatibility; a stopped member's data directory needs no defragmentation
-    #[arg(long)]
-    data_dir: Option<PathBuf>,
-}
-
 impl Command {
     fn needs_cluster(&self) -> bool {
         match self {
@@ -173,7 +146,7 @@ impl Command {
                 false
             }
             Self::Snapshot(snapshot) => snapshot.needs_cluster(),
-            Self::Defrag(defrag) => defrag.data_dir.is_none(),
+            Self::Defrag(defrag) => defrag.needs_cluster(),
             _ => true,
         }
     }
@@ -215,9 +188,9 @@ fn warn_about_unknown_variables() {
 
 /// Parses the command line. Usage errors exit with code 1 as in etcdctl, instead of clap's 2.
 fn parse() -> Result<Arguments, Failure> {
-    let read = switches::read(Arguments::command(), std::env::args_os());
-    let read = read.and_then(|matches| Arguments::from_arg_matches(&matches));
-    read.map_err(|error| match error.kind() {
+    let matches = bool_flags::parse(Arguments::command(), std::env::args_os());
+    let arguments = matches.and_then(|matches| Arguments::from_arg_matches(&matches));
+    arguments.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
         kind => Failure::new(Exit::Error, parse_error_message(&error, kind)),
     })
@@ -283,10 +256,7 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
             Command::Role(role) => role.run(&global).await,
             Command::Endpoint(endpoint) => endpoint.run(&global).await,
             Command::Alarm(alarm) => alarm.run(&global).await,
-            Command::Defrag(defrag) => match defrag.data_dir {
-                Some(data_dir) => offline::defragment(&data_dir),
-                None => alarm::defragment(&defrag.selection, &global).await,
-            },
+            Command::Defrag(defrag) => defrag.run(&global).await,
             Command::Hashkv(hash) => hash.run(&global),
             Command::Downgrade(downgrade) => downgrade.run(&global).await,
             Command::MoveLeader(move_leader) => move_leader.run(&global).await,

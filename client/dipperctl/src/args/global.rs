@@ -1,0 +1,308 @@
+//! Global flags, with etcdctl's names, defaults and `ETCDCTL_*` variables, and the client built from them.
+
+use std::{cell::OnceCell, fs, io::Write, time::Duration};
+
+use clap::{ArgAction, Args};
+use dipper_client::{Client, ClientBuilder, ConnectOptions, Tls, Writes};
+use prost::Message;
+
+use super::{
+    discovery::Discovery,
+    parse::duration,
+    secret::{self, Secret},
+};
+use crate::{
+    failure::{Exit, Failure, check_message_size},
+    output::{Format, Output},
+};
+
+/// etcdctl's default.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Flags accepted before or after any command.
+#[allow(clippy::struct_excessive_bools)] // These mirror etcdctl's flags.
+#[derive(Clone, Debug, Args)]
+pub struct Global {
+    /// gRPC endpoints
+    #[arg(
+        long,
+        env = "ETCDCTL_ENDPOINTS",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379",
+        global = true
+    )]
+    pub endpoints: Vec<String>,
+    #[command(flatten)]
+    discovery: Discovery,
+    /// Output format (fields, json, protobuf, simple, table)
+    #[arg(short, long, env = "ETCDCTL_WRITE_OUT", default_value = "simple", global = true)]
+    write_out: String,
+    /// Print byte strings as hex encoded strings
+    #[arg(long, env = "ETCDCTL_HEX", global = true)]
+    hex: bool,
+    /// Timeout for each connection attempt
+    #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", default_value = "2s", value_parser = duration, global = true)]
+    dial_timeout: Duration,
+    /// Command timeout [default: 5s] (does not apply to watch, lock, elect and keep-alive; applies to snapshot save
+    /// only if set)
+    #[arg(long, env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = duration, global = true)]
+    pub command_timeout: Option<Duration>,
+    /// Interval between keepalive pings on an active connection; etcd requires at least 5s
+    #[arg(long, env = "ETCDCTL_KEEPALIVE_TIME", default_value = "6s", value_parser = duration, global = true)]
+    keepalive_time: Duration,
+    /// Timeout for the response to a keepalive ping
+    #[arg(long, env = "ETCDCTL_KEEPALIVE_TIMEOUT", default_value = "6s", value_parser = duration, global = true)]
+    keepalive_timeout: Duration,
+    /// Maximum request size in bytes (0: only the server's limit applies)
+    #[arg(long, env = "ETCDCTL_MAX_REQUEST_BYTES", default_value_t = 0, global = true)]
+    max_request_bytes: usize,
+    /// Maximum response size in bytes (0: unlimited)
+    #[arg(long, env = "ETCDCTL_MAX_RECV_BYTES", default_value_t = 0, global = true)]
+    max_recv_bytes: usize,
+    /// Username[:password] for authentication (prompts for the password if omitted)
+    #[arg(long, env = "ETCDCTL_USER", hide_env_values = true, global = true)]
+    user: Option<Secret>,
+    /// Password for authentication (if this option is used, --user option shouldn't include password)
+    #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true, global = true)]
+    password: Option<Secret>,
+    /// JWT token for authentication (if this option is used, --user and --password should not be set)
+    #[arg(long, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true, global = true)]
+    auth_jwt_token: Option<Secret>,
+    /// Verify certificates of TLS-enabled secure servers using this CA bundle
+    #[arg(
+        long,
+        env = "ETCDCTL_CACERT",
+        default_value = "",
+        hide_default_value = true,
+        global = true
+    )]
+    cacert: String,
+    /// Identify secure client using this TLS certificate file
+    #[arg(
+        long,
+        env = "ETCDCTL_CERT",
+        default_value = "",
+        hide_default_value = true,
+        global = true
+    )]
+    cert: String,
+    /// Identify secure client using this TLS key file
+    #[arg(
+        long,
+        env = "ETCDCTL_KEY",
+        default_value = "",
+        hide_default_value = true,
+        global = true
+    )]
+    key: String,
+    /// Skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)
+    #[arg(long, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", global = true)]
+    insecure_skip_tls_verify: bool,
+    /// Disable transport security for endpoints without a URL scheme
+    #[arg(long, env = "ETCDCTL_INSECURE_TRANSPORT", default_value_t = true, default_missing_value = "true",
+        num_args = 0..=1, require_equals = true, action = ArgAction::Set, global = true)]
+    insecure_transport: bool,
+    /// Accepted for etcdctl compatibility; has no effect
+    #[arg(long, env = "ETCDCTL_DEBUG", global = true)]
+    debug: bool,
+    /// The password entered at the prompt.
+    #[arg(skip)]
+    prompted_password: OnceCell<Secret>,
+}
+
+/// TLS settings and credentials for the destination cluster of `make-mirror`, `follow` and `move`.
+#[derive(Debug, Args)]
+pub struct Destination {
+    // Each flag needs an explicit id. The default id, the field name, would collide with the source's global flag.
+    /// Verify the destination's certificates using this CA bundle
+    #[arg(
+        long = "dest-cacert",
+        id = "dest-cacert",
+        default_value = "",
+        hide_default_value = true
+    )]
+    cacert: String,
+    /// Identify this client at the destination using this TLS certificate file
+    #[arg(long = "dest-cert", id = "dest-cert", default_value = "", hide_default_value = true)]
+    cert: String,
+    /// Identify this client at the destination using this TLS key file
+    #[arg(long = "dest-key", id = "dest-key", default_value = "", hide_default_value = true)]
+    key: String,
+    /// Disable transport security for destination endpoints without a URL scheme
+    #[arg(long = "dest-insecure-transport", id = "dest-insecure-transport", default_value_t = true, default_missing_value = "true", num_args = 0..=1,
+        require_equals = true, action = ArgAction::Set)]
+    insecure_transport: bool,
+    /// Username[:password] for the destination (prompts for the password if omitted)
+    #[arg(long = "dest-user", id = "dest-user")]
+    user: Option<Secret>,
+    /// Password for the destination (if this option is used, --dest-user shouldn't include a password)
+    #[arg(long = "dest-password", id = "dest-password")]
+    password: Option<Secret>,
+}
+
+impl Global {
+    /// Returns these settings for a destination cluster. It inherits no credentials or TLS trust from the source.
+    pub fn for_destination(&self, endpoints: &str, destination: Destination) -> Result<Self, Failure> {
+        let is_missing = |user: &Secret| destination.password.is_none() && user.name_and_password().1.is_none();
+        let password = if destination.user.as_ref().is_some_and(is_missing) {
+            Some(Secret(secret::ask("Destination Password: ")?))
+        } else {
+            destination.password
+        };
+        Ok(Self {
+            endpoints: endpoints.split(',').map(str::to_owned).collect(),
+            cacert: destination.cacert,
+            cert: destination.cert,
+            key: destination.key,
+            insecure_transport: destination.insecure_transport,
+            insecure_skip_tls_verify: false,
+            user: destination.user,
+            password,
+            auth_jwt_token: None,
+            discovery: Discovery::default(),
+            prompted_password: OnceCell::new(),
+            ..self.clone()
+        })
+    }
+
+    /// Replaces the endpoints with those found through `--discovery-srv`, if that flag is set.
+    pub fn with_discovered_endpoints(mut self) -> Result<Self, Failure> {
+        if let Some(endpoints) = self.discovery.endpoints()? {
+            self.endpoints = endpoints;
+        }
+        Ok(self)
+    }
+
+    /// Rejects a request larger than `--max-request-bytes`.
+    pub fn check_request(&self, request: &impl Message) -> Result<(), Failure> {
+        check_message_size("trying to send message", request, self.max_request_bytes)
+    }
+
+    /// Returns a client for `--endpoints`. It connects on its first request.
+    pub fn client(&self) -> Result<Client, Failure> {
+        self.client_of(&self.endpoints)
+    }
+
+    /// Returns a client for `endpoints` instead of `--endpoints`.
+    pub fn client_of<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<Client, Failure> {
+        let builder = self
+            .credentials(endpoints)?
+            .endpoints(endpoints)
+            .options(self.options());
+        builder.lazy().map_err(|error| Failure::arguments(error.to_string()))
+    }
+
+    /// Returns a builder with the credentials and TLS settings for `endpoints`. The caller adds the endpoints.
+    pub fn credentials<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<ClientBuilder, Failure> {
+        let builder = Client::builder();
+        let builder = match (self.user_and_password()?, &self.auth_jwt_token) {
+            (_, Some(token)) => builder.token(&token.0),
+            (Some((name, password)), None) => builder.user(name, password),
+            (None, None) => builder,
+        };
+        Ok(match self.tls(endpoints)? {
+            Some(tls) => builder.tls(tls),
+            None => builder,
+        })
+    }
+
+    /// Returns the TLS configuration, or `None` if neither a flag nor an endpoint's scheme calls for TLS.
+    fn tls<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<Option<Tls>, Failure> {
+        let is_given = |file: &String| !file.is_empty();
+        let read = |flag: &str, file: &String| {
+            fs::read(file).map_err(|error| Failure::arguments(format!("--{flag} {file}: {error}")))
+        };
+        let is_wanted = [&self.cacert, &self.cert, &self.key].into_iter().any(is_given)
+            || !self.insecure_transport
+            || endpoints.iter().any(|endpoint| {
+                ["https:", "unixs:"]
+                    .iter()
+                    .any(|scheme| endpoint.as_ref().starts_with(scheme))
+            });
+        if !is_wanted {
+            return Ok(None);
+        }
+        let tls = if self.insecure_skip_tls_verify {
+            Tls::trusting_anyone()
+        } else if is_given(&self.cacert) {
+            Tls::signed_by(&read("cacert", &self.cacert)?)
+        } else {
+            Tls::of_this_machine()
+        };
+        let mut tls = tls.map_err(|error| Failure::arguments(format!("--cacert {}: {error}", self.cacert)))?;
+        if let Some(name) = self.discovery.server_name() {
+            let named = tls.with_server_name(name);
+            tls = named.map_err(|error| Failure::arguments(format!("--discovery-srv {name}: {error}")))?;
+        }
+        if !is_given(&self.cert) && !is_given(&self.key) {
+            return Ok(Some(tls));
+        }
+        let tls = tls.with_certificate(&read("cert", &self.cert)?, &read("key", &self.key)?);
+        let why = |error| format!("--cert {} --key {}: {error}", self.cert, self.key);
+        tls.map(Some).map_err(|error| Failure::arguments(why(error)))
+    }
+
+    /// Returns the user name and password, prompting for the password if necessary.
+    fn user_and_password(&self) -> Result<Option<(&str, &str)>, Failure> {
+        let Some(user) = self.user.as_ref().filter(|user| !user.0.is_empty()) else {
+            return Ok(None);
+        };
+        let credentials = match (&self.password, user.name_and_password()) {
+            (Some(password), _) if !password.0.is_empty() => (user.0.as_str(), password.0.as_str()),
+            (_, (name, Some(password))) => (name, password),
+            (_, (name, None)) => {
+                // Prompt only once, even if the command creates several clients.
+                if self.prompted_password.get().is_none() {
+                    drop(self.prompted_password.set(Secret(secret::ask("Password: ")?)));
+                }
+                (
+                    name,
+                    self.prompted_password
+                        .get()
+                        .map_or("", |prompted_password| &prompted_password.0),
+                )
+            }
+        };
+        Ok(Some(credentials))
+    }
+
+    pub fn options(&self) -> ConnectOptions {
+        ConnectOptions {
+            call_deadline: self.command_timeout.unwrap_or(COMMAND_TIMEOUT),
+            connect_timeout: self.dial_timeout,
+            keepalive_interval: self.keepalive_time,
+            keepalive_timeout: self.keepalive_timeout,
+            // Send writes to the endpoints that the user named, instead of routing them to the leader.
+            writes: Writes::ToEndpoints,
+            ..Default::default()
+        }
+    }
+
+    /// Returns the printer configured by `--write-out` and `--hex`.
+    pub fn output(&self) -> Result<Output, Failure> {
+        let format = match self.write_out.as_str() {
+            "simple" => Format::Simple,
+            "json" => Format::Json,
+            "protobuf" => Format::Protobuf,
+            "fields" => Format::Fields,
+            "table" => Format::Table,
+            _ => return Err(Failure::new(Exit::BadFeature, "unsupported output format")),
+        };
+        Ok(Output {
+            format,
+            hex: self.hex,
+            value_only: false,
+            reply_bytes_max: self.max_recv_bytes,
+        })
+    }
+}
+
+/// Prints the global flags, for the `options` command.
+pub fn show(command: &clap::Command) -> Result<(), Failure> {
+    let flags = command.get_arguments().filter(|flag| flag.is_global_set()).cloned();
+    let mut shown = clap::Command::new("dipperctl")
+        .disable_help_flag(true)
+        .help_template("The following options can be passed to any command:\n\n{options}\n")
+        .args(flags);
+    Ok(std::io::stdout().write_all(shown.render_help().to_string().as_bytes())?)
+}

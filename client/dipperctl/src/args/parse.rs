@@ -1,0 +1,115 @@
+//! Parses durations, integers and command lines with Go's syntax and error texts, as etcdctl does.
+
+use std::time::Duration;
+
+use crate::output::go_format::unquoted;
+
+/// Parses a Go duration with one or more units: `500ms`, `2s`, `1m30s`.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    let bad = || format!("time: invalid duration {text:?}");
+    let mut total = 0.0;
+    let mut rest = text;
+    while !rest.is_empty() {
+        let digits = rest
+            .find(|char: char| !char.is_ascii_digit() && char != '.')
+            .ok_or_else(bad)?;
+        let (number, tail) = rest.split_at(digits);
+        let unit_end = tail.find(|char: char| char.is_ascii_digit()).unwrap_or(tail.len());
+        let (unit, tail) = tail.split_at(unit_end);
+        let seconds = match unit {
+            "ns" => 1e-9,
+            "us" | "µs" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            _ => return Err(bad()),
+        };
+        total += number.parse::<f64>().map_err(|_| bad())? * seconds;
+        rest = tail;
+    }
+    if text.is_empty() {
+        Err(bad())
+    } else {
+        Duration::try_from_secs_f64(total).map_err(|_| bad())
+    }
+}
+
+/// Parses a signed integer. Errors have the exact text of Go's `strconv`.
+pub fn parse_i64(text: &str, radix: u32) -> Result<i64, String> {
+    i64::from_str_radix(text, radix).map_err(|error| go_parse_error("ParseInt", text, &error))
+}
+
+/// Like [`parse_i64`], for unsigned integers.
+pub fn parse_u64(text: &str, radix: u32) -> Result<u64, String> {
+    u64::from_str_radix(text, radix).map_err(|error| go_parse_error("ParseUint", text, &error))
+}
+
+fn go_parse_error(function: &str, text: &str, error: &std::num::ParseIntError) -> String {
+    use std::num::IntErrorKind::{NegOverflow, PosOverflow};
+    let why = match error.kind() {
+        PosOverflow | NegOverflow => "value out of range",
+        _ => "invalid syntax",
+    };
+    format!("strconv.{function}: parsing {text:?}: {why}")
+}
+
+/// Splits a line at whitespace. `"..."` is a Go string literal, and `'...'` is taken verbatim.
+pub fn words(line: &str) -> Option<Vec<std::ffi::OsString>> {
+    use std::os::unix::ffi::OsStringExt;
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
+    while let Some(first) = rest.chars().next() {
+        let (word, tail) = match first {
+            '"' => {
+                let end = closing_quote(rest)?;
+                (unquoted(&rest[..=end])?, &rest[end + 1..])
+            }
+            '\'' => {
+                let end = rest[1..].find('\'')? + 1;
+                (rest.as_bytes()[1..end].to_vec(), &rest[end + 1..])
+            }
+            _ => {
+                let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
+                (rest.as_bytes()[..end].to_vec(), &rest[end..])
+            }
+        };
+        words.push(std::ffi::OsString::from_vec(word));
+        rest = tail.trim_start();
+    }
+    Some(words)
+}
+
+fn closing_quote(text: &str) -> Option<usize> {
+    let mut escaped = false;
+    for (at, byte) in text.bytes().enumerate().skip(1) {
+        match byte {
+            _ if escaped => escaped = false,
+            b'\\' => escaped = true,
+            b'"' => return Some(at),
+            _ => {}
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_supports_single_and_double_quotes() {
+        let words = words(r#"put "a \"b" 'c d' e"#).unwrap();
+        assert_eq!(words, ["put", "a \"b", "c d", "e"]);
+        assert!(super::words("put \"a").is_none());
+    }
+
+    #[test]
+    fn parses_go_durations() {
+        assert_eq!(duration("1m30s"), Ok(Duration::from_secs(90)));
+        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
+        for bad in ["", "5", "s", "5 s", "5x"] {
+            assert!(duration(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! `alarm list` and `alarm disarm`.
+
+use clap::Subcommand;
+use dipper_client::etcdserverpb::{AlarmMember, AlarmResponse};
+
+use crate::{
+    args::global::Global,
+    failure::Failure,
+    output::{Output, json},
+};
+
+#[derive(Debug, Subcommand)]
+pub enum Alarm {
+    /// Lists active alarms
+    List,
+    /// Disarms all alarms
+    Disarm,
+}
+
+impl Alarm {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (client, output) = (global.client()?, global.output()?);
+        let alarms = match self {
+            Self::List => client.alarms().await?,
+            Self::Disarm => client.disarm_alarms().await?,
+        };
+        print(&alarms, output)
+    }
+}
+
+fn print(response: &AlarmResponse, output: Output) -> Result<(), Failure> {
+    let line = |alarm: &AlarmMember| format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name());
+    let object = |alarm: &AlarmMember| {
+        json::Object::new()
+            .number("memberID", alarm.member_id)
+            .number("alarm", alarm.alarm)
+            .end()
+    };
+    let lines: Vec<_> = response.alarms.iter().map(line).collect();
+    let objects: Vec<_> = response.alarms.iter().map(object).collect();
+    let json = json::Object::new()
+        .header(response.header.as_ref())
+        .list("alarms", &objects)
+        .end();
+    output.reply(response, |output| output.lines(&lines, &json))
+}

@@ -1,0 +1,61 @@
+//! `auth enable`, `auth disable` and `auth status`, compatible with etcdctl.
+//!
+//! The `user` and `role` commands are in the submodules.
+
+pub mod role;
+pub mod user;
+
+use clap::Subcommand;
+use dipper_client::{Client, Error, ServerError};
+
+use crate::{
+    args::global::Global,
+    failure::Failure,
+    output::{json, print_line},
+};
+
+#[derive(Debug, Subcommand)]
+pub enum Auth {
+    /// Enables authentication
+    Enable,
+    /// Disables authentication
+    Disable,
+    /// Returns authentication status
+    Status,
+}
+
+impl Auth {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (output, client) = (global.output()?, global.client()?);
+        match self {
+            Self::Enable => {
+                enable(&client).await?;
+                print_line("Authentication Enabled")
+            }
+            Self::Disable => {
+                client.auth_disable().await?;
+                print_line("Authentication Disabled")
+            }
+            Self::Status => {
+                let status = client.auth_status().await?;
+                let (enabled, revision) = (status.enabled, status.auth_revision);
+                let text = format!("Authentication Status: {enabled}\nAuthRevision: {revision}");
+                output.reply(&status, |output| output.line(&text, &json::auth_status(&status)))
+            }
+        }
+    }
+}
+
+/// Enables authentication, first granting the `root` role to the `root` user if that is all that is missing.
+async fn enable(client: &Client) -> Result<(), Error> {
+    match client.auth_enable().await {
+        Err(error) if error.row() == Some(&ServerError::RootRoleNotExist) => {}
+        other => return other.map(drop),
+    }
+    match client.role_add("root").await {
+        Err(error) if error.row() != Some(&ServerError::RoleAlreadyExist) => return Err(error),
+        _ => {}
+    }
+    client.user_grant_role("root", "root").await?;
+    client.auth_enable().await.map(drop)
+}

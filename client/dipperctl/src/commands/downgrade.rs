@@ -1,0 +1,51 @@
+//! `downgrade`: moves an etcd cluster back to the previous minor version. Dipper has no such version and returns an
+//! error.
+
+use clap::Subcommand;
+use dipper_client::etcdserverpb::downgrade_request::DowngradeAction;
+
+use crate::{args::global::Global, failure::Failure, output::json};
+
+#[derive(Debug, Subcommand)]
+pub enum Downgrade {
+    /// Checks whether the cluster can be downgraded to a version
+    Validate {
+        /// Target version, such as 3.6
+        args: Vec<String>,
+    },
+    /// Starts a downgrade, so that members can be replaced with the target version
+    Enable {
+        /// Target version, such as 3.6
+        args: Vec<String>,
+    },
+    /// Cancels the ongoing downgrade
+    Cancel,
+}
+
+impl Downgrade {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (action, name, version) = match self {
+            Self::Validate { args } => (DowngradeAction::Validate, "validate", target(args)?),
+            Self::Enable { args } => (DowngradeAction::Enable, "enable", target(args)?),
+            Self::Cancel => (DowngradeAction::Cancel, "cancel", String::new()),
+        };
+        let output = global.output()?;
+        let reply = global.client()?.downgrade(action, version).await?;
+        let text = format!("Downgrade {name} success, cluster version {}", reply.version);
+        let json = json::Object::new()
+            .header(reply.header.as_ref())
+            .text("version", &reply.version)
+            .end();
+        output.reply(&reply, |output| output.line(&text, &json))
+    }
+}
+
+fn target(args: Vec<String>) -> Result<String, Failure> {
+    let mut args = args.into_iter();
+    match (args.next(), args.next()) {
+        (Some(version), None) if !version.is_empty() => Ok(version),
+        (Some(_), None) => Err(Failure::arguments("target version not provided")),
+        (None, _) => Err(Failure::arguments("TARGET_VERSION not provided")),
+        _ => Err(Failure::arguments("too many arguments")),
+    }
+}

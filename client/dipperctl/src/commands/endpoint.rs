@@ -1,0 +1,281 @@
+//! `endpoint health`, `endpoint status`, `endpoint hashkv` and `move-leader`: commands that address individual members.
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use dipper_client::{
+    Client, Error,
+    etcdserverpb::{AlarmType, StatusResponse},
+};
+
+use crate::{
+    args::{global::Global, parse::parse_u64},
+    failure::{Exit, Failure, explain},
+    output::{Format, Output, go_format, json, print_line},
+    support::endpoints::EndpointSelection,
+};
+
+#[derive(Debug, Args)]
+pub struct Endpoint {
+    #[command(flatten)]
+    selection: EndpointSelection,
+    #[command(subcommand)]
+    query: Query,
+}
+
+#[derive(Debug, Subcommand)]
+enum Query {
+    /// Checks whether a proposal can be committed through each endpoint
+    Health,
+    /// Prints the status of each endpoint
+    Status,
+    /// Prints the hash of the key-value history of each endpoint
+    Hashkv {
+        /// Maximum revision to hash (0: all)
+        #[arg(long, default_value_t = 0)]
+        rev: i64,
+    },
+}
+
+impl Endpoint {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let output = global.output()?;
+        let names = self.selection.endpoints(global).await?;
+        let mut clients = Vec::with_capacity(names.len());
+        for name in names {
+            clients.push((global.client_of(&[&name])?, name));
+        }
+        match self.query {
+            Query::Health => health(&clients, output).await,
+            Query::Status => status(&clients, output).await,
+            Query::Hashkv { rev } => hash_kv(&clients, rev, output).await,
+        }
+    }
+}
+
+struct Health {
+    endpoint: String,
+    took: Duration,
+    error: Option<String>,
+}
+
+async fn health(clients: &[(Client, String)], output: Output) -> Result<(), Failure> {
+    let checks = clients.iter().map(|(client, endpoint)| async move {
+        let start = Instant::now();
+        let error = health_error(client).await;
+        Health {
+            endpoint: endpoint.clone(),
+            took: start.elapsed(),
+            error,
+        }
+    });
+    let checks = futures_util::future::join_all(checks).await;
+    print_health(&checks, output)?;
+    if checks.iter().any(|check| check.error.is_some()) {
+        return Err(Failure::new(Exit::Error, "unhealthy cluster"));
+    }
+    Ok(())
+}
+
+/// Returns why an endpoint is unhealthy, if it is. It is healthy if a linearizable read succeeds or fails with
+/// "permission denied", and no alarm is active.
+async fn health_error(client: &Client) -> Option<String> {
+    match client.get("health").send().await {
+        Ok(_) => {}
+        Err(error) if error.row() == Some(&dipper_client::ServerError::PermissionDenied) => {}
+        Err(error) => return Some(explain(&error)),
+    }
+    match client.alarms().await {
+        Ok(alarms) if alarms.alarms.is_empty() => None,
+        Ok(alarms) => {
+            let names = alarms.alarms.iter().map(|alarm| match alarm.alarm() {
+                AlarmType::Nospace => "NOSPACE ",
+                AlarmType::Corrupt => "CORRUPT ",
+                AlarmType::None => "UNKNOWN ",
+            });
+            Some(format!("Active Alarm(s): {}", names.collect::<String>()))
+        }
+        Err(_) => Some("Unable to fetch the alarm list".to_owned()),
+    }
+}
+
+fn print_health(checks: &[Health], output: Output) -> Result<(), Failure> {
+    if output.format == Format::Simple {
+        for Health { endpoint, took, error } in checks {
+            match error {
+                None => print_line(&format!(
+                    "{endpoint} is healthy: successfully committed proposal: took = {}",
+                    go_format::duration(*took)
+                ))?,
+                Some(error) => eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}"),
+            }
+        }
+        return Ok(());
+    }
+    let row = |check: &Health| {
+        let error = check.error.clone().unwrap_or_default();
+        vec![
+            check.endpoint.clone(),
+            check.error.is_none().to_string(),
+            go_format::duration(check.took),
+            error,
+        ]
+    };
+    let object = |check: &Health| {
+        json::Object::new()
+            .raw("endpoint", json::string(&check.endpoint))
+            .raw("health", check.error.is_none())
+            .raw("took", json::string(&go_format::duration(check.took)))
+            .text("error", check.error.as_deref().unwrap_or_default())
+            .end()
+    };
+    let rows: Vec<_> = checks.iter().map(row).collect();
+    let objects: Vec<_> = checks.iter().map(object).collect();
+    output.rows(&["endpoint", "health", "took", "error"], &rows, &json::array(&objects))
+}
+
+/// Prints the status of each endpoint that responds, and reports the rest on standard error.
+async fn status(clients: &[(Client, String)], output: Output) -> Result<(), Failure> {
+    let responses = futures_util::future::join_all(clients.iter().map(|(client, _)| client.status())).await;
+    let (mut rows, mut objects) = (Vec::new(), Vec::new());
+    for ((_, endpoint), response) in clients.iter().zip(&responses) {
+        match response {
+            Ok(status) => {
+                rows.push(status_row(endpoint, status));
+                let endpoint = json::string(endpoint);
+                objects.push(
+                    json::Object::new()
+                        .raw("Endpoint", endpoint)
+                        .raw("Status", json::status(status))
+                        .end(),
+                );
+            }
+            Err(error) => eprintln!("Failed to get the status of endpoint {endpoint} ({})", explain(error)),
+        }
+    }
+    output.rows(&STATUS_HEADERS, &rows, &json::array(&objects))?;
+    fail_quietly_if(responses.iter().any(Result::is_err))
+}
+
+const STATUS_HEADERS: [&str; 16] = [
+    "endpoint",
+    "ID",
+    "version",
+    "storage version",
+    "db size",
+    "in use",
+    "percentage not in use",
+    "quota",
+    "is leader",
+    "is learner",
+    "raft term",
+    "raft index",
+    "raft applied index",
+    "errors",
+    "downgrade target version",
+    "downgrade enabled",
+];
+
+fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
+    let (size, in_use) = (status.db_size.unsigned_abs(), status.db_size_in_use.unsigned_abs());
+    // Avoid dividing by zero for an empty database.
+    let unused = (size.saturating_sub(in_use) * 100)
+        .checked_div(size)
+        .unwrap_or_default();
+    let member = status.header.as_ref().map_or(0, |header| header.member_id);
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
+    vec![
+        endpoint.to_owned(),
+        format!("{member:x}"),
+        status.version.clone(),
+        status.storage_version.clone(),
+        doctor::bytes(size),
+        doctor::bytes(in_use),
+        format!("{unused}%"),
+        doctor::bytes(status.db_size_quota.unsigned_abs()),
+        (status.leader == member).to_string(),
+        status.is_learner.to_string(),
+        status.raft_term.to_string(),
+        status.raft_index.to_string(),
+        status.raft_applied_index.to_string(),
+        status.errors.join(", "),
+        downgrade.target_version,
+        downgrade.enabled.to_string(),
+    ]
+}
+
+/// Fails with exit code 1 and no message, because each failure has already been printed.
+fn fail_quietly_if(failed: bool) -> Result<(), Failure> {
+    if failed {
+        Err(Failure::new(Exit::Error, ""))
+    } else {
+        Ok(())
+    }
+}
+
+async fn hash_kv(clients: &[(Client, String)], revision: i64, output: Output) -> Result<(), Failure> {
+    let responses = futures_util::future::join_all(clients.iter().map(|(client, _)| client.hash_kv(revision))).await;
+    let (mut rows, mut objects) = (Vec::new(), Vec::new());
+    for ((_, endpoint), response) in clients.iter().zip(&responses) {
+        match response {
+            Ok(hash) => {
+                rows.push(vec![
+                    endpoint.clone(),
+                    hash.hash.to_string(),
+                    hash.hash_revision.to_string(),
+                ]);
+                let endpoint = json::string(endpoint);
+                objects.push(
+                    json::Object::new()
+                        .raw("Endpoint", endpoint)
+                        .raw("HashKV", json::hash_kv(hash))
+                        .end(),
+                );
+            }
+            Err(error) => eprintln!("Failed to get the hash of endpoint {endpoint} ({})", explain(error)),
+        }
+    }
+    output.rows(&["endpoint", "hash", "hash_revision"], &rows, &json::array(&objects))?;
+    fail_quietly_if(responses.iter().any(Result::is_err))
+}
+
+#[derive(Debug, Args)]
+pub struct MoveLeader {
+    /// ID of the new leader, in hexadecimal
+    args: Vec<String>,
+}
+
+impl MoveLeader {
+    /// Transfers leadership. Only the leader accepts the request, so it must be among `--endpoints`, as with etcdctl.
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let [target] = self.args.as_slice() else {
+            return Err(Failure::arguments("move-leader command needs 1 argument"));
+        };
+        let target = parse_u64(target, 16).map_err(Failure::arguments)?;
+        let output = global.output()?;
+        let (client, leader) = find_leader_endpoint(global).await?;
+        let moved = client.move_leader(target).await?;
+        let json = json::Object::new().header(moved.header.as_ref()).end();
+        let text = format!("Leadership transferred from {leader:x} to {target:x}");
+        output.reply(&moved, |output| output.line(&text, &json))
+    }
+}
+
+async fn find_leader_endpoint(global: &Global) -> Result<(Client, u64), Failure> {
+    for endpoint in &global.endpoints {
+        let client = global.client_of(&[endpoint])?;
+        let response: Result<StatusResponse, Error> = client.status().await;
+        let status = response?;
+        if status
+            .header
+            .as_ref()
+            .is_some_and(|header| header.member_id == status.leader)
+        {
+            return Ok((client, status.leader));
+        }
+    }
+    Err(Failure::arguments(format!(
+        "no leader endpoint given at [{}]",
+        global.endpoints.join(" ")
+    )))
+}

@@ -1,0 +1,385 @@
+//! `put`, `get`, `del` and `compaction`. Building a request is separate from sending it, because `txn` parses the same
+//! arguments from its input lines.
+
+use std::{
+    ffi::OsString,
+    io::{Read, stdin},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use clap::Args;
+use dipper_client::{
+    Client,
+    etcdserverpb::{
+        CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+        range_request::{SortOrder, SortTarget},
+    },
+};
+
+use super::history;
+use crate::{
+    args::{
+        global::Global,
+        key_range::{KeyRange, into_bytes},
+        parse::parse_i64,
+    },
+    failure::{Exit, Failure},
+    output::{Format, go_format::quoted, print_line, timestamp},
+};
+
+/// Time that a range delete without `--range` gives the user to cancel it.
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub struct Put {
+    /// Key and value; the value is read from standard input if omitted
+    args: Vec<OsString>,
+    /// Lease ID (in hexadecimal) to attach to the key
+    #[arg(long, default_value = "0")]
+    lease: String,
+    /// Return the previous key-value pair
+    #[arg(long)]
+    prev_kv: bool,
+    /// Update the key using its current value
+    #[arg(long)]
+    ignore_value: bool,
+    /// Update the key using its current lease
+    #[arg(long)]
+    ignore_lease: bool,
+}
+
+impl Put {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let output = global.output()?;
+        let request = self.request()?;
+        global.check_request(&request)?;
+        let client = global.client()?;
+        let mut put = client.put(request.key, request.value).lease(request.lease);
+        if request.prev_kv {
+            put = put.prev_kv();
+        }
+        if request.ignore_value {
+            put = put.ignore_value();
+        }
+        if request.ignore_lease {
+            put = put.ignore_lease();
+        }
+        output.put(&put.send().await?)
+    }
+
+    /// Builds the request, reading the value from standard input if it was omitted.
+    pub fn request(self) -> Result<PutRequest, Failure> {
+        let usage = "put command needs 1 argument and input from stdin or 2 arguments";
+        let mut args = self.args.into_iter().map(into_bytes);
+        let key = args.next().ok_or_else(|| Failure::arguments(usage))?;
+        let value = match (args.next(), self.ignore_value) {
+            (Some(_), true) => {
+                return Err(Failure::arguments(
+                    "put command needs only 1 argument when 'ignore-value' is set",
+                ));
+            }
+            (None, true) => Bytes::new(),
+            (Some(value), false) => value,
+            (None, false) => read_stdin()?.ok_or_else(|| Failure::arguments(usage))?,
+        };
+        let lease = parse_i64(&self.lease, 16)
+            .map_err(|error| Failure::arguments(format!("bad lease ID ({error}), expecting ID in Hex")))?;
+        let Self {
+            prev_kv,
+            ignore_value,
+            ignore_lease,
+            ..
+        } = self;
+        Ok(PutRequest {
+            key,
+            value,
+            lease,
+            prev_kv,
+            ignore_value,
+            ignore_lease,
+        })
+    }
+}
+
+fn read_stdin() -> Result<Option<Bytes>, Failure> {
+    let mut value = Vec::new();
+    stdin().read_to_end(&mut value)?;
+    Ok((!value.is_empty()).then(|| value.into()))
+}
+
+#[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools)] // These mirror etcdctl's flags.
+pub struct Get {
+    /// Key and optional range end (exclusive)
+    args: Vec<OsString>,
+    /// Linearizable(l) or Serializable(s)
+    #[arg(long, default_value = "l")]
+    consistency: String,
+    /// Order of results; ASCEND or DESCEND (ASCEND by default)
+    #[arg(long, default_value = "")]
+    order: String,
+    /// Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION
+    #[arg(long, default_value = "")]
+    sort_by: String,
+    /// Maximum number of results
+    #[arg(long, default_value_t = 0)]
+    limit: i64,
+    /// Get keys with matching prefix
+    #[arg(long)]
+    prefix: bool,
+    /// Get keys that are greater than or equal to the given key using byte compare
+    #[arg(long)]
+    from_key: bool,
+    /// Specify the kv revision
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// Get the keys as they were at a time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    #[arg(long, conflicts_with = "rev")]
+    at: Option<String>,
+    /// Get only the keys
+    #[arg(long)]
+    keys_only: bool,
+    /// Get only the count
+    #[arg(long)]
+    count_only: bool,
+    /// Only write values when using the "simple" output format
+    #[arg(long)]
+    print_value_only: bool,
+    /// Minimum create revision
+    #[arg(long, default_value_t = 0)]
+    min_create_rev: i64,
+    /// Maximum create revision
+    #[arg(long, default_value_t = 0)]
+    max_create_rev: i64,
+    /// Minimum modification revision
+    #[arg(long, default_value_t = 0)]
+    min_mod_rev: i64,
+    /// Maximum modification revision
+    #[arg(long, default_value_t = 0)]
+    max_mod_rev: i64,
+    /// Use the `RangeStream` RPC
+    #[arg(long)]
+    stream: bool,
+}
+
+impl Get {
+    pub async fn run(mut self, global: &Global) -> Result<(), Failure> {
+        let mut output = global.output()?;
+        output.value_only = self.print_value_only;
+        let (count_only, is_stream) = (self.count_only, self.stream);
+        let at = self.at.take().map(|at| timestamp::parse(&at)).transpose();
+        let at = at.map_err(Failure::arguments)?;
+        let mut request = self.request()?;
+        let client = global.client()?;
+        if let Some(at) = at {
+            request.revision = revision_at(&client, at).await?;
+        }
+        let get = get_with(&client, request);
+        let response = if is_stream {
+            // The limit applies per message, and a stream's messages are smaller than the combined response.
+            output.reply_bytes_max = 0;
+            get.send_streamed().await?
+        } else {
+            get.send().await?
+        };
+        if count_only && output.format != Format::Fields {
+            return Err(Failure::arguments("--count-only is only for `--write-out=fields`"));
+        }
+        if output.value_only && output.format != Format::Simple {
+            return Err(Failure::arguments("print-value-only is only for `--write-out=simple`"));
+        }
+        output.range(&response)
+    }
+
+    pub fn request(self) -> Result<RangeRequest, Failure> {
+        if self.at.is_some() {
+            return Err(Failure::arguments(
+                "--at is not supported in a transaction; use it with `dipperctl get`",
+            ));
+        }
+        if self.keys_only && self.count_only {
+            return Err(Failure::arguments(
+                "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
+            ));
+        }
+        let usage = "get command needs one argument as key and an optional argument as range_end";
+        let range = KeyRange {
+            args: self.args,
+            prefix: self.prefix,
+            from_key: self.from_key,
+        };
+        let (key, range_end) = range.into_bounds(usage)?;
+        let serializable = match self.consistency.as_str() {
+            "s" => true,
+            "l" => false,
+            other => {
+                return Err(Failure::new(
+                    Exit::BadFeature,
+                    format!("unknown consistency flag {other:?}"),
+                ));
+            }
+        };
+        let (sort_order, sort_target) = sorting(&self.order, &self.sort_by)?;
+        Ok(RangeRequest {
+            key,
+            range_end,
+            limit: self.limit,
+            revision: self.rev.max(0),
+            sort_order,
+            sort_target,
+            serializable,
+            keys_only: self.keys_only,
+            count_only: self.count_only,
+            min_mod_revision: self.min_mod_rev,
+            max_mod_revision: self.max_mod_rev,
+            min_create_revision: self.min_create_rev,
+            max_create_revision: self.max_create_rev,
+        })
+    }
+}
+
+fn sorting(order: &str, target: &str) -> Result<(i32, i32), Failure> {
+    let unknown = |what: &str, value: &str| Failure::new(Exit::BadFeature, format!("bad sort {what} {value}"));
+    let sort_target = match target.to_uppercase().as_str() {
+        "CREATE" => SortTarget::Create,
+        "KEY" | "" => SortTarget::Key,
+        "MODIFY" => SortTarget::Mod,
+        "VALUE" => SortTarget::Value,
+        "VERSION" => SortTarget::Version,
+        _ => return Err(unknown("target", target)),
+    };
+    let sort_order = match order.to_uppercase().as_str() {
+        // Keys are already in ascending order, and requesting it would make the server sort them.
+        "ASCEND" if sort_target == SortTarget::Key => SortOrder::None,
+        "ASCEND" => SortOrder::Ascend,
+        "DESCEND" => SortOrder::Descend,
+        "" => SortOrder::None,
+        _ => return Err(unknown("order", order)),
+    };
+    Ok((sort_order.into(), sort_target.into()))
+}
+
+/// Returns the revision that was current at `at`, in Unix milliseconds.
+async fn revision_at(client: &Client, at: u64) -> Result<i64, Failure> {
+    let found = client.revision_at(at).await.map_err(history::explain_unsupported)?;
+    if found.revision > 0 {
+        return Ok(found.revision);
+    }
+    let missing = match found.time_ms {
+        0 => "no revision with a timestamp".to_owned(),
+        ms => format!("no history before {}", timestamp::format(ms)),
+    };
+    let text = format!("the cluster has {missing}; restore a backup to read older data");
+    Err(Failure::new(Exit::Error, text))
+}
+
+/// Converts `request` to the client's `Get` builder.
+fn get_with(client: &Client, request: RangeRequest) -> dipper_client::Get<'_> {
+    let (order, target) = (request.sort_order(), request.sort_target());
+    let mut get = client
+        .get(request.key)
+        .range_end(request.range_end)
+        .limit(request.limit)
+        .revision(request.revision)
+        .sort(target, order)
+        .mod_revisions(request.min_mod_revision, request.max_mod_revision)
+        .create_revisions(request.min_create_revision, request.max_create_revision);
+    if request.serializable {
+        get = get.serializable();
+    }
+    if request.keys_only {
+        get = get.keys_only();
+    }
+    if request.count_only {
+        get = get.count_only();
+    }
+    get
+}
+
+#[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools)] // These mirror etcdctl's flags.
+pub struct Del {
+    /// Key and optional range end (exclusive)
+    args: Vec<OsString>,
+    /// Delete keys with matching prefix
+    #[arg(long)]
+    prefix: bool,
+    /// Return deleted key-value pairs
+    #[arg(long)]
+    prev_kv: bool,
+    /// Delete keys that are greater than or equal to the given key using byte compare
+    #[arg(long)]
+    from_key: bool,
+    /// Delete a range of keys without a delay
+    #[arg(long)]
+    range: bool,
+}
+
+impl Del {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let output = global.output()?;
+        let warn = self.args.len() == 2 && !self.range && !self.prefix && !self.from_key;
+        let request = self.request()?;
+        let client = global.client()?;
+        if warn {
+            eprintln!(
+                "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 \
+                 seconds to cancel. You can provide `--range` flag to avoid the delay.",
+                quoted(&request.key),
+                quoted(&request.range_end)
+            );
+            tokio::time::sleep(RANGE_DELETE_DELAY).await;
+        }
+        let mut delete = client.delete(request.key).range_end(request.range_end);
+        if request.prev_kv {
+            delete = delete.prev_kv();
+        }
+        output.delete(&delete.send().await?)
+    }
+
+    pub fn request(self) -> Result<DeleteRangeRequest, Failure> {
+        let usage = "del command needs one argument as key and an optional argument as range_end";
+        if self.args.len() > 2 {
+            return Err(Failure::arguments(usage));
+        }
+        let range = KeyRange {
+            args: self.args,
+            prefix: self.prefix,
+            from_key: self.from_key,
+        };
+        let (key, range_end) = range.into_bounds(usage)?;
+        Ok(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: self.prev_kv,
+        })
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct Compaction {
+    /// Revision to compact to
+    args: Vec<String>,
+    /// Wait until etcd has physically removed old revisions; Dipper reclaims their space in the background
+    #[arg(long)]
+    physical: bool,
+}
+
+impl Compaction {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let [revision] = self.args.as_slice() else {
+            return Err(Failure::arguments("compaction command needs 1 argument"));
+        };
+        let revision = parse_i64(revision, 10).map_err(|error| Failure::new(Exit::Error, error))?;
+        global
+            .client()?
+            .compact_with(CompactionRequest {
+                revision,
+                physical: self.physical,
+            })
+            .await?;
+        // etcdctl prints this line regardless of the output format.
+        print_line(&format!("compacted revision {revision}"))
+    }
+}

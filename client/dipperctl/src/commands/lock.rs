@@ -1,0 +1,170 @@
+//! `lock` and `elect`: acquire a lock or leadership, and hold it until interrupted or until a command exits.
+
+use std::{
+    ffi::{OsStr, OsString},
+    os::unix::{ffi::OsStringExt, process::ExitStatusExt},
+    process::ExitStatus,
+};
+
+use clap::Args;
+use dipper_client::{Client, Error, Place};
+use tokio::process::Command;
+
+use crate::{
+    args::global::Global,
+    failure::{Exit, Failure},
+    output::Output,
+    support::interrupts::Interrupts,
+};
+
+/// Default lease TTL in seconds: how long the key of a dead process blocks the queue.
+const LOCK_TTL: i64 = 10;
+const ELECT_TTL: i64 = 60;
+
+#[derive(Debug, Args)]
+pub struct Lock {
+    /// Lock name and, after `--`, a command to run while it is held
+    args: Vec<OsString>,
+    /// Timeout for session
+    #[arg(long, default_value_t = LOCK_TTL, allow_negative_numbers = true)]
+    ttl: i64,
+}
+
+#[derive(Debug, Args)]
+pub struct Elect {
+    /// Election name and, to campaign, a proposal
+    args: Vec<OsString>,
+    /// Observation mode
+    #[arg(short, long)]
+    listen: bool,
+}
+
+impl Lock {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let output = global.output()?;
+        let mut args = self.args.into_iter();
+        let name = args
+            .next()
+            .ok_or_else(|| Failure::arguments("lock takes a lock name argument and an optional command to execute"))?;
+        let mut interrupts = Interrupts::new()?;
+        let client = global.client()?;
+        let place = client.queue(name.into_vec(), "", self.ttl).await?;
+        let place = wait(place, &mut interrupts).await?;
+        match args.next() {
+            Some(program) => run_with(place, &program, args).await,
+            None => hold(&client, place, output, &mut interrupts, "session expired").await,
+        }
+    }
+}
+
+impl Elect {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let output = global.output()?;
+        let mut interrupts = Interrupts::new()?;
+        let mut args = self.args.into_iter();
+        match (args.next(), args.next(), args.next()) {
+            (Some(name), None, None) if self.listen => {
+                let mut leaders = global.client()?.leaders(name.into_vec());
+                loop {
+                    tokio::select! {
+                        leader = leaders.next() => output.range(&leader?)?,
+                        () = interrupts.next() => return Ok(()),
+                    }
+                }
+            }
+            (Some(_), None, None) => Err(Failure::arguments("no proposal argument but -l not set")),
+            (Some(_), Some(_), None) if self.listen => Err(Failure::arguments("proposal given but -l is set")),
+            (Some(name), Some(proposal), None) => {
+                let client = global.client()?;
+                let place = client.queue(name.into_vec(), proposal.into_vec(), ELECT_TTL).await?;
+                let place = wait(place, &mut interrupts).await?;
+                hold(&client, place, output, &mut interrupts, "elect: session expired").await
+            }
+            _ => Err(Failure::arguments(
+                "elect takes one election name argument and an optional proposal argument",
+            )),
+        }
+    }
+}
+
+/// Waits until `place` is first. On an interrupt, leaves the queue instead of letting the lease expire.
+async fn wait(mut place: Place, interrupts: &mut Interrupts) -> Result<Place, Failure> {
+    let waited = tokio::select! {
+        waited = place.wait() => Some(waited),
+        () = interrupts.next() => None,
+    };
+    match waited {
+        Some(Ok(())) => Ok(place),
+        Some(Err(error)) => Err(error.into()),
+        None => {
+            place.leave().await?;
+            Err(Failure::new(Exit::Error, "context canceled"))
+        }
+    }
+}
+
+/// Prints the key and holds it until the user interrupts.
+async fn hold(
+    client: &Client,
+    mut place: Place,
+    output: Output,
+    interrupts: &mut Interrupts,
+    expired: &str,
+) -> Result<(), Failure> {
+    output.range(&client.get(place.key().clone()).await?)?;
+    let lost: Option<Error> = tokio::select! {
+        error = place.lost() => Some(error),
+        () = interrupts.next() => None,
+    };
+    match lost {
+        Some(_) => Err(Failure::new(Exit::Error, expired)),
+        None => Ok(place.leave().await?),
+    }
+}
+
+/// Runs a command under the lock and exits with its status. Interrupts are left to the command, so the lock is held
+/// for as long as it runs.
+async fn run_with(mut place: Place, program: &OsStr, args: impl Iterator<Item = OsString>) -> Result<(), Failure> {
+    let mut command = Command::new(program);
+    command.args(args).env("ETCD_LOCK_REV", place.revision().to_string());
+    command.env("ETCD_LOCK_KEY", OsString::from_vec(place.key().to_vec()));
+    let mut was_held = true;
+    let status = match command.spawn() {
+        Ok(mut running) => {
+            let ended = tokio::select! {
+                status = running.wait() => Some(status),
+                _ = place.lost() => None,
+            };
+            if let Some(status) = ended {
+                status
+            } else {
+                eprintln!("Error: session expired: another may hold the lock while the command runs");
+                was_held = false;
+                running.wait().await
+            }
+        }
+        Err(error) => Err(error),
+    };
+    place.leave().await?;
+    let status = status.map_err(|error| {
+        let program = program.to_string_lossy();
+        Failure::new(Exit::Error, format!("exec: {program:?}: {error}"))
+    })?;
+    if !status.success() {
+        eprintln!("Error: {}", told(status));
+        std::process::exit(status.code().unwrap_or(255));
+    }
+    if was_held {
+        Ok(())
+    } else {
+        Err(Failure::new(Exit::Error, ""))
+    }
+}
+
+/// Formats an exit status like etcdctl.
+fn told(status: ExitStatus) -> String {
+    match (status.code(), status.signal()) {
+        (Some(code), _) => format!("exit status {code}"),
+        (None, signal) => format!("killed by signal {}", signal.unwrap_or_default()),
+    }
+}

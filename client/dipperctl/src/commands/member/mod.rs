@@ -1,0 +1,195 @@
+//! `member list`, `add`, `remove`, `update` and `promote`, compatible with etcdctl.
+//!
+//! `member replace`, which combines these steps, is in `replace`.
+
+mod initial_cluster;
+mod replace;
+
+use clap::{Args, Subcommand};
+use dipper_client::{
+    Client,
+    etcdserverpb::{Member as Listed, MemberAddResponse, MemberListRequest, ResponseHeader},
+};
+use prost::Message;
+
+use self::{initial_cluster::initial_cluster, replace::replace};
+use crate::{
+    args::{global::Global, parse::parse_u64},
+    failure::Failure,
+    output::{Output, json},
+};
+
+#[derive(Debug, Subcommand)]
+pub enum Member {
+    /// Lists all members in the cluster
+    List {
+        /// Linearizable(l) or Serializable(s)
+        #[arg(long, default_value = "l")]
+        consistency: String,
+    },
+    /// Adds a member into the cluster
+    Add {
+        /// Member name
+        args: Vec<String>,
+        #[command(flatten)]
+        peers: PeerUrls,
+        /// Add the member as a non-voting learner
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Removes a member from the cluster
+    Remove {
+        /// Member ID, in hexadecimal
+        args: Vec<String>,
+    },
+    /// Updates a member in the cluster
+    Update {
+        /// Member ID, in hexadecimal
+        args: Vec<String>,
+        #[command(flatten)]
+        peers: PeerUrls,
+    },
+    /// Promotes a non-voting member in the cluster
+    Promote {
+        /// Member ID, in hexadecimal
+        args: Vec<String>,
+    },
+    /// Replaces a running or failed member with a new one
+    Replace {
+        /// Name or hexadecimal ID of the member to replace
+        member: String,
+        #[command(flatten)]
+        peers: PeerUrls,
+        /// Exit once the new member can be started; the cluster completes the replacement automatically
+        #[arg(long)]
+        no_wait: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct PeerUrls {
+    /// Comma separated peer URLs
+    #[arg(long, value_delimiter = ',')]
+    peer_urls: Vec<String>,
+}
+
+impl PeerUrls {
+    fn required(&self) -> Result<&[String], Failure> {
+        match &self.peer_urls[..] {
+            [] => Err(Failure::arguments("member peer urls not provided")),
+            urls => Ok(urls),
+        }
+    }
+}
+
+impl Member {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (output, client) = (global.output()?, global.client()?);
+        match self {
+            Self::List { consistency } => list(&client, output, &consistency).await,
+            Self::Add { args, peers, learner } => {
+                let name = match &args[..] {
+                    [name] => name,
+                    [] => return Err(Failure::arguments("member name not provided")),
+                    _ => return Err(Failure::arguments("too many arguments")),
+                };
+                let urls = peers.required()?;
+                let added = client.member_add(urls, learner).await?;
+                let text = format!("{}\n\n{}", added_line(&added), startup_variables(name, urls, &added));
+                let json = json::members(added.header.as_ref(), added.member.as_ref(), &added.members);
+                output.reply(&added, |output| output.line(&text, &json))
+            }
+            Self::Remove { args } => {
+                let id = id_of(&args)?;
+                let remaining = client.member_remove(id).await?;
+                print_change(
+                    output,
+                    id,
+                    "removed from",
+                    &remaining,
+                    (remaining.header.as_ref(), &remaining.members),
+                )
+            }
+            Self::Update { args, peers } => {
+                let id = id_of(&args)?;
+                let all = client.member_update(id, peers.required()?).await?;
+                print_change(output, id, "updated in", &all, (all.header.as_ref(), &all.members))
+            }
+            Self::Promote { args } => {
+                let id = id_of(&args)?;
+                let all = client.member_promote(id).await?;
+                print_change(output, id, "promoted in", &all, (all.header.as_ref(), &all.members))
+            }
+            Self::Replace { member, peers, no_wait } => replace(global, &member, &peers.peer_urls, no_wait).await,
+        }
+    }
+}
+
+async fn list(client: &Client, output: Output, consistency: &str) -> Result<(), Failure> {
+    let request = MemberListRequest {
+        linearizable: consistency != "s",
+    };
+    let list = client.member_list_with(request).await?;
+    let headers = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
+    let rows: Vec<_> = list.members.iter().map(row).collect();
+    let json = json::members(list.header.as_ref(), None, &list.members);
+    output.reply(&list, |output| output.rows(&headers, &rows, &json))
+}
+
+fn row(member: &Listed) -> Vec<String> {
+    let status = if member.name.is_empty() { "unstarted" } else { "started" };
+    vec![
+        format!("{:x}", member.id),
+        status.to_owned(),
+        member.name.clone(),
+        member.peer_ur_ls.join(","),
+        member.client_ur_ls.join(","),
+        member.is_learner.to_string(),
+    ]
+}
+
+fn id_of(args: &[String]) -> Result<u64, Failure> {
+    let [id] = args else {
+        return Err(Failure::arguments("member ID is not provided"));
+    };
+    let bad = |why| Failure::arguments(format!("bad member ID arg ({why}), expecting ID in Hex"));
+    parse_u64(id, 16).map_err(bad)
+}
+
+fn cluster(header: Option<&ResponseHeader>) -> u64 {
+    header.map_or(0, |header| header.cluster_id)
+}
+
+// etcdctl pads the IDs in this line to 16 characters.
+fn added_line(added: &MemberAddResponse) -> String {
+    let new = added.member.clone().unwrap_or_default();
+    let how = if new.is_learner { " as learner " } else { " " };
+    format!(
+        "Member {:16x} added{how}to cluster {:16x}",
+        new.id,
+        cluster(added.header.as_ref())
+    )
+}
+
+fn print_change(
+    output: Output,
+    id: u64,
+    how: &str,
+    reply: &impl Message,
+    (header, members): (Option<&ResponseHeader>, &[Listed]),
+) -> Result<(), Failure> {
+    let text = format!("Member {id:16x} {how} cluster {:16x}", cluster(header));
+    output.reply(reply, |output| {
+        output.line(&text, &json::members(header, None, members))
+    })
+}
+
+fn startup_variables(name: &str, urls: &[String], added: &MemberAddResponse) -> String {
+    let new = added.member.as_ref().map_or(0, |new| new.id);
+    format!(
+        "ETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={:?}\nETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\n\
+         ETCD_INITIAL_CLUSTER_STATE=\"existing\"",
+        initial_cluster(added.members.iter(), new, name),
+        urls.join(",")
+    )
+}

@@ -1,0 +1,419 @@
+//! The `snapshot` commands: etcdctl's `save`, etcdutl's `status` and `restore`, and listing and restoring archives.
+
+use std::{
+    io::{self, Write},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use ::archive::Until;
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use dipper_client::Client;
+use futures_util::future::select_ok;
+use host::{
+    InitialMember, NewMember, StartError, Url,
+    backup::{Import, Imported, NewFile, SnapshotFile, Status},
+    data_dir, initial_cluster, restore,
+    url::parse_peers,
+};
+use kv::{RocksEngine, Store};
+use tokio::time::timeout;
+
+use super::offline;
+use crate::{
+    args::{global::Global, positional::one_file},
+    failure::{Exit, Failure},
+    output::{Format, json, print_line, progress::bar, timestamp},
+    support::{
+        archive::{self, Reader},
+        member_clients::cause,
+    },
+};
+
+/// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Subcommand)]
+pub enum Snapshot {
+    /// Save a snapshot of the cluster to a file
+    Save(Save),
+    /// Show the hash, revision, key count and size of a snapshot
+    Status(FileArgument),
+    /// Create the data directory of a new cluster's member from a Dipper or etcd snapshot
+    Restore(Box<Restore>),
+    /// List the time ranges that can be restored from an archive (`dipper --backup-to`)
+    List(List),
+}
+
+#[derive(Debug, Args)]
+pub struct List {
+    /// The archive's directory or bucket URL, as given to --backup-to
+    #[arg(long)]
+    from: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Save {
+    /// The file to write
+    args: Vec<PathBuf>,
+    /// Read the data directory of a stopped member instead of contacting the cluster
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// With --data-dir: the member's --wal-dir, if it has one
+    #[arg(long, requires = "data_dir")]
+    wal_dir: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct FileArgument {
+    /// The snapshot file
+    args: Vec<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct Restore {
+    /// The snapshot file
+    args: Vec<PathBuf>,
+    /// Restore from an archive (--backup-to) instead of a file, such as s3://bucket/prefix
+    #[arg(long)]
+    from: Option<String>,
+    /// With --from: as of this time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    #[arg(long, requires = "from")]
+    at: Option<String>,
+    /// With --from: as of this revision
+    #[arg(long, requires = "from", conflicts_with = "at")]
+    revision: Option<i64>,
+    /// With --from: the cluster ID, if the archive holds several clusters
+    #[arg(long, requires = "from")]
+    cluster: Option<String>,
+    /// Path to the output data directory [default: NAME.dipper]
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// Path to a separate WAL directory, if the member will use one
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// Human-readable name for this member
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// Initial cluster configuration for restore bootstrap
+    #[arg(long)]
+    initial_cluster: Option<String>,
+    /// Initial cluster token for the cluster during restore bootstrap
+    #[arg(long, default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+    /// List of this member's peer URLs to advertise to the rest of the cluster
+    #[arg(long, default_value = "http://localhost:2380")]
+    initial_advertise_peer_urls: String,
+    /// Ignore snapshot integrity hash value (required if copied from data directory)
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// How much to increase the latest revision after restore
+    #[arg(long, default_value_t = 0)]
+    bump_revision: u32,
+    /// Mark the latest revision after restore as compacted (required if --bump-revision > 0, disallowed otherwise)
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Create a cluster that follows the snapshot's source and rejects writes until `dipperctl move` ends the following
+    #[arg(long, conflicts_with_all = ["revision", "bump_revision"])]
+    follow: bool,
+    /// Ignored; accepted for compatibility with etcdutl
+    #[arg(long, hide = true)]
+    initial_memory_map_size: Option<u64>,
+}
+
+impl Snapshot {
+    pub fn needs_cluster(&self) -> bool {
+        matches!(self, Self::Save(Save { data_dir: None, .. }))
+    }
+
+    /// Runs a subcommand that needs a cluster.
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        match self {
+            Self::Save(save) => save.run(global).await,
+            Self::Status(_) | Self::Restore(_) | Self::List(_) => unreachable!("they need no cluster, see `run_alone`"),
+        }
+    }
+
+    /// Runs a subcommand that needs no cluster. Must be called outside a Tokio runtime.
+    pub fn run_alone(self, global: &Global) -> Result<(), Failure> {
+        match self {
+            Self::Status(status) => status.run(global),
+            Self::Restore(restore) => restore.run(),
+            Self::List(List { from }) => list(&from, global),
+            Self::Save(save) => {
+                let data_dir = save.data_dir.expect("without --data-dir it needs a cluster");
+                let wal_dir = save.wal_dir.filter(|path| !path.as_os_str().is_empty());
+                offline::save_snapshot(&data_dir, wal_dir.as_deref(), &one_file(&save.args, "snapshot save")?)
+            }
+        }
+    }
+}
+
+/// Runs `snapshot list`.
+fn list(location: &str, global: &Global) -> Result<(), Failure> {
+    let output = global.output()?;
+    let (archive, runtime) = (archive::open(location)?, archive::runtime()?);
+    let (mut rows, mut objects) = (Vec::new(), Vec::new());
+    for cluster in runtime.block_on(archive.clusters())? {
+        for span in runtime.block_on(archive.spans(cluster))? {
+            let (from, to) = (timestamp::format(span.from_ms), timestamp::format(span.to_ms));
+            let id = format!("{cluster:016x}");
+            objects.push(
+                json::Object::new()
+                    .raw("cluster", json::string(&id))
+                    .raw("from", json::string(&from))
+                    .raw("to", json::string(&to))
+                    .raw("from_revision", span.from_revision)
+                    .raw("to_revision", span.to_revision)
+                    .raw("snapshots", span.snapshots)
+                    .end(),
+            );
+            let revisions = format!("{} to {}", span.from_revision, span.to_revision);
+            rows.push(vec![id, from, to, revisions, span.snapshots.to_string()]);
+        }
+    }
+    if rows.is_empty() && output.format != Format::Json {
+        return print_line("nothing can be restored yet");
+    }
+    output.rows(
+        &["cluster", "from", "to", "revisions", "snapshots"],
+        &rows,
+        &json::array(&objects),
+    )
+}
+
+impl Save {
+    async fn run(self, global: &Global) -> Result<(), Failure> {
+        let path = one_file(&self.args, "snapshot save")?;
+        let version = match global.command_timeout {
+            None => save(global, &path).await,
+            Some(limit) => match timeout(limit, save(global, &path)).await {
+                Ok(saved) => saved,
+                Err(_) => Err(Failure::new(Exit::Interrupted, "context deadline exceeded")),
+            },
+        }?;
+        print_line(&format!("Snapshot saved at {}", path.display()))?;
+        if version.is_empty() {
+            return Ok(());
+        }
+        print_line(&format!("Server version {version}"))
+    }
+}
+
+/// Returns the server's version.
+async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
+    let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
+    let interrupted = |error: dipper_client::Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
+    let mut file = NewFile::create(path).map_err(failed)?;
+    let (client, no_quorum) = choose_member(global).await?;
+    let mut snapshot = client.snapshot().await.map_err(interrupted)?;
+    let bar = bar(0, "saving");
+    let (mut sum, mut last) = (Context::new(&SHA256), Bytes::new());
+    while let Some(piece) = snapshot.next().await {
+        // The last message holds only the checksum, so each message is hashed when the next one arrives.
+        sum.update(&last);
+        last = piece.map_err(interrupted)?;
+        file.write_all(&last).map_err(failed)?;
+        bar.inc(last.len() as u64);
+        bar.set_length(bar.position() + snapshot.bytes_left().unwrap_or(0));
+    }
+    bar.finish_and_clear();
+    if last.len() != SHA256_OUTPUT_LEN || sum.finish().as_ref() != last {
+        let text = "the snapshot was corrupted in transit (checksum mismatch). Save it again";
+        return Err(Failure::new(Exit::Interrupted, text));
+    }
+    file.keep().map_err(failed)?;
+    if let Some(why) = no_quorum {
+        eprintln!(
+            "Warning: no endpoint could confirm a quorum ({why}), so this snapshot may lack acknowledged writes.\n\
+             If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each surviving\n\
+             member, run `dipperctl snapshot save --data-dir DIR FILE` on its host, which includes its whole Raft\n\
+             log, and restore the snapshot with the highest log term and index."
+        );
+    }
+    Ok(snapshot.version().to_owned())
+}
+
+/// Returns a client of the first endpoint that completes a linearizable read, which proves that it has applied every
+/// acknowledged write. If none does, returns a client of all endpoints and the reason.
+async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Failure> {
+    let any = global.client()?;
+    // Half of --command-timeout is left for the snapshot itself.
+    let limit = global
+        .command_timeout
+        .map_or(QUORUM_CHECK_TIMEOUT, |limit| QUORUM_CHECK_TIMEOUT.min(limit / 2));
+    let mut reads = Vec::new();
+    for endpoint in &global.endpoints {
+        let client = global.client_of(&[endpoint])?;
+        reads.push(Box::pin(async move {
+            let read = client.with_deadline(limit).get("health").count_only().send().await;
+            read.map(|_| client)
+                .map_err(|error| format!("{endpoint}: {}", cause(error)))
+        }));
+    }
+    Ok(match select_ok(reads).await {
+        Ok((client, _)) => (client, None),
+        Err(why) => (any, Some(why)),
+    })
+}
+
+impl FileArgument {
+    fn run(self, global: &Global) -> Result<(), Failure> {
+        let path = one_file(&self.args, "snapshot status")?;
+        let output = global.output()?;
+        let file = SnapshotFile::find(&path)?;
+        let bar = bar(file.bytes(), "reading");
+        let status = file
+            .open()
+            .and_then(|database| Status::read(&database, |bytes| bar.inc(bytes as u64)));
+        bar.finish_and_clear();
+        let status = status?;
+        let Status {
+            hash,
+            revision,
+            total_keys,
+            total_size,
+            version,
+        } = &status;
+        if output.format == Format::Fields {
+            return print_line(&format!(
+                "\"Hash\" : {hash}\n\"Revision\" : {revision}\n\"Keys\" : {total_keys}\n\"Size\" : {total_size}\n\
+                 \"Version\" : {version}"
+            ));
+        }
+        let json = json::Object::new()
+            .raw("hash", hash)
+            .raw("revision", revision)
+            .raw("totalKey", total_keys)
+            .raw("totalSize", total_size)
+            .raw("version", json::string(version))
+            .end();
+        let row = vec![
+            format!("{hash:x}"),
+            revision.to_string(),
+            total_keys.to_string(),
+            doctor::bytes(*total_size),
+            version.clone(),
+        ];
+        output.rows(
+            &["hash", "revision", "total keys", "total size", "version"],
+            &[row],
+            &json,
+        )
+    }
+}
+
+impl Restore {
+    fn run(self) -> Result<(), Failure> {
+        if (self.bump_revision > 0) != self.mark_compacted {
+            return Err(Failure::arguments("--mark-compacted required if --revision-bump > 0"));
+        }
+        let until = self.until()?;
+        let members = self.members()?;
+        let given = |path: &Option<PathBuf>| path.clone().filter(|path| !path.as_os_str().is_empty());
+        let (data_dir, wal_dir) = (given(&self.data_dir), given(&self.wal_dir));
+        let data_dir = data_dir.unwrap_or_else(|| format!("{}.dipper", self.name).into());
+        data_dir::check_names(&data_dir, wal_dir.as_deref())?;
+        let member = NewMember {
+            data_dir: &data_dir,
+            wal_dir: wal_dir.as_deref(),
+            name: &self.name,
+            members: &members,
+            follows: self.follow,
+        };
+        let (restored, made) = match &self.from {
+            Some(place) => self.restore_archive(place, until, &member)?,
+            None => (self.restore_file(&member)?, String::new()),
+        };
+        for member in &members {
+            let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
+            print_line(&format!(
+                "added member {} {} {}",
+                member.id,
+                member.name,
+                urls.join(",")
+            ))?;
+        }
+        print_line(&format!(
+            "restored {} keys at revision {}{made} to {}",
+            restored.keys,
+            restored.revision,
+            data_dir.display()
+        ))
+    }
+
+    fn until(&self) -> Result<Until, Failure> {
+        if self.from.is_some() && !self.args.is_empty() {
+            return Err(Failure::arguments(
+                "snapshot restore takes a file or --from, and not both",
+            ));
+        }
+        Ok(match (&self.at, self.revision) {
+            (Some(at), _) => Until::Time(timestamp::parse(at).map_err(Failure::arguments)?),
+            (None, Some(revision)) => Until::Revision(revision),
+            (None, None) => Until::End,
+        })
+    }
+
+    fn import(&self) -> Import {
+        Import {
+            bump_revision: i64::from(self.bump_revision),
+        }
+    }
+
+    fn restore_file(&self, member: &NewMember<'_>) -> Result<Imported, Failure> {
+        let path = one_file(&self.args, "snapshot restore")?;
+        let file = SnapshotFile::find(&path)?;
+        if !self.skip_hash_check {
+            let bar = bar(file.bytes(), "checking");
+            let checked = file.verify(|bytes| bar.inc(bytes as u64));
+            bar.finish_and_clear();
+            checked?;
+        }
+        let bar = bar(file.bytes(), "restoring");
+        let restored = restore(member, &file, (self.import(), None), |bytes| bar.inc(bytes as u64));
+        bar.finish_and_clear();
+        Ok(restored?)
+    }
+
+    /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
+    fn restore_archive(
+        &self,
+        place: &str,
+        until: Until,
+        member: &NewMember<'_>,
+    ) -> Result<(Imported, String), Failure> {
+        let reader = Reader::open(place, self.cluster.as_deref())?;
+        let (snapshot, copy) = reader.fetch(until, member.data_dir)?;
+        let file = SnapshotFile::find(copy.part())?;
+        let bar = bar(file.bytes(), "restoring");
+        let mut made = 0;
+        let mut replay = |store: &mut Store<RocksEngine>| {
+            let place;
+            (place, made) = reader.replay(&snapshot, until, store)?;
+            Ok(place)
+        };
+        let restored = restore(member, &file, (self.import(), Some(&mut replay)), |bytes| {
+            bar.inc(bytes as u64);
+        });
+        bar.finish_and_clear();
+        Ok((restored?, format!(" of {}", timestamp::format(made))))
+    }
+
+    /// Returns the members of the new cluster, parsing the flags as the server does.
+    fn members(&self) -> Result<Vec<InitialMember>, StartError> {
+        let name = initial_cluster::check_name(&self.name)?;
+        let origin = "--initial-advertise-peer-urls";
+        let own = parse_peers(&self.initial_advertise_peer_urls, origin)?;
+        if own.is_empty() {
+            return Err(StartError::bad_value("", origin, "at least one URL is needed"));
+        }
+        let members = match &self.initial_cluster {
+            Some(cluster) => initial_cluster::parse(cluster, "--initial-cluster")?,
+            None => vec![(name, own)],
+        };
+        initial_cluster::with_ids(members, &self.name, &self.initial_cluster_token)
+    }
+}

@@ -1,0 +1,194 @@
+//! `top`: live request statistics. Each member counts its own requests, and this command aggregates the counts.
+
+mod report;
+
+use std::{
+    io::{IsTerminal as _, stdout},
+    time::Duration,
+};
+
+use clap::{Args, ValueEnum};
+use console::Term;
+use dipper_client::{
+    Error, Top as Stream,
+    usage::{Order, TopRequest, TopResponse},
+};
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use self::report::Report;
+use crate::{
+    args::{global::Global, parse},
+    failure::{Exit, Failure},
+    output::{Format, print_line},
+    support::member_clients::{MemberClient, cause, member_clients},
+};
+
+/// Delay before retrying a member that failed to respond.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long to keep waiting for a response after it is due.
+const RESPONSE_GRACE: Duration = Duration::from_secs(1);
+/// Rows per list when the output is not drawn on a terminal.
+const DEFAULT_ROWS: usize = 5;
+/// Screen lines needed for everything other than the rows of the lists.
+const OTHER_LINES: usize = 14;
+const LISTS: usize = 5;
+
+#[derive(Debug, Args)]
+pub struct Top {
+    /// Interval between reports
+    #[arg(long, default_value = "1s", value_parser = parse::duration)]
+    interval: Duration,
+    /// Exit after this many reports (0: run until interrupted)
+    #[arg(long, default_value_t = 0)]
+    reports: u64,
+    /// Rows per list [default: as many as fit on the screen, or 5]
+    #[arg(long)]
+    rows: Option<usize>,
+    /// Sort order
+    #[arg(long, value_enum, default_value_t = Sort::Operations)]
+    sort: Sort,
+    /// Count only requests from this client address
+    #[arg(long, default_value = "", hide_default_value = true)]
+    client: String,
+    /// Count only requests from this user
+    #[arg(long = "of-user", default_value = "", hide_default_value = true)]
+    of_user: String,
+    /// Count only this request type, such as Range
+    #[arg(long, default_value = "", hide_default_value = true)]
+    method: String,
+    /// Count only requests for keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true)]
+    prefix: String,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Sort {
+    Operations,
+    Bytes,
+    Time,
+}
+
+/// A member and its stream of statistics.
+struct Source {
+    member: MemberClient,
+    stream: Option<Stream>,
+    /// The last error, and the time at which to retry.
+    failure: Option<(String, Instant)>,
+}
+
+impl Top {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let format = global.output()?.format;
+        if ![Format::Simple, Format::Json].contains(&format) {
+            return Err(Failure::new(Exit::BadFeature, "unsupported output format"));
+        }
+        let screen = (format == Format::Simple && stdout().is_terminal()).then(Term::stdout);
+        let members = member_clients(global).await?;
+        let source = |member| Source {
+            member,
+            stream: None,
+            failure: None,
+        };
+        let mut sources: Vec<_> = members.into_iter().map(source).collect();
+        for number in 1.. {
+            let rows = self.rows.unwrap_or_else(|| rows_of(screen.as_ref()));
+            let request = self.request(rows);
+            let responses = join_all(sources.iter_mut().map(|source| source.next(&request, self.interval))).await;
+            let failures = sources.iter().filter_map(|source| {
+                let (why, _) = source.failure.as_ref()?;
+                Some(format!("{} does not tell: {why}", source.member.name()))
+            });
+            let report = Report::of(
+                responses.into_iter().flatten(),
+                failures.collect(),
+                request.order(),
+                rows,
+            );
+            match &screen {
+                Some(screen) => redraw(screen, &report)?,
+                None if format == Format::Json => print_line(&report.json())?,
+                None => print_line(&(report.lines(usize::MAX).join("\n") + "\n"))?,
+            }
+            if number == self.reports {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn request(&self, rows: usize) -> TopRequest {
+        let order = match self.sort {
+            Sort::Operations => Order::Operations,
+            Sort::Bytes => Order::Bytes,
+            Sort::Time => Order::Time,
+        };
+        TopRequest {
+            interval_ms: self.interval.as_millis().try_into().unwrap_or(u32::MAX),
+            // Fetch extra rows, because the cluster's top entries need not be at the top on every member.
+            rows: (rows * 4).try_into().unwrap_or(u32::MAX),
+            order: order.into(),
+            client: self.client.clone(),
+            user: self.of_user.clone().into(),
+            method: self.method.clone(),
+            prefix: self.prefix.clone().into(),
+            everyone: false,
+        }
+    }
+}
+
+fn rows_of(screen: Option<&Term>) -> usize {
+    let height = screen.map(|screen| usize::from(screen.size().0));
+    height.map_or(DEFAULT_ROWS, |height| {
+        (height.saturating_sub(OTHER_LINES) / LISTS).max(1)
+    })
+}
+
+fn redraw(screen: &Term, report: &Report) -> Result<(), Failure> {
+    let (height, width) = screen.size();
+    let mut lines = report.lines(width.into());
+    lines.truncate(usize::from(height).saturating_sub(1));
+    // Overwrite the lines in place, because clearing the screen first causes flicker.
+    let drawn: String = lines.iter().map(|line| format!("{line}\x1b[K\n")).collect();
+    Ok(screen.write_str(&format!("\x1b[H{drawn}\x1b[J"))?)
+}
+
+impl Source {
+    async fn next(&mut self, request: &TopRequest, interval: Duration) -> Option<TopResponse> {
+        if self.failure.as_ref().is_some_and(|(_, until)| Instant::now() < *until) {
+            return None;
+        }
+        match self.receive(request, interval).await {
+            Ok(response) => {
+                self.failure = None;
+                Some(response)
+            }
+            Err(why) => {
+                self.stream = None;
+                self.failure = Some((why, Instant::now() + RETRY_DELAY));
+                None
+            }
+        }
+    }
+
+    async fn receive(&mut self, request: &TopRequest, interval: Duration) -> Result<TopResponse, String> {
+        let stream = if let Some(stream) = &mut self.stream {
+            stream
+        } else {
+            let client = self.member.client.as_ref().ok_or("no client reaches it")?;
+            self.stream.insert(client.top(request).await.map_err(describe_error)?)
+        };
+        let response = timeout(interval + RESPONSE_GRACE, stream.next()).await;
+        let response = response.map_err(|_| "its answer is late")?;
+        response.ok_or("it has stopped")?.map_err(describe_error)
+    }
+}
+
+fn describe_error(error: Error) -> String {
+    match &error {
+        Error::Server { code, .. } if *code == dipper_client::Code::Unimplemented => {
+            "only Dipper counts, from version 0.2 on".to_owned()
+        }
+        _ => cause(error),
+    }
+}

@@ -1,0 +1,159 @@
+//! Aggregates all members' statistics for one interval, and formats them as text or JSON.
+
+use std::time::Duration;
+
+use dipper_client::usage::{Asked, Behind, Order, TopResponse};
+
+use crate::output::{go_format, json};
+
+/// Total width of the numeric columns.
+const NUMBERS_WIDTH: usize = 56;
+const NAME_WIDTH_MAX: usize = 60;
+const NAME_WIDTH_MIN: usize = 16;
+
+pub struct Report {
+    sum: TopResponse,
+    /// One message for each member that did not respond, with the reason.
+    silent: Vec<String>,
+}
+
+impl Report {
+    pub fn of(responses: impl Iterator<Item = TopResponse>, silent: Vec<String>, order: Order, rows: usize) -> Self {
+        Self {
+            sum: TopResponse::sum(responses, order, rows),
+            silent,
+        }
+    }
+
+    fn seconds(&self) -> f64 {
+        self.sum.micros as f64 / 1e6
+    }
+
+    fn all(&self) -> Asked {
+        self.sum.all.clone().unwrap_or_default()
+    }
+
+    fn lists(&self) -> [(&'static str, &[Asked]); 5] {
+        [
+            ("client", &self.sum.clients),
+            ("user", &self.sum.users),
+            ("method", &self.sum.methods),
+            ("prefix", &self.sum.prefixes),
+            ("key", &self.sum.keys),
+        ]
+    }
+
+    /// Formats the report as text lines of at most `width` characters.
+    pub fn lines(&self, width: usize) -> Vec<String> {
+        let name_width = width
+            .saturating_sub(NUMBERS_WIDTH)
+            .clamp(NAME_WIDTH_MIN, NAME_WIDTH_MAX);
+        let mut lines = self.silent.clone();
+        let sum = self.row("all requests", &self.all(), name_width);
+        lines.extend([heading("", name_width), sum]);
+        for (title, list) in self.lists().iter().filter(|(_, list)| !list.is_empty()) {
+            lines.extend([String::new(), heading(title, name_width)]);
+            lines.extend(
+                list.iter()
+                    .map(|asked| self.row(&escape(&asked.name), asked, name_width)),
+            );
+        }
+        lines.push(String::new());
+        lines.push(match self.sum.behind.len() {
+            0 => format!("{} watches, none lagging", self.sum.watches),
+            _ => format!(
+                "{} watches; these are lagging because their clients are not reading:",
+                self.sum.watches
+            ),
+        });
+        let behind = self.sum.behind.iter().map(
+            |Behind {
+                 client, key, revisions, ..
+             }| {
+                format!(
+                    "{} {client}: {revisions} revisions",
+                    fit_to_width(&escape(key), name_width)
+                )
+            },
+        );
+        lines.extend(behind);
+        lines.push(format!("{} leases", self.sum.leases));
+        lines
+            .into_iter()
+            .map(|line| line.chars().take(width).collect())
+            .collect()
+    }
+
+    fn row(&self, name: &str, asked: &Asked, name_width: usize) -> String {
+        let per_second = |number: u64| number as f64 / self.seconds().max(0.001);
+        let mean = Duration::from_micros(asked.micros.checked_div(asked.operations).unwrap_or_default());
+        format!(
+            "{} {:>9.0} {:>9.0} {:>10} {:>10} {:>12}",
+            fit_to_width(name, name_width),
+            per_second(asked.operations),
+            per_second(asked.failures),
+            doctor::bytes(per_second(asked.received_bytes) as u64),
+            doctor::bytes(per_second(asked.sent_bytes) as u64),
+            go_format::duration(mean),
+        )
+    }
+
+    /// Formats the report as one line of JSON.
+    pub fn json(&self) -> String {
+        let object = |asked: &Asked| {
+            json::Object::new()
+                .raw("name", json::string(&escape(&asked.name)))
+                .raw("operations", asked.operations)
+                .raw("failures", asked.failures)
+                .raw("received_bytes", asked.received_bytes)
+                .raw("sent_bytes", asked.sent_bytes)
+                .raw("micros", asked.micros)
+                .end()
+        };
+        let behind = |behind: &Behind| {
+            json::Object::new()
+                .raw("client", json::string(&behind.client))
+                .raw("key", json::string(&escape(&behind.key)))
+                .raw("revisions", behind.revisions)
+                .end()
+        };
+        let silent: Vec<_> = self.silent.iter().map(|silent| json::string(silent)).collect();
+        let mut whole = json::Object::new()
+            .raw("seconds", format!("{:.3}", self.seconds()))
+            .raw("all", object(&self.all()));
+        for (title, list) in self.lists() {
+            let rows: Vec<_> = list.iter().map(object).collect();
+            whole = whole.raw(title, json::array(&rows));
+        }
+        let behind: Vec<_> = self.sum.behind.iter().map(behind).collect();
+        whole
+            .raw("watches", self.sum.watches)
+            .raw("behind", json::array(&behind))
+            .raw("leases", self.sum.leases)
+            .raw("silent", json::array(&silent))
+            .end()
+    }
+}
+
+fn heading(title: &str, name_width: usize) -> String {
+    let title = title.to_uppercase();
+    format!(
+        "{title:<name_width$} {:>9} {:>9} {:>10} {:>10} {:>12}",
+        "OPS/S", "ERRORS/S", "IN/S", "OUT/S", "MEAN LATENCY"
+    )
+}
+
+/// Escapes a name. Keys are arbitrary bytes and may contain terminal control sequences.
+fn escape(name: &[u8]) -> String {
+    let quoted = go_format::quoted(name);
+    quoted[1..quoted.len() - 1].to_owned()
+}
+
+/// Pads or truncates `name` to exactly `width` characters.
+fn fit_to_width(name: &str, width: usize) -> String {
+    if name.chars().count() <= width {
+        return format!("{name:<width$}");
+    }
+    let kept: String = name.chars().take(width - 1).collect();
+    kept + "…"
+}

@@ -1,0 +1,202 @@
+//! `watch`: prints events until interrupted, optionally running a command for each.
+//!
+//! In interactive mode, each line `watch [options] <key> [range_end]` starts another watch, and `progress` requests a
+//! progress notification on all of them.
+
+use std::{ffi::OsString, os::unix::ffi::OsStrExt};
+
+use clap::{Args, Parser};
+use dipper_client::{Batch, Client, Error, Watcher};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader, stdin},
+    process::Command,
+    sync::watch,
+    task::JoinSet,
+};
+
+use crate::{
+    args::{global::Global, key_range::KeyRange, parse::words},
+    failure::{Exit, Failure, explain},
+    output::{Output, go_format::quoted, print_line, type_name},
+};
+
+/// Maximum number of watches per interactive session, as a guard against runaway scripts.
+const WATCHES_MAX: usize = 1000;
+
+#[derive(Debug, Args)]
+pub struct Watch {
+    #[command(flatten)]
+    options: Options,
+    /// Interactive mode
+    #[arg(short, long)]
+    interactive: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+struct Options {
+    /// Key and optional range end (exclusive)
+    #[arg(env = "ETCDCTL_WATCH_KEY")]
+    args: Vec<OsString>,
+    /// A command to run for each event
+    #[arg(last = true)]
+    exec: Vec<OsString>,
+    /// Watch on a prefix if prefix is set
+    #[arg(long)]
+    prefix: bool,
+    /// Revision to start watching
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// Get the previous key-value pair before the event happens
+    #[arg(long)]
+    prev_kv: bool,
+    /// Get periodic watch progress notification from server
+    #[arg(long)]
+    progress_notify: bool,
+}
+
+/// A line of an interactive session.
+#[derive(Debug, Parser)]
+#[command(no_binary_name = true, disable_help_flag = true)]
+struct Line {
+    #[command(flatten)]
+    options: Options,
+}
+
+impl Watch {
+    pub async fn run(self, global: &Global) -> Result<(), Failure> {
+        let output = global.output()?;
+        let client = global.client()?;
+        if self.interactive {
+            return interactive(&client, output).await;
+        }
+        let watcher = self.options.open(&client).await?;
+        // Progress is only requested in interactive mode, so the sender is dropped immediately.
+        let (_, progress) = watch::channel(());
+        follow(watcher, output, &self.options.exec, progress).await
+    }
+}
+
+impl Options {
+    async fn open(&self, client: &Client) -> Result<Watcher, Failure> {
+        let end = std::env::var_os("ETCDCTL_WATCH_RANGE_END").filter(|_| self.args.len() == 1 && !self.prefix);
+        let args = self.args.iter().cloned().chain(end).collect();
+        let (key, range_end) = KeyRange {
+            args,
+            prefix: self.prefix,
+            from_key: false,
+        }
+        .into_bounds("bad number of arguments")?;
+        let mut watch = client.watch(key).range_end(range_end).start_revision(self.rev);
+        if self.prev_kv {
+            watch = watch.prev_kv();
+        }
+        if self.progress_notify {
+            watch = watch.progress_notify();
+        }
+        watch.open().await.map_err(|error| canceled(&error))
+    }
+}
+
+/// Reports a watch canceled by the server, in etcdctl's wording.
+fn canceled(error: &Error) -> Failure {
+    eprintln!("watch was canceled ({})", explain(error));
+    Failure::new(Exit::Interrupted, "watch is canceled by the server")
+}
+
+/// Prints events until the watch ends, which is always an error.
+async fn follow(
+    mut watcher: Watcher,
+    output: Output,
+    exec: &[OsString],
+    mut progress: watch::Receiver<()>,
+) -> Result<(), Failure> {
+    let mut progress_open = true;
+    loop {
+        let batch = tokio::select! {
+            batch = watcher.next() => batch,
+            changed = progress.changed(), if progress_open => {
+                progress_open = changed.is_ok();
+                if progress_open {
+                    watcher.request_progress();
+                }
+                continue;
+            }
+        };
+        match batch {
+            Some(Ok(batch)) => show(&batch, output, exec).await?,
+            Some(Err(error)) => {
+                if let Error::Compacted { compact_revision } = error {
+                    output.compacted(&watcher.last_header(), compact_revision)?;
+                }
+                return Err(canceled(&error));
+            }
+            None => return Err(Failure::new(Exit::Interrupted, "watch is canceled by the server")),
+        }
+    }
+}
+
+async fn show(batch: &Batch, output: Output, exec: &[OsString]) -> Result<(), Failure> {
+    if batch.events.is_empty() {
+        print_line(&format!("progress notify: {}", batch.header.revision))?;
+    }
+    if !batch.events.is_empty() || output.format == crate::output::Format::Json {
+        output.batch(batch)?;
+    }
+    let Some((program, arguments)) = exec.split_first() else {
+        return Ok(());
+    };
+    for event in &batch.events {
+        let kv = event.kv.clone().unwrap_or_default();
+        let status = Command::new(program)
+            .args(arguments)
+            .env("ETCD_WATCH_REVISION", batch.header.revision.to_string())
+            .env("ETCD_WATCH_EVENT_TYPE", quoted(type_name(event).as_bytes()))
+            .env("ETCD_WATCH_KEY", quoted(&kv.key))
+            .env("ETCD_WATCH_VALUE", quoted(&kv.value))
+            .status()
+            .await;
+        let failed = match status {
+            Ok(status) => status
+                .code()
+                .filter(|code| *code != 0)
+                .map(|code| format!("exit status {code}")),
+            Err(error) => Some(error.to_string()),
+        };
+        if let Some(why) = failed {
+            let program = String::from_utf8_lossy(program.as_bytes()).into_owned();
+            return Err(Failure::new(Exit::Error, format!("command {program:?} error ({why})")));
+        }
+    }
+    Ok(())
+}
+
+/// Reads commands until the end of input, then keeps the watches running until one fails.
+async fn interactive(client: &Client, output: Output) -> Result<(), Failure> {
+    let mut lines = BufReader::new(stdin()).lines();
+    let mut watches = JoinSet::new();
+    let (progress, _) = watch::channel(());
+    while let Some(line) = lines.next_line().await? {
+        let words = words(&line).unwrap_or_default();
+        match words.split_first() {
+            Some((first, _)) if first == "progress" => {
+                progress.send_replace(());
+            }
+            Some((first, rest)) if first == "watch" && watches.len() < WATCHES_MAX => {
+                match Line::try_parse_from(rest) {
+                    Ok(Line { options }) => {
+                        let watcher = options.open(client).await?;
+                        let progress = progress.subscribe();
+                        watches.spawn(async move { follow(watcher, output, &options.exec, progress).await });
+                    }
+                    Err(error) => eprintln!("Invalid command {line} ({error})"),
+                }
+            }
+            _ => eprintln!("Invalid command {line} (only support watch and progress)"),
+        }
+    }
+    match watches.join_next().await {
+        Some(Ok(result)) => result,
+        Some(Err(error)) => Err(Failure::new(Exit::Error, error.to_string())),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,326 @@
+//! Encodes responses the way Go's `encoding/json` encodes the protobuf structs: fields in message order, integers as
+//! JSON numbers, bytes in base64, and zero values omitted.
+//!
+//! The encoding is written out explicitly because scripts compare the output, including field order and omissions.
+
+use std::fmt::{Display, Write};
+
+use dipper_client::{
+    authpb::Permission,
+    etcdserverpb::{
+        AuthRoleGetResponse, AuthStatusResponse, DeleteRangeResponse, HashKvResponse, Member, PutResponse,
+        RangeResponse, ResponseHeader, ResponseOp, StatusResponse, TxnResponse, response_op::Response,
+    },
+    mvccpb::{Event, KeyValue},
+};
+
+/// A builder for a JSON object.
+#[derive(Debug)]
+pub struct Object {
+    text: String,
+}
+
+impl Object {
+    pub fn new() -> Self {
+        Self { text: "{".to_owned() }
+    }
+
+    /// Adds a field whose value is already JSON.
+    pub fn raw(mut self, name: &str, json: impl Display) -> Self {
+        let comma = if self.text.len() > 1 { "," } else { "" };
+        write!(self.text, "{comma}\"{name}\":{json}").expect("writing to a String cannot fail");
+        self
+    }
+
+    /// Adds a field unless `json` is `None`.
+    pub fn some(self, name: &str, json: Option<impl Display>) -> Self {
+        match json {
+            Some(json) => self.raw(name, json),
+            None => self,
+        }
+    }
+
+    /// Adds a number or bool unless it is zero or false.
+    pub fn number<N: Display + Default + PartialEq>(self, name: &str, value: N) -> Self {
+        let given = (value != N::default()).then_some(value);
+        self.some(name, given)
+    }
+
+    /// Adds a string unless it is empty.
+    pub fn text(self, name: &str, value: &str) -> Self {
+        self.some(name, (!value.is_empty()).then(|| string(value)))
+    }
+
+    /// Adds base64-encoded bytes unless they are empty.
+    pub fn bytes(self, name: &str, value: &[u8]) -> Self {
+        self.some(name, (!value.is_empty()).then(|| base64(value)))
+    }
+
+    /// Adds an array unless it is empty.
+    pub fn list(self, name: &str, items: &[String]) -> Self {
+        self.some(name, (!items.is_empty()).then(|| array(items)))
+    }
+
+    /// Adds the header's fields inline, for responses in which Go embeds the header.
+    pub fn header_fields(self, header: Option<&ResponseHeader>) -> Self {
+        let header = header.copied().unwrap_or_default();
+        self.number("cluster_id", header.cluster_id)
+            .number("member_id", header.member_id)
+            .number("revision", header.revision)
+            .number("raft_term", header.raft_term)
+    }
+
+    /// Adds the `header` field, which comes first in most responses.
+    pub fn header(self, header: Option<&ResponseHeader>) -> Self {
+        self.some(
+            "header",
+            header.map(|header| Self::new().header_fields(Some(header)).end()),
+        )
+    }
+
+    pub fn end(mut self) -> String {
+        self.text.push('}');
+        self.text
+    }
+}
+
+pub fn array(items: &[String]) -> String {
+    format!("[{}]", items.join(","))
+}
+
+/// Encodes a JSON string with Go's escaping, which also covers the HTML characters `<`, `>` and `&`.
+pub fn string(text: &str) -> String {
+    let mut out = String::from("\"");
+    for char in text.chars() {
+        match char {
+            '"' => out.push_str("\\\""),
+            '\\' => out.push_str("\\\\"),
+            '\n' => out.push_str("\\n"),
+            '\r' => out.push_str("\\r"),
+            '\t' => out.push_str("\\t"),
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' | '\0'..' ' => {
+                write!(out, "\\u{:04x}", char as u32).expect("writing to a String cannot fail");
+            }
+            char => out.push(char),
+        }
+    }
+    out.push('"');
+    out
+}
+
+/// Encodes bytes as a base64 JSON string.
+pub fn base64(bytes: &[u8]) -> String {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let mut out = String::from("\"");
+    for chunk in bytes.chunks(3) {
+        let triple = chunk.iter().fold(0_u32, |triple, byte| triple << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
+        for at in 0..4 {
+            let digit = ALPHABET[(triple >> (18 - 6 * at)) as usize & 63] as char;
+            out.push(if at <= chunk.len() { digit } else { '=' });
+        }
+    }
+    out.push('"');
+    out
+}
+
+pub fn key_value(kv: &KeyValue) -> String {
+    Object::new()
+        .bytes("key", &kv.key)
+        .number("create_revision", kv.create_revision)
+        .number("mod_revision", kv.mod_revision)
+        .number("version", kv.version)
+        .bytes("value", &kv.value)
+        .number("lease", kv.lease)
+        .end()
+}
+
+fn key_values(kvs: &[KeyValue]) -> Vec<String> {
+    kvs.iter().map(key_value).collect()
+}
+
+pub fn range(response: &RangeResponse) -> String {
+    Object::new()
+        .header(response.header.as_ref())
+        .list("kvs", &key_values(&response.kvs))
+        .number("more", response.more)
+        .number("count", response.count)
+        .end()
+}
+
+pub fn put(response: &PutResponse) -> String {
+    Object::new()
+        .header(response.header.as_ref())
+        .some("prev_kv", response.prev_kv.as_ref().map(key_value))
+        .end()
+}
+
+pub fn delete(response: &DeleteRangeResponse) -> String {
+    Object::new()
+        .header(response.header.as_ref())
+        .number("deleted", response.deleted)
+        .list("prev_kvs", &key_values(&response.prev_kvs))
+        .end()
+}
+
+pub fn txn(response: &TxnResponse) -> String {
+    let responses: Vec<_> = response.responses.iter().map(response_op).collect();
+    Object::new()
+        .header(response.header.as_ref())
+        .number("succeeded", response.succeeded)
+        .list("responses", &responses)
+        .end()
+}
+
+/// Encodes one transaction result. Go stores the oneof in a field `Response`; the inner names are those of etcd 3.5+.
+fn response_op(op: &ResponseOp) -> String {
+    let inner = match &op.response {
+        Some(Response::ResponseRange(response)) => Object::new().raw("response_range", range(response)).end(),
+        Some(Response::ResponsePut(response)) => Object::new().raw("response_put", put(response)).end(),
+        Some(Response::ResponseDeleteRange(response)) => {
+            Object::new().raw("response_delete_range", delete(response)).end()
+        }
+        Some(Response::ResponseTxn(response)) => Object::new().raw("response_txn", txn(response)).end(),
+        None => "null".to_owned(),
+    };
+    Object::new().raw("Response", inner).end()
+}
+
+pub fn event(event: &Event) -> String {
+    Object::new()
+        .number("type", event.r#type)
+        .some("kv", event.kv.as_ref().map(key_value))
+        .some("prev_kv", event.prev_kv.as_ref().map(key_value))
+        .end()
+}
+
+/// Encodes a watch response. The Go client has its own struct for it, with capitalized names and no omitted fields.
+pub fn watch(header: &ResponseHeader, events: &[Event], compact_revision: i64, canceled: bool) -> String {
+    let events: Vec<_> = events.iter().map(event).collect();
+    Object::new()
+        .raw("Header", Object::new().header_fields(Some(header)).end())
+        .raw("Events", array(&events))
+        .raw("CompactRevision", compact_revision)
+        .raw("Canceled", canceled)
+        .raw("Created", false)
+        .end()
+}
+
+fn member(member: &Member) -> String {
+    let urls = |urls: &[String]| -> Vec<String> { urls.iter().map(|url| string(url)).collect() };
+    Object::new()
+        .number("ID", member.id)
+        .text("name", &member.name)
+        .list("peerURLs", &urls(&member.peer_ur_ls))
+        .list("clientURLs", &urls(&member.client_ur_ls))
+        .number("isLearner", member.is_learner)
+        .end()
+}
+
+/// Encodes the response to a member list or a membership change. `added` is the new member, if any.
+pub fn members(header: Option<&ResponseHeader>, added: Option<&Member>, members: &[Member]) -> String {
+    let members: Vec<_> = members.iter().map(member).collect();
+    Object::new()
+        .header(header)
+        .some("member", added.map(member))
+        .list("members", &members)
+        .end()
+}
+
+/// Encodes a response that has only a header.
+pub fn header_only(header: Option<&ResponseHeader>) -> String {
+    Object::new().header(header).end()
+}
+
+/// Encodes a list of user or role names.
+pub fn names(header: Option<&ResponseHeader>, name: &str, names: &[String]) -> String {
+    let names: Vec<_> = names.iter().map(|name| string(name)).collect();
+    Object::new().header(header).list(name, &names).end()
+}
+
+pub fn role(role: &AuthRoleGetResponse) -> String {
+    let permission = |permission: &Permission| {
+        Object::new()
+            .number("permType", permission.perm_type)
+            .bytes("key", &permission.key)
+            .bytes("range_end", &permission.range_end)
+            .end()
+    };
+    let permissions: Vec<_> = role.perm.iter().map(permission).collect();
+    Object::new()
+        .header(role.header.as_ref())
+        .list("perm", &permissions)
+        .end()
+}
+
+pub fn auth_status(status: &AuthStatusResponse) -> String {
+    Object::new()
+        .header(status.header.as_ref())
+        .number("enabled", status.enabled)
+        .number("authRevision", status.auth_revision)
+        .end()
+}
+
+pub fn status(status: &StatusResponse) -> String {
+    let errors: Vec<_> = status.errors.iter().map(|error| string(error)).collect();
+    let downgrade = status.downgrade_info.as_ref().map(|downgrade| {
+        Object::new()
+            .number("enabled", downgrade.enabled)
+            .text("targetVersion", &downgrade.target_version)
+            .end()
+    });
+    Object::new()
+        .header(status.header.as_ref())
+        .text("version", &status.version)
+        .number("dbSize", status.db_size)
+        .number("leader", status.leader)
+        .number("raftIndex", status.raft_index)
+        .number("raftTerm", status.raft_term)
+        .number("raftAppliedIndex", status.raft_applied_index)
+        .list("errors", &errors)
+        .number("dbSizeInUse", status.db_size_in_use)
+        .number("isLearner", status.is_learner)
+        .text("storageVersion", &status.storage_version)
+        .number("dbSizeQuota", status.db_size_quota)
+        .some("downgradeInfo", downgrade)
+        .end()
+}
+
+pub fn hash_kv(response: &HashKvResponse) -> String {
+    Object::new()
+        .header(response.header.as_ref())
+        .number("hash", response.hash)
+        .number("compact_revision", response.compact_revision)
+        .number("hash_revision", response.hash_revision)
+        .end()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn base64_pads() {
+        let pairs = [
+            ("", "\"\""),
+            ("a", "\"YQ==\""),
+            ("ab", "\"YWI=\""),
+            ("abc", "\"YWJj\""),
+            ("abcd", "\"YWJjZA==\""),
+        ];
+        for (plain, coded) in pairs {
+            assert_eq!(base64(plain.as_bytes()), coded);
+        }
+    }
+
+    #[test]
+    fn zero_values_are_left_out_and_html_is_escaped() {
+        assert_eq!(
+            Object::new().number("a", 0).text("b", "").number("c", false).end(),
+            "{}"
+        );
+        assert_eq!(
+            Object::new().number("a", 1).text("b", "<\n").end(),
+            "{\"a\":1,\"b\":\"\\u003c\\n\"}"
+        );
+    }
+}

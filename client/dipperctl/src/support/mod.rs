@@ -1,0 +1,8 @@
+//! Code that several commands use while they run: access to individual members and to archives, retries, and signal
+//! handling.
+
+pub mod archive;
+pub mod endpoints;
+pub mod interrupts;
+pub mod member_clients;
+pub mod retry;
