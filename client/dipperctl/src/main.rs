@@ -227,7 +227,7 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
         Command::Man(man) => return man.run(Arguments::command()),
         Command::Migrate(migrate) => return migrate.run(),
         Command::Options => return global::show(&Arguments::command()),
-        Command::Snapshot(snapshot) if !snapshot.needs_cluster() => return snapshot.run_alone(&global),
+        Command::Snapshot(snapshot) if !snapshot.needs_cluster() => return snapshot.run_offline(&global),
         Command::Version => {
             println!(
                 "dipperctl version: {}\nAPI version: {API_VERSION}",

@@ -8,9 +8,9 @@ pub enum Error {
     /// An operation on the directory or bucket failed.
     Storage(String),
     /// An object is corrupt.
-    Damaged(String),
+    Corrupt(String),
     /// Another member has appended in the meantime. Find the end again and continue from there.
-    Overtaken,
+    Conflict,
     /// The requested data is not in the archive.
     Missing(String),
 }
@@ -19,8 +19,8 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Storage(text) | Self::Missing(text) => f.write_str(text),
-            Self::Damaged(text) => write!(f, "the archive is damaged: {text}"),
-            Self::Overtaken => f.write_str("another member has written to the archive"),
+            Self::Corrupt(text) => write!(f, "the archive is damaged: {text}"),
+            Self::Conflict => f.write_str("another member has written to the archive"),
         }
     }
 }

@@ -12,23 +12,24 @@
 //!
 //! `kv::backup` defines the changes, and the server decides when to write them.
 
+mod change_object;
 mod error;
-mod line;
 mod names;
-mod place;
-mod reading;
+mod reader;
 mod snapshots;
 mod spans;
+mod storage;
 mod tail;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 pub use self::{
     error::Error,
-    line::Line,
-    place::Archive,
-    reading::{Changes, Until},
+    reader::{Changes, Until},
     snapshots::{Snapshot, Upload},
     spans::Span,
+    storage::Archive,
     tail::Tail,
+    writer::ChangeWriter,
 };

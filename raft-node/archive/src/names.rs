@@ -9,7 +9,7 @@ pub fn changes(cluster: u64) -> Path {
 }
 
 /// Returns the path of one change object.
-pub fn piece(cluster: u64, number: u64) -> Path {
+pub fn change_object(cluster: u64, number: u64) -> Path {
     Path::from(format!("{cluster:016x}/changes/{number:020}"))
 }
 
@@ -21,7 +21,7 @@ pub fn snapshots(cluster: u64) -> Path {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotName {
     pub number: u64,
-    pub place: Place,
+    pub position: Place,
     /// Start time of the snapshot, in Unix milliseconds.
     pub time_ms: u64,
 }
@@ -29,18 +29,22 @@ pub struct SnapshotName {
 impl SnapshotName {
     /// Returns the snapshot's path. `random` distinguishes snapshots that started at the same time.
     pub fn path(&self, cluster: u64, random: u32) -> Path {
-        let Self { number, place, time_ms } = self;
-        let Place { revision, index } = place;
+        let Self {
+            number,
+            position,
+            time_ms,
+        } = self;
+        let Place { revision, index } = position;
         Path::from(format!(
             "{cluster:016x}/snapshots/{number:020}-{revision}-{index}-{time_ms}-{random:08x}.db"
         ))
     }
 
-    pub fn of(path: &Path) -> Option<Self> {
+    pub fn parse(path: &Path) -> Option<Self> {
         let mut parts = path.filename()?.strip_suffix(".db")?.split('-');
         let name = Self {
             number: parts.next()?.parse().ok()?,
-            place: Place {
+            position: Place {
                 revision: parts.next()?.parse().ok()?,
                 index: parts.next()?.parse().ok()?,
             },
@@ -68,22 +72,22 @@ mod tests {
     fn names_round_trip() {
         let name = SnapshotName {
             number: 7,
-            place: Place {
+            position: Place {
                 revision: 12,
                 index: 34,
             },
             time_ms: 56,
         };
         let path = name.path(0xab, 9);
-        assert_eq!(SnapshotName::of(&path), Some(name));
-        assert_eq!(number(&piece(0xab, 7)), Some(7));
+        assert_eq!(SnapshotName::parse(&path), Some(name));
+        assert_eq!(number(&change_object(0xab, 7)), Some(7));
         for other in [
             "00000000000000000007-12-34-56-00000009.db.part",
             "7-1-2.db",
             "a-1-2-3-4.db",
             "notes",
         ] {
-            assert_eq!(SnapshotName::of(&Path::from(other)), None, "{other}");
+            assert_eq!(SnapshotName::parse(&Path::from(other)), None, "{other}");
         }
         assert_eq!(cluster("00000000000000ab"), Some(0xab));
         assert_eq!(cluster("lost+found"), None);

@@ -34,8 +34,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Returns the snapshot's revision and log index.
-    pub fn place(&self) -> Place {
-        self.name.place
+    pub fn position(&self) -> Place {
+        self.name.position
     }
 
     /// Returns the snapshot's start time, in Unix milliseconds.
@@ -59,14 +59,14 @@ pub struct Upload {
 impl Upload {
     /// Appends `bytes`, waiting while too many parts are in flight.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
-        let room = self.parts.wait_for_capacity(CONCURRENT_PARTS).await;
-        room.map_err(|error| self.archive.failed("write", &self.path, &error))?;
+        let capacity = self.parts.wait_for_capacity(CONCURRENT_PARTS).await;
+        capacity.map_err(|error| self.archive.failed("write", &self.path, &error))?;
         self.parts.put(bytes);
         Ok(())
     }
 
     /// Aborts the upload.
-    pub async fn give_up(self) {
+    pub async fn abort(self) {
         // Leftover parts belong to no object, and a bucket lifecycle rule can remove them.
         drop(self.parts.abort().await);
     }
@@ -81,16 +81,20 @@ impl Upload {
 }
 
 impl Archive {
-    /// Starts uploading a snapshot of size `bytes`, taken at `place` and continued by change object `number`.
+    /// Starts uploading a snapshot of size `bytes`, taken at `position` and continued by change object `number`.
     pub async fn begin_snapshot(
         &self,
         cluster: u64,
-        (number, place, time_ms): (u64, Place, u64),
+        (number, position, time_ms): (u64, Place, u64),
         bytes: u64,
     ) -> Result<Upload, Error> {
         let mut random = [0; 4];
         rand::fill(&mut random).map_err(|_| Error::Storage("the system has no source of randomness".to_owned()))?;
-        let name = SnapshotName { number, place, time_ms };
+        let name = SnapshotName {
+            number,
+            position,
+            time_ms,
+        };
         let path = name.path(cluster, u32::from_le_bytes(random));
         let parts = self.store.put_multipart(&path).await;
         let parts = parts.map_err(|error| self.failed("write", &path, &error))?;
@@ -107,7 +111,7 @@ impl Archive {
         let listed = self.list(&names::snapshots(cluster), None).await?;
         let known = listed.into_iter().filter_map(|object| {
             Some(Snapshot {
-                name: SnapshotName::of(&object.location)?,
+                name: SnapshotName::parse(&object.location)?,
                 path: object.location,
                 bytes: object.size,
                 stored_ms: object.last_modified.timestamp_millis().max(0) as u64,
@@ -129,26 +133,26 @@ impl Archive {
     /// Copies an object into `to` and verifies its trailing checksum.
     async fn copy(&self, path: &Path, to: &mut impl Write, mut progress: impl FnMut(usize)) -> Result<(), Error> {
         let failed = |error: &object_store::Error| self.failed("read", path, error);
-        let mut pieces = self
+        let mut chunks = self
             .store
             .get(path)
             .await
             .map_err(|error| failed(&error))?
             .into_stream();
-        let (mut sum, mut last) = (Context::new(&SHA256), Vec::new());
-        while let Some(piece) = pieces.try_next().await.map_err(|error| failed(&error))? {
-            let written = to.write_all(&piece);
+        let (mut checksum, mut last) = (Context::new(&SHA256), Vec::new());
+        while let Some(chunk) = chunks.try_next().await.map_err(|error| failed(&error))? {
+            let written = to.write_all(&chunk);
             written.map_err(|error| Error::Storage(format!("cannot write a copy of {path}: {error}")))?;
-            progress(piece.len());
-            last.extend_from_slice(&piece);
+            progress(chunk.len());
+            last.extend_from_slice(&chunk);
             let body = last.len().saturating_sub(SHA256_OUTPUT_LEN);
-            sum.update(&last[..body]);
+            checksum.update(&last[..body]);
             last.drain(..body);
         }
-        if sum.finish().as_ref() == last {
+        if checksum.finish().as_ref() == last {
             Ok(())
         } else {
-            Err(Error::Damaged(format!(
+            Err(Error::Corrupt(format!(
                 "{path} in {} has a checksum mismatch",
                 self.name()
             )))
@@ -159,7 +163,7 @@ impl Archive {
     ///
     /// A snapshot counts as old only if the members' clocks and the storage's clock agree, so one wrong clock deletes
     /// nothing early. The storage's current time is taken from the latest snapshot: call this after writing one.
-    pub async fn forget(&self, cluster: u64, now_ms: u64, age: Duration) -> Result<(), Error> {
+    pub async fn delete_expired(&self, cluster: u64, now_ms: u64, age: Duration) -> Result<(), Error> {
         let snapshots = self.snapshots(cluster).await?;
         let storage_now_ms = snapshots.last().map_or(0, |latest| latest.stored_ms);
         let has_expired = |snapshot: &Snapshot| {
@@ -180,9 +184,9 @@ impl Archive {
                 .collect(),
         )
         .await?;
-        let pieces = self.list(&names::changes(cluster), None).await?;
+        let objects = self.list(&names::changes(cluster), None).await?;
         let is_old = |path: &Path| names::number(path).is_some_and(|number| number < needed);
-        let old = pieces.into_iter().map(|object| object.location).filter(is_old);
+        let old = objects.into_iter().map(|object| object.location).filter(is_old);
         self.remove(old.collect()).await
     }
 }

@@ -13,19 +13,19 @@ const LIST_EVERY_POLLS: u32 = 100;
 pub struct Tail {
     archive: Archive,
     cluster: u64,
-    place: Place,
+    position: Place,
     /// The number of the next object, once one is known.
     number: Option<u64>,
     empty_polls: u32,
 }
 
 impl Tail {
-    /// Creates a reader that starts after `place`, the last entry that the follower has applied.
-    pub fn behind(archive: Archive, cluster: u64, place: Place) -> Self {
+    /// Creates a reader that starts after `position`, the last entry that the follower has applied.
+    pub fn after(archive: Archive, cluster: u64, position: Place) -> Self {
         Self {
             archive,
             cluster,
-            place,
+            position,
             number: None,
             empty_polls: 0,
         }
@@ -37,20 +37,20 @@ impl Tail {
         let Some(number) = self.next_number().await? else {
             return Ok(Vec::new());
         };
-        let (piece, _) = self.archive.piece(self.cluster, number).await?;
-        let mut entries = piece.entries;
-        entries.retain(|entry| entry.place.is_some_and(|place| place.index > self.place.index));
+        let (object, _) = self.archive.read_change_object(self.cluster, number).await?;
+        let mut entries = object.entries;
+        entries.retain(|entry| entry.place.is_some_and(|position| position.index > self.position.index));
         let first = entries.first().and_then(|entry| entry.journal.as_ref());
-        let is_next = first.is_none_or(|journal| journal.first == self.place.revision + 1);
-        if piece.from.unwrap_or_default().index > self.place.index || !is_next {
+        let is_next = first.is_none_or(|journal| journal.first == self.position.revision + 1);
+        if object.from.unwrap_or_default().index > self.position.index || !is_next {
             return Err(Error::Missing(format!(
                 "the archive {} does not continue after revision {}: it has a gap there, its retention has passed, \
                  or it belongs to another cluster. Restore the destination again",
                 self.archive.name(),
-                self.place.revision
+                self.position.revision
             )));
         }
-        self.place = entries.last().and_then(|entry| entry.place).unwrap_or(self.place);
+        self.position = entries.last().and_then(|entry| entry.place).unwrap_or(self.position);
         (self.number, self.empty_polls) = (Some(number + 1), 0);
         Ok(entries)
     }
@@ -59,26 +59,26 @@ impl Tail {
         let Some(number) = self.number else {
             return self.first_number().await;
         };
-        if self.archive.has(&names::piece(self.cluster, number)).await? {
+        if self.archive.exists(&names::change_object(self.cluster, number)).await? {
             return Ok(Some(number));
         }
         self.empty_polls = (self.empty_polls + 1) % LIST_EVERY_POLLS;
         if self.empty_polls > 0 {
             return Ok(None);
         }
-        let later = self.archive.numbers(self.cluster, number).await?;
+        let later = self.archive.list_change_objects(self.cluster, number).await?;
         Ok(later.first().map(|(number, _)| *number))
     }
 
-    /// Finds the last object that starts at or before `self.place`, or else the first object, by binary search.
+    /// Finds the last object that starts at or before `self.position`, or else the first object, by binary search.
     async fn first_number(&self) -> Result<Option<u64>, Error> {
-        let numbers = self.archive.numbers(self.cluster, 0).await?;
+        let numbers = self.archive.list_change_objects(self.cluster, 0).await?;
         let mut rest = &numbers[..];
         while rest.len() > 1 {
             let (earlier, later) = rest.split_at(rest.len() / 2);
-            let (piece, _) = self.archive.piece(self.cluster, later[0].0).await?;
-            let begins_by_then = piece.from.unwrap_or_default().index <= self.place.index;
-            rest = if begins_by_then { later } else { earlier };
+            let (object, _) = self.archive.read_change_object(self.cluster, later[0].0).await?;
+            let starts_at_or_before = object.from.unwrap_or_default().index <= self.position.index;
+            rest = if starts_at_or_before { later } else { earlier };
         }
         Ok(rest.first().map(|(number, _)| *number))
     }

@@ -9,7 +9,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use proto::node::{ArchivedEntry, Journal, Place};
 
-use crate::{Archive, Error, Line, Tail, Until};
+use crate::{Archive, ChangeWriter, Error, Tail, Until};
 
 const CLUSTER: u64 = 0xab;
 const HOUR: u64 = 3_600_000;
@@ -19,7 +19,7 @@ fn now_ms() -> u64 {
     since.expect("the clock is after 1970").as_millis() as u64
 }
 
-fn place(number: u64) -> Place {
+fn position(number: u64) -> Place {
     Place {
         revision: number as i64,
         index: number,
@@ -29,7 +29,7 @@ fn place(number: u64) -> Place {
 /// Returns an entry whose index and revision are both `number`.
 fn entry(number: u64, time_ms: u64) -> ArchivedEntry {
     ArchivedEntry {
-        place: Some(place(number)),
+        place: Some(position(number)),
         journal: Some(Journal {
             time_ms,
             first: number as i64,
@@ -47,23 +47,25 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let archive = Archive::at(&directory.path().display().to_string()).expect("the archive opens");
+        let archive = Archive::open(&directory.path().display().to_string()).expect("the archive opens");
         Self { archive, directory }
     }
 
-    async fn line(&self) -> Line {
-        Line::find(&self.archive, CLUSTER).await.expect("the read succeeds")
+    async fn writer(&self) -> ChangeWriter {
+        ChangeWriter::find(&self.archive, CLUSTER)
+            .await
+            .expect("the read succeeds")
     }
 
-    async fn snapshot(&self, line: &Line, number: u64, time_ms: u64) {
+    async fn snapshot(&self, writer: &ChangeWriter, number: u64, time_ms: u64) {
         let body = Bytes::from(vec![7; 100_000]);
         let begun = self
             .archive
-            .begin_snapshot(CLUSTER, (line.next(), place(number), time_ms), 100_032);
+            .begin_snapshot(CLUSTER, (writer.next(), position(number), time_ms), 100_032);
         let mut upload = begun.await.expect("the write succeeds");
         upload.write(body.clone()).await.expect("the write succeeds");
-        let sum = Bytes::copy_from_slice(digest(&SHA256, &body).as_ref());
-        upload.write(sum).await.expect("the write succeeds");
+        let checksum = Bytes::copy_from_slice(digest(&SHA256, &body).as_ref());
+        upload.write(checksum).await.expect("the write succeeds");
         upload.finish().await.expect("the checksum matches");
     }
 
@@ -84,7 +86,7 @@ impl Fixture {
     }
 
     /// Returns the indexes of the entries that a restore to `until` replays after its snapshot.
-    async fn wanted(&self, until: Until) -> Result<Vec<u64>, Error> {
+    async fn replayed(&self, until: Until) -> Result<Vec<u64>, Error> {
         let snapshot = self.archive.snapshot_before(CLUSTER, until).await?;
         let mut changes = self.archive.changes(CLUSTER, &snapshot, until).await?;
         let mut found = Vec::new();
@@ -98,48 +100,53 @@ impl Fixture {
 #[tokio::test]
 async fn stale_writer_cannot_fork_the_archive() {
     let fixture = Fixture::new();
-    let mut first = fixture.line().await;
-    assert_eq!(first.place(), None);
-    first.begin_anew(place(10));
+    let mut first = fixture.writer().await;
+    assert_eq!(first.position(), None);
+    first.restart_after(position(10));
     first
         .append(vec![entry(11, 1), entry(12, 2)])
         .await
         .expect("the first append succeeds");
-    let (mut paused, mut second) = (fixture.line().await, fixture.line().await);
+    let (mut paused, mut second) = (fixture.writer().await, fixture.writer().await);
     second.append(vec![entry(13, 3)]).await.expect("the new leader appends");
     assert_eq!(
         paused.append(vec![entry(13, 3), entry(14, 4)]).await,
-        Err(Error::Overtaken)
+        Err(Error::Conflict)
     );
     // Appending identical content again is treated as a retry after a lost response.
     assert!(paused.append(vec![entry(13, 3)]).await.is_ok());
-    assert_eq!(fixture.line().await.place(), Some(place(13)));
-    assert_eq!(fixture.line().await.last(), Some(&entry(13, 3)));
+    assert_eq!(fixture.writer().await.position(), Some(position(13)));
+    assert_eq!(fixture.writer().await.last(), Some(&entry(13, 3)));
 }
 
 #[tokio::test]
 async fn restore_selects_entries_up_to_the_target() {
     let fixture = Fixture::new();
-    let mut line = fixture.line().await;
+    let mut writer = fixture.writer().await;
     let begin = now_ms();
-    line.begin_anew(place(1));
-    line.append(vec![entry(2, begin + 2)])
+    writer.restart_after(position(1));
+    writer
+        .append(vec![entry(2, begin + 2)])
         .await
         .expect("the write succeeds");
     // The snapshot starts before entry 3 is archived and completes after entry 4.
-    let then = fixture.line().await;
-    line.append(vec![entry(3, begin + 3)])
+    let at_snapshot_start = fixture.writer().await;
+    writer
+        .append(vec![entry(3, begin + 3)])
         .await
         .expect("the write succeeds");
-    line.append(vec![entry(4, begin + 4)])
+    writer
+        .append(vec![entry(4, begin + 4)])
         .await
         .expect("the write succeeds");
-    fixture.snapshot(&then, 3, begin + 3).await;
+    fixture.snapshot(&at_snapshot_start, 3, begin + 3).await;
     // The next leader's clock is 1 hour ahead, and is then corrected.
-    line.append(vec![entry(5, begin + HOUR), entry(6, begin + HOUR + 1)])
+    writer
+        .append(vec![entry(5, begin + HOUR), entry(6, begin + HOUR + 1)])
         .await
         .expect("the write succeeds");
-    line.append(vec![entry(7, begin + 7), entry(8, begin + 8)])
+    writer
+        .append(vec![entry(7, begin + 7), entry(8, begin + 8)])
         .await
         .expect("the write succeeds");
     for (until, expected) in [
@@ -150,11 +157,11 @@ async fn restore_selects_entries_up_to_the_target() {
         (Until::Time(begin + 2 * HOUR), vec![4, 5, 6, 7, 8]),
         (Until::Revision(6), vec![4, 5, 6]),
     ] {
-        assert_eq!(fixture.wanted(until).await, Ok(expected), "{until:?}");
+        assert_eq!(fixture.replayed(until).await, Ok(expected), "{until:?}");
     }
-    let too_early = fixture.wanted(Until::Time(begin + 2)).await;
+    let too_early = fixture.replayed(Until::Time(begin + 2)).await;
     assert!(matches!(too_early, Err(Error::Missing(_))), "{too_early:?}");
-    let too_late = fixture.wanted(Until::Revision(9)).await;
+    let too_late = fixture.replayed(Until::Revision(9)).await;
     assert!(matches!(too_late, Err(Error::Missing(_))), "{too_late:?}");
 }
 
@@ -162,23 +169,26 @@ async fn restore_selects_entries_up_to_the_target() {
 async fn gaps_are_reported_and_expired_objects_are_deleted() {
     let fixture = Fixture::new();
     let begin = now_ms() - 10 * HOUR;
-    let mut line = fixture.line().await;
-    line.begin_anew(place(1));
-    fixture.snapshot(&line, 1, begin).await;
-    line.append(vec![entry(2, begin + HOUR)])
+    let mut writer = fixture.writer().await;
+    writer.restart_after(position(1));
+    fixture.snapshot(&writer, 1, begin).await;
+    writer
+        .append(vec![entry(2, begin + HOUR)])
         .await
         .expect("the write succeeds");
-    line.begin_anew(place(50));
-    line.append(vec![entry(51, begin + 3 * HOUR)])
+    writer.restart_after(position(50));
+    writer
+        .append(vec![entry(51, begin + 3 * HOUR)])
         .await
         .expect("the write succeeds");
-    let lost = fixture.wanted(Until::Time(begin + 4 * HOUR)).await;
+    let lost = fixture.replayed(Until::Time(begin + 4 * HOUR)).await;
     assert!(
         matches!(&lost, Err(Error::Missing(text)) if text.contains("gap after revision 2")),
         "{lost:?}"
     );
-    fixture.snapshot(&line, 51, begin + 4 * HOUR).await;
-    line.append(vec![entry(52, begin + 5 * HOUR)])
+    fixture.snapshot(&writer, 51, begin + 4 * HOUR).await;
+    writer
+        .append(vec![entry(52, begin + 5 * HOUR)])
         .await
         .expect("the write succeeds");
     let spans = fixture.archive.spans(CLUSTER).await.expect("the read succeeds");
@@ -189,26 +199,26 @@ async fn gaps_are_reported_and_expired_objects_are_deleted() {
     assert_eq!(shown, [(1, 2), (51, 52)]);
     assert_eq!(fixture.archive.clusters().await, Ok(vec![CLUSTER]));
 
-    fixture.snapshot(&line, 52, now_ms()).await;
+    fixture.snapshot(&writer, 52, now_ms()).await;
     fixture.set_storage_times(&[begin, begin + 4 * HOUR, now_ms()]);
     let age = |hours: u64| Duration::from_millis(hours * HOUR);
     fixture
         .archive
-        .forget(CLUSTER, now_ms(), age(7))
+        .delete_expired(CLUSTER, now_ms(), age(7))
         .await
         .expect("the cleanup succeeds");
     assert_eq!(
-        fixture.wanted(Until::Time(begin + HOUR)).await,
+        fixture.replayed(Until::Time(begin + HOUR)).await,
         Ok(vec![2]),
         "still within the retention period"
     );
     fixture
         .archive
-        .forget(CLUSTER, now_ms(), age(5))
+        .delete_expired(CLUSTER, now_ms(), age(5))
         .await
         .expect("the cleanup succeeds");
-    assert!(fixture.wanted(Until::Time(begin + HOUR)).await.is_err());
-    assert_eq!(fixture.wanted(Until::Time(begin + 5 * HOUR)).await, Ok(vec![52]));
+    assert!(fixture.replayed(Until::Time(begin + HOUR)).await.is_err());
+    assert_eq!(fixture.replayed(Until::Time(begin + 5 * HOUR)).await, Ok(vec![52]));
 }
 
 #[tokio::test]
@@ -231,19 +241,22 @@ async fn one_wrong_clock_does_not_shorten_the_retention() {
         ("the storage was behind", right, wrong(3, now - YEAR)),
     ] {
         let fixture = Fixture::new();
-        let mut line = fixture.line().await;
-        line.begin_anew(place(0));
+        let mut writer = fixture.writer().await;
+        writer.restart_after(position(0));
         for (number, time_ms) in (1..).zip(by_members) {
-            line.append(vec![entry(number, time_ms)])
+            writer
+                .append(vec![entry(number, time_ms)])
                 .await
                 .expect("the write succeeds");
-            fixture.snapshot(&line, number, time_ms).await;
+            fixture.snapshot(&writer, number, time_ms).await;
         }
         fixture.set_storage_times(&by_storage);
-        let forgotten = fixture.archive.forget(CLUSTER, by_members[4], Duration::from_hours(10));
-        forgotten.await.expect("the cleanup succeeds");
+        let deleted = fixture
+            .archive
+            .delete_expired(CLUSTER, by_members[4], Duration::from_hours(10));
+        deleted.await.expect("the cleanup succeeds");
         let left = fixture.archive.snapshots(CLUSTER).await.expect("the read succeeds");
-        let left: Vec<_> = left.iter().map(|snapshot| snapshot.place().index).collect();
+        let left: Vec<_> = left.iter().map(|snapshot| snapshot.position().index).collect();
         assert_eq!(left, [2, 3, 4, 5], "{case}");
     }
 }
@@ -251,10 +264,10 @@ async fn one_wrong_clock_does_not_shorten_the_retention() {
 #[tokio::test]
 async fn corrupt_objects_are_detected() {
     let fixture = Fixture::new();
-    let mut line = fixture.line().await;
-    line.begin_anew(place(1));
-    fixture.snapshot(&line, 1, 5).await;
-    line.append(vec![entry(2, 6)]).await.expect("the write succeeds");
+    let mut writer = fixture.writer().await;
+    writer.restart_after(position(1));
+    fixture.snapshot(&writer, 1, 5).await;
+    writer.append(vec![entry(2, 6)]).await.expect("the write succeeds");
     let damage = |path: std::path::PathBuf| {
         let mut bytes = std::fs::read(&path).expect("the path exists");
         bytes[10] ^= 1;
@@ -262,7 +275,7 @@ async fn corrupt_objects_are_detected() {
     };
     let directory = fixture.directory.path().join(format!("{CLUSTER:016x}"));
     damage(directory.join("changes/00000000000000000001"));
-    assert!(matches!(fixture.wanted(Until::End).await, Err(Error::Damaged(_))));
+    assert!(matches!(fixture.replayed(Until::End).await, Err(Error::Corrupt(_))));
     let snapshot = std::fs::read_dir(directory.join("snapshots"))
         .expect("the path exists")
         .next();
@@ -274,16 +287,17 @@ async fn corrupt_objects_are_detected() {
         .expect("the read succeeds")
         .remove(0);
     let copied = fixture.archive.download(&found, &mut std::io::sink(), |_| {}).await;
-    assert!(matches!(copied, Err(Error::Damaged(_))), "{copied:?}");
+    assert!(matches!(copied, Err(Error::Corrupt(_))), "{copied:?}");
 }
 
 #[tokio::test]
 async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
     let fixture = Fixture::new();
-    let mut line = fixture.line().await;
-    line.begin_anew(place(1));
+    let mut writer = fixture.writer().await;
+    writer.restart_after(position(1));
     for first in [2, 4, 6, 8] {
-        line.append(vec![entry(first, 1), entry(first + 1, 1)])
+        writer
+            .append(vec![entry(first, 1), entry(first + 1, 1)])
             .await
             .expect("the write succeeds");
     }
@@ -294,18 +308,18 @@ async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
         }
         Ok::<_, Error>(found)
     };
-    let behind = |place| Tail::behind(fixture.archive.clone(), CLUSTER, place);
+    let after = |position| Tail::after(fixture.archive.clone(), CLUSTER, position);
     for from in 1..=9 {
-        assert_eq!(read(&mut behind(place(from))).await, Ok((from + 1..=9).collect()));
+        assert_eq!(read(&mut after(position(from))).await, Ok((from + 1..=9).collect()));
     }
     let foreign = Place { revision: 70, index: 4 };
-    assert!(matches!(read(&mut behind(foreign)).await, Err(Error::Missing(_))));
+    assert!(matches!(read(&mut after(foreign)).await, Err(Error::Missing(_))));
 
-    let mut tail = behind(place(9));
+    let mut tail = after(position(9));
     assert_eq!(read(&mut tail).await, Ok(vec![]));
-    line.append(vec![entry(10, 1)]).await.expect("the write succeeds");
+    writer.append(vec![entry(10, 1)]).await.expect("the write succeeds");
     assert_eq!(read(&mut tail).await, Ok(vec![10]));
-    line.begin_anew(place(50));
-    line.append(vec![entry(51, 1)]).await.expect("the write succeeds");
+    writer.restart_after(position(50));
+    writer.append(vec![entry(51, 1)]).await.expect("the write succeeds");
     assert!(matches!(read(&mut tail).await, Err(Error::Missing(_))));
 }

@@ -4,7 +4,7 @@
 
 mod findings;
 mod metrics;
-mod page;
+mod status_report;
 mod units;
 
 use std::{
@@ -15,8 +15,8 @@ use std::{
 use proto::etcdserverpb::AlarmMember;
 
 pub use findings::{Finding, Verdict, all as findings};
-pub use metrics::{Metrics, Slowest};
-pub use page::Page;
+pub use metrics::{Metrics, P99Bounds};
+pub use status_report::StatusReport;
 pub use units::bytes;
 
 /// Two status samples of every member.
@@ -25,7 +25,7 @@ pub struct Cluster {
     pub members: Vec<Member>,
     pub alarms: Vec<AlarmMember>,
     /// Time between the two samples.
-    pub watched: Duration,
+    pub sample_interval: Duration,
 }
 
 /// A member's identity and its report.
@@ -38,17 +38,17 @@ pub struct Member {
     /// Client URL.
     pub endpoint: String,
     /// The member's report, or the reason it is unreachable.
-    pub told: Result<Told, String>,
+    pub report: Result<MemberReport, String>,
 }
 
 /// The status, metrics and configuration that a member reported.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
+pub struct MemberReport {
     pub status: Status,
     /// The first metrics sample. Both samples are empty if the member exposes no metrics.
     pub before: Metrics,
     pub now: Metrics,
-    pub start: Option<Start>,
+    pub config: Option<MemberConfig>,
 }
 
 /// A member's Raft progress and storage usage.
@@ -65,17 +65,17 @@ pub struct Status {
 
 /// A member's version, flags and clock offset, which should agree across members. etcd does not report them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Start {
+pub struct MemberConfig {
     /// Empty for releases that do not report it.
     pub version: String,
     pub flags: BTreeMap<String, String>,
     /// The member's clock offset from the local clock, and its uncertainty, in milliseconds.
-    pub clock_ahead: Option<(i64, i64)>,
+    pub clock_offset_ms: Option<(i64, i64)>,
 }
 
-impl Told {
+impl MemberReport {
     /// Returns a counter's increase between the samples. A missing series counts as 0.
-    pub fn grown(&self, series: &str) -> f64 {
+    pub fn increase(&self, series: &str) -> f64 {
         if self.before.is_empty() {
             return 0.0;
         }

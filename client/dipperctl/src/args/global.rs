@@ -300,9 +300,9 @@ impl Global {
 /// Prints the global flags, for the `options` command.
 pub fn show(command: &clap::Command) -> Result<(), Failure> {
     let flags = command.get_arguments().filter(|flag| flag.is_global_set()).cloned();
-    let mut shown = clap::Command::new("dipperctl")
+    let mut help = clap::Command::new("dipperctl")
         .disable_help_flag(true)
         .help_template("The following options can be passed to any command:\n\n{options}\n")
         .args(flags);
-    Ok(std::io::stdout().write_all(shown.render_help().to_string().as_bytes())?)
+    Ok(std::io::stdout().write_all(help.render_help().to_string().as_bytes())?)
 }

@@ -22,8 +22,8 @@ use crate::{
 const PERF_DURATION: Duration = Duration::from_mins(1);
 /// Fraction of the requested rate that the cluster must exceed to pass.
 const RATE_FRACTION_MIN: f64 = 0.9;
-const SLOWEST_MAX_SECONDS: f64 = 0.5;
-const DEVIATION_MAX_SECONDS: f64 = 0.1;
+const LATENCY_MAX_SECONDS: f64 = 0.5;
+const STDDEV_MAX_SECONDS: f64 = 0.1;
 /// Clients share connections, because the process may not be allowed to open 1,000 of them.
 const CONNECTIONS_MAX: usize = 50;
 
@@ -113,7 +113,7 @@ impl Datascale {
         let memory = async || {
             let page = first.page("/metrics").await;
             page.ok()
-                .and_then(|page| Metrics::read(&page).get("process_resident_memory_bytes"))
+                .and_then(|page| Metrics::parse(&page).get("process_resident_memory_bytes"))
         };
         let unreadable = |when| {
             let text = format!("FAIL: Could not read process_resident_memory_bytes {when} the put operations.");
@@ -213,7 +213,7 @@ fn print_verdict(outcome: &Outcome, rate: u64) -> Result<(), Failure> {
     let per_second = outcome.done() as f64 / outcome.elapsed.as_secs_f64();
     let (slowest, deviation) = (outcome.latency.max() as f64 / 1e6, outcome.latency.stdev() / 1e6);
     let throughput_ok = per_second > RATE_FRACTION_MIN * rate as f64;
-    let (latency_ok, stddev_ok) = (slowest <= SLOWEST_MAX_SECONDS, deviation <= DEVIATION_MAX_SECONDS);
+    let (latency_ok, stddev_ok) = (slowest <= LATENCY_MAX_SECONDS, deviation <= STDDEV_MAX_SECONDS);
     if !outcome.errors.is_empty() {
         print_errors(outcome)?;
     }

@@ -179,7 +179,7 @@ fn diff(change: &Change) -> String {
     let diff = TextDiff::configure()
         .timeout(DIFF_TIMEOUT)
         .diff_lines(old.as_str(), new.as_str());
-    let mut shown = String::new();
+    let mut formatted = String::new();
     for (number, hunk) in diff
         .unified_diff()
         .context_radius(DIFF_CONTEXT_LINES)
@@ -187,17 +187,17 @@ fn diff(change: &Change) -> String {
         .enumerate()
     {
         if number > 0 {
-            shown.push_str("  ...\n");
+            formatted.push_str("  ...\n");
         }
         for line in hunk.iter_changes() {
             let text = escape_control(line.value().trim_end_matches('\n'));
-            writeln!(shown, "{} {text}", line.tag()).expect("writing to a String cannot fail");
+            writeln!(formatted, "{} {text}", line.tag()).expect("writing to a String cannot fail");
         }
     }
-    if shown.is_empty() {
-        shown.push_str("  value unchanged\n");
+    if formatted.is_empty() {
+        formatted.push_str("  value unchanged\n");
     }
-    shown
+    formatted
 }
 
 /// Returns the value as newline-terminated text, with JSON pretty-printed, or `None` if it is binary.
@@ -215,14 +215,14 @@ fn diffable_text(value: &[u8]) -> Option<String> {
 
 /// Escapes control characters, which a terminal would interpret.
 fn escape_control(text: &str) -> String {
-    let shown = |char: char| {
+    let formatted = |char: char| {
         if char.is_control() && char != '\t' {
             char.escape_default().to_string()
         } else {
             char.to_string()
         }
     };
-    text.chars().map(shown).collect()
+    text.chars().map(formatted).collect()
 }
 
 fn as_json(change: &Change) -> String {

@@ -48,11 +48,11 @@ impl Lock {
             .ok_or_else(|| Failure::arguments("lock takes a lock name argument and an optional command to execute"))?;
         let mut interrupts = Interrupts::new()?;
         let client = global.client()?;
-        let place = client.queue(name.into_vec(), "", self.ttl).await?;
-        let place = wait(place, &mut interrupts).await?;
+        let handle = client.queue(name.into_vec(), "", self.ttl).await?;
+        let handle = wait(handle, &mut interrupts).await?;
         match args.next() {
-            Some(program) => run_with(place, &program, args).await,
-            None => hold(&client, place, output, &mut interrupts, "session expired").await,
+            Some(program) => run_with(handle, &program, args).await,
+            None => hold(&client, handle, output, &mut interrupts, "session expired").await,
         }
     }
 }
@@ -76,9 +76,9 @@ impl Elect {
             (Some(_), Some(_), None) if self.listen => Err(Failure::arguments("proposal given but -l is set")),
             (Some(name), Some(proposal), None) => {
                 let client = global.client()?;
-                let place = client.queue(name.into_vec(), proposal.into_vec(), ELECT_TTL).await?;
-                let place = wait(place, &mut interrupts).await?;
-                hold(&client, place, output, &mut interrupts, "elect: session expired").await
+                let handle = client.queue(name.into_vec(), proposal.into_vec(), ELECT_TTL).await?;
+                let handle = wait(handle, &mut interrupts).await?;
+                hold(&client, handle, output, &mut interrupts, "elect: session expired").await
             }
             _ => Err(Failure::arguments(
                 "elect takes one election name argument and an optional proposal argument",
@@ -87,17 +87,17 @@ impl Elect {
     }
 }
 
-/// Waits until `place` is first. On an interrupt, leaves the queue instead of letting the lease expire.
-async fn wait(mut place: Place, interrupts: &mut Interrupts) -> Result<Place, Failure> {
+/// Waits until `handle` is first. On an interrupt, leaves the queue instead of letting the lease expire.
+async fn wait(mut handle: Place, interrupts: &mut Interrupts) -> Result<Place, Failure> {
     let waited = tokio::select! {
-        waited = place.wait() => Some(waited),
+        waited = handle.wait() => Some(waited),
         () = interrupts.next() => None,
     };
     match waited {
-        Some(Ok(())) => Ok(place),
+        Some(Ok(())) => Ok(handle),
         Some(Err(error)) => Err(error.into()),
         None => {
-            place.leave().await?;
+            handle.leave().await?;
             Err(Failure::new(Exit::Error, "context canceled"))
         }
     }
@@ -106,34 +106,34 @@ async fn wait(mut place: Place, interrupts: &mut Interrupts) -> Result<Place, Fa
 /// Prints the key and holds it until the user interrupts.
 async fn hold(
     client: &Client,
-    mut place: Place,
+    mut handle: Place,
     output: Output,
     interrupts: &mut Interrupts,
     expired: &str,
 ) -> Result<(), Failure> {
-    output.range(&client.get(place.key().clone()).await?)?;
+    output.range(&client.get(handle.key().clone()).await?)?;
     let lost: Option<Error> = tokio::select! {
-        error = place.lost() => Some(error),
+        error = handle.lost() => Some(error),
         () = interrupts.next() => None,
     };
     match lost {
         Some(_) => Err(Failure::new(Exit::Error, expired)),
-        None => Ok(place.leave().await?),
+        None => Ok(handle.leave().await?),
     }
 }
 
 /// Runs a command under the lock and exits with its status. Interrupts are left to the command, so the lock is held
 /// for as long as it runs.
-async fn run_with(mut place: Place, program: &OsStr, args: impl Iterator<Item = OsString>) -> Result<(), Failure> {
+async fn run_with(mut handle: Place, program: &OsStr, args: impl Iterator<Item = OsString>) -> Result<(), Failure> {
     let mut command = Command::new(program);
-    command.args(args).env("ETCD_LOCK_REV", place.revision().to_string());
-    command.env("ETCD_LOCK_KEY", OsString::from_vec(place.key().to_vec()));
+    command.args(args).env("ETCD_LOCK_REV", handle.revision().to_string());
+    command.env("ETCD_LOCK_KEY", OsString::from_vec(handle.key().to_vec()));
     let mut was_held = true;
     let status = match command.spawn() {
         Ok(mut running) => {
             let ended = tokio::select! {
                 status = running.wait() => Some(status),
-                _ = place.lost() => None,
+                _ = handle.lost() => None,
             };
             if let Some(status) = ended {
                 status
@@ -145,13 +145,13 @@ async fn run_with(mut place: Place, program: &OsStr, args: impl Iterator<Item = 
         }
         Err(error) => Err(error),
     };
-    place.leave().await?;
+    handle.leave().await?;
     let status = status.map_err(|error| {
         let program = program.to_string_lossy();
         Failure::new(Exit::Error, format!("exec: {program:?}: {error}"))
     })?;
     if !status.success() {
-        eprintln!("Error: {}", told(status));
+        eprintln!("Error: {}", format_exit_status(status));
         std::process::exit(status.code().unwrap_or(255));
     }
     if was_held {
@@ -162,7 +162,7 @@ async fn run_with(mut place: Place, program: &OsStr, args: impl Iterator<Item = 
 }
 
 /// Formats an exit status like etcdctl.
-fn told(status: ExitStatus) -> String {
+fn format_exit_status(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit status {code}"),
         (None, signal) => format!("killed by signal {}", signal.unwrap_or_default()),

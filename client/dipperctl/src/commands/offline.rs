@@ -57,15 +57,15 @@ impl HashKv {
 /// Saves a snapshot from the data directory of a stopped member and prints what it contains.
 pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Result<(), Failure> {
     check_data_dir(data_dir, "etcdutl snapshot restore --skip-hash-check member/snap/db")?;
-    let (mut current, mut shown) = (None, ProgressBar::hidden());
+    let (mut current, mut progress) = (None, ProgressBar::hidden());
     let saved = save_offline(data_dir, wal_dir, path, &mut |step, done, total| {
         if current.replace(step) != Some(step) {
-            shown.finish_and_clear();
-            shown = step_bar(step, total);
+            progress.finish_and_clear();
+            progress = step_bar(step, total);
         }
-        shown.set_position(done);
+        progress.set_position(done);
     });
-    shown.finish_and_clear();
+    progress.finish_and_clear();
     let OfflineSnapshot {
         member,
         members,

@@ -137,7 +137,7 @@ impl Snapshot {
     }
 
     /// Runs a subcommand that needs no cluster. Must be called outside a Tokio runtime.
-    pub fn run_alone(self, global: &Global) -> Result<(), Failure> {
+    pub fn run_offline(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Status(status) => status.run(global),
             Self::Restore(restore) => restore.run(),
@@ -210,17 +210,17 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     let (client, no_quorum) = choose_member(global).await?;
     let mut snapshot = client.snapshot().await.map_err(interrupted)?;
     let bar = bar(0, "saving");
-    let (mut sum, mut last) = (Context::new(&SHA256), Bytes::new());
-    while let Some(piece) = snapshot.next().await {
+    let (mut checksum, mut last) = (Context::new(&SHA256), Bytes::new());
+    while let Some(chunk) = snapshot.next().await {
         // The last message holds only the checksum, so each message is hashed when the next one arrives.
-        sum.update(&last);
-        last = piece.map_err(interrupted)?;
+        checksum.update(&last);
+        last = chunk.map_err(interrupted)?;
         file.write_all(&last).map_err(failed)?;
         bar.inc(last.len() as u64);
         bar.set_length(bar.position() + snapshot.bytes_left().unwrap_or(0));
     }
     bar.finish_and_clear();
-    if last.len() != SHA256_OUTPUT_LEN || sum.finish().as_ref() != last {
+    if last.len() != SHA256_OUTPUT_LEN || checksum.finish().as_ref() != last {
         let text = "the snapshot was corrupted in transit (checksum mismatch). Save it again";
         return Err(Failure::new(Exit::Interrupted, text));
     }
@@ -323,8 +323,8 @@ impl Restore {
             members: &members,
             follows: self.follow,
         };
-        let (restored, made) = match &self.from {
-            Some(place) => self.restore_archive(place, until, &member)?,
+        let (restored, last_change) = match &self.from {
+            Some(location) => self.restore_archive(location, until, &member)?,
             None => (self.restore_file(&member)?, String::new()),
         };
         for member in &members {
@@ -337,7 +337,7 @@ impl Restore {
             ))?;
         }
         print_line(&format!(
-            "restored {} keys at revision {}{made} to {}",
+            "restored {} keys at revision {}{last_change} to {}",
             restored.keys,
             restored.revision,
             data_dir.display()
@@ -381,25 +381,25 @@ impl Restore {
     /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
     fn restore_archive(
         &self,
-        place: &str,
+        location: &str,
         until: Until,
         member: &NewMember<'_>,
     ) -> Result<(Imported, String), Failure> {
-        let reader = Reader::open(place, self.cluster.as_deref())?;
+        let reader = Reader::open(location, self.cluster.as_deref())?;
         let (snapshot, copy) = reader.fetch(until, member.data_dir)?;
         let file = SnapshotFile::find(copy.part())?;
         let bar = bar(file.bytes(), "restoring");
-        let mut made = 0;
+        let mut last_change = 0;
         let mut replay = |store: &mut Store<RocksEngine>| {
-            let place;
-            (place, made) = reader.replay(&snapshot, until, store)?;
-            Ok(place)
+            let position;
+            (position, last_change) = reader.replay(&snapshot, until, store)?;
+            Ok(position)
         };
         let restored = restore(member, &file, (self.import(), Some(&mut replay)), |bytes| {
             bar.inc(bytes as u64);
         });
         bar.finish_and_clear();
-        Ok((restored?, format!(" of {}", timestamp::format(made))))
+        Ok((restored?, format!(" of {}", timestamp::format(last_change))))
     }
 
     /// Returns the members of the new cluster, parsing the flags as the server does.

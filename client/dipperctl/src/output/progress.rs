@@ -3,9 +3,9 @@
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Returns a progress bar, which is drawn only on a terminal.
-pub fn bar(bytes: u64, doing: &'static str) -> ProgressBar {
+pub fn bar(bytes: u64, action: &'static str) -> ProgressBar {
     let style =
         ProgressStyle::with_template("{msg} [{bar:30}] {bytes} of {total_bytes}, {binary_bytes_per_sec}, {eta} left");
     let style = style.expect("the template is valid").progress_chars("=> ");
-    ProgressBar::new(bytes).with_style(style).with_message(doing)
+    ProgressBar::new(bytes).with_style(style).with_message(action)
 }

@@ -31,7 +31,7 @@ pub fn open(location: &str) -> Result<Archive, Failure> {
     if !location.contains("://") && !Path::new(location).is_dir() {
         return Err(Failure::arguments(format!("--from {location}: no such directory")));
     }
-    Ok(Archive::at(location)?)
+    Ok(Archive::open(location)?)
 }
 
 /// Returns the cluster ID given with `--cluster`. The flag is optional if the archive contains only one cluster.
@@ -105,6 +105,6 @@ impl Reader {
             bar.tick();
         }
         bar.finish_and_clear();
-        Ok((changes.place(), time_ms))
+        Ok((changes.position(), time_ms))
     }
 }

@@ -3,25 +3,25 @@
 //! Thresholds match the alerts in `deploy/prometheus/dipper.rules.yml`. The fsync threshold is stricter, to warn before
 //! a slow disk forces the leader to step down.
 
-mod agreement;
-mod machines;
-mod upkeep;
+mod consensus;
+mod hosts;
+mod maintenance;
 
-use crate::{Cluster, Member, Told};
+use crate::{Cluster, Member, MemberReport};
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    Well,
+    Ok,
     /// Nothing is failing, but an improvement is recommended.
     Advice,
     Bad,
 }
 
 impl Verdict {
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
-            Self::Well => "ok",
+            Self::Ok => "ok",
             Self::Advice => "note",
             Self::Bad => "BAD",
         }
@@ -31,68 +31,69 @@ impl Verdict {
 /// One result of a check.
 #[derive(Debug)]
 pub struct Finding {
-    pub about: &'static str,
+    /// The name of the check, such as `disk`.
+    pub check: &'static str,
     pub verdict: Verdict,
     pub text: String,
     /// Suggested commands to fix the problem, most likely first.
-    pub mend: Vec<String>,
+    pub fixes: Vec<String>,
 }
 
-fn well(about: &'static str, text: impl Into<String>) -> Finding {
+fn ok(check: &'static str, text: impl Into<String>) -> Finding {
     Finding {
-        about,
-        verdict: Verdict::Well,
+        check,
+        verdict: Verdict::Ok,
         text: text.into(),
-        mend: Vec::new(),
+        fixes: Vec::new(),
     }
 }
 
-fn bad<const N: usize>(about: &'static str, text: impl Into<String>, mend: [String; N]) -> Finding {
+fn bad<const N: usize>(check: &'static str, text: impl Into<String>, fixes: [String; N]) -> Finding {
     Finding {
-        about,
+        check,
         verdict: Verdict::Bad,
         text: text.into(),
-        mend: mend.into(),
+        fixes: fixes.into(),
     }
 }
 
-fn advice(about: &'static str, text: impl Into<String>, mend: String) -> Finding {
+fn advice(check: &'static str, text: impl Into<String>, fix: String) -> Finding {
     Finding {
-        about,
+        check,
         verdict: Verdict::Advice,
         text: text.into(),
-        mend: vec![mend],
+        fixes: vec![fix],
     }
 }
 
 /// Runs all checks and returns their findings, including those that passed.
 pub fn all(cluster: &Cluster) -> Vec<Finding> {
     let checks: [fn(&Cluster) -> Vec<Finding>; 14] = [
-        agreement::members,
-        agreement::leader,
-        agreement::versions,
-        agreement::flags,
-        agreement::alarms,
-        machines::disks,
-        machines::network,
-        machines::processors,
-        machines::load,
-        machines::clocks,
-        machines::open_files,
-        upkeep::space,
-        upkeep::certificates,
-        upkeep::backups,
+        consensus::members,
+        consensus::leader,
+        consensus::versions,
+        consensus::flags,
+        consensus::alarms,
+        hosts::disks,
+        hosts::network,
+        hosts::cpu,
+        hosts::load,
+        hosts::clocks,
+        hosts::open_files,
+        maintenance::space,
+        maintenance::certificates,
+        maintenance::backups,
     ];
-    checks.iter().flat_map(|check| check(cluster)).collect()
+    checks.iter().flat_map(|run| run(cluster)).collect()
 }
 
 /// Returns the reachable members and their reports.
-fn reachable(cluster: &Cluster) -> impl Iterator<Item = (&Member, &Told)> {
+fn reachable(cluster: &Cluster) -> impl Iterator<Item = (&Member, &MemberReport)> {
     let members = cluster.members.iter();
-    members.filter_map(|member| Some((member, member.told.as_ref().ok()?)))
+    members.filter_map(|member| Some((member, member.report.as_ref().ok()?)))
 }
 
 /// Returns the latest value of `series` for each member that reports it.
 fn series_values<'a>(cluster: &'a Cluster, series: &'a str) -> impl Iterator<Item = (&'a Member, f64)> {
-    reachable(cluster).filter_map(move |(member, told)| Some((member, told.now.get(series)?)))
+    reachable(cluster).filter_map(move |(member, report)| Some((member, report.now.get(series)?)))
 }

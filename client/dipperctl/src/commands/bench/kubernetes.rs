@@ -56,9 +56,15 @@ impl Nodes {
     pub async fn renew(&self, client: &Client, settings: &Settings, number: u64, value: &Bytes) -> Result<(), Error> {
         let count = self.0.len() as u64;
         let node = number % count * STEP % count;
-        let known = &self.0[node as usize];
-        let revision = update(client, &settings.key(node), known.load(Ordering::Relaxed), Some(value)).await?;
-        known.store(revision, Ordering::Relaxed);
+        let mod_revision = &self.0[node as usize];
+        let revision = update(
+            client,
+            &settings.key(node),
+            mod_revision.load(Ordering::Relaxed),
+            Some(value),
+        )
+        .await?;
+        mod_revision.store(revision, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -88,9 +94,11 @@ impl Pod {
                 let key = Bytes::from([&neighbour[..], b"-", number.to_string().as_bytes()].concat());
                 Self::Created(key.clone(), update(client, &key, 0, Some(value)).await?)
             }
-            Self::Created(key, known) => Self::Bound(key.clone(), update(client, key, *known, Some(value)).await?),
-            Self::Bound(key, known) => {
-                update(client, key, *known, None).await?;
+            Self::Created(key, mod_revision) => {
+                Self::Bound(key.clone(), update(client, key, *mod_revision, Some(value)).await?)
+            }
+            Self::Bound(key, mod_revision) => {
+                update(client, key, *mod_revision, None).await?;
                 Self::Deleted
             }
         };
@@ -99,17 +107,19 @@ impl Pod {
 }
 
 /// Puts or deletes the key with compare-and-swap, and returns the new revision. Retries only after a conflicting write.
-async fn update(client: &Client, key: &Bytes, mut known: i64, value: Option<&Bytes>) -> Result<i64, Error> {
+async fn update(client: &Client, key: &Bytes, mut mod_revision: i64, value: Option<&Bytes>) -> Result<i64, Error> {
     loop {
-        let txn = client.txn().when(Compare::mod_revision(key.clone()).equal(known));
+        let txn = client
+            .txn()
+            .when(Compare::mod_revision(key.clone()).equal(mod_revision));
         let txn = match value {
             Some(value) => txn.then_put(key.clone(), value.clone()),
             None => txn.then_delete(key.clone()),
         };
         let reply = txn.or_else_get(key.clone()).send().await?;
-        known = revision_after(&reply);
+        mod_revision = revision_after(&reply);
         if reply.succeeded {
-            return Ok(known);
+            return Ok(mod_revision);
         }
     }
 }

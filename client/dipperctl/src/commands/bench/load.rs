@@ -415,10 +415,10 @@ impl Worker {
         let known = self.revisions.get(&index).copied().unwrap_or(0);
         let mut txn = self.client.txn().when(Compare::mod_revision(key.clone()).equal(known));
         txn = txn.then_put(key.clone(), self.value.clone());
-        for further in 1..ops {
+        for extra in 1..ops {
             // The extra keys are not compared, and no other client writes them.
             txn = txn.then_put(
-                [&key[..], b"/", further.to_string().as_bytes()].concat(),
+                [&key[..], b"/", extra.to_string().as_bytes()].concat(),
                 self.value.clone(),
             );
         }

@@ -51,16 +51,16 @@ fn print(findings: &[Finding], output: Output) -> Result<(), Failure> {
         return output.lines(&lines, "");
     }
     let row = |finding: &Finding| {
-        let (about, verdict) = (finding.about.to_owned(), finding.verdict.word().to_owned());
-        vec![about, verdict, finding.text.clone(), finding.mend.join("; ")]
+        let (check, verdict) = (finding.check.to_owned(), finding.verdict.label().to_owned());
+        vec![check, verdict, finding.text.clone(), finding.fixes.join("; ")]
     };
     let object = |finding: &Finding| {
-        let mend: Vec<_> = finding.mend.iter().map(|command| json::string(command)).collect();
+        let fixes: Vec<_> = finding.fixes.iter().map(|command| json::string(command)).collect();
         json::Object::new()
-            .raw("about", json::string(finding.about))
-            .raw("verdict", json::string(finding.verdict.word()))
+            .raw("about", json::string(finding.check))
+            .raw("verdict", json::string(finding.verdict.label()))
             .raw("text", json::string(&finding.text))
-            .list("mend", &mend)
+            .list("mend", &fixes)
             .end()
     };
     let rows: Vec<_> = findings.iter().map(row).collect();
@@ -70,12 +70,12 @@ fn print(findings: &[Finding], output: Output) -> Result<(), Failure> {
 
 fn lines(finding: &Finding) -> Vec<String> {
     let Finding {
-        about,
+        check,
         verdict,
         text,
-        mend,
+        fixes,
     } = finding;
-    let first = format!("{about:<13} {:<5} {text}", verdict.word());
-    let commands = mend.iter().map(|command| format!("{:20}$ {command}", ""));
+    let first = format!("{check:<13} {:<5} {text}", verdict.label());
+    let commands = fixes.iter().map(|command| format!("{:20}$ {command}", ""));
     std::iter::once(first).chain(commands).collect()
 }

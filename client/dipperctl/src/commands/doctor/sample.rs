@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dipper_client::{Client, etcdserverpb::StatusResponse};
-use doctor::{Cluster, Member, Metrics, Start, Status, Told, unix_ms};
+use doctor::{Cluster, Member, MemberConfig, MemberReport, Metrics, Status, unix_ms};
 use futures_util::future::join_all;
 
 use crate::{
@@ -19,27 +19,27 @@ pub async fn sample_cluster(global: &Global, watch: Duration) -> Result<Cluster,
     let before = join_all(members.iter().map(|member| metrics(member.client.as_ref()))).await;
     tokio::time::sleep(watch).await;
     let pairs = members.iter().zip(before);
-    let told = join_all(pairs.map(|(member, before)| sample_member(member.client.as_ref(), before))).await;
+    let report = join_all(pairs.map(|(member, before)| sample_member(member.client.as_ref(), before))).await;
     let alarms = global.client()?.alarms().await;
     Ok(Cluster {
         members: members
             .into_iter()
-            .zip(told)
-            .map(|(member, told)| to_doctor_member(member, told))
+            .zip(report)
+            .map(|(member, report)| to_doctor_member(member, report))
             .collect(),
         alarms: alarms.map(|reply| reply.alarms).unwrap_or_default(),
-        watched: watch,
+        sample_interval: watch,
     })
 }
 
-fn to_doctor_member(member: MemberClient, told: Result<Told, String>) -> Member {
+fn to_doctor_member(member: MemberClient, report: Result<MemberReport, String>) -> Member {
     Member {
         id: member.listed.id,
         name: member.name(),
         has_started: !member.listed.name.is_empty(),
         is_learner: member.listed.is_learner,
         endpoint: member.endpoint,
-        told,
+        report,
     }
 }
 
@@ -48,17 +48,17 @@ async fn metrics(client: Option<&Client>) -> Metrics {
         return Metrics::default();
     };
     let page = client.page("/metrics").await;
-    page.map(|page| Metrics::read(&page)).unwrap_or_default()
+    page.map(|page| Metrics::parse(&page)).unwrap_or_default()
 }
 
-async fn sample_member(client: Option<&Client>, before: Metrics) -> Result<Told, String> {
+async fn sample_member(client: Option<&Client>, before: Metrics) -> Result<MemberReport, String> {
     let client = client.ok_or("it advertises no client URL")?;
     let status = client.status().await.map_err(cause)?;
-    Ok(Told {
+    Ok(MemberReport {
         status: to_doctor_status(&status),
         before,
         now: metrics(Some(client)).await,
-        start: startup_info(client).await,
+        config: member_config(client).await,
     })
 }
 
@@ -72,9 +72,13 @@ fn to_doctor_status(status: &StatusResponse) -> Status {
     }
 }
 
-async fn startup_info(client: &Client) -> Option<Start> {
+async fn member_config(client: &Client) -> Option<MemberConfig> {
     let sent = unix_ms();
     let page = client.page("/debug/vars").await.ok()?;
     let received = unix_ms();
-    Some(Start::read(&serde_json::from_slice(&page).ok()?, sent, received))
+    Some(MemberConfig::parse(
+        &serde_json::from_slice(&page).ok()?,
+        sent,
+        received,
+    ))
 }

@@ -32,7 +32,7 @@ pub async fn follow(
         );
         return Err(Failure::new(Exit::Error, text));
     };
-    let mut tail = Tail::behind(archive, cluster, from);
+    let mut tail = Tail::after(archive, cluster, from);
     loop {
         let entries = match tail.next().await {
             Err(Error::Storage(why)) => {

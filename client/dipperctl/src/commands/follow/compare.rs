@@ -83,7 +83,7 @@ impl KeyComparison {
 
 /// Returns the failure for two key-value pairs that should be equal. It omits the values, which may be secret.
 pub fn mismatch(source: Option<&KeyValue>, destination: Option<&KeyValue>) -> Failure {
-    let shown = |kv: &KeyValue| {
+    let describe = |kv: &KeyValue| {
         format!(
             "{:?} at revision {} ({} bytes)",
             String::from_utf8_lossy(&kv.key),
@@ -91,7 +91,7 @@ pub fn mismatch(source: Option<&KeyValue>, destination: Option<&KeyValue>) -> Fa
             kv.value.len()
         )
     };
-    let [source, destination] = [source, destination].map(|kv| kv.map_or_else(|| "no key".to_owned(), shown));
+    let [source, destination] = [source, destination].map(|kv| kv.map_or_else(|| "no key".to_owned(), describe));
     diverged(&format!(
         "the clusters differ: the source has {source} where the destination has {destination}"
     ))

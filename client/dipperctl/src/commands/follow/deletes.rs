@@ -8,7 +8,7 @@ use dipper_client::{Client, Error, etcdserverpb::LeaseTimeToLiveRequest, follow:
 
 /// Returns equivalent changes in the same order, with runs of deletes merged into a lease revocation or ranges.
 pub async fn coalesce_deletes(destination: &Client, revision: &[ArchivedEvent]) -> Result<Vec<ArchivedEvent>, Error> {
-    if let Some(lease) = ended_lease(destination, revision).await? {
+    if let Some(lease) = revoked_lease(destination, revision).await? {
         return Ok(vec![ArchivedEvent {
             lease,
             ..revision[0].clone()
@@ -40,7 +40,7 @@ fn end(range: &[ArchivedEvent]) -> Bytes {
 }
 
 /// Returns the lease whose keys are exactly those that the revision deleted, if there is one.
-async fn ended_lease(destination: &Client, revision: &[ArchivedEvent]) -> Result<Option<i64>, Error> {
+async fn revoked_lease(destination: &Client, revision: &[ArchivedEvent]) -> Result<Option<i64>, Error> {
     if !revision.iter().all(|event| event.is_delete) {
         return Ok(None);
     }

@@ -55,7 +55,7 @@ impl Report {
             lines.extend([String::new(), heading(title, name_width)]);
             lines.extend(
                 list.iter()
-                    .map(|asked| self.row(&escape(&asked.name), asked, name_width)),
+                    .map(|stats| self.row(&escape(&stats.name), stats, name_width)),
             );
         }
         lines.push(String::new());
@@ -84,30 +84,30 @@ impl Report {
             .collect()
     }
 
-    fn row(&self, name: &str, asked: &Asked, name_width: usize) -> String {
+    fn row(&self, name: &str, stats: &Asked, name_width: usize) -> String {
         let per_second = |number: u64| number as f64 / self.seconds().max(0.001);
-        let mean = Duration::from_micros(asked.micros.checked_div(asked.operations).unwrap_or_default());
+        let mean = Duration::from_micros(stats.micros.checked_div(stats.operations).unwrap_or_default());
         format!(
             "{} {:>9.0} {:>9.0} {:>10} {:>10} {:>12}",
             fit_to_width(name, name_width),
-            per_second(asked.operations),
-            per_second(asked.failures),
-            doctor::bytes(per_second(asked.received_bytes) as u64),
-            doctor::bytes(per_second(asked.sent_bytes) as u64),
+            per_second(stats.operations),
+            per_second(stats.failures),
+            doctor::bytes(per_second(stats.received_bytes) as u64),
+            doctor::bytes(per_second(stats.sent_bytes) as u64),
             go_format::duration(mean),
         )
     }
 
     /// Formats the report as one line of JSON.
     pub fn json(&self) -> String {
-        let object = |asked: &Asked| {
+        let object = |stats: &Asked| {
             json::Object::new()
-                .raw("name", json::string(&escape(&asked.name)))
-                .raw("operations", asked.operations)
-                .raw("failures", asked.failures)
-                .raw("received_bytes", asked.received_bytes)
-                .raw("sent_bytes", asked.sent_bytes)
-                .raw("micros", asked.micros)
+                .raw("name", json::string(&escape(&stats.name)))
+                .raw("operations", stats.operations)
+                .raw("failures", stats.failures)
+                .raw("received_bytes", stats.received_bytes)
+                .raw("sent_bytes", stats.sent_bytes)
+                .raw("micros", stats.micros)
                 .end()
         };
         let behind = |behind: &Behind| {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream, stream::BoxStream};
 use proto::node::{ArchivedEntry, Piece, Place};
 
-use crate::{Archive, Error, Snapshot, line, names};
+use crate::{Archive, Error, Snapshot, change_object, names};
 
 /// Number of objects that are read concurrently.
 const CONCURRENT_READS: usize = 8;
@@ -36,23 +36,23 @@ impl Until {
         match self {
             Self::End => true,
             Self::Time(time_ms) => snapshot.time_ms() <= time_ms,
-            Self::Revision(revision) => snapshot.place().revision <= revision,
+            Self::Revision(revision) => snapshot.position().revision <= revision,
         }
     }
 }
 
 /// A reader of the changes after a snapshot.
 pub struct Changes {
-    pieces: BoxStream<'static, Result<(Piece, u64), Error>>,
+    objects: BoxStream<'static, Result<(Piece, u64), Error>>,
     until: Until,
-    place: Place,
+    position: Place,
     /// Whether an object that reaches the snapshot's position has been read.
     has_begun: bool,
     /// Timestamp of the last entry read.
     last_ms: u64,
     /// Entries held back because their timestamps are after the target.
     held: Vec<ArchivedEntry>,
-    is_over: bool,
+    is_done: bool,
 }
 
 impl Archive {
@@ -63,9 +63,9 @@ impl Archive {
     }
 
     /// Lists the change objects numbered `from` or higher, as their number and write time by the storage's clock.
-    pub async fn numbers(&self, cluster: u64, from: u64) -> Result<Vec<(u64, u64)>, Error> {
-        let behind = from.checked_sub(1).map(|number| names::piece(cluster, number));
-        let listed = self.list(&names::changes(cluster), behind.as_ref()).await?;
+    pub async fn list_change_objects(&self, cluster: u64, from: u64) -> Result<Vec<(u64, u64)>, Error> {
+        let offset = from.checked_sub(1).map(|number| names::change_object(cluster, number));
+        let listed = self.list(&names::changes(cluster), offset.as_ref()).await?;
         let number = |object: object_store::ObjectMeta| {
             let written_ms = object.last_modified.timestamp_millis().max(0) as u64;
             Some((names::number(&object.location)?, written_ms))
@@ -74,10 +74,10 @@ impl Archive {
     }
 
     /// Reads one change object and returns it with its checksum.
-    pub async fn piece(&self, cluster: u64, number: u64) -> Result<(Piece, Bytes), Error> {
-        let path = names::piece(cluster, number);
-        let opened = line::opened(self.read(&path).await?).filter(|(piece, _)| piece.number == number);
-        opened.ok_or_else(|| Error::Damaged(format!("{path} in {} has a checksum mismatch", self.name())))
+    pub async fn read_change_object(&self, cluster: u64, number: u64) -> Result<(Piece, Bytes), Error> {
+        let path = names::change_object(cluster, number);
+        let decoded = change_object::decode(self.read(&path).await?).filter(|(object, _)| object.number == number);
+        decoded.ok_or_else(|| Error::Corrupt(format!("{path} in {} has a checksum mismatch", self.name())))
     }
 
     /// Returns the latest snapshot at or before `until`.
@@ -93,56 +93,56 @@ impl Archive {
         })
     }
 
-    /// Returns a reader of the changes after the snapshot `behind`, up to `until`.
-    pub async fn changes(&self, cluster: u64, behind: &Snapshot, until: Until) -> Result<Changes, Error> {
-        let numbers = self.numbers(cluster, behind.name.number).await?;
+    /// Returns a reader of the changes after `snapshot`, up to `until`.
+    pub async fn changes(&self, cluster: u64, snapshot: &Snapshot, until: Until) -> Result<Changes, Error> {
+        let numbers = self.list_change_objects(cluster, snapshot.name.number).await?;
         let archive = self.clone();
         let read = move |(number, written_ms)| {
             let archive = archive.clone();
-            async move { Ok((archive.piece(cluster, number).await?.0, written_ms)) }
+            async move { Ok((archive.read_change_object(cluster, number).await?.0, written_ms)) }
         };
         Ok(Changes {
-            pieces: stream::iter(numbers).map(read).buffered(CONCURRENT_READS).boxed(),
+            objects: stream::iter(numbers).map(read).buffered(CONCURRENT_READS).boxed(),
             until,
-            place: behind.place(),
+            position: snapshot.position(),
             has_begun: false,
-            last_ms: behind.time_ms(),
+            last_ms: snapshot.time_ms(),
             held: Vec::new(),
-            is_over: false,
+            is_done: false,
         })
     }
 }
 
 impl Changes {
     /// Returns the position of the last entry returned.
-    pub fn place(&self) -> Place {
-        self.place
+    pub fn position(&self) -> Place {
+        self.position
     }
 
     /// Returns the next entries to replay, or `None` once the target is reached.
     pub async fn next(&mut self) -> Result<Option<Vec<ArchivedEntry>>, Error> {
-        while !self.is_over {
-            let Some((piece, written_ms)) = self.pieces.try_next().await? else {
-                self.is_over = true;
+        while !self.is_done {
+            let Some((object, written_ms)) = self.objects.try_next().await? else {
+                self.is_done = true;
                 break;
             };
-            let wanted = self.take(piece, written_ms)?;
+            let wanted = self.take(object, written_ms)?;
             if !wanted.is_empty() {
                 return Ok(Some(wanted));
             }
         }
         match self.until {
-            Until::Revision(revision) if self.place.revision < revision => {
-                let text = format!("the archive ends at revision {}", self.place.revision);
+            Until::Revision(revision) if self.position.revision < revision => {
+                let text = format!("the archive ends at revision {}", self.position.revision);
                 Err(Error::Missing(text))
             }
             _ => Ok(None),
         }
     }
 
-    fn take(&mut self, piece: Piece, written_ms: u64) -> Result<Vec<ArchivedEntry>, Error> {
-        let read_to = self.held.last().and_then(|entry| entry.place).unwrap_or(self.place);
-        let from = piece.from.unwrap_or_default();
+    fn take(&mut self, object: Piece, written_ms: u64) -> Result<Vec<ArchivedEntry>, Error> {
+        let read_to = self.held.last().and_then(|entry| entry.place).unwrap_or(self.position);
+        let from = object.from.unwrap_or_default();
         let is_next = if self.has_begun {
             from == read_to
         } else {
@@ -152,7 +152,7 @@ impl Changes {
             return match self.until {
                 // The gap lies after the target time.
                 Until::Time(time_ms) if time_ms <= self.last_ms => {
-                    self.is_over = true;
+                    self.is_done = true;
                     Ok(Vec::new())
                 }
                 _ => Err(Error::Missing(format!(
@@ -162,9 +162,9 @@ impl Changes {
                 ))),
             };
         }
-        self.has_begun |= line::end(&piece).is_some_and(|end| end.index >= read_to.index);
-        let is_new = |entry: &ArchivedEntry| entry.place.is_some_and(|place| place.index > read_to.index);
-        let entries = piece.entries.into_iter().filter(is_new);
+        self.has_begun |= change_object::end(&object).is_some_and(|end| end.index >= read_to.index);
+        let is_new = |entry: &ArchivedEntry| entry.place.is_some_and(|position| position.index > read_to.index);
+        let entries = object.entries.into_iter().filter(is_new);
         let entries: Vec<_> = entries.collect();
         let last = entries.last().and_then(|entry| entry.journal.as_ref());
         self.last_ms = last.map_or(self.last_ms, |journal| journal.time_ms);
@@ -173,25 +173,26 @@ impl Changes {
         let count = match self.until {
             Until::End => wanted.len(),
             Until::Time(time_ms) => {
-                let is_by_then = |entry: &ArchivedEntry| {
+                let is_at_or_before = |entry: &ArchivedEntry| {
                     let journal = entry.journal.as_ref();
                     // Earlier releases recorded no time, which reads as 0.
                     journal.is_some_and(|journal| (1..=time_ms).contains(&journal.time_ms))
                 };
-                let count = wanted.iter().rposition(is_by_then).map_or(0, |last| last + 1);
-                self.is_over = count == 0 && !wanted.is_empty() && written_ms > time_ms.saturating_add(LATE_MS);
+                let count = wanted.iter().rposition(is_at_or_before).map_or(0, |last| last + 1);
+                self.is_done = count == 0 && !wanted.is_empty() && written_ms > time_ms.saturating_add(LATE_MS);
                 count
             }
             Until::Revision(revision) => {
-                let has_it = |entry: &ArchivedEntry| entry.place.is_some_and(|place| place.revision >= revision);
-                let first = wanted.iter().position(has_it);
-                self.is_over = first.is_some();
+                let reaches_target =
+                    |entry: &ArchivedEntry| entry.place.is_some_and(|position| position.revision >= revision);
+                let first = wanted.iter().position(reaches_target);
+                self.is_done = first.is_some();
                 first.map_or(wanted.len(), |first| first + 1)
             }
         };
         self.held = wanted.split_off(count);
-        if let Some(place) = wanted.last().and_then(|entry| entry.place) {
-            self.place = place;
+        if let Some(position) = wanted.last().and_then(|entry| entry.place) {
+            self.position = position;
         }
         Ok(wanted)
     }

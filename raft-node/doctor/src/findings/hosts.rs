@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Finding, bad, reachable, well};
-use crate::{Cluster, Slowest, units::seconds};
+use super::{Finding, bad, ok, reachable};
+use crate::{Cluster, P99Bounds, units::seconds};
 
 /// Threshold for the WAL fsync p99. A healthy disk takes less than 10% of this.
 const FSYNC_SECONDS_MAX: f64 = 0.064;
@@ -18,34 +18,31 @@ const STARTED: &str = "grpc_server_started_total{grpc_method=\"";
 /// Checks each member's p99 of a latency histogram against a threshold.
 fn check_latency(
     cluster: &Cluster,
-    (about, histogram, max): (&'static str, &str, f64),
+    (check, histogram, max): (&'static str, &str, f64),
     what: &str,
-    (why, mend): (&str, &str),
+    (why, fix): (&str, &str),
 ) -> Vec<Finding> {
-    let slowest =
-        reachable(cluster).filter_map(|(member, told)| Some((member, told.now.slowest(&told.before, histogram, "")?)));
-    let slowest: Vec<(_, Slowest)> = slowest.collect();
-    let slow = slowest
-        .iter()
-        .filter(|(_, slowest)| slowest.above >= max)
-        .map(|(member, slowest)| {
-            let name = &member.name;
-            let text = format!(
-                "{name}: one {what} in a hundred takes longer than {}, {why}",
-                seconds(slowest.above)
-            );
-            bad(about, text, [mend.replace("NAME", name)])
-        });
+    let p99s = reachable(cluster)
+        .filter_map(|(member, report)| Some((member, report.now.p99(&report.before, histogram, "")?)));
+    let p99s: Vec<(_, P99Bounds)> = p99s.collect();
+    let slow = p99s.iter().filter(|(_, p99)| p99.lower >= max).map(|(member, p99)| {
+        let name = &member.name;
+        let text = format!(
+            "{name}: one {what} in a hundred takes longer than {}, {why}",
+            seconds(p99.lower)
+        );
+        bad(check, text, [fix.replace("NAME", name)])
+    });
     let slow: Vec<_> = slow.collect();
-    let longest = slowest.iter().max_by(|(_, a), (_, b)| a.within.total_cmp(&b.within));
+    let longest = p99s.iter().max_by(|(_, a), (_, b)| a.upper.total_cmp(&b.upper));
     match longest {
-        Some((member, slowest)) if slow.is_empty() => {
+        Some((member, p99)) if slow.is_empty() => {
             let text = format!(
                 "99 of 100 {what}s within {}; {} is the slowest",
-                seconds(slowest.within),
+                seconds(p99.upper),
                 member.name
             );
-            vec![well(about, text)]
+            vec![ok(check, text)]
         }
         _ => slow,
     }
@@ -63,7 +60,7 @@ pub fn disks(cluster: &Cluster) -> Vec<Finding> {
     )
 }
 
-pub fn processors(cluster: &Cluster) -> Vec<Finding> {
+pub fn cpu(cluster: &Cluster) -> Vec<Finding> {
     check_latency(
         cluster,
         ("processor", "dipper_queue_wait_seconds", QUEUE_WAIT_SECONDS_MAX),
@@ -77,32 +74,32 @@ pub fn processors(cluster: &Cluster) -> Vec<Finding> {
 
 /// Checks peer round-trip latency. If all slow links involve one member, the finding names that member.
 pub fn network(cluster: &Cluster) -> Vec<Finding> {
-    let about = "network";
-    let (mut slow, mut longest) = (Vec::new(), None::<(Slowest, &str, &str)>);
-    for (from, told) in reachable(cluster) {
+    let check = "network";
+    let (mut slow, mut longest) = (Vec::new(), None::<(P99Bounds, &str, &str)>);
+    for (from, report) in reachable(cluster) {
         for (to, _) in reachable(cluster) {
             let labels = format!("To=\"{:x}\",", to.id);
             let name = "etcd_network_peer_round_trip_time_seconds";
-            let Some(slowest) = told.now.slowest(&told.before, name, &labels) else {
+            let Some(p99) = report.now.p99(&report.before, name, &labels) else {
                 continue;
             };
-            if slowest.above >= ROUND_TRIP_SECONDS_MAX {
+            if p99.lower >= ROUND_TRIP_SECONDS_MAX {
                 slow.push((from.name.as_str(), to.name.as_str()));
             }
-            if longest.is_none_or(|(longest, ..)| slowest.within > longest.within) {
-                longest = Some((slowest, &from.name, &to.name));
+            if longest.is_none_or(|(longest, ..)| p99.upper > longest.upper) {
+                longest = Some((p99, &from.name, &to.name));
             }
         }
     }
-    let Some((slowest, from, to)) = longest else {
+    let Some((p99, from, to)) = longest else {
         return Vec::new();
     };
     if slow.is_empty() {
         let text = format!(
             "99 of 100 round trips within {}; from {from} to {to} is the slowest",
-            seconds(slowest.within)
+            seconds(p99.upper)
         );
-        return vec![well(about, text)];
+        return vec![ok(check, text)];
     }
     let names: BTreeSet<_> = slow.iter().flat_map(|(from, to)| [*from, *to]).collect();
     let common_member = names
@@ -117,10 +114,10 @@ pub fn network(cluster: &Cluster) -> Vec<Finding> {
     };
     let text = format!(
         "{between}, one round trip in a hundred takes longer than {}",
-        seconds(slowest.above)
+        seconds(p99.lower)
     );
     vec![bad(
-        about,
+        check,
         text,
         [format!(
             "mtr HOST  # where {at} is, to another member: its line, or is the machine too busy?"
@@ -129,31 +126,31 @@ pub fn network(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn load(cluster: &Cluster) -> Vec<Finding> {
-    let about = "load";
-    let mut calls = BTreeMap::<&str, f64>::new();
-    for (_, told) in reachable(cluster) {
-        for (labels, _) in told.now.beginning(STARTED) {
+    let check = "load";
+    let mut requests = BTreeMap::<&str, f64>::new();
+    for (_, report) in reachable(cluster) {
+        for (labels, _) in report.now.with_prefix(STARTED) {
             let method = labels.split('"').next().unwrap_or_default();
-            *calls.entry(method).or_default() += told.grown(&format!("{STARTED}{labels}"));
+            *requests.entry(method).or_default() += report.increase(&format!("{STARTED}{labels}"));
         }
     }
-    let refused = "dipper_queue_dropped_total{queue=\"raft\"}";
-    let refusing = reachable(cluster).find(|(_, told)| told.grown(refused) > 0.0);
-    let per_second = |count: f64| count / cluster.watched.as_secs_f64().max(0.001);
-    let all: f64 = calls.values().sum();
-    let Some((most, count)) = calls.iter().max_by(|(_, a), (_, b)| a.total_cmp(b)) else {
+    let dropped = "dipper_queue_dropped_total{queue=\"raft\"}";
+    let overloaded = reachable(cluster).find(|(_, report)| report.increase(dropped) > 0.0);
+    let per_second = |count: f64| count / cluster.sample_interval.as_secs_f64().max(0.001);
+    let total: f64 = requests.values().sum();
+    let Some((busiest_method, count)) = requests.iter().max_by(|(_, a), (_, b)| a.total_cmp(b)) else {
         return Vec::new();
     };
     let text = format!(
-        "{:.0} calls a second, most of them {most}: {:.0}",
-        per_second(all),
+        "{:.0} calls a second, most of them {busiest_method}: {:.0}",
+        per_second(total),
         per_second(*count)
     );
-    match refusing {
+    match overloaded {
         Some((member, _)) => {
             let text = format!("{} has to refuse requests: {text}", member.name);
             vec![bad(
-                about,
+                check,
                 text,
                 [format!(
                     "ss -tn sport = :2379  # where {} is: which client has most connections?",
@@ -161,12 +158,13 @@ pub fn load(cluster: &Cluster) -> Vec<Finding> {
                 )],
             )]
         }
-        None => vec![well(about, text)],
+        None => vec![ok(check, text)],
     }
 }
 
 pub fn clocks(cluster: &Cluster) -> Vec<Finding> {
-    let ahead = reachable(cluster).filter_map(|(member, told)| Some((member, told.start.as_ref()?.clock_ahead?)));
+    let ahead =
+        reachable(cluster).filter_map(|(member, report)| Some((member, report.config.as_ref()?.clock_offset_ms?)));
     let ahead: Vec<_> = ahead.collect();
     let first = ahead.iter().min_by_key(|(_, (ahead, _))| *ahead);
     let (Some((slow, (from, slow_error))), Some((fast, (to, fast_error)))) =
@@ -176,7 +174,7 @@ pub fn clocks(cluster: &Cluster) -> Vec<Finding> {
     };
     let skew = to - from - slow_error - fast_error;
     if skew <= CLOCK_SKEW_MS_MAX {
-        return vec![well("clocks", "together")];
+        return vec![ok("clocks", "together")];
     }
     let text = format!(
         "{} is {} ahead of {}: certificates and tokens are judged by the clock",
@@ -184,16 +182,16 @@ pub fn clocks(cluster: &Cluster) -> Vec<Finding> {
         seconds(skew as f64 / 1000.0),
         slow.name
     );
-    let mend = [format!(
+    let fixes = [format!(
         "timedatectl set-ntp true  # where {} and {} are",
         fast.name, slow.name
     )];
-    vec![bad("clocks", text, mend)]
+    vec![bad("clocks", text, fixes)]
 }
 
 pub fn open_files(cluster: &Cluster) -> Vec<Finding> {
-    let open = reachable(cluster).filter_map(|(member, told)| {
-        let (open, max) = (told.now.get("process_open_fds")?, told.now.get("process_max_fds")?);
+    let open = reachable(cluster).filter_map(|(member, report)| {
+        let (open, max) = (report.now.get("process_open_fds")?, report.now.get("process_max_fds")?);
         Some((member, open, max))
     });
     let Some((member, open, max)) = open.max_by(|(_, a, a_max), (_, b, b_max)| (a / a_max).total_cmp(&(b / b_max)))
@@ -202,35 +200,35 @@ pub fn open_files(cluster: &Cluster) -> Vec<Finding> {
     };
     let text = format!("{open} of {max} are open at {}", member.name);
     if open < max * OPEN_FILES_RATIO_MAX {
-        return vec![well("files", text)];
+        return vec![ok("files", text)];
     }
-    let mend = ["systemctl edit dipper  # a larger LimitNOFILE=, then restart the member".to_owned()];
+    let fixes = ["systemctl edit dipper  # a larger LimitNOFILE=, then restart the member".to_owned()];
     vec![bad(
         "files",
         format!("{text}: at the limit no client gets a connection"),
-        mend,
+        fixes,
     )]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Member, Metrics, Told, Verdict};
+    use crate::{Member, MemberReport, Metrics, Verdict};
 
     /// Returns a member for which `slow` of 100 fsyncs took longer than 64 ms.
     fn member(name: &str, slow: u32) -> Member {
         let buckets = [("0.064", 100 - slow), ("0.128", 100), ("+Inf", 100)];
         let line = |(bound, count)| format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} {count}\n");
-        let page: String = buckets.into_iter().map(line).collect();
+        let text: String = buckets.into_iter().map(line).collect();
         Member {
             id: 1,
             name: name.to_owned(),
             has_started: true,
             is_learner: false,
             endpoint: String::new(),
-            told: Ok(Told {
-                now: Metrics::read(page.as_bytes()),
-                ..Told::default()
+            report: Ok(MemberReport {
+                now: Metrics::parse(text.as_bytes()),
+                ..MemberReport::default()
             }),
         }
     }
@@ -251,6 +249,6 @@ mod tests {
             "{}",
             found[0].text
         );
-        assert_eq!(disks(&cluster(1))[0].verdict, Verdict::Well);
+        assert_eq!(disks(&cluster(1))[0].verdict, Verdict::Ok);
     }
 }

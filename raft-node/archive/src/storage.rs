@@ -14,7 +14,7 @@ use crate::Error;
 
 /// Prefixes of the environment variables passed to the storage client, which would also accept unrelated, unprefixed
 /// ones.
-const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+const ENV_PREFIXES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 
 /// A handle to an archive, which may be empty.
 #[derive(Clone, Debug)]
@@ -25,21 +25,22 @@ pub struct Archive {
 
 impl Archive {
     /// Opens the archive in a directory or at a URL such as `s3://bucket/prefix`. Sends no request yet.
-    pub fn at(place: &str) -> Result<Self, Error> {
-        let store: Arc<dyn ObjectStore> = match place.split_once("://") {
-            None => Arc::new(local(place)?),
+    pub fn open(location: &str) -> Result<Self, Error> {
+        let store: Arc<dyn ObjectStore> = match location.split_once("://") {
+            None => Arc::new(local(location)?),
             Some(("file", path)) => Arc::new(local(path)?),
             Some(_) => {
-                let unreadable = |why: &dyn std::fmt::Display| Error::Storage(format!("cannot use {place}: {why}"));
-                let url = Url::parse(place).map_err(|error| unreadable(&error))?;
-                let variables = env::vars().filter(|(name, _)| VARIABLES.iter().any(|known| name.starts_with(known)));
-                let (bucket, prefix) = parse_url_opts(&url, variables).map_err(|error| unreadable(&error))?;
+                let unusable = |why: &dyn std::fmt::Display| Error::Storage(format!("cannot use {location}: {why}"));
+                let url = Url::parse(location).map_err(|error| unusable(&error))?;
+                let variables =
+                    env::vars().filter(|(name, _)| ENV_PREFIXES.iter().any(|known| name.starts_with(known)));
+                let (bucket, prefix) = parse_url_opts(&url, variables).map_err(|error| unusable(&error))?;
                 Arc::new(PrefixStore::new(bucket, prefix))
             }
         };
         Ok(Self {
             store,
-            name: place.to_owned(),
+            name: location.to_owned(),
         })
     }
 
@@ -66,7 +67,7 @@ impl Archive {
         read.await.map_err(|error| self.failed("read", path, &error))
     }
 
-    pub(crate) async fn has(&self, path: &Path) -> Result<bool, Error> {
+    pub(crate) async fn exists(&self, path: &Path) -> Result<bool, Error> {
         match self.store.head(path).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
@@ -74,10 +75,10 @@ impl Archive {
         }
     }
 
-    /// Lists the objects under `prefix`, sorted by name, starting after `behind` if given.
-    pub(crate) async fn list(&self, prefix: &Path, behind: Option<&Path>) -> Result<Vec<ObjectMeta>, Error> {
-        let listed = match behind {
-            Some(behind) => self.store.list_with_offset(Some(prefix), behind),
+    /// Lists the objects under `prefix`, sorted by name, starting after `offset` if given.
+    pub(crate) async fn list(&self, prefix: &Path, offset: Option<&Path>) -> Result<Vec<ObjectMeta>, Error> {
+        let listed = match offset {
+            Some(offset) => self.store.list_with_offset(Some(prefix), offset),
             None => self.store.list(Some(prefix)),
         };
         let mut listed: Vec<_> = listed
@@ -106,16 +107,16 @@ impl Archive {
         Ok(())
     }
 
-    pub(crate) fn failed(&self, doing: &str, path: &Path, error: &object_store::Error) -> Error {
-        Error::Storage(format!("cannot {doing} {path} in {}: {error}", self.name))
+    pub(crate) fn failed(&self, action: &str, path: &Path, error: &object_store::Error) -> Error {
+        Error::Storage(format!("cannot {action} {path} in {}: {error}", self.name))
     }
 }
 
 fn local(path: &str) -> Result<LocalFileSystem, Error> {
-    let refused = |error: &dyn std::fmt::Display| Error::Storage(format!("cannot use the directory {path}: {error}"));
+    let unusable = |error: &dyn std::fmt::Display| Error::Storage(format!("cannot use the directory {path}: {error}"));
     // The archive is as sensitive as the data directory.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|error| refused(&error))?;
-    let store = LocalFileSystem::new_with_prefix(path).map_err(|error| refused(&error))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|error| unusable(&error))?;
+    let store = LocalFileSystem::new_with_prefix(path).map_err(|error| unusable(&error))?;
     Ok(store.with_fsync(true))
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use proto::etcdserverpb::AlarmType;
 
-use super::{Finding, advice, bad, reachable, well};
-use crate::{Cluster, Member, Told, unix_ms};
+use super::{Finding, advice, bad, ok, reachable};
+use crate::{Cluster, Member, MemberReport, unix_ms};
 
 const LEADER_CHANGES_MAX_PER_HOUR: f64 = 4.0;
 /// Maximum lag in log entries. A member further behind has been down or is too slow.
@@ -30,16 +30,16 @@ const COMMON_FLAGS: [&str; 14] = [
 ];
 
 pub fn members(cluster: &Cluster) -> Vec<Finding> {
-    let about = "members";
+    let check = "members";
     let voters: Vec<_> = cluster.members.iter().filter(|member| !member.is_learner).collect();
-    let there = voters.iter().filter(|member| member.told.is_ok()).count();
+    let reachable_voters = voters.iter().filter(|member| member.report.is_ok()).count();
     let mut findings = Vec::new();
-    if there * 2 <= voters.len() {
+    if reachable_voters * 2 <= voters.len() {
         let text = format!(
-            "only {there} of {} answer: no write succeeds before a majority is back",
+            "only {reachable_voters} of {} answer: no write succeeds before a majority is back",
             voters.len()
         );
-        findings.push(bad(about, text, []));
+        findings.push(bad(check, text, []));
     }
     for member in &cluster.members {
         let Member {
@@ -47,28 +47,28 @@ pub fn members(cluster: &Cluster) -> Vec<Finding> {
             name,
             has_started,
             endpoint,
-            told,
+            report,
             ..
         } = member;
-        let Err(why) = told else { continue };
+        let Err(why) = report else { continue };
         findings.push(if *has_started {
-            let mend = [
+            let fixes = [
                 format!("systemctl restart dipper  # where {name} is; `journalctl -u dipper` says why it ended"),
                 format!("dipperctl member replace {name}  # if its machine or its disk is lost"),
             ];
-            bad(about, format!("{name} does not answer at {endpoint}: {why}"), mend)
+            bad(check, format!("{name} does not answer at {endpoint}: {why}"), fixes)
         } else {
-            let mend = [format!("dipperctl member remove {id:x}  # if nobody starts it")];
-            bad(about, format!("member {name} was added, and has never started"), mend)
+            let fixes = [format!("dipperctl member remove {id:x}  # if nobody starts it")];
+            bad(check, format!("member {name} was added, and has never started"), fixes)
         });
     }
     if findings.is_empty() {
-        findings.push(well(about, format!("all {} answer", cluster.members.len())));
+        findings.push(ok(check, format!("all {} answer", cluster.members.len())));
     }
     let add = "dipperctl member add NAME --peer-urls http://HOST:2380";
     match voters.len() {
         1 => findings.push(advice(
-            about,
+            check,
             "one member alone: nobody is served while it is away",
             add.to_owned(),
         )),
@@ -77,7 +77,7 @@ pub fn members(cluster: &Cluster) -> Vec<Finding> {
                 "{even} members with a vote survive no more failures than {} would",
                 even - 1
             );
-            findings.push(advice(about, text, add.to_owned()));
+            findings.push(advice(check, text, add.to_owned()));
         }
         _ => {}
     }
@@ -85,21 +85,21 @@ pub fn members(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn leader(cluster: &Cluster) -> Vec<Finding> {
-    let about = "leader";
+    let check = "leader";
     let mut findings = Vec::new();
-    for (Member { name, .. }, told) in reachable(cluster) {
-        let Told { status, now, .. } = told;
+    for (Member { name, .. }, report) in reachable(cluster) {
+        let MemberReport { status, now, .. } = report;
         if status.leader == 0 {
-            let mend = [format!(
+            let fixes = [format!(
                 "ping HOST  # from where {name} is to the others; their peer ports must be open"
             )];
-            findings.push(bad(about, format!("{name} knows no leader: its clients wait"), mend));
+            findings.push(bad(check, format!("{name} knows no leader: its clients wait"), fixes));
         }
-        let highest = reachable(cluster).map(|(_, told)| told.status.applied_index).max();
-        let behind = highest.unwrap_or_default().saturating_sub(status.applied_index);
-        if behind > LAG_ENTRIES_MAX {
-            let mend = ["dipperctl endpoint status --cluster -w table  # the distance has to shrink".to_owned()];
-            findings.push(bad(about, format!("{name} is {behind} entries behind"), mend));
+        let highest = reachable(cluster).map(|(_, report)| report.status.applied_index).max();
+        let lag = highest.unwrap_or_default().saturating_sub(status.applied_index);
+        if lag > LAG_ENTRIES_MAX {
+            let fixes = ["dipperctl endpoint status --cluster -w table  # the distance has to shrink".to_owned()];
+            findings.push(bad(check, format!("{name} is {lag} entries behind"), fixes));
         }
         let started = now.get("process_start_time_seconds");
         let hours = started.map_or(0.0, |started| (unix_ms() as f64 / 1000.0 - started) / 3600.0);
@@ -107,14 +107,14 @@ pub fn leader(cluster: &Cluster) -> Vec<Finding> {
         if changes >= LEADER_CHANGES_MAX_PER_HOUR && changes > hours * LEADER_CHANGES_MAX_PER_HOUR {
             let text =
                 format!("{name} has seen the leader change {changes} times since it started: writes wait each time");
-            let mend = ["dipperctl doctor --watch 1m  # a slow disk or network is named below".to_owned()];
-            findings.push(bad(about, text, mend));
+            let fixes = ["dipperctl doctor --watch 1m  # a slow disk or network is named below".to_owned()];
+            findings.push(bad(check, text, fixes));
         }
     }
     if findings.is_empty() {
-        let leads = reachable(cluster).find(|(member, told)| told.status.leader == member.id);
+        let leader = reachable(cluster).find(|(member, report)| report.status.leader == member.id);
         findings.extend(
-            leads.map(|(member, told)| well(about, format!("{} leads in term {}", member.name, told.status.term))),
+            leader.map(|(member, report)| ok(check, format!("{} leads in term {}", member.name, report.status.term))),
         );
     }
     findings
@@ -138,21 +138,22 @@ fn format_groups(values: &BTreeMap<&str, Vec<&str>>) -> String {
 }
 
 pub fn versions(cluster: &Cluster) -> Vec<Finding> {
-    let about = "version";
-    let told = reachable(cluster).filter_map(|(member, told)| Some((member, told.start.as_ref()?.version.as_str())));
+    let check = "version";
+    let versions =
+        reachable(cluster).filter_map(|(member, report)| Some((member, report.config.as_ref()?.version.as_str())));
     let values = group_by_value(
-        told.map(|(member, version)| (member, if version.is_empty() { "an earlier one" } else { version })),
+        versions.map(|(member, version)| (member, if version.is_empty() { "an earlier one" } else { version })),
     );
     match values.len() {
         0 => Vec::new(),
-        1 => vec![well(
-            about,
+        1 => vec![ok(
+            check,
             format!("{} everywhere", values.keys().next().copied().unwrap_or_default()),
         )],
         _ => {
             let text = format!("an upgrade is not complete: {}", format_groups(&values));
             vec![bad(
-                about,
+                check,
                 text,
                 [
                     "dipper --version  # on each machine; install the same package, and restart one after the other"
@@ -164,26 +165,27 @@ pub fn versions(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn flags(cluster: &Cluster) -> Vec<Finding> {
-    let about = "flags";
-    let told: Vec<_> = reachable(cluster)
-        .filter_map(|(member, told)| Some((member, &told.start.as_ref()?.flags)))
+    let check = "flags";
+    let member_flags: Vec<_> = reachable(cluster)
+        .filter_map(|(member, report)| Some((member, &report.config.as_ref()?.flags)))
         .filter(|(_, flags)| !flags.is_empty())
         .collect();
-    let differ = COMMON_FLAGS.iter().filter_map(|flag| {
+    let mismatches = COMMON_FLAGS.iter().filter_map(|flag| {
         let values = group_by_value(
-            told.iter()
+            member_flags
+                .iter()
                 .map(|(member, flags)| (*member, flags.get(*flag).map_or("", String::as_str))),
         );
-        let mend = [format!(
+        let fixes = [format!(
             "sudoedit /etc/default/dipper  # the same --{flag} everywhere, then restart one member after the other"
         )];
-        (values.len() > 1).then(|| bad(about, format!("--{flag} differs: {}", format_groups(&values)), mend))
+        (values.len() > 1).then(|| bad(check, format!("--{flag} differs: {}", format_groups(&values)), fixes))
     });
-    let differ: Vec<_> = differ.collect();
-    if differ.is_empty() && told.len() > 1 {
-        return vec![well(about, "the same where they have to be")];
+    let mismatches: Vec<_> = mismatches.collect();
+    if mismatches.is_empty() && member_flags.len() > 1 {
+        return vec![ok(check, "the same where they have to be")];
     }
-    differ
+    mismatches
 }
 
 pub fn alarms(cluster: &Cluster) -> Vec<Finding> {

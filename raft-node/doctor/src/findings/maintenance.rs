@@ -1,6 +1,6 @@
 //! Checks what needs routine maintenance: storage quota, certificate expiry and backups.
 
-use super::{Finding, advice, bad, reachable, series_values, well};
+use super::{Finding, advice, bad, ok, reachable, series_values};
 use crate::{Cluster, units::bytes, unix_ms};
 
 const QUOTA_RATIO_MAX: f64 = 0.9;
@@ -10,9 +10,9 @@ const ARCHIVE_AGE_MAX_SECONDS: f64 = 60.0;
 const BACKUP_AGE_MAX_HOURS: f64 = 26.0;
 
 pub fn space(cluster: &Cluster) -> Vec<Finding> {
-    let about = "space";
-    let sizes = reachable(cluster).map(|(member, told)| {
-        let status = &told.status;
+    let check = "space";
+    let sizes = reachable(cluster).map(|(member, report)| {
+        let status = &report.status;
         (member, status.used_bytes, status.quota_bytes)
     });
     let sizes: Vec<_> = sizes.filter(|(_, _, quota)| *quota > 0).collect();
@@ -21,24 +21,24 @@ pub fn space(cluster: &Cluster) -> Vec<Finding> {
     };
     let text = format!("{} of {} are used at {}", bytes(*used), bytes(*quota), member.name);
     if *used as f64 > *quota as f64 * QUOTA_RATIO_MAX {
-        let mend = [
+        let fixes = [
             "dipperctl del --prefix PREFIX  # of keys that nobody needs".to_owned(),
             "sudoedit /etc/default/dipper  # a larger --quota-backend-bytes everywhere, then restart one member after the other".to_owned(),
         ];
-        return vec![bad(about, format!("{text}: at the quota writes are refused"), mend)];
+        return vec![bad(check, format!("{text}: at the quota writes are refused"), fixes)];
     }
-    vec![well(about, text)]
+    vec![ok(check, text)]
 }
 
 pub fn certificates(cluster: &Cluster) -> Vec<Finding> {
-    let about = "certificates";
+    let check = "certificates";
     let now = unix_ms() as f64 / 1000.0;
     let mut soonest = None::<f64>;
     let mut findings = Vec::new();
     for (side, flag) in [("client", "--cert-file"), ("peer", "--peer-cert-file")] {
         let series = format!("dipper_certificate_ends_seconds{{side=\"{side}\"}}");
-        for (member, ends) in series_values(cluster, &series) {
-            let days = (ends - now) / 86400.0;
+        for (member, expires_at) in series_values(cluster, &series) {
+            let days = (expires_at - now) / 86400.0;
             soonest = Some(soonest.map_or(days, |soonest| soonest.min(days)));
             if days < CERTIFICATE_LEFT_MIN_DAYS {
                 let when = if days < 0.0 {
@@ -46,59 +46,59 @@ pub fn certificates(cluster: &Cluster) -> Vec<Finding> {
                 } else {
                     format!("ends in {days:.0} days")
                 };
-                let mend = [format!(
+                let fixes = [format!(
                     "cp NEW_CERTIFICATE FILE  # of {flag} where {} is, with its key; no restart",
                     member.name
                 )];
                 findings.push(bad(
-                    about,
+                    check,
                     format!("{}: the {side} certificate {when}", member.name),
-                    mend,
+                    fixes,
                 ));
             }
         }
     }
     if findings.is_empty() {
-        findings.extend(soonest.map(|days| well(about, format!("the first ends in {days:.0} days"))));
+        findings.extend(soonest.map(|days| ok(check, format!("the first ends in {days:.0} days"))));
     }
     findings
 }
 
 pub fn backups(cluster: &Cluster) -> Vec<Finding> {
-    let about = "backups";
+    let check = "backups";
     let ages: Vec<_> = series_values(cluster, "dipper_backup_age_seconds").collect();
     let save = "dipperctl snapshot save FILE";
-    let behind = series_values(cluster, "dipper_archive_age_seconds").max_by(|(_, a), (_, b)| a.total_cmp(b));
-    if let Some((member, age)) = behind {
+    let archive_lag = series_values(cluster, "dipper_archive_age_seconds").max_by(|(_, a), (_, b)| a.total_cmp(b));
+    if let Some((member, age)) = archive_lag {
         if age > ARCHIVE_AGE_MAX_SECONDS {
             let text = format!("changes of {age:.0} s are missing in the archive of --backup-to");
-            let mend = format!(
+            let fix = format!(
                 "journalctl -u dipper | grep archive  # where {} is: why they are not written",
                 member.name
             );
-            return vec![bad(about, text, [mend])];
+            return vec![bad(check, text, [fix])];
         }
-        return vec![well(about, "the archive of --backup-to has every change".to_owned())];
+        return vec![ok(check, "the archive of --backup-to has every change".to_owned())];
     }
     let Some((member, age)) = ages.iter().min_by(|(_, a), (_, b)| a.total_cmp(b)) else {
-        let is_known = reachable(cluster).any(|(_, told)| told.start.is_some());
+        let is_known = reachable(cluster).any(|(_, report)| report.config.is_some());
         let text = "no member saves any by itself (--backup-to, or --backup-interval and --backup-dir)";
         return is_known
-            .then(|| advice(about, text, save.to_owned()))
+            .then(|| advice(check, text, save.to_owned()))
             .into_iter()
             .collect();
     };
     let hours = age / 3600.0;
     let text = format!("the last good one of {} is {hours:.1} hours old", member.name);
     if hours > BACKUP_AGE_MAX_HOURS {
-        let mend = [
+        let fixes = [
             save.to_owned(),
             format!(
                 "journalctl -u dipper | grep backup  # where {} is: why none is written",
                 member.name
             ),
         ];
-        return vec![bad(about, text, mend)];
+        return vec![bad(check, text, fixes)];
     }
-    vec![well(about, text)]
+    vec![ok(check, text)]
 }

@@ -2,13 +2,13 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Metrics, Start, Status, Told};
+use super::{MemberConfig, MemberReport, Metrics, Status};
 
 /// Prefix of the per-method gRPC series. Those with value 0 are omitted from the report.
 const PER_METHOD_PREFIX: &str = "grpc_server_";
 
 /// A status report before serialization.
-pub struct Page<'a> {
+pub struct StatusReport<'a> {
     pub status: Status,
     /// Metrics in the Prometheus text format.
     pub metrics: &'a str,
@@ -16,8 +16,8 @@ pub struct Page<'a> {
     pub variables: Value,
 }
 
-impl Page<'_> {
-    pub fn write(self) -> String {
+impl StatusReport<'_> {
+    pub fn into_json(self) -> String {
         let Status {
             leader,
             term,
@@ -37,11 +37,11 @@ impl Page<'_> {
     }
 }
 
-impl Told {
+impl MemberReport {
     /// Parses a report requested at `sent_ms` and received at `received_ms`. Leaves the `before` sample empty.
-    pub fn read(page: &str, sent_ms: i64, received_ms: i64) -> Option<Self> {
-        let page: Value = serde_json::from_str(page).ok()?;
-        let number = |at: usize| page["status"][at].as_u64();
+    pub fn parse(body: &str, sent_ms: i64, received_ms: i64) -> Option<Self> {
+        let body: Value = serde_json::from_str(body).ok()?;
+        let number = |at: usize| body["status"][at].as_u64();
         Some(Self {
             status: Status {
                 leader: number(0)?,
@@ -51,25 +51,25 @@ impl Told {
                 quota_bytes: number(4)?,
             },
             before: Metrics::default(),
-            now: Metrics::read(page["metrics"].as_str()?.as_bytes()),
-            start: Some(Start::read(&page["variables"], sent_ms, received_ms)),
+            now: Metrics::parse(body["metrics"].as_str()?.as_bytes()),
+            config: Some(MemberConfig::parse(&body["variables"], sent_ms, received_ms)),
         })
     }
 }
 
-impl Start {
+impl MemberConfig {
     /// Parses a `/debug/vars` response requested at `sent_ms` and received at `received_ms`.
-    pub fn read(page: &Value, sent_ms: i64, received_ms: i64) -> Self {
+    pub fn parse(body: &Value, sent_ms: i64, received_ms: i64) -> Self {
         let no_flags = Map::new();
-        let flags = page["flags"].as_object().unwrap_or(&no_flags);
-        let (remote_ms, local_ms) = (page["unix_ms"].as_i64(), i64::midpoint(sent_ms, received_ms));
+        let flags = body["flags"].as_object().unwrap_or(&no_flags);
+        let (remote_ms, local_ms) = (body["unix_ms"].as_i64(), i64::midpoint(sent_ms, received_ms));
         Self {
-            version: page["version"].as_str().unwrap_or_default().to_owned(),
+            version: body["version"].as_str().unwrap_or_default().to_owned(),
             flags: flags
                 .iter()
                 .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
                 .collect(),
-            clock_ahead: remote_ms.map(|remote_ms| (remote_ms - local_ms, (received_ms - sent_ms) / 2 + 1)),
+            clock_offset_ms: remote_ms.map(|remote_ms| (remote_ms - local_ms, (received_ms - sent_ms) / 2 + 1)),
         }
     }
 }
@@ -87,21 +87,24 @@ mod tests {
             used_bytes: 4,
             quota_bytes: 5,
         };
-        let page = Page {
+        let status_report = StatusReport {
             status,
             metrics: "# HELP a b\na 1\ngrpc_server_x{m=\"Put\"} 0\ngrpc_server_x{m=\"Range\"} 10\nb{le=\"1\"} 0\n",
             variables: json!({"version": "1.2", "flags": {"name": "a"}, "unix_ms": 1600}),
         };
-        let told = Told::read(&page.write(), 1000, 1200).unwrap();
-        assert_eq!(told.status, status);
-        let series: Vec<_> = told.now.beginning("").collect();
+        let report = MemberReport::parse(&status_report.into_json(), 1000, 1200).unwrap();
+        assert_eq!(report.status, status);
+        let series: Vec<_> = report.now.with_prefix("").collect();
         assert_eq!(
             series,
             [("a", 1.0), ("b{le=\"1\"}", 0.0), ("grpc_server_x{m=\"Range\"}", 10.0)]
         );
-        let start = told.start.unwrap();
-        assert_eq!((start.version.as_str(), start.clock_ahead), ("1.2", Some((500, 101))));
-        assert_eq!(start.flags["name"], "a");
-        assert!(Told::read("{}", 0, 0).is_none());
+        let config = report.config.unwrap();
+        assert_eq!(
+            (config.version.as_str(), config.clock_offset_ms),
+            ("1.2", Some((500, 101)))
+        );
+        assert_eq!(config.flags["name"], "a");
+        assert!(MemberReport::parse("{}", 0, 0).is_none());
     }
 }
