@@ -74,7 +74,8 @@ mod tests {
     fn histogram(counts: [u32; 3]) -> Metrics {
         let [fast, slow, total] = counts;
         let text = format!(
-            "# TYPE sync histogram\nsync_bucket{{to=\"b\",le=\"0.5\"}} {fast}\nsync_bucket{{to=\"b\",le=\"16\"}} {slow}\n\
+            "# TYPE sync histogram\nsync_bucket{{to=\"b\",le=\"0.5\"}} {fast}\n\
+             sync_bucket{{to=\"b\",le=\"16\"}} {slow}\n\
              sync_bucket{{to=\"b\",le=\"+Inf\"}} {total}\nsync_count{{to=\"b\"}} {total}\n"
         );
         Metrics::parse(text.as_bytes())

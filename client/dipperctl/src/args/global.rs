@@ -129,8 +129,8 @@ pub struct Destination {
     #[arg(long = "dest-key", id = "dest-key", default_value = "", hide_default_value = true)]
     key: String,
     /// Disable transport security for destination endpoints without a URL scheme
-    #[arg(long = "dest-insecure-transport", id = "dest-insecure-transport", default_value_t = true, default_missing_value = "true", num_args = 0..=1,
-        require_equals = true, action = ArgAction::Set)]
+    #[arg(long = "dest-insecure-transport", id = "dest-insecure-transport", default_value_t = true,
+        default_missing_value = "true", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
     insecure_transport: bool,
     /// Username[:password] for the destination (prompts for the password if omitted)
     #[arg(long = "dest-user", id = "dest-user")]

@@ -45,7 +45,9 @@ impl History {
             return Err(Failure::new(Exit::BadFeature, "unsupported output format"));
         }
         if self.args.len() != 1 {
-            return Err(Failure::arguments("history command needs one key"));
+            return Err(Failure::arguments(
+                "history command needs exactly one argument: a key or a prefix",
+            ));
         }
         let since = self.since.as_deref().map(timestamp::parse).transpose();
         let since = since.map_err(Failure::arguments)?;
@@ -55,7 +57,7 @@ impl History {
             prefix,
             from_key: false,
         };
-        let (key, range_end) = range.into_bounds("history command needs one key")?;
+        let (key, range_end) = range.into_bounds("history command needs exactly one argument: a key or a prefix")?;
         let client = global.client()?;
         if prefix {
             return print_range_history(&client, (key, range_end), since, format).await;

@@ -131,10 +131,11 @@ pub struct Get {
     /// Get keys that are greater than or equal to the given key using byte compare
     #[arg(long)]
     from_key: bool,
-    /// Specify the kv revision
+    /// Read at this revision (0: latest)
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Get the keys as they were at a time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    /// Get the keys as they were at a time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is
+    /// given)
     #[arg(long, conflicts_with = "rev")]
     at: Option<String>,
     /// Get only the keys

@@ -25,7 +25,7 @@ const ELECT_TTL: i64 = 60;
 pub struct Lock {
     /// Lock name and, after `--`, a command to run while it is held
     args: Vec<OsString>,
-    /// Timeout for session
+    /// Session TTL in seconds: how long the lock stays held if this process dies
     #[arg(long, default_value_t = LOCK_TTL, allow_negative_numbers = true)]
     ttl: i64,
 }
@@ -34,7 +34,7 @@ pub struct Lock {
 pub struct Elect {
     /// Election name and, to campaign, a proposal
     args: Vec<OsString>,
-    /// Observation mode
+    /// Print each new leader instead of campaigning
     #[arg(short, long)]
     listen: bool,
 }
@@ -138,7 +138,7 @@ async fn run_with(mut handle: Place, program: &OsStr, args: impl Iterator<Item =
             if let Some(status) = ended {
                 status
             } else {
-                eprintln!("Error: session expired: another may hold the lock while the command runs");
+                eprintln!("Error: session expired: another client may acquire the lock while the command runs");
                 was_held = false;
                 running.wait().await
             }

@@ -79,7 +79,7 @@ pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Re
     } = saved?;
     print_line(&format!(
         "Member {member}: {keys} keys at revision {revision}, log term {last_term}, log index {last_index}\n\
-         Log entries replayed: {replayed}, of which beyond the persisted commit index: {beyond_commit}"
+         Log entries replayed: {replayed} ({beyond_commit} beyond the persisted commit index)"
     ))?;
     if beyond_commit > 0 {
         print_line(

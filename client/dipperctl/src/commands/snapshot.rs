@@ -79,10 +79,11 @@ pub struct Restore {
     /// Restore from an archive (--backup-to) instead of a file, such as s3://bucket/prefix
     #[arg(long)]
     from: Option<String>,
-    /// With --from: as of this time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    /// With --from: restore to this time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is
+    /// given)
     #[arg(long, requires = "from")]
     at: Option<String>,
-    /// With --from: as of this revision
+    /// With --from: restore to this revision
     #[arg(long, requires = "from", conflicts_with = "at")]
     revision: Option<i64>,
     /// With --from: the cluster ID, if the archive holds several clusters
@@ -115,7 +116,7 @@ pub struct Restore {
     /// Mark the latest revision after restore as compacted (required if --bump-revision > 0, disallowed otherwise)
     #[arg(long)]
     mark_compacted: bool,
-    /// Create a cluster that follows the snapshot's source and rejects writes until `dipperctl move` ends the following
+    /// Create a standby that follows the snapshot's source and rejects writes until `dipperctl move` switches over
     #[arg(long, conflicts_with_all = ["revision", "bump_revision"])]
     follow: bool,
     /// Ignored; accepted for compatibility with etcdutl
@@ -132,7 +133,7 @@ impl Snapshot {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Save(save) => save.run(global).await,
-            Self::Status(_) | Self::Restore(_) | Self::List(_) => unreachable!("they need no cluster, see `run_alone`"),
+            Self::Status(_) | Self::Restore(_) | Self::List(_) => unreachable!("`run_offline` runs these"),
         }
     }
 
@@ -175,7 +176,7 @@ fn list(location: &str, global: &Global) -> Result<(), Failure> {
         }
     }
     if rows.is_empty() && output.format != Format::Json {
-        return print_line("nothing can be restored yet");
+        return print_line("the archive has no restorable snapshot yet");
     }
     output.rows(
         &["cluster", "from", "to", "revisions", "snapshots"],
@@ -347,7 +348,7 @@ impl Restore {
     fn until(&self) -> Result<Until, Failure> {
         if self.from.is_some() && !self.args.is_empty() {
             return Err(Failure::arguments(
-                "snapshot restore takes a file or --from, and not both",
+                "snapshot restore takes either a file or --from, not both",
             ));
         }
         Ok(match (&self.at, self.revision) {

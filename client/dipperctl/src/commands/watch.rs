@@ -40,13 +40,13 @@ struct Options {
     /// A command to run for each event
     #[arg(last = true)]
     exec: Vec<OsString>,
-    /// Watch on a prefix if prefix is set
+    /// Watch all keys with this prefix
     #[arg(long)]
     prefix: bool,
     /// Revision to start watching
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Get the previous key-value pair before the event happens
+    /// Print the previous key-value pair with each event
     #[arg(long)]
     prev_kv: bool,
     /// Get periodic watch progress notification from server

@@ -45,10 +45,15 @@ mod tests {
     }
 
     #[test]
-    fn rejects_invalid_times_and_parses_relative_ones() {
+    fn rejects_invalid_times() {
         for text in ["", " ", "soon", "1969-12-31", "2025-13-01"] {
             assert!(parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    #[ignore = "make test-faults: asserts latency"]
+    fn parses_relative_times() {
         let ago = |text| Timestamp::now().as_millisecond() as u64 - parse(text).expect("a valid time");
         assert!((600_000..601_000).contains(&ago("10 minutes ago")));
         assert!(ago("now") < 1_000);

@@ -26,14 +26,14 @@ pub enum Role {
     Get { args: Vec<String> },
     /// Lists all roles
     List { args: Vec<String> },
-    /// Grants a key to a role
+    /// Grants a role permission on a key or a range of keys
     GrantPermission {
         /// <role name> <read, write or readwrite> <key> [endkey]
         args: Vec<String>,
         #[command(flatten)]
         range: Range,
     },
-    /// Revokes a key from a role
+    /// Revokes a role's permission on a key or a range of keys
     RevokePermission {
         /// <role name> <key> [endkey]
         args: Vec<String>,

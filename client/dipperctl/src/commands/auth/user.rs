@@ -55,7 +55,8 @@ pub enum User {
 #[derive(Debug, Args)]
 pub struct PasswordInput {
     /// Prompt for the password; with --interactive=false, read it from standard input
-    #[arg(long, default_value_t = true, default_missing_value = "true", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
+    #[arg(long, default_value_t = true, default_missing_value = "true", num_args = 0..=1,
+          require_equals = true, action = ArgAction::Set)]
     interactive: bool,
 }
 

@@ -98,7 +98,7 @@ async fn renew_until(lease: i64, channel: Channel, until: Instant, outcome: &mut
     loop {
         let response = responses.message().await?.ok_or_else(ended)?;
         if response.ttl <= 0 {
-            return Err(Status::not_found(format!("lease {lease:x} is gone")));
+            return Err(Status::not_found(format!("lease {lease:x} expired or was revoked")));
         }
         outcome.latency.saturating_record(sent.elapsed().as_micros() as u64);
         if Instant::now() >= until {

@@ -29,7 +29,7 @@ impl Nodes {
     pub fn new(count: u64) -> Result<Self, Failure> {
         if count > NODES_MAX {
             return Err(Failure::arguments(format!(
-                "--key-space-size of bench renew is at most {NODES_MAX}"
+                "--key-space-size for bench renew must not exceed {NODES_MAX}"
             )));
         }
         Ok(Self((0..count).map(|_| AtomicI64::new(0)).collect()))

@@ -204,7 +204,7 @@ impl Bench {
         }
         if kind != Kind::Range && !settings.range.is_empty() {
             return Err(Failure::arguments(
-                "only bench range takes a key: see --key-size and --key-space-size",
+                "only bench range takes a key argument; use --key-prefix, --key-size and --key-space-size instead",
             ));
         }
         let servers = settings.server_pids.clone();

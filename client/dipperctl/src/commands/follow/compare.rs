@@ -122,8 +122,8 @@ pub async fn users(source: &Client, destination: &Client) -> Result<(), Failure>
         _ => return Ok(()),
     };
     let text = format!(
-        "users or roles have changed since the snapshot ({what}). Make the same changes at the destination, or restore it from a \
-         new snapshot"
+        "users or roles have changed since the snapshot ({what}). Make the same changes at the destination, or \
+         restore it from a new snapshot"
     );
     Err(Failure::new(Exit::Error, text))
 }
