@@ -410,7 +410,7 @@ fn archive(values: &Values) -> Result<Option<(Archive, Option<Duration>)>, Start
     if place.is_empty() {
         return Ok(None);
     }
-    let archive = Archive::at(place).map_err(|error| checks::bad_value(given, &error.to_string()))?;
+    let archive = Archive::open(place).map_err(|error| checks::bad_value(given, &error.to_string()))?;
     Ok(Some((archive, (!retention.is_zero()).then_some(retention))))
 }
 

@@ -12,7 +12,7 @@ use api::{
     http::variables,
     metrics::{exposition, process::Process, render},
 };
-use doctor::{Cluster, Metrics, Status, Told, unix_ms};
+use doctor::{Cluster, MemberReport, Metrics, Status, unix_ms};
 use proto::node::Member;
 use tokio::{sync::Mutex, time::sleep};
 
@@ -38,7 +38,7 @@ impl Looks {
     fn before(looks: &VecDeque<Sample>, member: u64) -> Metrics {
         let first = looks.front().and_then(|look| {
             let known = look.cluster.members.iter().find(|known| known.id == member)?;
-            known.told.as_ref().ok()
+            known.report.as_ref().ok()
         });
         first.map(|told| told.now.clone()).unwrap_or_default()
     }
@@ -89,7 +89,7 @@ impl Node {
                 },
                 is_learner: member.is_learner,
                 endpoint: member.client_urls.into_iter().next().unwrap_or_default(),
-                told: told.map(|told| Told {
+                report: told.map(|told| MemberReport {
                     before: Looks::before(looks, member.id),
                     ..told
                 }),
@@ -104,7 +104,7 @@ impl Node {
             cluster: Arc::new(Cluster {
                 members,
                 alarms,
-                watched,
+                sample_interval: watched,
             }),
         }
     }
@@ -121,16 +121,16 @@ impl Node {
         };
         let mut metrics = exposition::Page::default();
         render(&mut metrics, &facts, &Process::this());
-        doctor::Page {
+        doctor::StatusReport {
             status,
             metrics: &metrics.into_text(),
             variables: variables(&self.flags),
         }
-        .write()
+        .into_json()
     }
 }
 
-fn sample_peer(other: &Other<'_>) -> Result<Told, String> {
+fn sample_peer(other: &Other<'_>) -> Result<MemberReport, String> {
     let sent = unix_ms();
     match other.page(PAGE) {
         Ok(page) => read(&page, sent),
@@ -141,7 +141,7 @@ fn sample_peer(other: &Other<'_>) -> Result<Told, String> {
     }
 }
 
-fn read(page: &str, sent_ms: i64) -> Result<Told, String> {
-    Told::read(page, sent_ms, unix_ms())
+fn read(page: &str, sent_ms: i64) -> Result<MemberReport, String> {
+    MemberReport::parse(page, sent_ms, unix_ms())
         .ok_or_else(|| "it runs another release, whose answer is not understood".to_owned())
 }

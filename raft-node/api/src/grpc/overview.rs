@@ -1,7 +1,7 @@
 //! The Overview service: reports the status of all members and any problems. The diagnosis comes from the `doctor`
 //! crate, which `dipperctl` also uses.
 
-use doctor::{Cluster, Told, Verdict};
+use doctor::{Cluster, MemberReport, Verdict};
 use proto::{
     Error,
     overview::{self, Finding, LookRequest, LookResponse},
@@ -24,15 +24,15 @@ pub async fn look<M: Member>(member: &M, _: LookRequest, _: &Caller) -> Result<L
 
 fn finding(found: doctor::Finding) -> Finding {
     let verdict = match found.verdict {
-        Verdict::Well => overview::Verdict::Well,
+        Verdict::Ok => overview::Verdict::Well,
         Verdict::Advice => overview::Verdict::Advice,
         Verdict::Bad => overview::Verdict::Bad,
     };
     Finding {
-        about: found.about.to_owned(),
+        about: found.check.to_owned(),
         verdict: verdict.into(),
         text: found.text,
-        mend: found.mend,
+        mend: found.fixes,
     }
 }
 
@@ -44,7 +44,7 @@ fn member_overview(cluster: &Cluster, member: &doctor::Member) -> overview::Memb
         is_learner: member.is_learner,
         ..overview::Member::default()
     };
-    match &member.told {
+    match &member.report {
         Ok(told) => with_metrics(known, cluster, told),
         Err(why) => overview::Member {
             silent: why.clone(),
@@ -53,17 +53,17 @@ fn member_overview(cluster: &Cluster, member: &doctor::Member) -> overview::Memb
     }
 }
 
-fn with_metrics(known: overview::Member, cluster: &Cluster, told: &Told) -> overview::Member {
+fn with_metrics(known: overview::Member, cluster: &Cluster, told: &MemberReport) -> overview::Member {
     let number = |series: &str| told.now.get(series).unwrap_or_default();
-    let rate = |series: &str| told.grown(series) / cluster.watched.as_secs_f64().max(0.001);
+    let rate = |series: &str| told.increase(series) / cluster.sample_interval.as_secs_f64().max(0.001);
     let slowest = |histogram: &str, labels: &str| {
-        let slowest = told.now.slowest(&told.before, histogram, labels);
+        let slowest = told.now.p99(&told.before, histogram, labels);
         // The last bucket is unbounded, so report its lower bound.
         slowest.map_or(0.0, |slowest| {
-            if slowest.within.is_finite() {
-                slowest.within
+            if slowest.upper.is_finite() {
+                slowest.upper
             } else {
-                slowest.above
+                slowest.lower
             }
         })
     };
@@ -74,13 +74,13 @@ fn with_metrics(known: overview::Member, cluster: &Cluster, told: &Told) -> over
     let started = "grpc_server_started_total{";
     let calls = told
         .now
-        .beginning(started)
+        .with_prefix(started)
         .map(|(labels, _)| rate(&format!("{started}{labels}")));
-    let certificates = told.now.beginning("dipper_certificate_ends_seconds{");
+    let certificates = told.now.with_prefix("dipper_certificate_ends_seconds{");
     overview::Member {
         is_leader: told.status.leader == known.id,
         version: told
-            .start
+            .config
             .as_ref()
             .map(|start| start.version.clone())
             .unwrap_or_default(),

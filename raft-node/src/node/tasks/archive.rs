@@ -16,7 +16,7 @@ use std::{
 };
 
 use api::{grpc::Member as _, metrics::BackupFacts};
-use archive::{Archive, Error, Line};
+use archive::{Archive, ChangeWriter, Error};
 use doctor::unix_ms;
 use kv::backup::Gap;
 use proto::node::Place;
@@ -98,7 +98,7 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
         sleep(limits::ARCHIVE_EVERY).await;
         return Ok(());
     }
-    let mut line = Line::find(archive, node.identity.cluster_id).await?;
+    let mut line = ChangeWriter::find(archive, node.identity.cluster_id).await?;
     let mut snapshots = Snapshots::behind(&line);
     // Wait for everything that the previous leader committed.
     let Ok(view) = node.read_index(Instant::now() + node.limits.request_timeout).await else {
@@ -107,11 +107,11 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
     };
     // This happens after `--force-new-cluster`.
     let is_of_another_history = line.last().is_some_and(|last| !view.has_entry(last));
-    if line.place().is_none() || is_of_another_history {
+    if line.position().is_none() || is_of_another_history {
         begin_anew(node, &mut line, &mut snapshots);
     }
     while *node.published.leader.borrow() == node.identity.member_id {
-        let (view, place) = (node.latest(), line.place().unwrap_or_default());
+        let (view, place) = (node.latest(), line.position().unwrap_or_default());
         match blocking(move || view.changes_behind(&place, limits::ARCHIVE_PIECE_BYTES)).await {
             Ok(entries) if entries.is_empty() => node.archive_progress.is_behind_since(0),
             Ok(entries) => {
@@ -119,7 +119,7 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
                 let since = first.map(|journal| journal.time_ms).filter(|ms| *ms > 0);
                 node.archive_progress.is_behind_since(since.unwrap_or_else(now_ms));
                 let bytes = match line.append(entries).await {
-                    Err(Error::Overtaken) => return Ok(()),
+                    Err(Error::Conflict) => return Ok(()),
                     appended => appended?,
                 };
                 snapshots.change_bytes += bytes;
@@ -140,8 +140,8 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
     Ok(())
 }
 
-fn begin_anew(node: &Node, line: &mut Line, snapshots: &mut Snapshots) {
-    line.begin_anew(node.latest().place());
+fn begin_anew(node: &Node, line: &mut ChangeWriter, snapshots: &mut Snapshots) {
+    line.restart_after(node.latest().place());
     snapshots.is_wanted = true;
 }
 
@@ -156,7 +156,7 @@ struct Snapshots {
 }
 
 impl Snapshots {
-    fn behind(line: &Line) -> Self {
+    fn behind(line: &ChangeWriter) -> Self {
         Self {
             is_wanted: !line.has_snapshot(),
             last_bytes: 0,
@@ -166,7 +166,13 @@ impl Snapshots {
         }
     }
 
-    async fn start_if_due(&mut self, node: &Arc<Node>, archive: &Archive, line: &Line, retention: Option<Duration>) {
+    async fn start_if_due(
+        &mut self,
+        node: &Arc<Node>,
+        archive: &Archive,
+        line: &ChangeWriter,
+        retention: Option<Duration>,
+    ) {
         if let Some(done) = self.in_progress.take_if(|task| task.is_finished()) {
             match done.await {
                 Ok(Ok(bytes)) => self.last_bytes = bytes,
@@ -205,14 +211,14 @@ async fn save(node: Arc<Node>, archive: Archive, number: u64, retention: Option<
             Err(error) => Err(error.to_string()),
         };
         if let Err(error) = written {
-            upload.give_up().await;
+            upload.abort().await;
             return Err(error);
         }
     }
     upload.finish().await.map_err(|error| error.to_string())?;
     info!(node.logger, "wrote a snapshot to the archive and read it again"; "revision" => place.revision, "bytes" => bytes);
     if let Some(age) = retention {
-        let forgotten = archive.forget(cluster, now_ms(), age).await;
+        let forgotten = archive.delete_expired(cluster, now_ms(), age).await;
         forgotten.map_err(|error| error.to_string())?;
     }
     Ok(bytes as usize)
