@@ -1,12 +1,13 @@
 //! Test clusters of real processes. Starts, signals and restarts members, and cleans up even after a panic. Supports
 //! both Dipper and etcd, so that a test can compare them.
 //!
-//! The expected responses are defined by each test.
+//! Methods block until they are done, and may also be called from an async test.
 #![allow(clippy::needless_pass_by_value)] // `Cluster::start(Kind::Dipper, 3, &[])` reads better than with a reference.
 
 use std::{
     net::TcpStream,
     path::{Path, PathBuf},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -29,6 +30,13 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Returns the etcd on `PATH`.
+    pub fn etcd() -> Self {
+        Self::Etcd {
+            binary: programs::etcd(),
+        }
+    }
+
     pub fn binary(&self) -> PathBuf {
         match self {
             Self::Dipper => programs::dipper(),
@@ -80,6 +88,37 @@ impl Cluster {
         self.members.iter_mut().for_each(Member::spawn);
         if let Err(why) = self.await_ready(READY_WITHIN) {
             panic!("{} did not start: {why}", self.members[0].binary.display());
+        }
+    }
+
+    /// Like [`Cluster::start_all`], but waits until `path` returns HTTP 200. Works with authentication enabled.
+    pub fn start_all_and_probe(&mut self, path: &str) {
+        self.members.iter_mut().for_each(Member::spawn);
+        let deadline = Instant::now() + READY_WITHIN;
+        for i in 0..self.len() {
+            let is_ready = |cluster: &Self| matches!(cluster.http(i, path), Ok((200, _)));
+            if let Err(why) = self.await_condition(i, deadline, is_ready) {
+                panic!("{} did not start: {why}", self.members[i].binary.display());
+            }
+        }
+    }
+
+    /// Creates the data directories of a prepared cluster. Runs `program`, such as `etcdutl`, once for each member,
+    /// with `arguments` followed by the flags that identify the member.
+    pub fn restore_all(&self, program: &Path, arguments: &[&str]) {
+        const IDENTITY: [&str; 5] = [
+            "--name=",
+            "--data-dir=",
+            "--initial-advertise-peer-urls=",
+            "--initial-cluster=",
+            "--initial-cluster-token=",
+        ];
+        for member in &self.members {
+            let flags = member.arguments.iter();
+            let identity = flags.filter(|flag| IDENTITY.iter().any(|name| flag.starts_with(name)));
+            let restored = Command::new(program).args(arguments).args(identity).output();
+            let restored = restored.unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
+            assert!(restored.status.success(), "{restored:?}");
         }
     }
 
@@ -177,6 +216,12 @@ impl Cluster {
 
     /// Waits until member `i` serves; the error holds the tail of its log.
     pub fn await_member(&mut self, i: usize, deadline: Instant) -> Result<(), String> {
+        self.await_condition(i, deadline, |cluster| {
+            outside_runtime(|| Rpc::connect(cluster.client_url(i)).serves())
+        })
+    }
+
+    fn await_condition(&mut self, i: usize, deadline: Instant, is_ready: impl Fn(&Self) -> bool) -> Result<(), String> {
         loop {
             if let Some(exit) = self.members[i].exited() {
                 return Err(format!(
@@ -184,8 +229,7 @@ impl Cluster {
                     self.members[i].log_tail()
                 ));
             }
-            let rpc = Rpc::connect(self.client_url(i));
-            if rpc.serves() {
+            if is_ready(self) {
                 return Ok(());
             }
             if Instant::now() > deadline {
@@ -213,6 +257,16 @@ impl Cluster {
 
     pub fn client_url(&self, i: usize) -> &str {
         &self.members[i].client_url
+    }
+
+    /// Returns member `i`'s client address as `HOST:PORT`.
+    pub fn address(&self, i: usize) -> &str {
+        self.client_url(i).trim_start_matches("http://")
+    }
+
+    /// Returns all client addresses as `HOST:PORT`.
+    pub fn addresses(&self) -> Vec<String> {
+        (0..self.len()).map(|i| self.address(i).to_owned()).collect()
     }
 
     /// Returns all client URLs, comma-separated, for `etcdctl --endpoints`.
@@ -266,7 +320,7 @@ impl Cluster {
                 self.members[i]
                     .child
                     .as_ref()
-                    .and_then(|_| Rpc::connect(self.client_url(i)).status().ok())
+                    .and_then(|_| outside_runtime(|| Rpc::connect(self.client_url(i)).status().ok()))
             })
             .collect();
         let leads = |i: usize| {
@@ -298,7 +352,7 @@ impl Cluster {
 
     /// Sends an HTTP/1.1 GET to member `i`'s client port. Returns the status code and body.
     pub fn http(&self, i: usize, path: &str) -> std::io::Result<(u16, String)> {
-        http_get(self.client_url(i).trim_start_matches("http://"), path)
+        http_get(self.address(i), path)
     }
 
     /// Returns the directory that holds the data directories and logs.
@@ -316,6 +370,14 @@ impl Drop for Cluster {
             member.kill();
         }
     }
+}
+
+/// Runs a blocking [`Rpc`] call. Tokio forbids that inside a runtime, so an async test's call gets its own thread.
+fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
+    if tokio::runtime::Handle::try_current().is_err() {
+        return call();
+    }
+    std::thread::scope(|scope| scope.spawn(call).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn reserve(count: usize) -> Vec<Port> {

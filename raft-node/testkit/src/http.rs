@@ -1,5 +1,4 @@
 //! Requests over plain HTTP, one connection each.
-#![allow(dead_code, reason = "each test binary uses its own part")]
 
 use std::{
     io::{BufRead, BufReader, Write},

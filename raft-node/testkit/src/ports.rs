@@ -31,8 +31,25 @@ impl Port {
         }
     }
 
+    /// Reserves port `number`. Returns `None` if it is in use or already reserved.
+    pub fn try_reserve(number: u16) -> Option<Self> {
+        let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
+        // With `SO_REUSEADDR` already set, `bind` would succeed on another test's reservation.
+        bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, number)).ok()?;
+        sockopt::set_socket_reuseaddr(&socket, true).unwrap();
+        Some(Self {
+            number,
+            _socket: socket,
+        })
+    }
+
     pub fn number(&self) -> u16 {
         self.number
+    }
+
+    /// Returns `127.0.0.1:PORT`.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.number)
     }
 
     /// Returns `http://127.0.0.1:PORT`.
@@ -61,5 +78,15 @@ mod tests {
             let other = Port::reserve().number();
             assert!(ports.iter().all(|port| port.number() != other));
         }
+    }
+
+    #[test]
+    fn chosen_port_is_reserved_only_if_it_is_free() {
+        let taken = Port::reserve();
+        assert!(Port::try_reserve(taken.number()).is_none());
+        let chosen = (1024..taken.number()).rev().find_map(Port::try_reserve).unwrap();
+        assert!(Port::try_reserve(chosen.number()).is_none());
+        let _listener = TcpListener::bind(chosen.address()).unwrap();
+        TcpStream::connect(chosen.address()).unwrap();
     }
 }
