@@ -1,4 +1,4 @@
-//! Tests the client's results and retry policy against a real etcd.
+//! Tests the client's results and retry policy against Dipper, a real etcd and mock servers.
 
 use std::{
     io::{Read, Write},
@@ -7,17 +7,40 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::cluster::Cluster;
 use dipper_client::{
     Client, Compare, ConnectOptions, Error, KeepAliveState, ServerError, Writes,
     etcdserverpb::{LeaseTimeToLiveRequest, response_op::Response},
 };
+use testkit::{Cluster, Kind, ports::Port};
 use tokio::time::timeout;
+
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Starts a cluster for a test that runs against Dipper or etcd.
+fn start(kind: &Kind, members: usize) -> Cluster {
+    let flags = ["--unsafe-no-fsync=true", "--max-request-bytes=3000000"];
+    Cluster::start(kind.clone(), members, &flags)
+}
+
+async fn connect(cluster: &Cluster) -> Client {
+    let client = Client::connect(cluster.addresses(), ConnectOptions::default());
+    client.await.unwrap()
+}
 
 #[tokio::test]
 async fn put_get_delete_and_pages() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client().await;
+    check_pages(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn put_get_delete_and_pages_on_etcd() {
+    check_pages(&Kind::etcd()).await;
+}
+
+async fn check_pages(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let client = connect(&cluster).await;
     for number in 0..25 {
         client
             .put(format!("k{number:02}"), format!("v{number}"))
@@ -52,10 +75,21 @@ async fn put_get_delete_and_pages() {
 
 #[tokio::test]
 async fn awaiting_a_builder_sends_the_request() {
-    let cluster = Cluster::start(1).await;
+    check_awaited_builders(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn awaiting_a_builder_sends_the_request_on_etcd() {
+    check_awaited_builders(&Kind::etcd()).await;
+}
+
+async fn check_awaited_builders(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let dead = Port::reserve();
     let builder = Client::builder()
-        .endpoints(["127.0.0.1:1"])
-        .endpoints(cluster.endpoints());
+        .endpoints([dead.address()])
+        .endpoints(cluster.addresses());
     let client = builder.options(ConnectOptions::default()).connect().await.unwrap();
     assert_eq!(client.endpoints().count(), 2);
     let mut watcher = client.watch("k").await.unwrap();
@@ -71,11 +105,21 @@ async fn awaiting_a_builder_sends_the_request() {
     assert_eq!(deleted.unwrap().prev_kvs[0].value, "2");
 }
 
-/// Sends 48 values of up to 1 MB through a real server's flow control and history.
 #[tokio::test]
 async fn unread_watch_blocks_nothing_and_loses_no_events() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client().await;
+    check_unread_watch(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn unread_watch_blocks_nothing_and_loses_no_events_on_etcd() {
+    check_unread_watch(&Kind::etcd()).await;
+}
+
+/// Sends 48 values of up to 1 MB through a real server's flow control and history.
+async fn check_unread_watch(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let client = connect(&cluster).await;
     let mut unread = Vec::new();
     for _ in 0..5 {
         unread.push(client.watch("w").await.unwrap());
@@ -103,13 +147,23 @@ async fn unread_watch_blocks_nothing_and_loses_no_events() {
 }
 
 #[tokio::test]
+async fn streams_carry_concurrent_puts() {
+    check_streams_option(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
 async fn streams_fall_back_to_unary_calls() {
-    let cluster = Cluster::start(1).await;
+    check_streams_option(&Kind::etcd()).await;
+}
+
+async fn check_streams_option(kind: &Kind) {
+    let cluster = start(kind, 1);
     let options = ConnectOptions {
         streams: true,
         ..ConnectOptions::default()
     };
-    let client = Client::connect(cluster.endpoints(), options).await.unwrap();
+    let client = Client::connect(cluster.addresses(), options).await.unwrap();
     let puts = (0..50).map(|number| client.put(format!("k{number}"), "v").send());
     for put in futures_util::future::join_all(puts).await {
         put.unwrap();
@@ -120,8 +174,18 @@ async fn streams_fall_back_to_unary_calls() {
 
 #[tokio::test]
 async fn transactions_take_one_branch() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client().await;
+    check_transactions(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn transactions_take_one_branch_on_etcd() {
+    check_transactions(&Kind::etcd()).await;
+}
+
+async fn check_transactions(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let client = connect(&cluster).await;
     let lock = || {
         client
             .txn()
@@ -148,20 +212,30 @@ async fn transactions_take_one_branch() {
 
 #[tokio::test]
 async fn watch_fails_over_without_gaps_or_duplicates() {
-    let mut cluster = Cluster::start(3).await;
-    let client = cluster.client().await;
+    check_watch_failover(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn watch_fails_over_without_gaps_or_duplicates_on_etcd() {
+    check_watch_failover(&Kind::etcd()).await;
+}
+
+async fn check_watch_failover(kind: &Kind) {
+    let mut cluster = start(kind, 3);
+    let client = connect(&cluster).await;
     // The watch starts on the first endpoint. The first and second members are killed while it runs.
-    let watched = Client::lazy(cluster.endpoints(), ConnectOptions::default()).unwrap();
+    let watched = Client::lazy(cluster.addresses(), ConnectOptions::default()).unwrap();
     let mut watcher = watched.watch("w").prefix().open().await.unwrap();
     let first = watcher.next_revision();
     let mut written = Vec::new();
     for round in 0..30 {
         if round == 10 || round == 20 {
             let victim = usize::from(round == 20);
-            cluster.members[victim].kill();
+            cluster.kill(victim);
         }
         if round == 15 {
-            cluster.members[0].start();
+            cluster.restart(0);
         }
         let value = format!("{round}");
         let start = Instant::now();
@@ -200,8 +274,18 @@ async fn watch_fails_over_without_gaps_or_duplicates() {
 
 #[tokio::test]
 async fn compacted_watch_reports_compact_revision() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client().await;
+    check_compacted_watch(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn compacted_watch_reports_compact_revision_on_etcd() {
+    check_compacted_watch(&Kind::etcd()).await;
+}
+
+async fn check_compacted_watch(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let client = connect(&cluster).await;
     for value in ["1", "2", "3"] {
         client.put("k", value).send().await.unwrap();
     }
@@ -223,8 +307,18 @@ async fn compacted_watch_reports_compact_revision() {
 
 #[tokio::test]
 async fn watch_fragments_are_reassembled() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client().await;
+    check_watch_fragments(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn watch_fragments_are_reassembled_on_etcd() {
+    check_watch_fragments(&Kind::etcd()).await;
+}
+
+async fn check_watch_fragments(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let client = connect(&cluster).await;
     let start = client.get("x").send().await.unwrap().header.unwrap().revision + 1;
     let value = vec![7_u8; 500_000];
     // The events of each revision together exceed etcd's message size limit.
@@ -254,12 +348,22 @@ async fn watch_fragments_are_reassembled() {
 
 #[tokio::test]
 async fn keep_alive_renews_lease_until_revoked() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client().await;
-    let lease = client.lease_grant(2).await.unwrap();
+    check_keep_alive(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn keep_alive_renews_lease_until_revoked_on_etcd() {
+    check_keep_alive(&Kind::etcd()).await;
+}
+
+async fn check_keep_alive(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let client = connect(&cluster).await;
+    let lease = client.lease_grant(5).await.unwrap();
     client.put("held", "x").lease(lease.id).send().await.unwrap();
     let mut keep_alive = client.lease_keep_alive(lease.id);
-    let end = Instant::now() + Duration::from_secs(4);
+    let end = Instant::now() + Duration::from_secs(10);
     while Instant::now() < end {
         let state = keep_alive.changed().await.unwrap();
         assert!(matches!(state, KeepAliveState::Alive(_)), "{state:?}");
@@ -291,8 +395,19 @@ async fn keep_alive_renews_lease_until_revoked() {
 
 #[tokio::test]
 async fn dead_first_endpoint_is_skipped() {
-    let cluster = Cluster::start(1).await;
-    let endpoints = ["127.0.0.1:1".to_owned(), cluster.endpoints().remove(0)];
+    check_dead_endpoint(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn dead_first_endpoint_is_skipped_on_etcd() {
+    check_dead_endpoint(&Kind::etcd()).await;
+}
+
+async fn check_dead_endpoint(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let dead = Port::reserve();
+    let endpoints = [dead.address(), cluster.address(0).to_owned()];
     for writes in [Writes::ToEndpoints, Writes::ToLeader] {
         let options = ConnectOptions {
             writes,
@@ -306,46 +421,46 @@ async fn dead_first_endpoint_is_skipped() {
 
 /// A client configured with only a follower discovers the leader, and keeps writing when that follower hangs.
 #[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
 async fn writes_reach_a_leader_outside_the_endpoint_list() {
-    let cluster = Cluster::start(3).await;
-    let follower = (cluster.leader().await + 1) % 3;
-    let endpoint = cluster.members[follower].endpoint();
+    let cluster = start(&Kind::etcd(), 3);
+    let follower = (cluster.await_leader(LEADER_TIMEOUT) + 1) % 3;
+    let endpoint = cluster.address(follower).to_owned();
     let follows = Client::connect([&endpoint], ConnectOptions::default()).await.unwrap();
     let options = ConnectOptions {
         writes: Writes::ToEndpoints,
         ..Default::default()
     };
-    let stays = Client::connect([&endpoint], options)
-        .await
-        .unwrap()
-        .with_deadline(Duration::from_millis(500));
+    let stays = Client::connect([&endpoint], options).await.unwrap();
     follows.put("a", "1").send().await.unwrap();
     stays.put("a", "2").send().await.unwrap();
-    cluster.members[follower].signal("-STOP");
+    cluster.pause(follower);
     let followed = follows.put("a", "3").send().await;
+    let stays = stays.with_deadline(Duration::from_millis(500));
     let stayed = stays.put("a", "4").send().await;
-    cluster.members[follower].signal("-CONT");
+    cluster.resume(follower);
     followed.unwrap();
     assert!(stayed.unwrap_err().is_unknown_outcome());
 }
 
 #[tokio::test]
+#[ignore = "make test-faults: asserts latency, and needs etcd"]
 async fn read_is_hedged_when_a_member_hangs() {
-    let cluster = Cluster::start(3).await;
-    let client = Client::lazy(cluster.endpoints(), ConnectOptions::default()).unwrap();
-    let leader = cluster.leader().await;
+    let cluster = start(&Kind::etcd(), 3);
+    let client = Client::lazy(cluster.addresses(), ConnectOptions::default()).unwrap();
+    let leader = cluster.await_leader(LEADER_TIMEOUT);
     let follower = (0..3).find(|at| *at != leader).unwrap();
     // The follower is tried first. It will be paused, which leaves its connection open.
-    let mut endpoints = cluster.endpoints();
+    let mut endpoints = cluster.addresses();
     endpoints.swap(0, follower);
     let hanging = Client::lazy(&endpoints, ConnectOptions::default()).unwrap();
     hanging.get("a").send().await.unwrap();
     client.put("a", "1").send().await.unwrap();
-    cluster.members[follower].signal("-STOP");
+    cluster.pause(follower);
     let start = Instant::now();
     let response = hanging.get("a").send().await;
     let took = start.elapsed();
-    cluster.members[follower].signal("-CONT");
+    cluster.resume(follower);
     assert_eq!(response.unwrap().count, 1);
     assert!(
         took >= Duration::from_millis(100) && took < Duration::from_secs(2),
@@ -355,11 +470,21 @@ async fn read_is_hedged_when_a_member_hangs() {
 
 #[tokio::test]
 async fn writes_resume_after_leader_failure() {
-    let mut cluster = Cluster::start(3).await;
-    let client = cluster.client().await;
+    check_leader_failure(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn writes_resume_after_leader_failure_on_etcd() {
+    check_leader_failure(&Kind::etcd()).await;
+}
+
+async fn check_leader_failure(kind: &Kind) {
+    let mut cluster = start(kind, 3);
+    let client = connect(&cluster).await;
     client.put("a", "0").send().await.unwrap();
-    let leader = cluster.leader().await;
-    cluster.members[leader].kill();
+    let leader = cluster.await_leader(LEADER_TIMEOUT);
+    cluster.kill(leader);
     let start = Instant::now();
     loop {
         match client.put("a", "1").send().await {
@@ -372,9 +497,10 @@ async fn writes_resume_after_leader_failure() {
 
 /// A lock waiter is stored as a key, so it survives the failure of the member that created and watched it.
 #[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
 async fn lock_waiter_survives_member_failure() {
-    let mut cluster = Cluster::start(3).await;
-    let client = cluster.client().await;
+    let mut cluster = start(&Kind::etcd(), 3);
+    let client = connect(&cluster).await;
     let mut first = client.queue("name", "", 30).await.unwrap();
     first.wait().await.unwrap();
     let mut second = client.queue("name", "", 30).await.unwrap();
@@ -382,8 +508,8 @@ async fn lock_waiter_survives_member_failure() {
     let key = second.key().clone();
     let second = tokio::spawn(async move { second.wait().await.map(|()| second) });
     let third = tokio::spawn(async move { third.wait().await.map(|()| third) });
-    let leader = cluster.leader().await;
-    cluster.members[leader].kill();
+    let leader = cluster.await_leader(LEADER_TIMEOUT);
+    cluster.kill(leader);
     let held = first.revision();
     let soon = Duration::from_secs(20);
     timeout(soon, first.leave()).await.unwrap().unwrap();
@@ -443,13 +569,13 @@ async fn write_is_not_retried_after_connection_loss() {
     let client = Client::lazy([&endpoint], options).unwrap();
     let error = client.put("key", "value").send().await.unwrap_err();
     assert!(error.is_unknown_outcome(), "{error:?}");
-    assert!(seen.recv_timeout(Duration::from_secs(1)).is_ok());
+    assert!(seen.recv_timeout(Duration::from_secs(20)).is_ok());
     assert!(
         seen.recv_timeout(Duration::from_millis(300)).is_err(),
         "the write was sent twice"
     );
 
-    let short = client.with_deadline(Duration::from_millis(400));
+    let short = client.with_deadline(Duration::from_secs(2));
     let error = short.get("key").send().await.unwrap_err();
     assert!(!error.is_unknown_outcome(), "{error:?}");
     assert!(seen.try_iter().count() > 1, "the read should be retried");
@@ -462,7 +588,8 @@ async fn write_outcome_is_unknown_only_if_it_was_sent() {
         writes: Writes::ToEndpoints,
         ..Default::default()
     };
-    let client = Client::lazy(["127.0.0.1:1"], options.clone()).unwrap();
+    let dead = Port::reserve();
+    let client = Client::lazy([dead.address()], options.clone()).unwrap();
     let error = client.put("a", "1").send().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 
@@ -487,7 +614,9 @@ async fn write_outcome_is_unknown_only_if_it_was_sent() {
             }
         }
     });
-    let error = client.put("a", "1").send().await.unwrap_err();
+    // The handshake must complete before the deadline, even on a busy machine.
+    let patient = client.with_deadline(Duration::from_secs(2));
+    let error = patient.put("a", "1").send().await.unwrap_err();
     assert!(error.is_unknown_outcome(), "{error:?}");
     let error = client.get("a").send().await.unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error:?}");

@@ -1,8 +1,7 @@
-//! Integration tests of `dipper-client`'s public API. The `cluster` module starts etcd for them.
+//! Integration tests of `dipper-client`'s public API.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod calls;
-mod cluster;
 mod package;
 mod public_api;
 mod slow_renewals;

@@ -4,7 +4,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use crate::cluster::Cluster;
+use testkit::{Cluster, Kind};
 
 const PROGRAM: &str = r#"
 #[tokio::main(flavor = "current_thread")]
@@ -19,10 +19,12 @@ async fn main() -> Result<(), dipper_client::Error> {
 }
 "#;
 
-/// Returns the program's manifest. It copies the workspace's release profile to reuse compiled dependencies.
+/// Returns the program's manifest. It copies the workspace's dev profile to reuse compiled dependencies.
 fn manifest(workspace: &str) -> String {
-    let profile = workspace.find("[profile.release]").zip(workspace.find("# What is run"));
-    let (from, to) = profile.expect("Cargo.toml has the release profile, followed by the marker comment");
+    let (_, rest) = workspace
+        .split_once("\n[profile.dev]\n")
+        .expect("Cargo.toml has a dev profile");
+    let profile = rest.split_once("\n[").map_or(rest, |(table, _)| table);
     let version = env!("CARGO_PKG_VERSION");
     format!(
         r#"
@@ -39,8 +41,8 @@ fn manifest(workspace: &str) -> String {
         [patch.crates-io]
         dipper-proto = {{ path = "../dipper-proto-{version}" }}
 
-        {}"#,
-        &workspace[from..to]
+        [profile.dev]
+        {profile}"#
     )
 }
 
@@ -56,8 +58,9 @@ fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[tokio::test]
-async fn packaged_crate_builds_and_runs() {
+#[test]
+#[ignore = "make test-compat: runs cargo package, and needs etcd"]
+fn packaged_crate_builds_and_runs() {
     let temporary = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let target = temporary.parent().unwrap();
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -90,10 +93,10 @@ async fn packaged_crate_builds_and_runs() {
     fs::write(program.join("Cargo.toml"), manifest(&workspace)).unwrap();
     fs::write(program.join("src/main.rs"), PROGRAM).unwrap();
     fs::copy(checkout.join("Cargo.lock"), program.join("Cargo.lock")).unwrap();
-    cargo(&program, &["build", "--release"]);
+    cargo(&program, &["build"]);
     fs::remove_dir_all(outside).unwrap();
 
-    let cluster = Cluster::start(1).await;
-    let printed = run(Command::new(target.join("release/program")).args(cluster.endpoints()));
+    let cluster = Cluster::start(Kind::etcd(), 1, &[]);
+    let printed = run(Command::new(target.join("debug/program")).arg(cluster.address(0)));
     assert_eq!(printed, "b\"v\"\n");
 }

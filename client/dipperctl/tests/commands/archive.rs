@@ -2,9 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
     path::Path,
-    process::{Child, Command, Stdio},
     thread::sleep,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -12,7 +10,7 @@ use std::{
 use dipper_client::Client;
 use serde_json::Value;
 
-use super::members::{Members, dipper, dipperctl};
+use super::members::{Members, dipperctl, start_member};
 
 const ROUNDS: usize = 6;
 /// Changes are promised to be archived within 5 s; this leaves slack for a busy machine.
@@ -28,41 +26,10 @@ async fn state(client: &Client) -> State {
     (all.header.unwrap().revision, keys.collect())
 }
 
-/// A member running on a restored data directory.
-pub struct Restored(Child);
-
-impl Drop for Restored {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-impl Restored {
-    pub async fn state(data_dir: &Path) -> State {
-        let log = data_dir.with_extension("log");
-        let child = Command::new(dipper())
-            .args(
-                ["listen-client-urls", "advertise-client-urls", "listen-peer-urls"]
-                    .map(|flag| format!("--{flag}=http://127.0.0.1:0")),
-            )
-            .arg("--data-dir")
-            .arg(data_dir)
-            .stderr(File::create(&log).unwrap())
-            .stdout(Stdio::null())
-            .spawn();
-        let _member = Self(child.unwrap());
-        let deadline = Instant::now() + Duration::from_mins(1);
-        let endpoint = loop {
-            let text = fs::read_to_string(&log).unwrap();
-            if let Some((_, rest)) = text.split_once("\"listening\":\"") {
-                break rest.split(['"', ',']).next().unwrap().to_owned();
-            }
-            assert!(Instant::now() < deadline, "{text}");
-            sleep(Duration::from_millis(20));
-        };
-        state(&Client::builder().endpoints([endpoint]).connect().await.unwrap()).await
-    }
+/// Starts a member on a restored data directory and returns its state.
+pub async fn restored_state(data_dir: &Path) -> State {
+    let (_member, client) = start_member(&["--data-dir", data_dir.to_str().unwrap()]);
+    state(&client).await
 }
 
 /// Waits until the archive covers everything up to `revision` without a gap.
@@ -127,6 +94,6 @@ async fn restores_to_any_time_or_revision() {
         let restore = ["snapshot", "restore", "--from", &archive, "--data-dir", &to];
         let text = dipperctl(&[&restore[..], &as_of].concat());
         assert!(text.contains(&format!("at revision {} of 20", expected.0)), "{text}");
-        assert_eq!(Restored::state(&data_dir).await, *expected, "as of {as_of:?}");
+        assert_eq!(restored_state(&data_dir).await, *expected, "as of {as_of:?}");
     }
 }

@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use super::peers;
+use testkit::programs;
 
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const MOVE: &str = include_str!("../../../../docs/move.md");
@@ -100,7 +100,7 @@ fn environment(root: &Path, host: usize) -> String {
 }
 
 fn tools(root: &Path) -> PathBuf {
-    let etcd = peers::etcd_37();
+    let etcd = programs::etcd_37();
     let own = PathBuf::from(env!("CARGO_BIN_EXE_dipperctl"));
     let tools = root.join("bin");
     fs::create_dir(&tools).unwrap();
@@ -151,6 +151,7 @@ fn every_second() -> String {
 }
 
 #[test]
+#[ignore = "make test-faults: needs a network namespace and etcd 3.7"]
 fn backup_page_commands_work() {
     let restore = on_all(&commands("Restore a cluster"));
     let by_itself = with_test_paths(&variables(BACKUP, "By itself")).replace("6h", "10s");
@@ -187,6 +188,7 @@ fn backup_page_commands_work() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs a network namespace and etcd 3.7"]
 fn move_page_commands_work() {
     let lines = |heading| {
         commands_in(MOVE, heading)

@@ -1,7 +1,7 @@
 //! Tests `--backup-to` against a real S3 server that is killed, paused and filled up during the run.
 //!
 //! `DIPPER_S3` is the path of the server binary (see `scripts/s3`). `DIPPER_RESTORES` is the number of restores to check;
-//! `make test-full` uses 50.
+//! `make test-archive` uses 50.
 
 use std::{
     collections::BTreeMap,
@@ -19,10 +19,11 @@ use std::{
 
 use dipper_client::{Client, Error};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::ports::Port;
 use tokio::time::{interval, sleep};
 
 use super::{
-    archive::Restored,
+    archive::restored_state,
     members::{DIPPERCTL, Members},
 };
 
@@ -40,7 +41,7 @@ fn now_ms() -> u64 {
 /// An S3 server on its own small tmpfs, which survives restarts of the server.
 struct Bucket {
     program: PathBuf,
-    port: u16,
+    port: Port,
     disk: Child,
     server: Option<Child>,
     directory: PathBuf,
@@ -64,14 +65,9 @@ impl Bucket {
             .read_line(&mut printed)
             .unwrap();
         assert_eq!(printed, "mounted\n", "cannot mount a tmpfs: this test needs root");
-        let port = std::net::TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
         let mut bucket = Self {
             program,
-            port,
+            port: Port::reserve(),
             disk,
             server: None,
             directory: directory.to_owned(),
@@ -93,7 +89,7 @@ impl Bucket {
                 "us-east-1",
                 "--port",
             ])
-            .arg(format!("127.0.0.1:{}", self.port))
+            .arg(self.port.address())
             .args(["posix", "--sidecar"])
             .arg(self.directory.join("about"))
             .arg(self.directory.join("data"))
@@ -102,7 +98,7 @@ impl Bucket {
             .spawn();
         self.server = Some(server.unwrap());
         let deadline = Instant::now() + Duration::from_secs(30);
-        while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
+        while TcpStream::connect(self.port.address()).is_err() {
             assert!(Instant::now() < deadline, "the S3 server did not start listening");
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -134,7 +130,7 @@ impl Bucket {
     fn variables(&self) -> Vec<(&'static str, String)> {
         let text = str::to_owned;
         vec![
-            ("AWS_ENDPOINT", format!("http://127.0.0.1:{}", self.port)),
+            ("AWS_ENDPOINT", self.port.url()),
             ("AWS_ALLOW_HTTP", text("true")),
             ("AWS_ACCESS_KEY_ID", text("user")),
             ("AWS_SECRET_ACCESS_KEY", text("password")),
@@ -280,7 +276,7 @@ async fn point_in_time_restore_survives_s3_faults() {
             acknowledged.max() <= Some(revision) && begun_later.min().is_none_or(|later| revision < later),
             "revision {revision} was not current at {at}"
         );
-        assert_eq!(Restored::state(&restored_dir).await, (revision, state(revision)));
+        assert_eq!(restored_state(&restored_dir).await, (revision, state(revision)));
         fs::remove_dir_all(restored_dir).unwrap();
     }
 }

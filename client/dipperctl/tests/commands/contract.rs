@@ -5,9 +5,11 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path, process::Command};
 
-use super::members::{DIPPERCTL, Members, http::ask};
 use api::grpc::Rpc;
 use raft_node::config::{Effect, FLAGS};
+use testkit::http::ask;
+
+use super::members::{DIPPERCTL, Members};
 
 const COMMANDS: &str = include_str!("contract/commands");
 const METRICS: &str = include_str!("contract/metrics");

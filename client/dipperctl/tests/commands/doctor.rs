@@ -2,9 +2,13 @@
 
 use std::process::{Command, Output};
 
-use dipper_client::TestServer;
+use dipper_client::{Client, TestServer};
+use testkit::programs;
 
-use super::members::{DIPPERCTL, Members, one};
+use super::members::{DIPPERCTL, Members};
+
+/// Topics on which a busy machine causes real findings.
+const LOAD_TOPICS: [&str; 6] = ["leader", "disk", "network", "processor", "load", "clocks"];
 
 fn doctor(endpoint: &str) -> (Output, Vec<serde_json::Value>) {
     let output = Command::new(DIPPERCTL)
@@ -21,14 +25,34 @@ fn problems(findings: &[serde_json::Value]) -> Vec<&str> {
     bad.map(|finding| finding["text"].as_str().unwrap()).collect()
 }
 
+/// Like [`problems`], but omits the topics in `ignored`.
+fn problems_except<'a>(findings: &'a [serde_json::Value], ignored: &[&str]) -> Vec<&'a str> {
+    let is_checked = |finding: &&serde_json::Value| !ignored.contains(&finding["about"].as_str().unwrap());
+    let checked = findings.iter().filter(is_checked).map(std::slice::from_ref);
+    checked.flat_map(problems).collect()
+}
+
 #[test]
 fn reports_flag_mismatch_and_dead_member() {
+    check_flag_mismatch_and_dead_member(&LOAD_TOPICS);
+}
+
+#[tokio::test]
+#[ignore = "make test-faults: asserts that fsync and network latency are low"]
+async fn doctor_has_no_false_positives_on_a_quiet_machine() {
+    check_flag_mismatch_and_dead_member(&[]);
+    let (server, _client) = test_server_with_a_key().await;
+    let (output, findings) = doctor(server.endpoint());
+    assert!(output.status.success(), "{findings:#?}");
+}
+
+fn check_flag_mismatch_and_dead_member(ignored: &[&str]) {
     let mut members =
         Members::start_with(|at| ["--election-timeout=700", "--heartbeat-interval=30"][usize::from(at > 0)]);
     let (output, findings) = doctor(&members.urls[0]);
     assert_eq!(output.status.code(), Some(1));
     let differs = "--election-timeout differs: 500 at m1, m2; 700 at m0";
-    assert_eq!(problems(&findings), [differs], "{findings:#?}");
+    assert_eq!(problems_except(&findings, ignored), [differs], "{findings:#?}");
     let about: Vec<_> = findings
         .iter()
         .map(|finding| finding["about"].as_str().unwrap())
@@ -63,13 +87,26 @@ fn reports_flag_mismatch_and_dead_member() {
     );
 }
 
-#[tokio::test]
-async fn test_server_is_healthy_and_cleans_up() {
-    let (server, client) = one().await;
+async fn test_server_with_a_key() -> (TestServer, Client) {
+    let server = TestServer::of(&programs::dipper()).await.unwrap();
+    let client = Client::builder()
+        .endpoints([server.endpoint()])
+        .connect()
+        .await
+        .unwrap();
     client.put("ship", "argo").await.unwrap();
     assert_eq!(client.get("ship").await.unwrap().kvs[0].value, "argo");
+    (server, client)
+}
+
+/// This looks for the directories of every `TestServer` in the process, so no concurrent test may start one.
+#[tokio::test]
+async fn test_server_is_healthy_and_cleans_up() {
+    let (server, client) = test_server_with_a_key().await;
     let (output, findings) = doctor(server.endpoint());
-    assert!(output.status.success(), "{findings:#?}");
+    assert!(!findings.is_empty(), "{output:?}");
+    assert!(problems_except(&findings, &LOAD_TOPICS).is_empty(), "{findings:#?}");
+    assert_eq!(output.status.success(), problems(&findings).is_empty(), "{findings:#?}");
     drop(server);
     assert!(
         client

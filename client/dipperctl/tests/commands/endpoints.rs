@@ -3,9 +3,8 @@
 
 use std::{
     fs,
-    net::{TcpListener, UdpSocket},
-    path::Path,
-    process::{Child, Command, Output, Stdio},
+    net::UdpSocket,
+    process::{Command, Output, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -14,37 +13,28 @@ use simple_dns::{
     CLASS, Name, Packet, RCODE, ResourceRecord,
     rdata::{RData, SRV},
 };
-use tempfile::TempDir;
+use testkit::{Cluster, Kind};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 /// Set when this test binary re-executes itself in its own network namespace.
 const INSIDE: &str = "DIPPER_TEST_INSIDE";
 
 /// A single-member cluster.
-struct Member {
-    child: Child,
-    directory: TempDir,
-}
+struct Member(Cluster);
 
 impl Member {
     /// Starts a member that serves clients at `urls`, with `DIR` replaced by its temporary directory.
     fn start(urls: &str, more: &[&str]) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let urls = urls.replace("DIR", directory.path().to_str().unwrap());
-        let peer = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let child = Command::new(Path::new(DIPPERCTL).with_file_name("dipper"))
-            .args([
-                format!("--data-dir={}", directory.path().join("data").display()),
-                format!("--listen-client-urls={urls}"),
-                format!("--advertise-client-urls={urls}"),
-                format!("--listen-peer-urls=http://{peer}"),
-                format!("--initial-advertise-peer-urls=http://{peer}"),
-                "--log-level=error".to_owned(),
-            ])
-            .args(more)
-            .spawn()
-            .unwrap();
-        let member = Self { child, directory };
+        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, more);
+        let urls = urls.replace("DIR", cluster.directory().to_str().unwrap());
+        let process = cluster.member_mut(0);
+        process.arguments.retain(|flag| !flag.contains("-client-urls="));
+        process.arguments.extend([
+            format!("--listen-client-urls={urls}"),
+            format!("--advertise-client-urls={urls}"),
+        ]);
+        process.spawn();
+        let member = Self(cluster);
         let first = urls.split(',').next().unwrap();
         let until = Instant::now() + Duration::from_mins(1);
         while !member.run(first, &["endpoint", "health"]).status.success() {
@@ -55,15 +45,8 @@ impl Member {
     }
 
     fn run(&self, endpoint: &str, args: &[&str]) -> Output {
-        let endpoint = endpoint.replace("DIR", self.directory.path().to_str().unwrap());
+        let endpoint = endpoint.replace("DIR", self.0.directory().to_str().unwrap());
         dipperctl(&[("ETCDCTL_ENDPOINTS", &endpoint)], args)
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
     }
 }
 
@@ -177,6 +160,7 @@ fn serve_dns(known: &'static str, port: u16) {
 
 /// Re-executes itself in namespaces with a private port 53 and `/etc/resolv.conf`.
 #[test]
+#[ignore = "make test-faults: needs mount and network namespaces"]
 fn discovers_endpoints_from_srv_records() {
     if std::env::var_os(INSIDE).is_none() {
         let directory = tempfile::tempdir().unwrap();
@@ -191,6 +175,7 @@ fn discovers_endpoints_from_srv_records() {
             .args([
                 "--exact",
                 "endpoints::discovers_endpoints_from_srv_records",
+                "--ignored",
                 "--nocapture",
             ])
             .env(INSIDE, "1")

@@ -6,11 +6,12 @@ use std::{
 };
 
 use dipper_client::{Client, Code, Error, etcdserverpb::request_op::Request};
+use testkit::Kind;
 use tokio::time::sleep;
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, Members, dipper, dipperctl, refusal},
+    members::{DIPPERCTL, Members, dipperctl, refusal},
 };
 
 /// A `dipperctl follow` process that is killed on drop.
@@ -103,10 +104,11 @@ pub fn follower_of(source: &[&str]) -> Members {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("snapshot").display().to_string();
     dipperctl(&[source, &["snapshot", "save", &file]].concat());
-    Members::of(&dipper(), &[DIPPERCTL, "snapshot", "restore", &file, "--follow"])
+    Members::of(&Kind::Dipper, &[DIPPERCTL, "snapshot", "restore", &file, "--follow"])
 }
 
-#[tokio::test]
+/// The worker thread renews the lease while the test blocks on `dipperctl`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn follower_rejects_writes_and_keeps_leases_until_opened() {
     let source = Members::start();
     let lease = source.client().lease_grant(3).await.unwrap().id;
@@ -157,7 +159,7 @@ async fn following_an_archive_copies_users_and_authors() {
     client.put("first", "1").await.unwrap();
     await_revision(&archive, 2);
     let destination = Members::of(
-        &dipper(),
+        &Kind::Dipper,
         &[DIPPERCTL, "snapshot", "restore", "--follow", "--from", &archive],
     );
     let to = destination.endpoints();

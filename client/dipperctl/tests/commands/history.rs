@@ -23,7 +23,7 @@ fn run(endpoint: &str, args: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn shows_authors_diffs_and_past_values() {
     let (server, client) = one().await;
-    let run = |args: &[&str]| tokio::task::block_in_place(|| run(server.endpoint(), args));
+    let run = |args: &[&str]| tokio::task::block_in_place(|| run(server.client_url(0), args));
     client.put("app/size", "small").await.unwrap();
     std::thread::sleep(std::time::Duration::from_millis(30));
     let between = std::time::SystemTime::now()

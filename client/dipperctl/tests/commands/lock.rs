@@ -5,10 +5,10 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 
-use super::cluster::{Cluster, run};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::{Kind, ports::Port};
 
-const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
+use super::members::{DIPPERCTL, run, start};
 
 /// A child process that runs until it is interrupted.
 struct Running {
@@ -80,10 +80,11 @@ fn await_queue(endpoint: &str, name: &str, length: usize) {
     panic!("{name} never had a queue of {length}");
 }
 
-#[tokio::test]
-async fn a_lock_is_held_against_etcdctl_and_by_it() {
-    let cluster = Cluster::start(1).await;
-    let endpoint = cluster.endpoints().remove(0);
+#[test]
+#[ignore = "make test-compat: needs etcd and etcdctl"]
+fn a_lock_is_held_against_etcdctl_and_by_it() {
+    let cluster = start(&Kind::etcd(), 1);
+    let endpoint = cluster.address(0).to_owned();
     let command = ["lock", "l", "--", "sh", "-c", "env | grep ^ETCD_LOCK | sort; exit 7"];
     for (holder, waiter) in [("etcdctl", DIPPERCTL), (DIPPERCTL, "etcdctl"), (DIPPERCTL, DIPPERCTL)] {
         let mut held = Running::start(holder, &endpoint, &["lock", "l"]);
@@ -106,10 +107,20 @@ async fn a_lock_is_held_against_etcdctl_and_by_it() {
     }
 }
 
-#[tokio::test]
-async fn an_election_is_shown_and_a_lost_session_said() {
-    let cluster = Cluster::start(1).await;
-    let endpoint = cluster.endpoints().remove(0);
+#[test]
+fn an_election_is_shown_and_a_lost_session_said() {
+    check_election_and_lost_session(&Kind::Dipper);
+}
+
+#[test]
+#[ignore = "make test-compat: needs etcd"]
+fn an_election_is_shown_and_a_lost_session_said_on_etcd() {
+    check_election_and_lost_session(&Kind::etcd());
+}
+
+fn check_election_and_lost_session(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let endpoint = cluster.address(0).to_owned();
     let mut listens = Running::start(DIPPERCTL, &endpoint, &["elect", "-l", "e"]);
     let mut leads = Running::start(DIPPERCTL, &endpoint, &["elect", "e", "first"]);
     let shown = [leads.line(), leads.line()];
@@ -135,6 +146,7 @@ async fn an_election_is_shown_and_a_lost_session_said() {
 
 #[test]
 fn wrong_arguments_are_refused_as_etcdctl_refuses_them() {
+    let dead = Port::reserve();
     for (args, refusal) in [
         (
             &["lock"][..],
@@ -151,7 +163,7 @@ fn wrong_arguments_are_refused_as_etcdctl_refuses_them() {
         (&["elect", "a"], "no proposal argument but -l not set"),
         (&["elect", "-l", "a", "b"], "proposal given but -l is set"),
     ] {
-        let refused = run(DIPPERCTL, "127.0.0.1:1", args, "");
+        let refused = run(DIPPERCTL, &dead.address(), args, "");
         assert_eq!(refused.status.code(), Some(128), "{args:?}");
         assert_eq!(String::from_utf8_lossy(&refused.stderr), format!("Error: {refusal}\n"));
     }

@@ -4,14 +4,12 @@
 mod archive;
 mod backup_page;
 mod bench;
-mod beside_etcdctl;
 mod bucket;
-#[path = "../../../tests/library/cluster.rs"]
-mod cluster;
 mod completion;
 mod contract;
 mod doctor;
 mod endpoints;
+mod etcdctl_parity;
 mod follow;
 mod history;
 mod lock;
@@ -21,5 +19,3 @@ mod moving;
 mod offline;
 mod replace;
 mod top;
-
-use testkit::programs as peers;

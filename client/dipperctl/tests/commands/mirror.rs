@@ -1,4 +1,4 @@
-//! `dipperctl make-mirror` between two etcd clusters: no key or change is lost, even across a destination outage.
+//! `dipperctl make-mirror` between two clusters: no key or change is lost, even across a destination outage.
 #![allow(clippy::disallowed_methods, reason = "the test waits for child processes")]
 
 use std::{
@@ -7,9 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::cluster::{Cluster, run};
+use testkit::Kind;
 
-const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
+use super::members::{DIPPERCTL, run, start};
+
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Mirror(Child);
@@ -43,11 +44,21 @@ fn await_equal(source: &str, destination: &str) {
     }
 }
 
-#[tokio::test]
-async fn mirror_survives_destination_outage() {
-    let source = Cluster::start(1).await;
-    let mut destination = Cluster::start(1).await;
-    let (from, to) = (source.members[0].endpoint(), destination.members[0].endpoint());
+#[test]
+fn mirror_survives_destination_outage() {
+    check_destination_outage(&Kind::Dipper);
+}
+
+#[test]
+#[ignore = "make test-compat: needs etcd"]
+fn mirror_survives_destination_outage_on_etcd() {
+    check_destination_outage(&Kind::etcd());
+}
+
+fn check_destination_outage(kind: &Kind) {
+    let source = start(kind, 1);
+    let mut destination = start(kind, 1);
+    let (from, to) = (source.address(0).to_owned(), destination.address(0).to_owned());
     // Write more keys than fit in one page or one transaction.
     let load = "bench put --total 2500 --key-space-size 2500 --sequential-keys --val-size 16";
     ctl(&from, &load.split(' ').collect::<Vec<_>>());
@@ -57,7 +68,7 @@ async fn mirror_survives_destination_outage() {
         .spawn();
     let mut mirror = Mirror(mirror.unwrap());
     await_equal(&from, &to);
-    destination.members[0].kill();
+    destination.kill(0);
     let thousand = format!("{}1", "0".repeat(28));
     for change in [
         &["put", "a", "1"][..],
@@ -70,7 +81,7 @@ async fn mirror_survives_destination_outage() {
         ctl(&from, change);
     }
     thread::sleep(Duration::from_secs(2));
-    destination.members[0].start();
+    destination.restart_ready(0);
     await_equal(&from, &to);
     assert!(mirror.0.try_wait().unwrap().is_none(), "make-mirror exited");
 }

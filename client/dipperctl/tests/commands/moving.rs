@@ -11,6 +11,7 @@ use std::{
 };
 
 use dipper_client::{Client, ServerError, etcdserverpb::LeaseTimeToLiveRequest};
+use testkit::{Kind, programs};
 use tokio::{
     sync::SetOnce,
     task::JoinSet,
@@ -20,7 +21,6 @@ use tokio::{
 use super::{
     follow::{Following, assert_same_keys, follower_of, wait_until, write_large_revisions},
     members::{Members, dipperctl, refusal},
-    peers,
 };
 
 /// Puts per second for each writer.
@@ -158,7 +158,7 @@ fn to_etcd(etcd: &Path, from: &str) -> Members {
     let file = directory.path().join("snapshot").display().to_string();
     dipperctl(&["--endpoints", from, "snapshot", "save", &file]);
     Members::of(
-        etcd,
+        &Kind::Etcd { binary: etcd.into() },
         &[
             etcd.with_file_name("etcdutl").to_str().unwrap(),
             "snapshot",
@@ -169,7 +169,7 @@ fn to_etcd(etcd: &Path, from: &str) -> Members {
 }
 
 async fn move_to_dipper_and_back(etcd: &Path, megabytes: usize, rate: u32, rate_back: u32) {
-    let source = Members::of(etcd, &[]);
+    let source = Members::of(&Kind::Etcd { binary: etcd.into() }, &[]);
     let client = source.client().with_deadline(Duration::from_secs(30));
     client.user_add("app", "secret").await.unwrap();
     for megabyte in 0..megabytes {
@@ -188,27 +188,30 @@ async fn move_to_dipper_and_back(etcd: &Path, megabytes: usize, rate: u32, rate_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-compat: needs etcd 3.7"]
 async fn moves_live_etcd_to_dipper_and_back() {
-    let etcd = peers::etcd_37();
+    let etcd = programs::etcd_37();
     move_to_dipper_and_back(&etcd, 2, 200, 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-compat: needs etcd 3.4 and 3.5"]
 async fn moves_older_etcd_versions_to_dipper() {
-    for etcd in &[peers::etcd_35(), peers::etcd()] {
-        move_under_load(100, &Members::of(etcd, &[]), to_dipper).await;
+    for etcd in &[programs::etcd_35(), programs::etcd()] {
+        move_under_load(100, &Members::of(&Kind::Etcd { binary: etcd.into() }, &[]), to_dipper).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "run by make test-move: takes minutes and needs 15 GB of disk"]
 async fn moves_1_gb_under_1000_writes_per_second() {
-    move_to_dipper_and_back(&peers::etcd_37(), 1000, 1000, 100).await;
+    move_to_dipper_and_back(&programs::etcd_37(), 1000, 1000, 100).await;
 }
 
 #[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
 async fn stray_write_to_etcd_destination_aborts_move() {
-    let etcd = peers::etcd_37();
+    let etcd = programs::etcd_37();
     let source = Members::start();
     let (client, from) = (source.client(), source.endpoints());
     // Write more keys than the initial comparison covers, so that the mismatch is found only later.

@@ -3,39 +3,33 @@
 use std::{
     collections::BTreeMap,
     fs,
-    net::TcpListener,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
-    time::Duration,
+    process::{Command, Output},
 };
 
 use dipper_client::Client;
+use testkit::{Kind, programs};
 
-use super::{
-    cluster::Cluster,
-    members::{Members, dipper, dipperctl, refusal},
-    peers,
-};
-
-const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
+use super::members::{DIPPERCTL, Members, dipperctl, refusal, start, start_member};
 
 fn run(program: &Path, arguments: &[&str]) -> Output {
     Command::new(program).args(arguments).output().unwrap()
 }
 
 #[tokio::test]
+#[ignore = "make test-compat: needs etcd and etcdutl 3.7"]
 async fn hashkv_matches_etcdutl() {
-    let etcdutl = peers::etcd_37().with_file_name("etcdutl");
-    let etcd = Cluster::start(1).await;
-    let client = etcd.client().await;
-    let endpoint = etcd.endpoints().remove(0);
+    let etcdutl = programs::etcd_37().with_file_name("etcdutl");
+    let etcd = start(&Kind::etcd(), 1);
+    let endpoint = etcd.address(0);
+    let client = Client::builder().endpoints([endpoint]).connect().await.unwrap();
     let directory = tempfile::tempdir().unwrap();
     let save = |name: &str| {
         let file = directory.path().join(name);
         let file = file.to_str().unwrap().to_owned();
         let saved = run(
             Path::new(DIPPERCTL),
-            &["--endpoints", &endpoint, "snapshot", "save", &file],
+            &["--endpoints", endpoint, "snapshot", "save", &file],
         );
         assert!(saved.status.success(), "{saved:?}");
         file
@@ -93,30 +87,6 @@ fn offline_defrag_and_migrate_only_check_their_arguments() {
     assert_eq!((migrate("3.7"), migrate("3.6")), (Some(0), Some(1)));
 }
 
-/// A member that is killed on drop.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-/// Starts a single member with `flags` and returns a client that waits for it.
-fn start_member(flags: &[&str]) -> (Process, Client) {
-    let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [client, peer] = ports.map(|port| format!("http://{}", port.local_addr().unwrap()));
-    let child = Command::new(dipper())
-        .args(flags)
-        .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-        .stderr(Stdio::null())
-        .spawn();
-    let client = Client::builder().endpoints([client]).lazy().unwrap();
-    (Process(child.unwrap()), client.with_deadline(Duration::from_mins(1)))
-}
-
 /// Returns the content of every file below `directory`.
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
@@ -133,6 +103,19 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[tokio::test]
 async fn an_offline_snapshot_has_every_acknowledged_write() {
+    check_offline_snapshot(&Kind::Dipper, DIPPERCTL).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn etcd_restores_an_offline_snapshot() {
+    let binary = programs::etcd_37();
+    let etcdutl = binary.with_file_name("etcdutl");
+    check_offline_snapshot(&Kind::Etcd { binary }, etcdutl.to_str().unwrap()).await;
+}
+
+/// Saves a snapshot from a killed member's files, and restores it with `tool` to a cluster of `kind`.
+async fn check_offline_snapshot(kind: &Kind, tool: &str) {
     let (source, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let paths = [
         source.path().join("data"),
@@ -174,12 +157,9 @@ async fn an_offline_snapshot_has_every_acknowledged_write() {
         "temporary files are left"
     );
 
-    let (etcd, etcdutl) = (peers::etcd_37(), peers::etcd_37().with_file_name("etcdutl"));
-    for (server, tool) in [(dipper(), DIPPERCTL), (etcd, etcdutl.to_str().unwrap())] {
-        let restored = Members::of(&server, &[tool, "snapshot", "restore", file]);
-        let found = restored.client().get("k").prefix().send().await.unwrap().kvs;
-        assert!(found == expected, "{tool} restored other keys");
-    }
+    let restored = Members::of(kind, &[tool, "snapshot", "restore", file]);
+    let found = restored.client().get("k").prefix().send().await.unwrap().kvs;
+    assert!(found == expected, "{tool} restored other keys");
 }
 
 #[tokio::test]

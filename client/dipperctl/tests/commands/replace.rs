@@ -2,10 +2,11 @@
 
 use std::{
     io::{BufRead as _, BufReader, Read as _},
-    net::TcpListener,
     path::Path,
     process::{Command, Stdio},
 };
+
+use testkit::ports::Port;
 
 use super::members::{DIPPERCTL, Members};
 
@@ -13,16 +14,15 @@ fn port_of(url: &str) -> u16 {
     url.rsplit(':').next().unwrap().parse().unwrap()
 }
 
-/// Returns a free peer port for which the client port that `member replace` derives is also free.
-fn free_port(old_client: u16, old_peer: u16) -> u16 {
-    loop {
-        let peer = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = peer.local_addr().unwrap().port();
-        let client = old_client.wrapping_add(port.wrapping_sub(old_peer));
-        if client >= 1024 && TcpListener::bind(("127.0.0.1", client)).is_ok() {
-            return port;
-        }
-    }
+/// Reserves a peer port, and the client port that `member replace` derives from it.
+fn reserve_ports(old_client: u16, old_peer: u16) -> (Port, Port) {
+    let reserved = (0..1000).find_map(|_| {
+        let peer = Port::reserve();
+        let client = old_client.wrapping_add(peer.number().wrapping_sub(old_peer));
+        let client = Some(client).filter(|&port| port >= 1024).and_then(Port::try_reserve)?;
+        Some((peer, client))
+    });
+    reserved.expect("a free pair of ports")
 }
 
 #[test]
@@ -40,8 +40,8 @@ fn printed_command_starts_replacement_on_same_host() {
         .unwrap()
         .split(", ")
         .collect();
-    let port = free_port(port_of(old[4]), port_of(old[3]));
-    let url = format!("http://127.0.0.1:{port}");
+    let (peer, _client) = reserve_ports(port_of(old[4]), port_of(old[3]));
+    let url = peer.url();
     let mut replace = Command::new(DIPPERCTL)
         .args([
             "--endpoints",

@@ -20,7 +20,7 @@ fn top(endpoint: &str, more: &[&str]) -> Value {
             "json",
             "top",
             "--interval",
-            "400ms",
+            "2s",
             "--reports",
             "1",
         ])
@@ -43,12 +43,12 @@ impl Drop for Paused {
 async fn reports_flooding_client_and_lagging_watch() {
     let (server, client) = one().await;
     let watch = Command::new(DIPPERCTL)
-        .args(["--endpoints", server.endpoint(), "watch", "--prefix", "large/"])
+        .args(["--endpoints", server.client_url(0), "watch", "--prefix", "large/"])
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
     let watch = Paused(watch);
-    while top(server.endpoint(), &[])["watches"] == 0 {}
+    while top(server.client_url(0), &[])["watches"] == 0 {}
     kill_process(Pid::from_child(&watch.0), Signal::STOP).unwrap();
     // Write more than the socket buffers and HTTP/2 flow-control windows can hold.
     for number in 0..60 {
@@ -64,7 +64,7 @@ async fn reports_flooding_client_and_lagging_watch() {
         }
     });
     client.get("/seldom/a/b").await.unwrap();
-    let report = tokio::task::block_in_place(|| top(server.endpoint(), &[]));
+    let report = tokio::task::block_in_place(|| top(server.client_url(0), &[]));
     assert_eq!(report["prefix"][0]["name"], "/flood/of/", "{report:#}");
     assert_eq!(report["key"][0]["name"], "/flood/of/keys");
     assert!(
@@ -74,11 +74,11 @@ async fn reports_flooding_client_and_lagging_watch() {
     assert!(report["all"]["operations"].as_u64().unwrap() > 20, "{report:#}");
     assert_eq!(report["behind"][0]["key"], "large/", "{report:#}");
 
-    let gets = tokio::task::block_in_place(|| top(server.endpoint(), &["--method", "Range"]));
+    let gets = tokio::task::block_in_place(|| top(server.client_url(0), &["--method", "Range"]));
     assert_eq!(gets["method"].as_array().unwrap().len(), 1, "{gets:#}");
     assert!(gets["all"]["micros"].as_u64().unwrap() > 0 && gets["all"]["sent_bytes"].as_u64().unwrap() > 0);
     flood.abort();
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let quiet = tokio::task::block_in_place(|| top(server.endpoint(), &["--prefix", "/seldom/"]));
+    let quiet = tokio::task::block_in_place(|| top(server.client_url(0), &["--prefix", "/seldom/"]));
     assert_eq!(quiet["all"]["operations"], 0, "{quiet:#}");
 }

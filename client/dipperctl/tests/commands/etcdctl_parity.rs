@@ -4,9 +4,13 @@
 //! Known differences of etcdctl 3.4 are masked below: the JSON names of a transaction's oneof, and the columns that 3.6
 //! added to `endpoint status` and `hashkv`.
 
-use super::cluster::{Cluster, run};
+use std::time::Duration;
 
-const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
+use testkit::{Cluster, Kind, ports::Port};
+
+use super::members::{DIPPERCTL, run, start};
+
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One command of the script: its arguments and its standard input.
 struct Step(&'static [&'static str], &'static str);
@@ -216,9 +220,9 @@ struct Side {
 }
 
 impl Side {
-    async fn start(program: &'static str) -> Self {
-        let cluster = Cluster::start(1).await;
-        let endpoint = cluster.endpoints().remove(0);
+    fn start(program: &'static str) -> Self {
+        let cluster = start(&Kind::etcd(), 1);
+        let endpoint = cluster.address(0).to_owned();
         Self {
             program,
             endpoint,
@@ -326,9 +330,10 @@ fn mask_volatile_numbers(args: &[&str], text: &str) -> String {
     text.replace('-', "").replace("  ", " ")
 }
 
-#[tokio::test]
-async fn output_and_exit_codes_match_etcdctl() {
-    let (mut theirs, mut ours) = (Side::start("etcdctl").await, Side::start(DIPPERCTL).await);
+#[test]
+#[ignore = "make test-compat: needs etcd and etcdctl"]
+fn output_and_exit_codes_match_etcdctl() {
+    let (mut theirs, mut ours) = (Side::start("etcdctl"), Side::start(DIPPERCTL));
     let mut different = Vec::new();
     for step in SCRIPT {
         let (expected, found) = (
@@ -367,10 +372,11 @@ fn mask_sizes_and_indexes(json: &str) -> String {
         })
 }
 
-#[tokio::test]
-async fn reads_of_one_cluster_match_etcdctl() {
-    let cluster = Cluster::start(1).await;
-    let endpoint = cluster.endpoints().remove(0);
+#[test]
+#[ignore = "make test-compat: needs etcd and etcdctl"]
+fn reads_of_one_cluster_match_etcdctl() {
+    let cluster = start(&Kind::etcd(), 1);
+    let endpoint = cluster.address(0).to_owned();
     for value in ["1", "2", "three"] {
         assert!(run(DIPPERCTL, &endpoint, &["put", "key", value], "").status.success());
     }
@@ -401,14 +407,15 @@ async fn reads_of_one_cluster_match_etcdctl() {
 }
 
 /// A watch never exits, so each process is killed explicitly. Piping it to `head` would hide the exit code.
-#[tokio::test]
-async fn watch_output_matches_etcdctl() {
+#[test]
+#[ignore = "make test-compat: needs etcd and etcdctl"]
+fn watch_output_matches_etcdctl() {
     use std::{
         io::{BufRead, BufReader},
         process::{Command, Stdio},
     };
-    let cluster = Cluster::start(1).await;
-    let endpoint = cluster.endpoints().remove(0);
+    let cluster = start(&Kind::etcd(), 1);
+    let endpoint = cluster.address(0).to_owned();
     for value in ["1", "2"] {
         assert!(run(DIPPERCTL, &endpoint, &["put", "key", value], "").status.success());
     }
@@ -443,10 +450,20 @@ async fn watch_output_matches_etcdctl() {
     }
 }
 
-#[tokio::test]
-async fn bench_reports_counts_and_latency() {
-    let cluster = Cluster::start(1).await;
-    let endpoint = cluster.endpoints().remove(0);
+#[test]
+fn bench_reports_counts_and_latency() {
+    check_bench(&Kind::Dipper);
+}
+
+#[test]
+#[ignore = "make test-compat: needs etcd"]
+fn bench_reports_counts_and_latency_on_etcd() {
+    check_bench(&Kind::etcd());
+}
+
+fn check_bench(kind: &Kind) {
+    let cluster = start(kind, 1);
+    let endpoint = cluster.address(0).to_owned();
     let pid = std::process::id().to_string();
     let args = [
         "bench",
@@ -487,12 +504,13 @@ async fn bench_reports_counts_and_latency() {
     assert!(text.contains("op/s") && text.contains("errors        0"), "{text}");
 }
 
-#[tokio::test]
-async fn move_leader_requires_the_leaders_endpoint() {
-    let cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
+#[test]
+#[ignore = "make test-compat: needs etcd"]
+fn move_leader_requires_the_leaders_endpoint() {
+    let cluster = start(&Kind::etcd(), 3);
+    let leader = cluster.await_leader(LEADER_TIMEOUT);
     let other = (leader + 1) % 3;
-    let endpoints = cluster.endpoints();
+    let endpoints = cluster.addresses();
     let list = run(DIPPERCTL, &endpoints[0], &["member", "list", "-w", "json"], "").stdout;
     let list: serde_json::Value = serde_json::from_slice(&list).unwrap();
     let id = |at: usize| {
@@ -509,7 +527,7 @@ async fn move_leader_requires_the_leaders_endpoint() {
     let moved = run(DIPPERCTL, &endpoints.join(","), &["move-leader", &id(other)], "");
     let expected = format!("Leadership transferred from {} to {}\n", id(leader), id(other));
     assert_eq!(String::from_utf8_lossy(&moved.stdout), expected);
-    assert_eq!(cluster.leader().await, other);
+    assert_eq!(cluster.await_leader(LEADER_TIMEOUT), other);
     let healthy = run(DIPPERCTL, &endpoints[0], &["endpoint", "health", "--cluster"], "");
     assert_eq!(
         String::from_utf8_lossy(&healthy.stdout)
@@ -521,9 +539,10 @@ async fn move_leader_requires_the_leaders_endpoint() {
 
 #[test]
 fn unreachable_endpoint_times_out() {
+    let dead = Port::reserve();
     let output = run(
         DIPPERCTL,
-        "127.0.0.1:1",
+        &dead.address(),
         &["get", "a", "--command-timeout", "200ms"],
         "",
     );
@@ -534,10 +553,10 @@ fn unreachable_endpoint_times_out() {
     );
     let output = run(
         DIPPERCTL,
-        "127.0.0.1:1",
+        &dead.address(),
         &["endpoint", "health", "--command-timeout", "200ms"],
         "",
     );
     assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("127.0.0.1:1 is unhealthy"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("{} is unhealthy", dead.address())));
 }

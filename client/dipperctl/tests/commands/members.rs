@@ -1,0 +1,148 @@
+//! Runs `dipperctl`, and configures the `testkit` clusters that it is tested against.
+
+use std::{
+    io::Write as _,
+    path::Path,
+    process::{Command, Output, Stdio},
+    time::Duration,
+};
+
+use dipper_client::Client;
+use testkit::{
+    Cluster, Kind,
+    http::{Answer, ask},
+};
+
+pub const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
+
+/// Runs `dipperctl`, asserts that it succeeds, and returns its stdout followed by its stderr.
+pub fn dipperctl(args: &[&str]) -> String {
+    output_of(args, true)
+}
+
+/// Like [`dipperctl`], but asserts that the command fails.
+pub fn refusal(args: &[&str]) -> String {
+    output_of(args, false)
+}
+
+fn output_of(args: &[&str], succeeds: bool) -> String {
+    let output = Command::new("timeout")
+        .args(["--kill-after=5", "240", DIPPERCTL])
+        .args(args)
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.success(), succeeds, "{args:?}: {text}");
+    text
+}
+
+/// Runs `dipperctl` or `etcdctl` to completion with `input` on stdin.
+pub fn run(program: &str, endpoint: &str, args: &[&str], input: &str) -> Output {
+    let mut child = Command::new(program)
+        .env("ETCDCTL_API", "3")
+        .env("ETCDCTL_ENDPOINTS", endpoint)
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap_or_else(|error| panic!("{program}: {error}: `scripts/setup test` installs what tests need"));
+    // Ignore write errors: the program may exit without reading its input.
+    let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
+    child.wait_with_output().unwrap()
+}
+
+/// A three-member cluster that is killed on drop.
+pub struct Members {
+    /// The members' client URLs.
+    pub urls: Vec<String>,
+    cluster: Cluster,
+}
+
+impl Members {
+    pub fn start() -> Self {
+        Self::start_with(|_| "--log-level=error")
+    }
+
+    /// Starts a cluster, passing the extra flag `flag(i)` to member `i`.
+    pub fn start_with(flag: impl Fn(usize) -> &'static str) -> Self {
+        Self::start_in(flag, &[])
+    }
+
+    /// Like [`Self::start_with`], with extra environment variables.
+    pub fn start_in(flag: impl Fn(usize) -> &'static str, variables: &[(&str, String)]) -> Self {
+        Self::launch(&Kind::Dipper, &[], flag, variables)
+    }
+
+    /// Starts a cluster of Dipper or etcd. If `restore` is not empty, it is the command that creates each
+    /// data directory.
+    pub fn of(kind: &Kind, restore: &[&str]) -> Self {
+        Self::launch(kind, restore, |_| "--quota-backend-bytes=8589934592", &[])
+    }
+
+    fn launch(
+        kind: &Kind,
+        restore: &[&str],
+        flag: impl Fn(usize) -> &'static str,
+        variables: &[(&str, String)],
+    ) -> Self {
+        let mut cluster = Cluster::prepare(&std::env::temp_dir(), kind, 3, &["--metrics=extensive"]);
+        for at in 0..cluster.len() {
+            let member = cluster.member_mut(at);
+            member.arguments.push(flag(at).to_owned());
+            let variables = variables
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), value.clone()));
+            member.variables.extend(variables);
+        }
+        if let [program, args @ ..] = restore {
+            cluster.restore_all(Path::new(program), args);
+        }
+        // Earlier versions of etcd have no /readyz.
+        let is_etcd = matches!(kind, Kind::Etcd { .. });
+        cluster.start_all_and_probe(if is_etcd { "/health" } else { "/readyz" });
+        let urls = (0..cluster.len()).map(|at| cluster.client_url(at).to_owned()).collect();
+        Self { urls, cluster }
+    }
+
+    pub fn endpoints(&self) -> String {
+        self.cluster.endpoints()
+    }
+
+    pub fn client(&self) -> Client {
+        Client::builder().endpoints(&self.urls).lazy().unwrap()
+    }
+
+    pub fn kill(&mut self, at: usize) {
+        self.cluster.kill(at);
+    }
+
+    pub fn post(&self, path: &str, body: &str) -> Answer {
+        ask(&self.urls[0], "POST", &format!("/v3/{path}"), "", body, 1)
+    }
+}
+
+/// Starts a cluster for a test that runs against Dipper or etcd.
+pub fn start(kind: &Kind, members: usize) -> Cluster {
+    let flags = ["--unsafe-no-fsync=true", "--max-request-bytes=3000000"];
+    Cluster::start(kind.clone(), members, &flags)
+}
+
+/// Starts a single Dipper member and connects a client to it.
+pub async fn one() -> (Cluster, Client) {
+    let cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    let client = Client::builder().endpoints([cluster.client_url(0)]).connect().await;
+    (cluster, client.unwrap())
+}
+
+/// Starts a single Dipper member whose only flags are its URLs and `flags`, which must include `--data-dir`. Returns a
+/// client that waits for it.
+pub fn start_member(flags: &[&str]) -> (Cluster, Client) {
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
+    let member = cluster.member_mut(0);
+    member.arguments.retain(|flag| flag.contains("-urls="));
+    member.arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
+    member.spawn();
+    let client = Client::builder().endpoints([cluster.client_url(0)]).lazy().unwrap();
+    (cluster, client.with_deadline(Duration::from_mins(1)))
+}
