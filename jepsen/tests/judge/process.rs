@@ -2,14 +2,14 @@
 //!
 //! The full set (`jepsen process run --set full`) and failover times (`jepsen process failover`) are not run here.
 
-use std::{
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::process::{Command, Stdio};
+
+use testkit::programs;
 
 const JEPSEN: &str = env!("CARGO_BIN_EXE_jepsen");
 
 #[test]
+#[ignore = "make test-faults: needs root"]
 fn short_set_finds_no_anomalies() {
     let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "short"])
@@ -19,26 +19,18 @@ fn short_set_finds_no_anomalies() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root and the latest release"]
 fn locks_auth_and_mixed_versions_hold_under_faults() {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/release");
-    let previous = Command::new(script)
-        .arg("last")
-        .stderr(Stdio::inherit())
-        .output()
-        .unwrap();
-    assert!(
-        previous.status.success(),
-        "cannot build the previous release: see above"
-    );
     let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "features", "--previous"])
-        .arg(String::from_utf8(previous.stdout).unwrap().trim_end())
+        .arg(programs::last_release())
         .status()
         .unwrap();
     assert!(status.success(), "see above");
 }
 
 #[test]
+#[ignore = "make test-faults: needs root, and injects a bug"]
 fn an_unguarded_lock_cleanup_is_found() {
     let ran = Command::new(JEPSEN)
         .args([
@@ -50,7 +42,7 @@ fn an_unguarded_lock_cleanup_is_found() {
             "locks-pause-any",
             "--binary",
         ])
-        .arg(Path::new(JEPSEN).with_file_name("dipper-mutant"))
+        .arg(programs::built("dipper-mutant"))
         .env("DIPPER_MUTANT", "lock-cleanup-unguarded")
         .stderr(Stdio::inherit())
         .output()

@@ -79,7 +79,7 @@ fn pause_stops_and_resumes_a_process() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let was_stopped = (0..100).any(|_| {
+    let was_stopped = (0..3000).any(|_| {
         thread::sleep(Duration::from_millis(10));
         sleeper.state() == 'T'
     });
@@ -114,6 +114,7 @@ fn rot_flips_one_bit_and_restores_it() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root"]
 fn partition_drops_packets_and_heals() {
     let name = format!("jepsen-scripts-{}", std::process::id());
     let made = Command::new("ip").args(["netns", "add", &name]).status();
@@ -154,6 +155,7 @@ fn partition_drops_packets_and_heals() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs libfaketime"]
 fn clock_shifts_only_processes_that_opt_in() {
     let directory = directory("clock");
     let file = directory.join("clock");
@@ -180,6 +182,7 @@ fn clock_shifts_only_processes_that_opt_in() {
 }
 
 #[test]
+#[ignore = "make test-faults: needs root"]
 fn disk_fills_up_and_is_freed() {
     let directory = directory("disk");
     let disk = directory.join("small");

@@ -1,6 +1,10 @@
 //! Simulator tests: the regression seeds, 1,000 further seeds, every named scenario, and determinism.
 //!
-//! `JEPSEN_SEEDS=10000 scripts/cargo test --release --workspace --test judge sim::` runs more of them.
+//! `make test` runs the regression seeds and the first 40 seeds, and `make test-faults` runs the rest. For more seeds:
+//!
+//! ```sh
+//! JEPSEN_SEEDS=10000 scripts/cargo test --workspace --test judge sim::every_seed -- --ignored
+//! ```
 
 use jepsen::{
     campaign::{judged, progress, regressions, run_all},
@@ -9,6 +13,7 @@ use jepsen::{
 };
 use std::time::Duration;
 
+const QUICK_SEEDS: u64 = 40;
 const SEEDS: u64 = 1_000;
 const SEARCHED_SEEDS: u64 = 300;
 const FAULTY: Duration = Duration::from_mins(1);
@@ -16,9 +21,19 @@ const FAULTY: Duration = Duration::from_mins(1);
 const SCENARIO_SEEDS: u64 = 20;
 
 #[test]
+fn regression_seeds_and_first_seeds_satisfy_all_invariants() {
+    check_seeds(QUICK_SEEDS);
+}
+
+#[test]
+#[ignore = "make test-faults: runs 1,000 seeds"]
 fn every_seed_satisfies_all_invariants() {
     let seeds = std::env::var("JEPSEN_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    let seeds = seeds.unwrap_or(SEEDS);
+    check_seeds(seeds.unwrap_or(SEEDS));
+}
+
+/// Runs the regression seeds and the seeds `0..seeds`.
+fn check_seeds(seeds: u64) {
     let mut plans: Vec<Plan> = regressions()
         .into_iter()
         .map(|(seed, faulty)| Plan::new(seed, faulty))
@@ -56,6 +71,7 @@ fn every_seed_satisfies_all_invariants() {
 
 /// Runs the same seeds with a shorter fault phase, so that healing interrupts different activity.
 #[test]
+#[ignore = "make test-faults: runs 300 seeds"]
 fn short_runs_pass_all_checkers() {
     let plans: Vec<Plan> = (0..SEARCHED_SEEDS)
         .map(|seed| Plan::new(seed, Duration::from_secs(20)))
@@ -67,6 +83,7 @@ fn short_runs_pass_all_checkers() {
 }
 
 #[test]
+#[ignore = "make test-faults: runs 20 seeds of each scenario"]
 fn every_scenario_has_its_expected_result() {
     let failed = ALL.iter().filter_map(|scenario| {
         let verdict = scenario.judge(SCENARIO_SEEDS);

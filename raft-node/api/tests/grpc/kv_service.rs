@@ -372,8 +372,10 @@ async fn large_response_has_bounded_read_ahead() {
     let message = all().encode_to_vec();
     let answer = call(&served, "Range", &[&prefix(0, message.len()), &message]).await;
     let reads = || served.fake.pool_reads.load(Ordering::SeqCst);
+    // A busy machine can delay the read-ahead by more than one polling interval.
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     let mut before = 0;
-    while before != reads() {
+    while before != reads() || (before < 2 && tokio::time::Instant::now() < deadline) {
         before = reads();
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

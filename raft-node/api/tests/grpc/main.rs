@@ -14,5 +14,3 @@ mod rpcs;
 mod serving;
 mod snapshot;
 mod watch_service;
-
-use testkit::ca as authority;

@@ -1,14 +1,12 @@
 //! Test helpers that serve the fake member over TLS and connect to it with client certificates.
 
-use crate::{
-    authority::{Authority, Certified},
-    fake::{Served, limits},
-};
+use crate::fake::{Served, limits};
 use api::tls::{Acceptor, Allowed, Handshakes, Shown, Side, Tls, TlsSettings};
 use hyper_util::rt::TokioIo;
 use proto::tls::{Trust, VERSIONS, certificates, client_config, key, provider, server_name};
 use rustls::ClientConfig;
 use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::Arc, task};
+use testkit::ca::{Authority, Certified};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

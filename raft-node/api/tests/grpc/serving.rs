@@ -285,6 +285,16 @@ async fn closing_connection_lingers_while_the_client_writes() {
 /// cheap for the member.
 #[tokio::test(flavor = "multi_thread")]
 async fn rapid_reset_flood_does_not_block_other_clients() {
+    put_during_rapid_reset_flood(Duration::from_secs(20)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-faults: asserts latency"]
+async fn rapid_reset_flood_delays_no_put_by_a_second() {
+    put_during_rapid_reset_flood(Duration::from_secs(1)).await;
+}
+
+async fn put_during_rapid_reset_flood(put_timeout: Duration) {
     let served = Served::start();
     let mut flood = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     for stream in (1_u32..100_000).step_by(2) {
@@ -317,7 +327,7 @@ async fn rapid_reset_flood_does_not_block_other_clients() {
             key: "k".into(),
             ..PutRequest::default()
         };
-        let answer = tokio::time::timeout(Duration::from_secs(1), kv.put(put)).await;
+        let answer = tokio::time::timeout(put_timeout, kv.put(put)).await;
         answer.expect("other clients must still be served").unwrap();
         answers += 1;
     }
@@ -352,6 +362,7 @@ async fn shutdown_drops_open_streams_at_the_deadline() {
 
 /// etcdctl 3.4 sends a URL as `:authority` when it targets one member. Without the repair, these four commands fail.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-compat: needs etcdctl 3.4"]
 async fn url_as_authority_is_accepted() {
     let served = Served::start();
     for (command, answer) in [
@@ -360,13 +371,13 @@ async fn url_as_authority_is_accepted() {
         ("defrag", "Finished defragmenting"),
         ("move-leader b2", "Leadership transferred from a1 to b2"),
     ] {
-        let mut etcdctl = std::process::Command::new("etcdctl");
+        let mut etcdctl = std::process::Command::new(testkit::programs::etcdctl());
         etcdctl
             .env("ETCDCTL_API", "3")
             .arg(format!("--endpoints=http://{}", served.address))
             .args(command.split(' '));
         let output = tokio::task::block_in_place(|| etcdctl.output());
-        let output = output.expect("`make test` installs etcdctl");
+        let output = output.unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(
             text.contains(answer),
