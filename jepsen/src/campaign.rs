@@ -12,7 +12,7 @@ use crate::checkers::{Anomaly, check_all, expectations_of};
 use crate::history::Record;
 use crate::scenarios::{ALL, FAULTY};
 use crate::tally::by_workload;
-use crate::world::sim::{Counts, Plan, Ran, mutant::Mutant, run};
+use crate::world::sim::{Counts, Plan, RunResult, mutant::Mutant, run};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{
@@ -94,7 +94,7 @@ impl Sim {
             faulty,
             mutant,
             world,
-            is_told: self.tell,
+            prints_trace: self.tell,
         };
         match (&self.seeds, self.seed) {
             (Some(seeds), _) => {
@@ -110,7 +110,7 @@ impl Sim {
     }
 
     fn one(&self, plan: &Plan) -> ExitCode {
-        let kept = |ran: &Ran| match &self.history {
+        let kept = |ran: &RunResult| match &self.history {
             Some(path) => write_history(path, ran).map_err(|error| format!("cannot write {}: {error}", path.display())),
             None => Ok(()),
         };
@@ -162,7 +162,7 @@ impl Sim {
     }
 }
 
-fn write_history(path: &PathBuf, ran: &Ran) -> std::io::Result<()> {
+fn write_history(path: &PathBuf, ran: &RunResult) -> std::io::Result<()> {
     let mut file = std::io::BufWriter::new(std::fs::File::create(path)?);
     for record in &ran.history {
         serde_json::to_writer(&mut file, record)?;
@@ -184,7 +184,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, ran: &Ran) {
+    fn add(&mut self, ran: &RunResult) {
         self.counts.add(&ran.counts);
         self.simulated += ran.simulated;
         let mut happened: BTreeMap<String, u64> = BTreeMap::new();
@@ -241,7 +241,7 @@ pub fn run_all(plans: &[Plan], jobs: usize, bar: &ProgressBar) -> Totals {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
                 while let Some(plan) = plans.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                    let result = judged(plan);
+                    let result = run_and_check(plan);
                     let mut totals = totals.lock().unwrap_or_else(PoisonError::into_inner);
                     match result {
                         Ok(ran) => totals.add(&ran),
@@ -261,15 +261,15 @@ pub fn run_all(plans: &[Plan], jobs: usize, bar: &ProgressBar) -> Totals {
 }
 
 /// A run that passed all checks, or a description of its failure.
-pub type Verdict = Result<Ran, String>;
+pub type Verdict = Result<RunResult, String>;
 
 /// Runs a plan. Invariants are checked during the run, and the history is checked afterwards.
-pub fn judged(plan: &Plan) -> Verdict {
+pub fn run_and_check(plan: &Plan) -> Verdict {
     run_catching_panics(plan).and_then(check_history)
 }
 
 /// Runs all checkers on the history, and returns the run if they find no anomaly.
-fn check_history(ran: Ran) -> Verdict {
+fn check_history(ran: RunResult) -> Verdict {
     let anomalies = check_all(&ran.history, &expectations_of(&ran.history));
     match anomalies.first() {
         None => Ok(ran),
@@ -292,8 +292,21 @@ pub fn history_of(plan: &Plan) -> Option<(Vec<Record>, Vec<Anomaly>)> {
 
 fn run_catching_panics(plan: &Plan) -> Verdict {
     // A violated invariant panics, as it does in a real member. The message is returned, so do not also print it.
-    std::panic::set_hook(Box::new(|_| {}));
-    catch_unwind(AssertUnwindSafe(|| run(plan))).map_err(|panic| {
+    // Panics on other threads, such as those of concurrent tests, still reach the previous hook.
+    thread_local!(static IS_SIMULATING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+    static INSTALL_HOOK: std::sync::Once = std::sync::Once::new();
+    INSTALL_HOOK.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            if !IS_SIMULATING.get() {
+                previous(panic);
+            }
+        }));
+    });
+    IS_SIMULATING.set(true);
+    let result = catch_unwind(AssertUnwindSafe(|| run(plan)));
+    IS_SIMULATING.set(false);
+    result.map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string))
             .unwrap_or_default()

@@ -16,7 +16,7 @@
 //! | renewals | leases renewed over changes of leaders and full disks (etcd #15247) |
 
 use crate::{
-    campaign::{Verdict, judged},
+    campaign::{Verdict, run_and_check},
     workload::Kind,
     world::sim::{
         Plan,
@@ -40,7 +40,7 @@ pub struct Scenarios {
 
 /// The expected result of a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shows {
+pub enum Expected {
     /// No seed violates an invariant.
     Sound,
     /// Like `Sound`, and no request fails or has an unknown outcome.
@@ -53,7 +53,7 @@ pub enum Shows {
 /// A named simulator configuration and its expected result.
 pub struct Scenario {
     pub name: &'static str,
-    pub shows: Shows,
+    pub shows: Expected,
     pub world: fn(&mut Swarm),
 }
 
@@ -64,7 +64,7 @@ pub const FAULTY: Duration = Duration::from_secs(20);
 pub const ALL: &[Scenario] = &[
     Scenario {
         name: "calm",
-        shows: Shows::Flawless,
+        shows: Expected::Flawless,
         world: |swarm| {
             calm(swarm);
             swarm.workloads.retain(|kind| *kind != Kind::Admin);
@@ -73,7 +73,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "unguarded-lock",
-        shows: Shows::Anomaly("a lock lost what it guards", "write without the lock"),
+        shows: Expected::Anomaly("a lock lost what it guards", "write without the lock"),
         world: |swarm| {
             calm(swarm);
             swarm.workloads = vec![Kind::UnguardedLock];
@@ -81,7 +81,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "guarded-lock",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             calm(swarm);
             swarm.workloads = vec![Kind::GuardedLock];
@@ -89,7 +89,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "moving-leader",
-        shows: Shows::Flawless,
+        shows: Expected::Flawless,
         world: |swarm| {
             calm(swarm);
             swarm.members = 3;
@@ -100,7 +100,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "single-member",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             swarm.members = 1;
             swarm.harms = vec![Harm::PowerLoss, Harm::SyncFails, Harm::DiskFull];
@@ -108,7 +108,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "snapshot-and-watch",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             swarm.members = 3;
             swarm.harms = vec![Harm::CutOff, Harm::Pause];
@@ -118,7 +118,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "compaction-and-watch",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             swarm.harms = vec![Harm::Kill, Harm::PowerLossOfAll];
             swarm.workloads = vec![Kind::Watch, Kind::Admin];
@@ -126,7 +126,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "paused-leader",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             swarm.members = 3;
             swarm.harms = vec![Harm::Pause];
@@ -136,7 +136,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "compacted-range",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             swarm.harms = vec![Harm::Kill, Harm::MoveLeader];
             swarm.workloads = vec![Kind::KvMix, Kind::Admin];
@@ -144,7 +144,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "ring",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             swarm.members = 5;
             swarm.harms = vec![Harm::Ring, Harm::Halves, Harm::OneLink];
@@ -152,7 +152,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "rot",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             // No members are added, because the limit on damaged members is computed from these 5.
             (swarm.members, swarm.newcomers) = (5, 0);
@@ -161,7 +161,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "renewals",
-        shows: Shows::Sound,
+        shows: Expected::Sound,
         world: |swarm| {
             swarm.members = 3;
             swarm.harms = vec![
@@ -188,19 +188,19 @@ fn calm(swarm: &mut Swarm) {
 impl Scenario {
     /// Runs the scenario with one seed.
     pub fn run(&self, seed: u64) -> Verdict {
-        judged(&Plan {
+        run_and_check(&Plan {
             seed,
             faulty: FAULTY,
             mutant: Mutant::None,
             world: Some(self.world),
-            is_told: false,
+            prints_trace: false,
         })
     }
 
     /// Runs `seeds` seeds and checks them against the expected result.
     pub fn judge(&self, seeds: u64) -> Result<String, String> {
         let verdicts: Vec<(u64, Verdict)> = (0..seeds).map(|seed| (seed, self.run(seed))).collect();
-        if let Shows::Anomaly(name, harmless) = self.shows {
+        if let Expected::Anomaly(name, harmless) = self.shows {
             let found = verdicts
                 .iter()
                 .filter_map(|(seed, verdict)| Some((seed, verdict.as_ref().err()?)));
@@ -219,7 +219,7 @@ impl Scenario {
             operations += ran.counts.operations;
             elections += ran.counts.elections;
             let doubts = ran.counts.unknown + ran.counts.failed;
-            if self.shows == Shows::Flawless && doubts > 0 {
+            if self.shows == Expected::Flawless && doubts > 0 {
                 return Err(format!("seed {seed}: {doubts} requests failed"));
             }
         }

@@ -4,7 +4,7 @@
 //! median number of seeds is reported. The command fails if a bug goes undetected.
 
 use crate::{
-    campaign::judged,
+    campaign::run_and_check,
     results::{Line, Mutant as Caught},
     world::sim::{
         Plan,
@@ -57,7 +57,7 @@ impl Mutants {
                     while let Some(seeded) = selected.get(next.fetch_add(1, Ordering::Relaxed)) {
                         // The active bug is thread-local state, so use a new thread for each bug.
                         let result = std::thread::scope(|own| own.spawn(|| self.detect(seeded)).join());
-                        let result = result.expect("`judged` catches the panics of a run");
+                        let result = result.expect("`run_and_check` catches the panics of a run");
                         self.print_json(&result);
                         caught.lock().unwrap_or_else(PoisonError::into_inner).push(result);
                     }
@@ -95,7 +95,7 @@ impl Mutants {
         let seeds = rounds.map(|round| {
             let from = round * 10_000;
             (0..self.seeds_max).find_map(|offset| {
-                let why = judged(&self.plan(from + offset, seeded.mutant)).err()?;
+                let why = run_and_check(&self.plan(from + offset, seeded.mutant)).err()?;
                 first.get_or_insert((from + offset, why));
                 Some(offset + 1)
             })
@@ -118,7 +118,7 @@ impl Mutants {
             faulty: Duration::from_secs(self.seconds),
             mutant,
             world: None,
-            is_told: false,
+            prints_trace: false,
         }
     }
 

@@ -116,7 +116,7 @@ fn kind_of(key: &str) -> Option<Kind> {
 mod tests {
     use super::*;
     use crate::{
-        campaign::judged,
+        campaign::run_and_check,
         world::sim::{Plan, mutant::Mutant, swarm::Swarm},
     };
     use std::time::Duration;
@@ -154,9 +154,9 @@ mod tests {
                 faulty: Duration::from_secs(10),
                 mutant: Mutant::None,
                 world: Some(only(kind)),
-                is_told: false,
+                prints_trace: false,
             };
-            let history = judged(&plan).unwrap().history;
+            let history = run_and_check(&plan).unwrap().history;
             // The run silenced the panic hook. Restore it so that this test's failures are printed.
             drop(std::panic::take_hook());
             let (all, tallies) = (total(&history), by_workload(&history));

@@ -3,7 +3,6 @@
 //! The crate also holds definitions that all others must share: key ranges ([`KeyRange`]), client-visible errors
 //! ([`Error`]), and socket and TLS code. The state machine is in `kv`.
 
-mod asked;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod codec;
 mod command;
@@ -18,6 +17,7 @@ pub mod stream;
 #[cfg(any(feature = "server", feature = "client"))]
 pub mod tls;
 mod txn;
+mod usage_stats;
 mod version;
 
 pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, is_known_to_all};

@@ -99,7 +99,7 @@ fn leases_of<'a>(history: &'a [Record], log: &Log, claims: &Claims) -> BTreeMap<
         }
     }
     for (revision, events) in log.from(2) {
-        let claimed_by = claims.place_of(revision);
+        let claimed_by = claims.index_of(revision);
         let is_revoke = |index: usize| matches!(&history[index], Record::Operation(operation) if matches!(operation.request, Request::LeaseRevoke { .. }));
         // An explicit delete of all its keys does not end a lease.
         if claimed_by.is_none_or(is_revoke)
@@ -336,7 +336,7 @@ fn attached(log: &Log, claims: &Claims, leases: &BTreeMap<i64, Lease<'_>>, close
     let mut anomalies = Vec::new();
     for (revision, events) in log.from(2) {
         for event in events.iter().filter(|event| !event.is_delete && event.kv.lease != 0) {
-            let indexes: Vec<_> = claims.place_of(revision).into_iter().collect();
+            let indexes: Vec<_> = claims.index_of(revision).into_iter().collect();
             let Some(lease) = leases.get(&event.kv.lease).filter(|lease| !lease.grants.is_empty()) else {
                 if closed {
                     let text = format!("revision {revision}: {} on {}", event.kv.key, event.kv.lease);

@@ -96,13 +96,13 @@ impl<'a> Results<'a> {
     }
 
     /// Iterates over the real-process scenarios, except those that are expected to fail.
-    pub fn judged(&self) -> impl Iterator<Item = &'a Real> {
+    pub fn completed(&self) -> impl Iterator<Item = &'a Real> {
         self.real.iter().copied().filter(|real| !real.must_fail)
     }
 
     /// Returns the number of operations in real-process scenarios that injected faults.
     pub fn operations_under_faults(&self) -> u64 {
-        let under_faults = self.judged().filter(|real| real.faults > 0);
+        let under_faults = self.completed().filter(|real| real.faults > 0);
         under_faults.map(|real| real.total.operations).sum()
     }
 
@@ -111,7 +111,7 @@ impl<'a> Results<'a> {
         let seeds = self.long.iter().chain(&self.searched);
         let simulated: u64 = seeds.map(|seeds| seeds.failures.len() as u64).sum();
         let scenarios = self.scenarios.iter().filter(|scenario| !scenario.well).count() as u64;
-        simulated + scenarios + self.judged().map(|real| real.anomalies).sum::<u64>()
+        simulated + scenarios + self.completed().map(|real| real.anomalies).sum::<u64>()
     }
 
     /// Returns the number of runs that started but ended without a verdict.
@@ -233,7 +233,7 @@ fn scenarios(results: &Results) -> Target {
 }
 
 fn real(results: &Results) -> Vec<Target> {
-    let judged: Vec<&Real> = results.judged().collect();
+    let judged: Vec<&Real> = results.completed().collect();
     let ran = |measured: (String, bool)| (!results.real.is_empty()).then_some(measured);
     let ended = judged
         .iter()

@@ -34,7 +34,7 @@ pub fn real(results: &Results) -> Vec<Block> {
     }
     let mut total = Tally::default();
     let mut matrix: BTreeMap<String, FaultRow> = BTreeMap::new();
-    for real in results.judged() {
+    for real in results.completed() {
         total.add(&real.total);
         let kind = real.fault.split('(').next().unwrap_or_default();
         let met = matrix.entry(kind.to_owned()).or_default();
@@ -56,7 +56,7 @@ pub fn real(results: &Results) -> Vec<Block> {
 
 /// Summarizes the operation counts. Without anomalies, it states that no write was lost and no read was stale.
 fn summary(results: &Results, total: &Tally) -> String {
-    let anomalies: u64 = results.judged().map(|real| real.anomalies).sum();
+    let anomalies: u64 = results.completed().map(|real| real.anomalies).sum();
     let verdict = if anomalies == 0 {
         format!(
             "0 of {} acknowledged writes lost, 0 of {} reads stale.",

@@ -7,7 +7,7 @@
 //! ```
 
 use jepsen::{
-    campaign::{judged, progress, regressions, run_all},
+    campaign::{progress, regressions, run_all, run_and_check},
     scenarios::ALL,
     world::sim::Plan,
 };
@@ -96,7 +96,7 @@ fn every_scenario_has_its_expected_result() {
 
 #[test]
 fn same_seed_gives_the_same_run() {
-    let trace = |seed| judged(&Plan::new(seed, Duration::from_secs(20))).map(|ran| (ran.trace, ran.history));
+    let trace = |seed| run_and_check(&Plan::new(seed, Duration::from_secs(20))).map(|ran| (ran.trace, ran.history));
     for seed in [1, 2, 3] {
         assert!(trace(seed).is_ok() && trace(seed) == trace(seed), "seed {seed}");
     }

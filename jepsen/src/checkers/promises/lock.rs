@@ -23,7 +23,7 @@ pub fn check(log: &Log, claims: &Claims, lock: &str, resource: &str) -> Vec<Anom
         let before = log.at(revision - 1);
         let old = elements(before.get(resource).map_or("", |kv| &kv.value));
         let new = elements(&event.kv.value);
-        let indexes: Vec<_> = claims.place_of(revision).into_iter().collect();
+        let indexes: Vec<_> = claims.index_of(revision).into_iter().collect();
         let Some(added) = new.strip_prefix(old.as_slice()).filter(|_| !event.is_delete) else {
             let text = format!("revision {revision} changes {resource} from {old:?} to {new:?}");
             anomalies.push(anomaly("lost update", text, &indexes));

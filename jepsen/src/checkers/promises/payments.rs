@@ -16,7 +16,7 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, receipts: &str, acc
     let mut paid: BTreeSet<&str> = BTreeSet::new();
     for (revision, events) in log.from(2) {
         let before = log.at(revision - 1);
-        let indexes: Vec<_> = claims.place_of(revision).into_iter().collect();
+        let indexes: Vec<_> = claims.index_of(revision).into_iter().collect();
         let mut wrong = |name: &str| {
             let text = format!("revision {revision}: {}", describe(events));
             anomalies.push(anomaly(name, text, &indexes));

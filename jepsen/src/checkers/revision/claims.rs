@@ -34,7 +34,7 @@ pub struct Claims {
 impl Claims {
     /// Returns the index of the operation that created `revision`, or `None` for a lease expiry or an unexplained
     /// write.
-    pub fn place_of(&self, revision: i64) -> Option<usize> {
+    pub fn index_of(&self, revision: i64) -> Option<usize> {
         self.by_revision.get(&revision).copied()
     }
 
@@ -92,7 +92,7 @@ fn acknowledged((index, operation): Indexed<'_>, reply: &Reply, log: &Log, claim
         Err(refusal) => return wrong("impossible success", format!("must be refused: {}", refusal.text())),
     };
     if changed {
-        if let Some(other) = claims.place_of(revision) {
+        if let Some(other) = claims.index_of(revision) {
             let text = format!(
                 "{}: revision {revision} also belongs to another write",
                 about(operation)
@@ -123,7 +123,7 @@ fn revoked(
         let text = format!("{}: the log ends at {}", about(operation), log.last());
         return Some(anomaly("revision beyond the log", text, &[index]));
     }
-    let is_free = claims.place_of(revision).is_none();
+    let is_free = claims.index_of(revision).is_none();
     if is_free && lease_of_end(log.at(revision - 1), log.events(revision)) == Some(lease) {
         claims.insert(revision, index);
     }
@@ -179,7 +179,7 @@ fn unclaimed(
     // A revision that looks like a lease expiry needs no request, but may also be a delete with an unknown outcome.
     let (ends, open): (Vec<i64>, Vec<i64>) = log
         .from(2)
-        .filter(|(revision, events)| claims.place_of(*revision).is_none() && !events.is_empty())
+        .filter(|(revision, events)| claims.index_of(*revision).is_none() && !events.is_empty())
         .map(|(revision, _)| revision)
         .partition(|revision| lease_of_end(log.at(revision - 1), log.events(*revision)).is_some());
     let in_time = |revision: i64, (_, operation): &Indexed<'_>| floors.before(operation.invoked).0 < revision;

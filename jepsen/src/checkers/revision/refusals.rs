@@ -133,7 +133,7 @@ impl Ceilings {
     fn of(history: &[Record], log: &Log, claims: &Claims) -> Ceilings {
         let mut latest = 0;
         let begun = log.from(2).map(|(revision, _)| {
-            if let Some(Record::Operation(operation)) = claims.place_of(revision).map(|index| &history[index]) {
+            if let Some(Record::Operation(operation)) = claims.index_of(revision).map(|index| &history[index]) {
                 latest = latest.max(operation.invoked);
             }
             latest

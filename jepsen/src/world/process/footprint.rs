@@ -99,7 +99,11 @@ impl Drop for Footprint {
 
 /// Removes the resources of runs whose process is dead.
 pub fn sweep() {
-    for directory in worlds() {
+    sweep_in(&std::env::temp_dir());
+}
+
+fn sweep_in(parent: &Path) {
+    for directory in worlds(parent) {
         let text = fs::read_to_string(directory.join("footprint")).unwrap_or_default();
         let owner = text.lines().next().and_then(|line| line.strip_prefix("owner "));
         if owner.is_some_and(|owner| !is_same_process(owner)) {
@@ -111,7 +115,7 @@ pub fn sweep() {
 /// Removes the resources of this process. The signal handler calls this before it exits.
 pub fn remove_own() {
     let own = format!("{PREFIX}{}-", process::id());
-    for directory in worlds() {
+    for directory in worlds(&std::env::temp_dir()) {
         if directory
             .file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with(&own))
@@ -121,8 +125,8 @@ pub fn remove_own() {
     }
 }
 
-fn worlds() -> Vec<PathBuf> {
-    let entries = fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten();
+fn worlds(parent: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
     paths.filter(|path| path.join("footprint").is_file()).collect()
 }
@@ -206,7 +210,8 @@ mod tests {
     fn sweep_kills_orphans_but_not_reused_pids() {
         let mut left = Command::new("sleep").arg("60").spawn().unwrap();
         let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
-        let directory = std::env::temp_dir().join(format!("{PREFIX}test-{}", process::id()));
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join(format!("{PREFIX}test"));
         fs::create_dir_all(&directory).unwrap();
         let text = format!(
             "owner {} 1\nprocess {} {}\nprocess {} 1\n",
@@ -216,7 +221,7 @@ mod tests {
             stranger.id()
         );
         fs::write(directory.join("footprint"), text).unwrap();
-        sweep();
+        sweep_in(parent.path());
         assert!(!directory.exists());
         assert!(left.wait().unwrap().code().is_none(), "it was not killed");
         assert_eq!(stranger.try_wait().unwrap(), None, "an unrelated process was killed");

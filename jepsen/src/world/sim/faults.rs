@@ -189,7 +189,7 @@ impl World {
             (node.paused_until, node.apply_stalls_until, node.asleep_until) = (self.now, self.now, self.now);
             self.resume(index);
             self.start(index);
-            if self.nodes[index].is_told {
+            if self.nodes[index].prints_trace {
                 self.retire(index);
             }
         }

@@ -218,7 +218,7 @@ impl World {
         }
         for id in &table.removed {
             let gone = index_of(*id);
-            if !std::mem::replace(&mut self.nodes[gone].is_told, true) {
+            if !std::mem::replace(&mut self.nodes[gone].prints_trace, true) {
                 let delay = self.rng.between(10 * MS, RETIRE_DELAY_MAX);
                 self.after(delay, Event::Retire(gone));
             }

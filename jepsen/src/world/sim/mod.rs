@@ -73,7 +73,7 @@ pub struct Plan {
     /// Overrides the seed's configuration, for a named scenario.
     pub world: Option<fn(&mut Swarm)>,
     /// Whether to print a trace of events.
-    pub is_told: bool,
+    pub prints_trace: bool,
 }
 
 impl Plan {
@@ -84,14 +84,14 @@ impl Plan {
             faulty,
             mutant: Mutant::None,
             world: None,
-            is_told: false,
+            prints_trace: false,
         }
     }
 }
 
 /// The result of a run.
 #[derive(Debug, Default)]
-pub struct Ran {
+pub struct RunResult {
     pub trace: u64,
     pub simulated: Duration,
     pub history: Vec<Record>,
@@ -136,7 +136,7 @@ impl Counts {
 }
 
 /// Runs a plan. Panics at the first violated invariant.
-pub fn run(plan: &Plan) -> Ran {
+pub fn run(plan: &Plan) -> RunResult {
     let mut rng = Rng::new(plan.seed);
     let mut swarm = Swarm::of(&mut rng);
     if mix(plan.seed ^ MEMBERS).is_multiple_of(3) {
@@ -151,7 +151,7 @@ pub fn run(plan: &Plan) -> Ran {
         kv::mutants::choose(name);
     }
     let expectations = expectations(&swarm, plan.faulty);
-    let mut world = World::new(plan.seed, swarm, rng, plan.mutant, plan.is_told);
+    let mut world = World::new(plan.seed, swarm, rng, plan.mutant, plan.prints_trace);
     world.begin_history(expectations);
     world.run_until(plan.faulty);
     world.live();
@@ -178,7 +178,7 @@ fn expectations(swarm: &Swarm, faulty: Duration) -> Expectations {
     }
 }
 
-fn ran(world: World) -> Ran {
+fn ran(world: World) -> RunResult {
     let judge = &world.judge;
     let counts = Counts {
         operations: judge.operations,
@@ -194,7 +194,7 @@ fn ran(world: World) -> Ran {
         expiries: judge.expiries,
         changes: judge.changes,
     };
-    Ran {
+    RunResult {
         trace: world.trace(),
         simulated: world.now,
         counts,

@@ -34,7 +34,7 @@ pub const MEMBERS_MAX: usize = 8;
 pub struct Node {
     pub place: MachineRole,
     /// Whether the member was removed and its shutdown is scheduled.
-    pub is_told: bool,
+    pub prints_trace: bool,
     pub disk: Disk,
     /// An independent record of its durable writes.
     pub durable: Durable,
@@ -142,12 +142,12 @@ pub struct World {
     pub auth_steps_applied: usize,
     pub judge: Judge,
     trace: u64,
-    pub is_told: bool,
+    pub prints_trace: bool,
 }
 
 macro_rules! tell {
     ($world:expr, $($text:tt)*) => {
-        if $world.is_told { println!("{:>12.6} {}", $world.now.as_secs_f64(), format!($($text)*)); }
+        if $world.prints_trace { println!("{:>12.6} {}", $world.now.as_secs_f64(), format!($($text)*)); }
     };
 }
 pub(super) use tell;
@@ -164,7 +164,7 @@ pub fn index_of(id: u64) -> Index {
 }
 
 impl World {
-    pub fn new(seed: u64, swarm: Swarm, mut rng: Rng, mutant: Mutant, is_told: bool) -> Self {
+    pub fn new(seed: u64, swarm: Swarm, mut rng: Rng, mutant: Mutant, prints_trace: bool) -> Self {
         let founders = std::iter::repeat_n(MachineRole::Founder, swarm.members);
         let nodes = founders
             .chain(std::iter::repeat_n(MachineRole::Spare, swarm.newcomers))
@@ -188,7 +188,7 @@ impl World {
             auth_steps_applied: 0,
             judge: Judge::new(members),
             trace: seed,
-            is_told,
+            prints_trace,
         };
         tell!(world, "{:?}", world.swarm);
         for index in 0..world.members() {
@@ -360,7 +360,7 @@ impl Node {
     fn new(place: MachineRole, mutant: Mutant, swarm: &Swarm, rng: &mut Rng) -> Self {
         Self {
             place,
-            is_told: false,
+            prints_trace: false,
             disk: Disk::new(mutant, SimEngine::new(swarm.engine_flush_every, rng.number())),
             durable: Durable::default(),
             process: None,
