@@ -4,68 +4,59 @@
 //! log entries and returns their outcomes. A [`View`] serves reads at one revision. Both use an [`engine::Engine`], on
 //! disk or in memory. A *row* is a raw key-value pair in one of the engine's column families.
 //!
-//! Read `store`, `apply` and `writer` first, then `view`, `range` and `history`. `layout` describes the stored rows.
+//! # Reading order
+//!
+//! | module | role | start with |
+//! |---|---|---|
+//! | [`engine`] | the storage interface, implemented on RocksDB and in memory | `Family`, `Engine` |
+//! | `format` | the stored rows | `layout`, `record` |
+//! | `store` | the write path, from a log entry to one atomic write | `Store::apply`, then `apply` and `writer` |
+//! | `read` | the read path | `view`, `range` |
+//! | `history` | events for watches, and reads at an earlier revision | `events`, `event_chain` |
+//!
+//! The other modules can be read when needed: [`auth`] has users, roles and permissions, [`backup`] converts the state
+//! to and from etcd's snapshot files, and [`bolt`] implements their file format. [`mutants`] lists the bugs that tests
+//! inject, and `arena` packs small rows into shared allocations.
 
-mod appended;
-mod apply;
 mod arena;
 pub mod auth;
 pub mod backup;
 pub mod bolt;
-mod budget;
-mod check;
-mod chunks;
-mod count;
-mod encoded;
 pub mod engine;
-mod events;
-mod follow;
-mod hash;
+mod format;
 mod history;
-mod integrity;
-mod journal;
-mod large;
-mod layout;
-mod links;
-mod members;
 pub mod mutants;
-mod notes;
-mod opening;
-mod range;
-mod range_size;
-mod reach;
-mod recent_keys;
-mod record;
-mod registry;
-mod ring;
-mod shared;
-mod state;
+mod read;
 mod store;
-mod tally;
-mod touched;
-mod txn;
-mod view;
-mod wire_row;
-mod writer;
 
-pub use apply::{LeaseChange, Response};
 pub use auth::{Auth, Principal};
-pub use budget::applied_without_response;
-pub use check::{check_delete, check_put, check_range, check_txn, quota_cost};
-pub use chunks::{RangeChunks, check_range_stream};
-pub use encoded::{EncodedRange, RangeTail};
 pub use engine::{
     memory::MemoryEngine,
     rocks::{RocksEngine, RocksOptions, Verified},
 };
-pub use events::{Compacted, EventsPage};
-pub use follow::FOLLOWS_NOBODY;
-pub use hash::HashKv;
-pub use integrity::Agreed;
-pub use journal::{AtTime, Origin};
-pub use range::REPLY_BYTES_MAX;
-pub use record::{Event, PrevKv, Record, Revision};
-pub use state::Applied;
-pub use store::{EntryOutcome, Flush, LogEntry, Store, StoreOptions};
-pub use tally::Tally;
-pub use view::{LeaseRow, View};
+pub use format::{
+    hash::HashKv,
+    record::{Event, PrevKv, Record, Revision},
+    state::Applied,
+};
+pub use history::{
+    events::{Compacted, EventsPage},
+    journal::{AtTime, Origin},
+};
+pub use read::{
+    encoded_range::{EncodedRange, RangeTail},
+    range::REPLY_BYTES_MAX,
+    range_chunks::{RangeChunks, check_range_stream},
+    view::{LeaseRow, View},
+};
+pub use store::{
+    EntryOutcome, Flush, LogEntry, Store, StoreOptions,
+    apply::{
+        LeaseChange, Response,
+        budget::applied_without_response,
+        check::{check_delete, check_put, check_range, check_txn, quota_cost},
+        follow::FOLLOWS_NOBODY,
+        tally::Tally,
+    },
+    integrity::Agreed,
+};

@@ -2,18 +2,19 @@
 
 use super::{Auth, ROOT, User, initial_state};
 use crate::{
-    apply::{Response, remove_hashed, set_hashed},
     engine::Engine,
-    layout,
-    state::header,
-    writer::Writer,
+    format::{layout, state::header},
+    store::{
+        apply::{Response, remove_hashed, set_hashed},
+        writer::Writer,
+    },
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error,
-    authpb::{self, Permission, Role},
+    Error, authpb,
+    authpb::{Permission, Role},
     etcdserverpb::{
         AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
         AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,

@@ -6,20 +6,21 @@
 //!   when it is applied             may(principal, op), checking leases    the state may have changed since
 //!   before a View is read          may_read(principal, range)
 //! ```
-//! `change` applies changes to users and roles. The server authenticates clients, using the token key stored here.
+//! `change` applies changes to users and roles, and `key_ranges` holds the keys that a user may access. The server
+//! authenticates clients, using the token key stored here.
 
 mod change;
 mod key_ranges;
 #[cfg(test)]
 mod tests;
 
-pub use self::change::encoded;
 pub(crate) use self::change::{change, state_row};
-pub use self::key_ranges::KeyRanges;
+pub use self::{change::encoded, key_ranges::KeyRanges};
 
 use crate::{
     engine::{Family, Rows},
-    layout, mutants,
+    format::layout,
+    mutants,
 };
 use bytes::Bytes;
 use prost::Message;

@@ -1,7 +1,7 @@
 //! Tests users, roles and permissions by applying commands to a store.
 
 use super::*;
-use crate::{LogEntry, MemoryEngine, Store, StoreOptions, record::row_hash};
+use crate::{LogEntry, MemoryEngine, Store, StoreOptions, format::record::row_hash};
 use proto::{
     authpb::UserAddOptions,
     etcdserverpb::{

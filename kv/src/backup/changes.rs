@@ -15,10 +15,13 @@ use super::Imported;
 use crate::{
     Store,
     engine::{Batch, Engine, Family, FileError, Rows},
-    follow, hash, journal, layout,
-    record::{EventRef, Record, Revision},
-    view::View,
-    writer::Writer,
+    format::{
+        hash, layout,
+        record::{EventRef, Record, Revision},
+    },
+    history::journal,
+    read::view::View,
+    store::{apply::follow, writer::Writer},
 };
 
 /// Error: the changes after the requested position are no longer available.

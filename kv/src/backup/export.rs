@@ -2,12 +2,7 @@
 //! second pass writes the file sequentially. Both read the same engine snapshot, bypass the block cache and block no
 //! write.
 
-use std::{
-    io::{self, Write},
-    ops::ControlFlow,
-    path::Path,
-    sync::Arc,
-};
+use std::{io, io::Write, ops::ControlFlow, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,15 +16,19 @@ use serde_json::json;
 use super::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CHANGE_KEY_BYTES, CLUSTER, FINISHED_COMPACT, KEY,
     LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACT, change_key,
-    sorted::{Change, Sorted, Sorter},
+    external_sort::{Change, Sorted, Sorter},
 };
 use crate::{
     bolt::{Bucket, Content, Writer},
     engine::{Engine, Family, Rows, Snapshot},
-    layout,
-    record::{EventRef, RecordRef, Revision},
-    view::{LeaseRow, View},
-    wire_row::WireRow,
+    format::{
+        layout,
+        record::{EventRef, RecordRef, Revision},
+    },
+    read::{
+        key_value_ref::WireRow,
+        view::{LeaseRow, View},
+    },
 };
 
 /// Maximum number of records in one batched lookup, which is done in key order.

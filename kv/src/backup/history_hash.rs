@@ -6,7 +6,7 @@ use proto::mvccpb::KeyValue;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{KEY, import};
-use crate::{bolt::Reader, engine::FileError, record::Revision};
+use crate::{bolt::Reader, engine::FileError, format::record::Revision};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryHash {

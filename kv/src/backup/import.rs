@@ -24,10 +24,12 @@ use crate::{
     auth,
     bolt::Reader,
     engine::{Batch, Engine, Family, FileError, Snapshot},
-    hash, layout,
-    recent_keys::Summary,
-    record::{self, Before, Record, Revision, row_hash},
-    state::State,
+    format::{
+        hash, layout, record,
+        record::{Before, Record, Revision, row_hash},
+        state::State,
+    },
+    store::writer::key_cache::Summary,
 };
 
 /// Size at which a write batch is written.
@@ -226,7 +228,7 @@ fn other_rows(file: &Reader) -> Result<Vec<(Bytes, Bytes)>, FileError> {
 /// Scans all keys once to compute the totals and hash in `state` and to index keys by lease.
 fn compute_totals<E: Engine>(loader: &mut Loader<'_, E>, state: &mut State) {
     let snapshot = loader.engine.snapshot();
-    let leases = crate::view::lease_rows(&snapshot);
+    let leases = crate::read::view::lease_rows(&snapshot);
     let leases: BTreeMap<i64, i64> = leases.into_iter().map(|lease| (lease.id, lease.ttl)).collect();
     snapshot.visit_once(Family::Cur, |key, row| {
         let hash = row_hash(key, row);

@@ -18,12 +18,20 @@
 //! of that last revision are included, deletes too, because a watch may start there.
 //!
 //! The token signing key is omitted, because it would let any reader of a backup log in as any user.
+//!
+//! | module | role |
+//! |---|---|
+//! | `export` | writes a snapshot file from a `View` |
+//! | `external_sort` | sorts the exported keys by revision |
+//! | `import` | loads a snapshot file into an empty engine |
+//! | `changes` | extracts and replays the changes after a snapshot, for point-in-time restore |
+//! | `status`, `history_hash` | the equivalents of `etcdutl snapshot status` and `etcdutl hashkv` |
 
 mod changes;
 mod export;
+mod external_sort;
 mod history_hash;
 mod import;
-mod sorted;
 mod status;
 
 pub use self::{
@@ -34,7 +42,7 @@ pub use self::{
     status::{Status, live_rows},
 };
 
-use crate::{layout, record::Revision};
+use crate::format::{layout, record::Revision};
 
 const ALARM: &str = "alarm";
 const AUTH: &str = "auth";

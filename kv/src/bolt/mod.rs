@@ -14,6 +14,8 @@
 //!
 //! The only Rust port of bbolt memory-maps files and writes them in place, whereas a backup must be streamed. See
 //! `backup` for the contents of etcd's buckets.
+//!
+//! `reader` iterates over the buckets of an untrusted file, and `writer` streams a new file.
 
 mod reader;
 #[cfg(test)]

@@ -8,7 +8,7 @@ use prost::Message;
 use proto::node::Membership;
 
 use super::{Engine, Family};
-use crate::{
+use crate::format::{
     layout,
     state::{Applied, State},
 };

@@ -14,7 +14,7 @@
     reason = "handles share the tables, so that the simulator can crash and reopen them"
 )]
 
-use super::{Batch, Cached, Engine, Family, Op, Row, Rows, Snapshot, Void, apart::whole};
+use super::{Batch, Cached, Engine, Family, Op, Row, Rows, Snapshot, Void, out_of_line::whole};
 use bytes::Bytes;
 use std::{
     collections::BTreeMap,

@@ -4,23 +4,27 @@
 //! An engine knows nothing about user keys or revisions. `rocks` is the engine of a real member, and `memory` that of
 //! the simulator. `tests/store/engines.rs` tests both against the same contract.
 //!
+//! `out_of_line` reassembles records whose values are stored separately, `checkpoint` reads the applied index from
+//! written files, and `file_error` tells damaged files from operating system failures.
+//!
 //! Reads and writes panic on a disk error instead of returning it, so a caller cannot ignore one.
 
-mod apart;
 mod checkpoint;
 mod file_error;
 pub mod memory;
+mod out_of_line;
 pub mod rocks;
 
 pub use self::{
-    apart::{apart, place},
     checkpoint::{checkpoint, flushed, members},
     file_error::FileError,
+    out_of_line::{apart, place},
 };
-use crate::notes::Notebook;
+use crate::history::historical_cache::Notebook;
 use bytes::Bytes;
 use std::{
-    fs::{self, OpenOptions},
+    fs,
+    fs::OpenOptions,
     io,
     ops::ControlFlow,
     os::unix::fs::MetadataExt,

@@ -10,12 +10,12 @@
 //! and read sequentially (large blocks, no filters). Most lookups in `gone` miss (bloom filters). `meta` is small.
 //! `val` keeps its large values in blob files, which compactions of keys do not rewrite.
 
+mod blob_gc;
 mod snapshot;
-mod values;
 
 pub use self::snapshot::RocksSnapshot;
 
-use super::{Batch, Engine, Family, FileError, Op, Void, apart::whole};
+use super::{Batch, Engine, Family, FileError, Op, Void, out_of_line::whole};
 use bytes::Bytes;
 use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, BoundColumnFamily, Cache, ColumnFamilyDescriptor, DBCompressionType,

@@ -2,14 +2,20 @@
 
 use super::{EntryOutcome, LogEntry};
 use crate::{
-    apply::{self, Response},
-    budget::{Budget, applied_without_response},
     engine::Engine,
-    journal, mutants,
-    range::REPLY_BYTES_MAX,
-    state::Applied,
-    tally::Tally,
-    writer::Writer,
+    format::state::Applied,
+    history::journal,
+    mutants,
+    read::range::REPLY_BYTES_MAX,
+    store::{
+        apply,
+        apply::{
+            Response,
+            budget::{Budget, applied_without_response},
+            tally::Tally,
+        },
+        writer::Writer,
+    },
 };
 use prost::Message;
 use proto::{COMMAND_VERSION, Error, node::CommandBatch};

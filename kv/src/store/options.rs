@@ -1,6 +1,6 @@
 //! Memory and disk limits of a store.
 
-use crate::{state::State, writer::PIECE_BYTES_MAX};
+use crate::{format::state::State, store::writer::PIECE_BYTES_MAX};
 
 /// The number of buffered revisions is the number of keys and retained revisions divided by this.
 const BUFFERED_SHARE: i64 = 16;

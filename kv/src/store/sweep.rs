@@ -3,7 +3,7 @@
 use super::Store;
 use crate::{
     engine::{Batch, Engine, Family, Row, Rows},
-    layout,
+    format::layout,
 };
 use bytes::Bytes;
 

@@ -10,7 +10,7 @@ use crate::{
     arena::Arena,
     engine::{
         Cached, Family, Row, Rows, Snapshot,
-        apart::{is_apart, joined, measured, place_in, whole},
+        out_of_line::{is_apart, joined, measured, place_in, whole},
     },
 };
 
@@ -335,7 +335,7 @@ mod tests {
     use super::*;
     use crate::engine::{
         Engine,
-        apart::{apart, place},
+        out_of_line::{apart, place},
         rocks::{RocksEngine, RocksOptions, column},
     };
 

@@ -1,0 +1,60 @@
+//! State hashes that members compare. They are equal on members that applied the same entries. Apply updates them
+//! incrementally, so reading them is free.
+//!
+//! | hash | over | checked by |
+//! |---|---|---|
+//! | rows | sum over live keys of hash(key, record) | HashKV, which rescans the rows |
+//! | events | chain over every change since the beginning | comparing members |
+//! | other | sum over the rows of leases and alarms | comparing members |
+//!
+//! A sum is independent of row order, and removing a row from it is as cheap as adding one.
+
+use crate::{
+    engine::Rows,
+    format::{
+        layout,
+        record::{Revision, row_hash},
+        state::State,
+    },
+    history::MissingEvent,
+    read::{range, range::At},
+};
+use prost::Message;
+use proto::node::Membership;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// A hash of the live keys at one revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashKv {
+    /// The hash.
+    pub hash: u32,
+    /// The compacted revision; -1 before the first compaction.
+    pub compact_revision: i64,
+    /// The revision whose keys were hashed.
+    pub hash_revision: i64,
+}
+
+/// Scans the live keys at a revision and sums their hashes.
+pub fn sum_of_rows<R: Rows>(rows: &R, at: At) -> Result<u64, MissingEvent> {
+    range::scan(rows, &[], None, at).try_fold(0_u64, |sum, live| {
+        let (key, record) = live?;
+        Ok(sum.wrapping_add(row_hash(&key, &record.encode())))
+    })
+}
+
+/// Folds a sum into the 32 bits that HashKV reports.
+pub fn folded(sum: u64) -> u32 {
+    (sum ^ (sum >> 32)) as u32
+}
+
+/// Adds a change to the hash chain. `row` is the hash of the new row, or `None` for a delete. The previous value is
+/// left out: earlier changes imply it, and whether it is still stored depends on when compacted rows were swept.
+pub fn chained(chain: u64, at: Revision, key: &[u8], row: Option<u64>) -> u64 {
+    let seed = chain ^ row.unwrap_or(0).rotate_left(32) ^ xxh3_64(&layout::revision_bytes(at));
+    xxh3_64_with_seed(key, seed)
+}
+
+/// Returns a hash of the whole replicated state.
+pub fn of_state(state: &State, membership: &Membership) -> u64 {
+    xxh3_64_with_seed(&membership.encode_to_vec(), xxh3_64(&state.encode()))
+}

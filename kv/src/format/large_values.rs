@@ -1,0 +1,49 @@
+//! Stores large values out of line. Each is written once, as a blob that the rows of its key and its event point to.
+//!
+//! ```text
+//! val   revision, length   the value that this change set
+//! cur   key                its record, without the value
+//! ev    revision           the event, without the value
+//! meta  v revision         the key in `val` of the value that this change replaced
+//! ```
+//! A blob is needed until the revision that replaced it is compacted. `Store::sweep` then finds it through the `v` row.
+//!
+//! The engines put the value back into its row on every read (`engine::out_of_line`).
+
+use crate::{
+    engine,
+    engine::{Batch, Family, apart},
+    format::{
+        layout,
+        record::{EventRef, RecordRef, Revision},
+    },
+};
+use bytes::Bytes;
+
+/// First cluster version that allows out-of-line values. Every release that supports this version can read them.
+pub(crate) const LARGE_FROM: u32 = 4;
+
+/// Returns the key in `val` of an out-of-line value that was written at `set`.
+pub(crate) fn place(set: Revision, value_bytes: usize) -> Bytes {
+    engine::place(&layout::revision_bytes(set), value_bytes)
+}
+
+/// Adds a row of `cur` or `ev` to a batch. A value of at least `large_bytes` is replaced by a pointer to its blob.
+pub(crate) fn put(batch: &mut Batch, family: Family, key: Bytes, row: Bytes, large_bytes: usize) {
+    let record = match family {
+        _ if row.len() < large_bytes => None,
+        Family::Ev => EventRef::read(&row).record,
+        _ => Some(&row[..]),
+    };
+    let record = record.map(RecordRef::read);
+    let Some(RecordRef { modified, value, .. }) = record.filter(|record| record.value.len() >= large_bytes) else {
+        return batch.put(family, key, row);
+    };
+    let place = place(modified, value.len());
+    let start = value.as_ptr().addr() - row.as_ptr().addr();
+    let rest = apart(&row[..start], &place, &row[start + value.len()..]);
+    if family == Family::Ev {
+        batch.put(Family::Val, place, row.slice_ref(value));
+    }
+    batch.put(family, key, rest);
+}

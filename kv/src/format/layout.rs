@@ -1,0 +1,199 @@
+//! The key layout of the column families `ev` and `meta`. The keys of `cur` and `gone` are the clients' own.
+//!
+//! ```text
+//! ev    main (8), sub (8)                    the event
+//! meta  s                                    the state row: see `state`
+//!       m                                    the membership
+//!       a alarm (4) member (8)               an active alarm
+//!       l lease (8)                          its TTL
+//!       k lease (8) key                      the key is attached to the lease
+//!       g main (8) sub (8)                   the key whose tombstone in `gone` has this revision
+//!       v main (8) sub (8)                   the row in `val` of the large value that this change replaced
+//!       j main (8) entry (8)                 an entry's journal row, by the revision after it: see `journal`
+//!       f low key                            a block of the count index: see `count_index`
+//!       r                                    the revision of the stored count index
+//!       n                                    deletes that reference events outside the window: see `reference_window`
+//!       e                                    whether authentication is enabled, and its settings
+//!       u name                               a user
+//!       p name                               a role
+//!       w                                    the position reached in the followed cluster: see `follow`
+//! ```
+//! Numbers are big-endian. The `g`, `v` and `j` rows are ordered by revision, so a compaction finds obsolete rows
+//! without reading the events that it drops or the rows that it keeps.
+
+use crate::{arena::Arena, format::record::Revision};
+use bytes::{BufMut, Bytes, BytesMut};
+
+/// The state row of `meta`.
+pub const STATE: &[u8] = b"s";
+/// The membership row of `meta`.
+pub const MEMBERSHIP: &[u8] = b"m";
+/// The row of `meta` with the revision of the stored count index.
+pub const FENCES_REVISION: &[u8] = b"r";
+/// The row of `meta` about deletes that reference events outside the back-reference window.
+pub const FAR: &[u8] = b"n";
+/// The row of `meta` about authentication.
+pub const AUTH: &[u8] = b"e";
+/// The row of `meta` with the position reached in the followed cluster.
+pub const FOLLOWED: &[u8] = b"w";
+/// The first byte of users' rows.
+pub const USER: u8 = b'u';
+/// The first byte of roles' rows.
+pub const ROLE: u8 = b'p';
+/// The first byte of alarm rows.
+pub const ALARM: u8 = b'a';
+/// The first byte of lease rows.
+pub const LEASE: u8 = b'l';
+/// The first byte of rows that attach a key to a lease.
+pub const LEASE_KEY: u8 = b'k';
+/// The first byte of rows that index tombstones by revision.
+pub const GONE_AT: u8 = b'g';
+/// The first byte of rows that index replaced out-of-line values by revision.
+pub const REPLACED_AT: u8 = b'v';
+/// The first byte of the journal's rows.
+pub const JOURNAL: u8 = b'j';
+/// The first byte of the count index's rows.
+pub const FENCES: u8 = b'f';
+
+/// The length of an encoded revision.
+pub const REVISION_BYTES: usize = 16;
+
+/// Returns the key of an event in `ev`.
+pub fn event_key(at: Revision) -> Bytes {
+    Bytes::copy_from_slice(&revision_bytes(at))
+}
+
+/// Returns the same key as [`event_key`], allocated in an arena.
+pub(crate) fn event_key_in(at: Revision, arena: &mut Arena) -> Bytes {
+    let key = revision_bytes(at);
+    arena.room(key.len()).extend_from_slice(&key);
+    arena.take()
+}
+
+/// Encodes a revision for use in a key.
+pub fn revision_bytes(at: Revision) -> [u8; REVISION_BYTES] {
+    let mut key = [0; REVISION_BYTES];
+    let (main, sub) = key.split_at_mut(8);
+    main.copy_from_slice(&at.main.to_be_bytes());
+    sub.copy_from_slice(&at.sub.to_be_bytes());
+    key
+}
+
+/// Returns the first key of a revision's events in `ev`.
+pub fn revision_key(main: i64) -> Bytes {
+    event_key(Revision { main, sub: 0 })
+}
+
+/// Decodes a revision from a key of `ev`, a value of `gone`, or the key of a `g` row without its prefix.
+pub fn revision_of(key: &[u8]) -> Revision {
+    assert!(
+        key.len() == REVISION_BYTES,
+        "corrupt revision: {} bytes instead of {REVISION_BYTES}",
+        key.len()
+    );
+    Revision {
+        main: number_at(key, 0),
+        sub: number_at(key, 8),
+    }
+}
+
+/// Returns the key in `meta` that indexes a tombstone by its revision.
+pub fn gone_at(at: Revision) -> Bytes {
+    prefixed(GONE_AT, &[&revision_bytes(at)])
+}
+
+/// Returns the key in `meta` for a change that replaced an out-of-line value.
+pub fn replaced_at(at: Revision) -> Bytes {
+    prefixed(REPLACED_AT, &[&revision_bytes(at)])
+}
+
+/// Returns the key of a journal row. `at.main` is the revision after the entry, and `at.sub` is the entry's index.
+pub fn journal(at: Revision) -> Bytes {
+    prefixed(JOURNAL, &[&revision_bytes(at)])
+}
+
+/// Returns the key of a lease's row.
+pub fn lease(id: i64) -> Bytes {
+    prefixed(LEASE, &[&id.to_be_bytes()])
+}
+
+/// Returns the prefix of the rows that attach keys to a lease.
+pub fn lease_keys(id: i64) -> Bytes {
+    prefixed(LEASE_KEY, &[&id.to_be_bytes()])
+}
+
+/// Returns the key of the row that attaches `key` to a lease.
+pub fn lease_key(id: i64, key: &[u8]) -> Bytes {
+    prefixed(LEASE_KEY, &[&id.to_be_bytes(), key])
+}
+
+/// The length of the prefix that [`lease_keys`] returns.
+pub const LEASE_KEY_PREFIX_BYTES: usize = 9;
+
+/// Returns the key of an active alarm's row.
+pub fn alarm(alarm: i32, member: u64) -> Bytes {
+    prefixed(ALARM, &[&alarm.to_be_bytes(), &member.to_be_bytes()])
+}
+
+/// Returns the key of a user's row.
+pub fn user(name: &[u8]) -> Bytes {
+    prefixed(USER, &[name])
+}
+
+/// Returns the key of a role's row.
+pub fn role(name: &[u8]) -> Bytes {
+    prefixed(ROLE, &[name])
+}
+
+/// Returns the key of the count-index block that starts at `low`.
+pub fn count_index(low: &[u8]) -> Bytes {
+    prefixed(FENCES, &[low])
+}
+
+/// Reads the big-endian number at `offset`. Panics if the row is too short.
+pub fn number_at(row: &[u8], offset: usize) -> i64 {
+    let bytes = row
+        .get(offset..offset + 8)
+        .expect("corrupt row: it ends within a number");
+    i64::from_be_bytes(bytes.try_into().expect("eight bytes were taken"))
+}
+
+/// Returns the first key after all keys with this prefix.
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let kept = prefix
+        .iter()
+        .rposition(|byte| *byte != u8::MAX)
+        .map_or(0, |last| last + 1);
+    assert!(kept > 0, "a prefix of only 0xff bytes has no end");
+    let mut end = BytesMut::from(&prefix[..kept]);
+    end[kept - 1] += 1;
+    end.freeze()
+}
+
+fn prefixed(prefix: u8, parts: &[&[u8]]) -> Bytes {
+    let mut key = BytesMut::with_capacity(1 + parts.iter().map(|part| part.len()).sum::<usize>());
+    key.put_u8(prefix);
+    for part in parts {
+        key.put_slice(part);
+    }
+    key.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_end_follows_all_keys_with_the_prefix() {
+        assert_eq!(prefix_end(b"k\xff"), Bytes::from_static(b"l"));
+        assert_eq!(prefix_end(&lease_keys(-1)), Bytes::from_static(b"l"));
+        assert_eq!(prefix_end(b"ab"), Bytes::from_static(b"ac"));
+    }
+
+    #[test]
+    fn revisions_order_like_their_keys() {
+        let (a, b) = (Revision { main: 2, sub: 300 }, Revision { main: 256, sub: 0 });
+        assert!(event_key(a) < event_key(b));
+        assert_eq!(revision_of(&event_key(a)), a);
+    }
+}

@@ -1,0 +1,206 @@
+//! The event cache: all events from some revision on, bounded in bytes. It serves up-to-date watches, and lets a count
+//! at a recent revision be derived from the current count.
+//!
+//! Events are added and evicted in segments, one per applied batch. A reader holds the lock only to clone one reference
+//! per segment.
+//!
+//! The Kubernetes API server watches with `prev_kv`, and the previous value of a node's lease is 10 s old. Reading it
+//! from the engine costs more than the write did. The cache therefore stretches as far back as readers look, and
+//! shrinks when they stop.
+
+use crate::format::record::Revision;
+use bytes::Bytes;
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+/// An unused stretch shrinks by one revision for this many new revisions.
+const SHRINKS_EVERY: i64 = 8;
+
+/// One encoded event and its revision.
+#[derive(Clone, Debug)]
+pub struct Change {
+    pub at: Revision,
+    /// The row of `ev`.
+    pub row: Bytes,
+}
+
+impl Change {
+    /// Returns the size in memory.
+    pub fn bytes(&self) -> usize {
+        size_of::<Self>() + self.row.len()
+    }
+}
+
+/// The events of one applied batch, in order.
+#[derive(Debug)]
+pub struct Segment {
+    changes: Vec<Change>,
+    /// The revision of the last event.
+    pub last: i64,
+    bytes: usize,
+}
+
+impl Segment {
+    /// Returns all events of the segment.
+    pub fn changes(&self) -> &[Change] {
+        &self.changes
+    }
+
+    /// Returns the events of revisions `first` to `last`, inclusive.
+    pub fn between(&self, first: i64, last: i64) -> &[Change] {
+        let from_first = &self.changes[self.changes.partition_point(|change| change.at.main < first)..];
+        &from_first[..from_first.partition_point(|change| change.at.main <= last)]
+    }
+}
+
+/// A cache of all events from revision `start` on.
+#[derive(Debug)]
+pub struct EventCache {
+    segments: VecDeque<Arc<Segment>>,
+    start: i64,
+    bytes: usize,
+    bytes_max: usize,
+    /// The furthest that a reader has looked back since the last batch, in revisions. `stretch` is its decaying
+    /// maximum.
+    looked_back: AtomicI64,
+    stretch: i64,
+}
+
+impl EventCache {
+    /// Creates an empty cache that begins at revision `start`.
+    pub fn new(start: i64, bytes_max: usize) -> Self {
+        Self {
+            segments: VecDeque::new(),
+            start,
+            bytes: 0,
+            bytes_max,
+            looked_back: AtomicI64::new(0),
+            stretch: 0,
+        }
+    }
+
+    /// Adds the events of one batch, and evicts segments that exceed the size limit or are `revisions_max` revisions
+    /// old. Segments that readers look back to stay, up to `stretch_max` times the size limit.
+    pub fn push(&mut self, mut changes: Vec<Change>, revisions_max: i64, stretch_max: usize) {
+        let Some(last) = changes.last().map(|change| change.at.main) else {
+            return;
+        };
+        let shrunk = self.stretch - (last / SHRINKS_EVERY - self.last() / SHRINKS_EVERY);
+        let looked_back = std::mem::take(self.looked_back.get_mut());
+        // Add a margin, because readers arrive one or more batches late.
+        self.stretch = shrunk.max(looked_back + looked_back / SHRINKS_EVERY);
+        changes.shrink_to_fit();
+        let bytes = changes.iter().map(Change::bytes).sum();
+        self.bytes += bytes;
+        let segment = Segment { changes, last, bytes };
+        self.segments.push_back(Arc::new(segment));
+        while let Some(oldest) = self.segments.front() {
+            let age = last - oldest.last;
+            let is_recent = age < revisions_max && self.bytes <= self.bytes_max;
+            if is_recent || (age < self.stretch && self.bytes <= self.bytes_max.saturating_mul(stretch_max)) {
+                break;
+            }
+            self.bytes -= oldest.bytes;
+            self.start = oldest.last + 1;
+            self.segments.pop_front();
+        }
+    }
+
+    fn last(&self) -> i64 {
+        self.segments.back().map_or(self.start - 1, |segment| segment.last)
+    }
+
+    /// Returns the row of a referenced event if it is cached. Makes the cache stretch to events of that age.
+    pub fn look_back(&self, at: Revision) -> Option<Bytes> {
+        self.looked_back.fetch_max(self.last() - at.main, Ordering::Relaxed);
+        let changes = &self.since(at.main)?.next()?.changes;
+        let position = changes.binary_search_by_key(&at, |change| change.at).ok()?;
+        Some(changes[position].row.clone())
+    }
+
+    /// Clears the cache and continues at `start`, after a batch that was too large to cache.
+    pub fn restart(&mut self, start: i64) {
+        *self = Self::new(start, self.bytes_max);
+    }
+
+    /// Returns the segments with the events from `revision` on, or `None` if some are evicted. The first segment may
+    /// begin earlier.
+    pub fn since(&self, revision: i64) -> Option<impl Iterator<Item = &Arc<Segment>>> {
+        let first = self.segments.partition_point(|segment| segment.last < revision);
+        (revision >= self.start).then(|| self.segments.range(first..))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        arena::Arena,
+        format::record::{Before, seal},
+    };
+
+    fn change(key: &'static str, revision: i64, sub: i64) -> Change {
+        let at = Revision { main: revision, sub };
+        let (row, _) = seal(key.as_bytes(), None, Before::Nothing, 0, &mut Arena::default());
+        Change { at, row }
+    }
+
+    fn any(revision: i64) -> Change {
+        change("k", revision, 0)
+    }
+
+    #[test]
+    fn segment_returns_whole_revisions() {
+        let mut cache = EventCache::new(2, 64 << 10);
+        cache.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
+        let segments: Vec<_> = cache.since(2).expect("the last batch is kept").collect();
+        let changes = segments[0].between(3, 3).iter();
+        let seen: Vec<_> = changes.map(|change| (change.at.main, change.at.sub)).collect();
+        assert_eq!(seen, [(3, 0), (3, 1)]);
+        assert!(segments[0].between(4, 2).is_empty());
+    }
+
+    #[test]
+    fn evicts_by_age_below_the_size_limit() {
+        let mut cache = EventCache::new(2, 64 << 10);
+        for revision in 2..=5 {
+            cache.push(vec![any(revision)], 2, 1);
+        }
+        assert!(cache.since(3).is_none() && cache.since(4).is_some());
+    }
+
+    #[test]
+    fn stretches_up_to_a_limit_while_readers_look_back() {
+        for (stretch_max, is_found) in [(20, true), (5, false)] {
+            let mut cache = EventCache::new(100, 10 * any(0).bytes());
+            for revision in 100..400 {
+                cache.push(vec![any(revision)], 4, stretch_max);
+                let found = cache.look_back(any(revision - 80).at);
+                assert_eq!(found.is_some(), is_found && revision >= 180, "{revision}");
+                assert!(cache.segments.len() <= 90.min(10 * stretch_max));
+            }
+            for revision in 400..1200 {
+                cache.push(vec![any(revision)], 4, stretch_max);
+            }
+            assert_eq!(cache.segments.len(), 4);
+        }
+    }
+
+    #[test]
+    fn evicts_oldest_segment_and_reports_a_miss() {
+        let mut cache = EventCache::new(2, 3 * any(0).bytes());
+        assert!(cache.since(1).is_none());
+        assert!(cache.since(2).is_some_and(|segments| segments.count() == 0));
+        for revision in 2..=5 {
+            cache.push(vec![any(revision)], i64::MAX, 1);
+        }
+        assert!(cache.since(2).is_none());
+        assert_eq!(cache.since(3).expect("it is kept").count(), 3);
+        assert_eq!(cache.since(6).expect("nothing happened since").count(), 0);
+    }
+}

@@ -1,0 +1,407 @@
+//! Historical reads: the record of a key, or the keys of a range, at an earlier revision.
+//!
+//! ```text
+//! cur  "a" -> written at 9          reading at 5:
+//! ev   9   -> previous change is 6      9 > 5: continue with 6
+//! ev   6   -> previous change is 3      6 > 5: the result is 3's record, embedded in event 6 or read from event 3
+//! ```
+//! For a deleted key, the chain starts at its tombstone in `gone`. Only events newer than the requested revision are
+//! followed, and compaction keeps the events that they reference, so a compaction below that revision does no harm.
+//!
+//! For recent revisions the chain is also in memory (`revision_pointers`). Otherwise a key that has changed 1,000
+//! times since costs 1,000 lookups. A reader therefore splits its time equally between these lookups and a sequential
+//! scan of the events after the revision, whose results serve all keys and readers of the range (`historical_cache`).
+//! The search for a key ends as soon as either method finds it.
+
+use crate::{
+    engine::{Family, Rows},
+    format::{
+        layout,
+        record::{Before, Event, EventRef, Record, Revision},
+    },
+    history::historical_cache::RecordLocations,
+};
+use bytes::Bytes;
+use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
+
+/// Maximum keys that a historical scan resolves together. The batch starts at 1 and doubles as the caller reads on.
+const AHEAD_MAX: usize = 128;
+/// Maximum bytes of values in such a batch.
+const AHEAD_BYTES_MAX: usize = 1 << 20;
+
+/// A key that is live at the requested revision, and its record.
+pub type Live = (Bytes, Record);
+
+/// The error for a missing event: the history was compacted during the read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MissingEvent;
+
+/// Returns the latest record of a key.
+pub fn latest<R: Rows>(rows: &R, key: &[u8]) -> Option<Record> {
+    rows.get(Family::Cur, key).map(Record::decode)
+}
+
+/// Returns the revision of a key's last change, if the key is live or still has a tombstone.
+pub(crate) fn last_change<R: Rows>(rows: &R, key: &[u8]) -> Option<Revision> {
+    let deleted = || rows.get(Family::Gone, key).map(|row| layout::revision_of(&row));
+    latest(rows, key).map(|record| record.modified).or_else(deleted)
+}
+
+/// Returns the revision of the same key's previous change, given an event's row.
+pub(crate) fn change_before(row: &[u8]) -> Option<Revision> {
+    EventRef::read(row).before().revision()
+}
+
+/// Returns the record of a key at a revision that is not compacted.
+pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, MissingEvent> {
+    let (record, at) = match latest(rows, key) {
+        Some(record) => {
+            let modified = record.modified;
+            (Some(record), modified)
+        }
+        None => match rows.get(Family::Gone, key) {
+            Some(row) => (None, layout::revision_of(&row)),
+            None => return Ok(None),
+        },
+    };
+    let next = [key, &[0]].concat();
+    match HistoricalRead::new(rows, revision, key, Some(&next)).follow(key, record, at)? {
+        KeyAtRevision::Known(record) => Ok(record),
+        KeyAtRevision::InEvent(then) => made(rows, then).map(|row| Some(Record::decode(row))),
+    }
+}
+
+/// Returns the live keys in `[from, to)`, in order.
+pub fn scan_latest<'a, R: Rows>(
+    rows: &'a R,
+    from: &'a [u8],
+    to: Option<&'a [u8]>,
+) -> impl Iterator<Item = Result<Live, MissingEvent>> + 'a {
+    rows.scan(Family::Cur, from, to)
+        .map(|(key, row)| Ok((key, Record::decode(row))))
+}
+
+/// Returns the keys in `[from, to)` that were live at a revision that is not compacted, in order.
+pub fn scan_at<'a, R: Rows>(
+    rows: &'a R,
+    from: &'a [u8],
+    to: Option<&'a [u8]>,
+    revision: i64,
+) -> impl Iterator<Item = Result<Live, MissingEvent>> + 'a {
+    let mut live = rows.scan(Family::Cur, from, to).peekable();
+    let mut gone = rows.scan(Family::Gone, from, to).peekable();
+    let mut past = HistoricalRead::new(rows, revision, from, to);
+    let (mut found, mut ahead) = (VecDeque::new(), 1);
+    std::iter::from_fn(move || {
+        while found.is_empty() {
+            let (mut changes, mut bytes) = (Vec::new(), 0);
+            while changes.len() < ahead
+                && bytes < AHEAD_BYTES_MAX
+                && let Some(change) = next_key(&mut live, &mut gone)
+            {
+                bytes += change.1.as_ref().map_or(0, |record| record.value.len());
+                changes.push(change);
+            }
+            if changes.is_empty() {
+                return None;
+            }
+            ahead = (2 * ahead).min(AHEAD_MAX);
+            found.extend(past.follow_all(changes));
+        }
+        found.pop_front()
+    })
+}
+
+type LastChange = (Bytes, Option<Record>, Revision);
+
+/// Returns the next key from the live keys or the tombstones. No key is in both.
+fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes)>>(
+    live: &mut Peekable<I>,
+    gone: &mut Peekable<J>,
+) -> Option<LastChange> {
+    let take_gone = match (live.peek(), gone.peek()) {
+        (None, None) => return None,
+        (Some(_), None) => false,
+        (None, Some(_)) => true,
+        (Some((live, _)), Some((gone, _))) => match live.cmp(gone) {
+            Ordering::Less => false,
+            Ordering::Greater => true,
+            Ordering::Equal => panic!("the key {live:?} is both live and deleted"),
+        },
+    };
+    if take_gone {
+        gone.next().map(|(key, row)| (key, None, layout::revision_of(&row)))
+    } else {
+        live.next().map(|(key, row)| {
+            let record = Record::decode(row);
+            let at = record.modified;
+            (key, Some(record), at)
+        })
+    }
+}
+
+/// The state of a key at the requested revision.
+enum KeyAtRevision {
+    Known(Option<Record>),
+    /// The record is in the event at this revision, which is not read yet.
+    InEvent(Revision),
+}
+
+/// The state of one historical read.
+struct HistoricalRead<'a, R> {
+    rows: &'a R,
+    revision: i64,
+    from: &'a [u8],
+    to: Option<&'a [u8]>,
+    /// The newest revision seen so far.
+    newest: i64,
+    /// The historical-read cache of this range. Set at the first key that in-memory pointers cannot resolve.
+    notes: Option<Arc<RecordLocations>>,
+}
+
+impl<'a, R: Rows> HistoricalRead<'a, R> {
+    /// Starts a read of keys in `[from, to)`.
+    fn new(rows: &'a R, revision: i64, from: &'a [u8], to: Option<&'a [u8]>) -> Self {
+        Self {
+            rows,
+            revision,
+            from,
+            to,
+            newest: revision,
+            notes: None,
+        }
+    }
+
+    /// Resolves several keys and returns those that were live at the revision. Reads their events in revision order.
+    fn follow_all(&mut self, changes: Vec<LastChange>) -> Vec<Result<Live, MissingEvent>> {
+        let mut found: Vec<_> = changes
+            .into_iter()
+            .map(|(key, record, at)| (self.follow(&key, record, at), key))
+            .collect();
+        let place = |then: &Result<KeyAtRevision, MissingEvent>| match then {
+            Ok(KeyAtRevision::InEvent(then)) => Some(*then),
+            _ => None,
+        };
+        let mut places: Vec<_> = found.iter().filter_map(|(then, _)| place(then)).collect();
+        places.sort_unstable();
+        let rows: Vec<_> = places.iter().map(|then| layout::event_key(*then)).collect();
+        let rows = self.rows.get_all(Family::Ev, &rows);
+        for (then, _) in &mut found {
+            if let Some(at) = place(then) {
+                let row = places.binary_search(&at).ok().and_then(|place| rows[place].as_ref());
+                let record = row.map(|row| Record::decode(record_of(at, row)));
+                *then = record
+                    .map(|record| KeyAtRevision::Known(Some(record)))
+                    .ok_or(MissingEvent);
+            }
+        }
+        let live = found.into_iter().filter_map(|(then, key)| match then {
+            Ok(KeyAtRevision::Known(record)) => record.map(|record| Ok((key, record))),
+            Ok(KeyAtRevision::InEvent(_)) => None,
+            Err(forgotten) => Some(Err(forgotten)),
+        });
+        live.collect()
+    }
+
+    /// Follows a key's changes back from the last one to its state at the revision.
+    fn follow(
+        &mut self,
+        key: &[u8],
+        mut record: Option<Record>,
+        mut at: Revision,
+    ) -> Result<KeyAtRevision, MissingEvent> {
+        self.newest = self.newest.max(at.main);
+        while at.main > self.revision {
+            at = self.skip_back(key, at);
+            if at.main <= self.revision {
+                return Ok(KeyAtRevision::InEvent(at));
+            }
+            let row = self.rows.get(Family::Ev, &layout::event_key(at)).ok_or(MissingEvent)?;
+            let previous = match EventRef::read(&row).before() {
+                Before::Nothing => return Ok(KeyAtRevision::Known(None)),
+                Before::Deleted(then) => {
+                    record = None;
+                    then
+                }
+                Before::Held(held) => record.insert(Record::decode(row.slice_ref(held))).modified,
+                Before::Named(then) if then.main <= self.revision => return Ok(KeyAtRevision::InEvent(then)),
+                Before::Named(then) => then,
+            };
+            assert!(previous < at, "the event at {at:?} follows one at {previous:?}");
+            at = previous;
+        }
+        Ok(KeyAtRevision::Known(record))
+    }
+
+    /// Skips back from `at` as far as the in-memory pointers and the historical-read cache allow, but not beyond the
+    /// event that wrote the requested record.
+    fn skip_back(&mut self, key: &[u8], mut at: Revision) -> Revision {
+        let notebook = self.rows.notebook();
+        match notebook.map(|notebook| notebook.links.follow(at, self.revision)) {
+            Some(ControlFlow::Break(place)) => return place,
+            Some(ControlFlow::Continue(earlier)) => at = earlier,
+            None => {}
+        }
+        let notes = self.notes.get_or_insert_with(|| match notebook {
+            Some(notebook) => notebook.notes(self.revision, self.from, self.to),
+            None => Arc::new(RecordLocations::new(self.revision, self.from, self.to)),
+        });
+        let noted = notes.place(self.rows, key, self.newest);
+        noted.map_or(at, |noted| at.min(noted))
+    }
+}
+
+/// Decodes an event and loads its previous value.
+pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Event, MissingEvent> {
+    let named = match EventRef::read(row).before() {
+        Before::Named(then) => Some(made(rows, then)?),
+        _ => None,
+    };
+    Ok(Event::decode(at, row, named))
+}
+
+/// Returns the encoded record that the event at `then` wrote.
+fn made<R: Rows>(rows: &R, then: Revision) -> Result<Bytes, MissingEvent> {
+    let row = rows.get(Family::Ev, &layout::event_key(then)).ok_or(MissingEvent)?;
+    Ok(record_of(then, &row))
+}
+
+/// Extracts the encoded record from the row of the event at `then`.
+pub(crate) fn record_of(then: Revision, row: &Bytes) -> Bytes {
+    let record = EventRef::read(row).record.map(|record| row.slice_ref(record));
+    record.unwrap_or_else(|| panic!("the event at {then:?} is referenced as a put but is a delete"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        arena::Arena,
+        engine::{Batch, Engine, Row, memory::MemoryEngine},
+        format::record::seal,
+        history::{
+            event_cache::Change,
+            historical_cache::{CachedRows, EVENTS_PER_LOOKUP, Notebook, STEP_EVENTS},
+        },
+    };
+    use std::{cell::Cell, collections::BTreeMap};
+    use xxhash_rust::xxh3::xxh3_64;
+
+    /// A wrapper that counts point lookups and scanned events.
+    struct CountingRows<R> {
+        rows: R,
+        lookups: Cell<i64>,
+        events: Cell<i64>,
+    }
+
+    impl<R: Rows> Rows for CountingRows<R> {
+        fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+            self.lookups.set(self.lookups.get() + 1);
+            self.rows.get(family, key)
+        }
+
+        fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
+            let count = move |_: &Row| self.events.set(self.events.get() + i64::from(family == Family::Ev));
+            self.rows.scan(family, from, to).inspect(count)
+        }
+    }
+
+    /// Returns the rows after putting the numbered keys. Each value is its revision as text.
+    fn after(puts: impl Iterator<Item = (Revision, i64)>) -> CountingRows<impl Rows> {
+        let (engine, mut batch) = (MemoryEngine::default(), Batch::default());
+        let mut latest: BTreeMap<i64, Record> = BTreeMap::new();
+        for (at, number) in puts {
+            let (key, was) = (Bytes::from(format!("k{number:04}")), latest.get(&number));
+            let record = Record {
+                create_revision: was.map_or(at.main, |was| was.create_revision),
+                modified: at,
+                version: was.map_or(1, |was| was.version + 1),
+                lease: 0,
+                value: at.main.to_string().into(),
+            };
+            let before = was.map_or(Before::Nothing, |was| Before::Named(was.modified));
+            let (event, row) = seal(&key, Some(&record), before, 0, &mut Arena::default());
+            batch.put(Family::Ev, layout::event_key(at), event);
+            batch.put(Family::Cur, key, row.expect("a put has a record"));
+            latest.insert(number, record);
+        }
+        engine.write(&batch);
+        CountingRows {
+            rows: engine.snapshot(),
+            lookups: Cell::default(),
+            events: Cell::default(),
+        }
+    }
+
+    #[test]
+    fn hot_keys_do_not_cost_a_lookup_per_change() {
+        const KEYS: i64 = 10;
+        const CHANGES: i64 = 1_000;
+        let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
+        let rows = CachedRows {
+            rows: &counted,
+            notebook: &Notebook::default(),
+        };
+        let revision = 2 * KEYS;
+        let then = |from: &[u8]| -> Vec<_> {
+            let live = scan_at(&rows, from, None, revision);
+            live.map(|live| live.map(|(_, record)| (record.version, record.modified.main)))
+                .collect()
+        };
+        // The first key is written last in each round.
+        let expected: Vec<_> = [2 * KEYS].into_iter().chain(KEYS + 1..2 * KEYS).collect();
+        let expected: Vec<_> = expected.into_iter().map(|main| Ok((2, main))).collect();
+        assert_eq!(then(b"k"), expected);
+        let (lookups, events) = (counted.lookups.take(), counted.events.take());
+        assert!(
+            lookups <= STEP_EVENTS / EVENTS_PER_LOOKUP + 2 * KEYS,
+            "{lookups} look-ups"
+        );
+        assert!(events <= STEP_EVENTS + 1, "{events} events");
+        // A second read of the same revision uses the cache.
+        assert_eq!(then(b"k0005"), expected[5..]);
+        assert_eq!(counted.lookups.get(), 5, "one look-up for each key");
+    }
+
+    #[test]
+    fn links_limit_historical_scan_to_one_lookup_per_key() {
+        const KEYS: i64 = 100;
+        let counted = after((1..=20 * KEYS).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
+        let events = counted.rows.scan(Family::Ev, &[], None);
+        let changes = events.map(|(key, row)| Change {
+            at: layout::revision_of(&key),
+            row,
+        });
+        let notebook = Notebook::default();
+        notebook.links.push(&changes.collect::<Vec<_>>(), 1 << 20);
+        let rows = CachedRows {
+            rows: &counted,
+            notebook: &notebook,
+        };
+        let found = scan_at(&rows, b"k", None, 2 * KEYS - 1).map(|live| live.map(|(_, record)| record.modified.main));
+        assert!(found.eq((KEYS..2 * KEYS).map(Ok)));
+        assert_eq!((counted.lookups.get(), counted.events.get()), (KEYS, 0));
+    }
+
+    #[test]
+    fn historical_scan_cost_barely_grows_with_later_writes() {
+        const KEYS: i64 = 1_000;
+        const REVISION: i64 = 500;
+        // Each revision writes 3 random keys, so scan steps end inside revisions. Some keys are created after
+        // `REVISION`.
+        let put = |change: i64| {
+            let (main, sub) = (1 + change / 3, change % 3);
+            let number = xxh3_64(&main.to_be_bytes()) % KEYS as u64;
+            (Revision { main, sub }, (number as i64 + 7 * sub) % KEYS)
+        };
+        let then = (0..3 * REVISION).map(put);
+        let expected: BTreeMap<_, _> = then.map(|(at, number)| (number, at)).collect();
+        let costs = [10 * KEYS, 100 * KEYS].map(|since| {
+            let counted = after((0..3 * REVISION + since).map(put));
+            let found = scan_at(&counted, b"k", None, REVISION).map(|live| live.map(|(_, record)| record.modified));
+            assert!(found.eq(expected.values().copied().map(Ok)));
+            counted.lookups.get() + counted.events.get() / EVENTS_PER_LOOKUP
+        });
+        assert!(costs[1] < 2 * costs[0], "{costs:?} lookup equivalents");
+    }
+}

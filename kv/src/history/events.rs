@@ -1,0 +1,280 @@
+//! Reads the events from a revision on. All watches use this, whether they are up to date, catching up or resuming.
+//!
+//! A page holds whole revisions. It ends when it reaches its size limit or has scanned many events, and the next page
+//! starts at `next_revision`. Recent events come from the event cache. Older ones are read from `ev`, with a new scan
+//! for each page.
+
+use crate::{
+    engine::{Cached, Engine, Family, Rows, Snapshot},
+    format::{
+        layout,
+        record::{Before, Event, EventRef, PrevKv, Revision},
+    },
+    history,
+    history::event_cache::{Change, Segment},
+    mutants,
+    read::view::View,
+};
+use bytes::Bytes;
+use proto::KeyRange;
+use std::{borrow::Borrow, convert::Infallible, sync::Arc};
+
+/// Maximum event-cache segments per page, so that a lagging watch holds the cache's lock only briefly.
+const PAGE_SEGMENTS_MAX: usize = 1024;
+/// Maximum events scanned for one page, whether or not they match.
+const PAGE_EVENTS_MAX: usize = 64 * 1024;
+
+/// The events of consecutive revisions.
+#[derive(Clone, Debug, Default)]
+pub struct EventsPage {
+    /// The events of whole revisions, in order.
+    pub events: Vec<Event>,
+    /// The first revision that the page does not cover.
+    pub next_revision: i64,
+}
+
+/// The error for a requested revision that is compacted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compacted {
+    /// The oldest revision that is still available.
+    pub compact_revision: i64,
+}
+
+/// A page being filled.
+struct PageBuilder<'a> {
+    page: EventsPage,
+    range: &'a KeyRange,
+    bytes: usize,
+    bytes_max: usize,
+    scanned: usize,
+    revision: i64,
+}
+
+/// A cache miss: the request needs a disk read.
+struct CacheMiss;
+
+impl<E: Engine> View<E> {
+    /// Returns a page of a range's events, from a revision up to this view's. May read the disk.
+    pub fn events(
+        &self,
+        range: &KeyRange,
+        from_revision: i64,
+        bytes_max: usize,
+        prev_kv: PrevKv,
+    ) -> Result<EventsPage, Compacted> {
+        let builder = PageBuilder::new(range, from_revision, bytes_max);
+        let read = |key: &[u8]| Ok(self.snapshot.get(Family::Ev, key));
+        if let Ok(page) = self.recent_events(builder, prev_kv, read) {
+            return page;
+        }
+        let from = layout::revision_key(from_revision);
+        let end = layout::revision_key(self.revision() + 1);
+        let rows = self.snapshot.scan(Family::Ev, &from, Some(&end));
+        let mut incomplete = None;
+        let changes = rows.map(|(key, row)| Change {
+            at: layout::revision_of(&key),
+            row,
+        });
+        let builder = PageBuilder::new(range, from_revision, bytes_max);
+        let Ok(page) = builder.fill(changes, PAGE_EVENTS_MAX, self.revision(), |change| {
+            let read = |then| Ok::<_, Infallible>(self.snapshot.get(Family::Ev, &layout::event_key(then)));
+            self.event(change, prev_kv, read, &mut incomplete)
+        });
+        self.explain(from_revision, incomplete)?;
+        Ok(page)
+    }
+
+    /// Returns a key's last `count` events before a revision, newest first, and whether older ones exist. Returns fewer
+    /// once they reach `bytes_max`. May read the disk.
+    pub fn last_events(&self, key: &[u8], before: i64, count: usize, bytes_max: usize) -> (Vec<Event>, bool) {
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut next = history::last_change(&self.snapshot, key);
+        while let Some(at) = next.filter(|at| at.main >= self.compact_revision()) {
+            // A missing event was compacted concurrently.
+            let Some(row) = self.snapshot.get(Family::Ev, &layout::event_key(at)) else {
+                break;
+            };
+            next = history::change_before(&row);
+            if at.main >= before {
+                continue;
+            }
+            if events.len() == count || bytes >= bytes_max {
+                return (events, true);
+            }
+            let event = if self.is_before_wanted(at, PrevKv::With) {
+                history::event(&self.snapshot, at, &row)
+            } else {
+                Ok(Event::decode(at, &row, None))
+            };
+            let Ok(event) = event else { break };
+            bytes += event.bytes();
+            events.push(event);
+        }
+        (events, false)
+    }
+
+    /// Returns the same as [`Self::events`], or `None` if that needs a disk read.
+    pub fn events_in_memory(
+        &self,
+        range: &KeyRange,
+        from_revision: i64,
+        bytes_max: usize,
+        prev_kv: PrevKv,
+    ) -> Option<Result<EventsPage, Compacted>> {
+        let builder = PageBuilder::new(range, from_revision, bytes_max);
+        let read = |key: &[u8]| match self.snapshot.get_cached(Family::Ev, key) {
+            Cached::Hit(row) => Ok(row),
+            Cached::Miss => Err(CacheMiss),
+        };
+        self.recent_events(builder, prev_kv, read).ok()
+    }
+
+    /// Calls `see` with the key and revision of each change from a revision on. Returns false if they are not all
+    /// cached.
+    pub fn changed_keys(&self, from_revision: i64, mut see: impl FnMut(&[u8], i64)) -> bool {
+        let segments = self.segments(from_revision, usize::MAX);
+        for segment in segments.iter().flatten() {
+            for change in segment.between(from_revision, self.revision()) {
+                see(EventRef::read(&change.row).key, change.at.main);
+            }
+        }
+        segments.is_some()
+    }
+
+    fn segments(&self, from_revision: i64, count_max: usize) -> Option<Vec<Arc<Segment>>> {
+        let recent = self.shared.read();
+        Some(
+            recent
+                .event_cache
+                .since(from_revision)?
+                .take(count_max)
+                .cloned()
+                .collect(),
+        )
+    }
+
+    /// Fills a page from the event cache, if it has all events. `read` loads referenced events that are not cached.
+    fn recent_events(
+        &self,
+        builder: PageBuilder<'_>,
+        prev_kv: PrevKv,
+        read: impl Fn(&[u8]) -> Result<Option<Bytes>, CacheMiss>,
+    ) -> Result<Result<EventsPage, Compacted>, CacheMiss> {
+        let from_revision = builder.revision;
+        if from_revision < self.compact_revision() {
+            return Ok(Err(Compacted {
+                compact_revision: self.compact_revision(),
+            }));
+        }
+        if from_revision > self.revision() {
+            return Ok(Ok(builder.page));
+        }
+        let segments = self.segments(from_revision, PAGE_SEGMENTS_MAX).ok_or(CacheMiss)?;
+        let cut = segments.get(PAGE_SEGMENTS_MAX - 1);
+        let last = cut.map_or(i64::MAX, |segment| segment.last).min(self.revision());
+        let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
+        let mut incomplete = None;
+        let read = |then| {
+            let kept = self.shared.read().event_cache.look_back(then);
+            kept.map_or_else(|| read(&layout::event_key(then)), |row| Ok(Some(row)))
+        };
+        let event = |change: &Change| self.event(change, prev_kv, read, &mut incomplete);
+        let page = builder.fill(changes, PAGE_EVENTS_MAX, last, event)?;
+        if incomplete.is_some()
+            && let Err(compacted) = self.explain(from_revision, incomplete)
+        {
+            return Ok(Err(compacted));
+        }
+        Ok(Ok(page))
+    }
+
+    /// Returns an error if a concurrent compaction passed `from_revision`, because it can remove rows even from a
+    /// snapshot. Panics if the event at `incomplete` references a missing event and no compaction explains that.
+    fn explain(&self, from_revision: i64, incomplete: Option<i64>) -> Result<(), Compacted> {
+        let compact_revision = self.shared.read().compact_revision;
+        if from_revision < compact_revision {
+            return Err(Compacted { compact_revision });
+        }
+        assert!(
+            incomplete.is_none_or(|revision| revision <= compact_revision),
+            "the previous value of the event at {incomplete:?} is missing but was not compacted"
+        );
+        Ok(())
+    }
+
+    /// Returns whether to load an event's previous value. At the compacted revision, that value is no longer readable.
+    fn is_before_wanted(&self, at: Revision, prev_kv: PrevKv) -> bool {
+        prev_kv == PrevKv::With && at.main > self.compact_revision()
+    }
+
+    /// Decodes a change, and loads a referenced previous value with `read`. Sets `incomplete` if that value is missing.
+    fn event<M>(
+        &self,
+        change: &Change,
+        prev_kv: PrevKv,
+        read: impl Fn(Revision) -> Result<Option<Bytes>, M>,
+        incomplete: &mut Option<i64>,
+    ) -> Result<Event, M> {
+        let mut named = None;
+        if self.is_before_wanted(change.at, prev_kv)
+            && let Before::Named(then) = EventRef::read(&change.row).before()
+        {
+            named = read(then)?.map(|row| history::record_of(then, &row));
+            if named.is_none() {
+                *incomplete = Some(change.at.main);
+            }
+        }
+        let mut event = Event::decode(change.at, &change.row, named);
+        // The row may embed a previous value that is already compacted.
+        if event.revision <= self.compact_revision() {
+            event.prev = None;
+        }
+        Ok(event)
+    }
+}
+
+impl<'a> PageBuilder<'a> {
+    fn new(range: &'a KeyRange, from_revision: i64, bytes_max: usize) -> Self {
+        let page = EventsPage {
+            events: Vec::new(),
+            next_revision: from_revision,
+        };
+        Self {
+            page,
+            range,
+            bytes: 0,
+            bytes_max,
+            scanned: 0,
+            revision: from_revision,
+        }
+    }
+
+    /// Fills the page from changes that end at revision `last`. Takes at least one revision, and decodes only the
+    /// changes in the range.
+    fn fill<M>(
+        mut self,
+        changes: impl Iterator<Item = impl Borrow<Change>>,
+        scanned_max: usize,
+        last: i64,
+        mut event: impl FnMut(&Change) -> Result<Event, M>,
+    ) -> Result<EventsPage, M> {
+        for change in changes {
+            let change = change.borrow();
+            let revision = change.at.main;
+            let is_full = self.bytes >= self.bytes_max || self.scanned >= scanned_max;
+            if revision != self.revision && is_full {
+                self.page.next_revision = if mutants::is("watch-drops") { last + 1 } else { revision };
+                return Ok(self.page);
+            }
+            self.revision = revision;
+            self.scanned += 1;
+            if self.range.contains(EventRef::read(&change.row).key) {
+                let event = event(change)?;
+                self.bytes += event.bytes();
+                self.page.events.push(event);
+            }
+        }
+        self.page.next_revision = last + 1;
+        Ok(self.page)
+    }
+}

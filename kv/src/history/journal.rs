@@ -1,0 +1,335 @@
+//! The journal records what events omit about a log entry: its time, its authors, and its lease and user changes.
+//!
+//! ```text
+//!   entry   commands                       row key: revision after the entry, entry index
+//!   7       put a, put b     by ann        j 3 7   first 2, by ann
+//!   8       grant a lease                  j 3 8   first 4, no author, a lease
+//!   9       put a by ann, put c by bob     j 5 9   first 4, by ann, bob from 5 on
+//! ```
+//! A revision is described by the first row at or after it. No command result and no hash depends on these rows, so
+//! members that run different releases may have different ones. They are swept after a compaction.
+
+use bytes::Bytes;
+use prost::Message;
+use proto::{
+    Error,
+    node::{Author, ChangeAuth, ChangedLease, Command, CommandBatch, Journal, change_auth::Change, command::Op},
+};
+
+use crate::{
+    engine::{Engine, Family, Rows},
+    format::{layout, record::Revision},
+    read::view::View,
+    store::apply::{LeaseChange, Response},
+};
+
+/// Revisions scanned in the first step of a backward search by time. Each further step doubles.
+const STEP_BACK: i64 = 1024;
+
+/// Builds the journal row of the entry being applied.
+pub(crate) struct Entry {
+    row: Journal,
+    /// The store's revision before the next command.
+    revision: i64,
+    /// Whether the entry replays another cluster's changes, which bring their own journal rows.
+    is_replay: bool,
+}
+
+impl Entry {
+    /// Starts the row of an entry that is applied at `revision`.
+    pub(crate) fn new(batch: &CommandBatch, revision: i64) -> Self {
+        Self {
+            row: Journal {
+                time_ms: batch.time_ms,
+                first: revision + 1,
+                ..Journal::default()
+            },
+            revision,
+            is_replay: false,
+        }
+    }
+
+    /// Records an applied command. `revision` is the store's revision after it.
+    pub(crate) fn note(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
+        if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
+            self.row.users.push(without_key(change));
+        }
+        if matches!(command.op, Some(Op::Follow(_))) && (result.is_ok() || revision != self.revision) {
+            (self.row.first, self.revision, self.is_replay) = (revision + 1, revision, true);
+            return;
+        }
+        if revision == self.revision {
+            return;
+        }
+        let is_expiry = matches!(command.op, Some(Op::LeaseExpire(_)));
+        let is_same =
+            |last: &Author| last.user == command.user && last.client == command.client && last.is_expiry == is_expiry;
+        if !self.row.authors.last().is_some_and(is_same) {
+            self.row.authors.push(Author {
+                behind: (self.revision + 1 - self.row.first) as u32,
+                user: command.user.clone(),
+                client: command.client.clone(),
+                is_expiry,
+            });
+        }
+        self.revision = revision;
+    }
+
+    /// Returns the key and the row, or `None` if there is nothing to record.
+    pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
+        if !self.is_replay {
+            self.row.leases = leases.iter().map(changed).collect();
+        }
+        let Journal {
+            authors, leases, users, ..
+        } = &self.row;
+        let is_empty = authors.is_empty() && leases.is_empty() && users.is_empty();
+        let at = Revision {
+            main: self.revision,
+            sub: index as i64,
+        };
+        (!is_empty).then(|| (layout::journal(at), self.row.encode_to_vec().into()))
+    }
+}
+
+fn changed(change: &LeaseChange) -> ChangedLease {
+    match *change {
+        LeaseChange::Granted { id, ttl } => ChangedLease { id, ttl },
+        LeaseChange::Revoked { id } => ChangedLease { id, ttl: 0 },
+    }
+}
+
+/// Removes the token signing key, with which a reader of the journal could impersonate any user.
+fn without_key(change: &ChangeAuth) -> ChangeAuth {
+    let mut change = change.clone();
+    if let Some(Change::Enable(enable)) = &mut change.change {
+        enable.token_key = Bytes::new();
+    }
+    change
+}
+
+/// The time and author of a revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// Unix time in milliseconds by the leader's clock; 0 if unknown.
+    pub time_ms: u64,
+    /// The user name; empty if authentication was disabled.
+    pub user: Bytes,
+    /// The client's address.
+    pub client: Bytes,
+    /// Whether a lease expiry caused the revision, rather than a client.
+    pub is_expiry: bool,
+}
+
+/// The result of looking up a revision by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AtTime {
+    /// The last revision created by that time, and its timestamp.
+    Revision(i64, u64),
+    /// No known revision is that old. Contains the earliest known timestamp, or 0 if there is none.
+    Before(u64),
+}
+
+impl<E: Engine> View<E> {
+    /// Returns the time and author of a revision. They are unknown if the revision is compacted or was applied by a
+    /// release without a journal. May read the disk.
+    pub fn origin(&self, revision: i64) -> Origin {
+        let from = layout::journal(Revision { main: revision, sub: 0 });
+        let row = self
+            .snapshot
+            .scan(Family::Meta, &from, Some(&[layout::JOURNAL + 1]))
+            .next();
+        let row = row.map(|(_, row)| read(&row));
+        let Some(row) = row.filter(|row| row.first <= revision) else {
+            return Origin::default();
+        };
+        let is_by_then = |author: &&Author| row.first + i64::from(author.behind) <= revision;
+        let author = row.authors.iter().take_while(is_by_then).last();
+        author.map_or_else(Origin::default, |author| Origin {
+            time_ms: row.time_ms,
+            user: author.user.clone(),
+            client: author.client.clone(),
+            is_expiry: author.is_expiry,
+        })
+    }
+
+    /// Returns the last revision created by a given time. The search runs backward, so a former leader whose clock ran
+    /// ahead does not hide later revisions. May read the disk; older times take longer.
+    pub fn at_time(&self, time_ms: u64) -> AtTime {
+        let first = self.compact_revision().max(0);
+        let (mut end, mut step, mut earliest) = (self.revision() + 1, STEP_BACK, 0);
+        while end > first {
+            let begin = (end - step).max(first);
+            let [from, to] = [begin, end].map(|main| layout::journal(Revision { main, sub: 0 }));
+            let rows = self.snapshot.scan(Family::Meta, &from, Some(&to));
+            let rows = rows.map(|(key, row)| (layout::revision_of(&key[1..]).main, read(&row)));
+            let (mut found, mut earliest_here) = (None, 0);
+            for (revision, row) in rows.filter(|(_, row)| row.time_ms > 0 && !row.authors.is_empty()) {
+                if row.time_ms <= time_ms {
+                    found = Some(AtTime::Revision(revision, row.time_ms));
+                }
+                if earliest_here == 0 {
+                    earliest_here = row.time_ms;
+                }
+            }
+            if let Some(found) = found {
+                return found;
+            }
+            if earliest_here > 0 {
+                earliest = earliest_here;
+            }
+            (end, step) = (begin, 2 * step);
+        }
+        AtTime::Before(earliest)
+    }
+}
+
+/// Decodes a journal row.
+pub(crate) fn read(row: &Bytes) -> Journal {
+    Journal::decode(row.clone()).unwrap_or_else(|error| panic!("corrupt journal: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::{
+        COMMAND_VERSION,
+        etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest},
+        node::{EnableAuth, LeaseExpire, Membership},
+    };
+
+    use super::*;
+    use crate::{LogEntry, MemoryEngine, Store, StoreOptions};
+
+    const TERM: u64 = 1;
+
+    struct Written(Store<MemoryEngine>);
+
+    impl Written {
+        fn new() -> Self {
+            let mut store = Store::open(MemoryEngine::default(), StoreOptions::default());
+            store.bootstrap(Membership::default());
+            Self(store)
+        }
+
+        /// Applies the commands as one entry.
+        fn by(&mut self, time_ms: u64, commands: &[(&'static str, Op)]) {
+            let commands = commands.iter().map(|(user, op)| Command {
+                op: Some(op.clone()),
+                user: Bytes::from_static(user.as_bytes()),
+                client: Bytes::from_static(b"10.0.0.7"),
+                ..Command::default()
+            });
+            let batch = CommandBatch {
+                version: COMMAND_VERSION,
+                commands: commands.collect(),
+                time_ms,
+            };
+            self.0.apply(&[LogEntry {
+                index: self.0.applied().index + 1,
+                term: TERM,
+                data: batch.encode_to_vec().into(),
+                changes_members: false,
+            }]);
+        }
+
+        fn who(&self, revision: i64) -> (u64, String, bool) {
+            let origin = self.0.view().origin(revision);
+            let user = String::from_utf8_lossy(&origin.user).into_owned();
+            assert_eq!(origin.client.is_empty(), origin == Origin::default());
+            (origin.time_ms, user, origin.is_expiry)
+        }
+
+        fn rows(&self) -> usize {
+            let view = self.0.view();
+            view.snapshot
+                .count(Family::Meta, &[layout::JOURNAL], Some(&[layout::JOURNAL + 1]))
+        }
+    }
+
+    fn put(key: &'static str, lease: i64) -> Op {
+        Op::Put(PutRequest {
+            key: key.into(),
+            lease,
+            ..PutRequest::default()
+        })
+    }
+
+    #[test]
+    fn records_the_author_of_each_revision() {
+        let mut store = Written::new();
+        let grant = Op::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 9 });
+        let expire = Op::LeaseExpire(LeaseExpire {
+            term: TERM,
+            ids: vec![5],
+        });
+        store.by(10, &[("ann", put("a", 0)), ("ann", put("b", 0))]);
+        store.by(20, &[("ann", grant)]);
+        store.by(
+            30,
+            &[("bob", put("refused", 6)), ("ann", put("a", 5)), ("bob", put("c", 0))],
+        );
+        store.by(0, &[("bob", put("c", 0))]);
+        store.by(50, &[("", expire)]);
+        let who: Vec<_> = (1..=8).map(|revision| store.who(revision)).collect();
+        let by = |time_ms, user: &str| (time_ms, user.to_owned(), false);
+        let nobody = by(0, "");
+        let expected = [
+            nobody.clone(),
+            by(10, "ann"),
+            by(10, "ann"),
+            by(30, "ann"),
+            by(30, "bob"),
+            by(0, "bob"),
+            (50, String::new(), true),
+            nobody,
+        ];
+        assert_eq!(who, expected);
+        assert_eq!(store.rows(), 5);
+        store.by(
+            60,
+            &[(
+                "ann",
+                Op::Compact(CompactionRequest {
+                    revision: 5,
+                    physical: false,
+                }),
+            )],
+        );
+        while store.0.sweep() {}
+        assert_eq!(store.who(5), by(30, "bob"), "the compacted revision keeps its author");
+        assert_eq!(store.rows(), 3);
+    }
+
+    #[test]
+    fn search_by_time_tolerates_clock_skew() {
+        let mut store = Written::new();
+        assert_eq!(store.0.view().at_time(5), AtTime::Before(0));
+        // Revisions 2 to 5000. Some come from a leader whose clock was 1 hour ahead.
+        for revision in 2..=5_000_u64 {
+            let ahead = if (100..=200).contains(&revision) { 3_600_000 } else { 0 };
+            store.by(10 * revision + ahead, &[("ann", put("a", 0))]);
+        }
+        let view = store.0.view();
+        for (time_ms, expected) in [
+            (50_000, AtTime::Revision(5_000, 50_000)),
+            (49_999, AtTime::Revision(4_999, 49_990)),
+            (2_019, AtTime::Revision(201, 2_010)),
+            (995, AtTime::Revision(99, 990)),
+            (20, AtTime::Revision(2, 20)),
+            (19, AtTime::Before(20)),
+        ] {
+            assert_eq!(view.at_time(time_ms), expected, "at {time_ms}");
+        }
+    }
+
+    #[test]
+    fn omits_the_token_signing_key() {
+        let enable = ChangeAuth {
+            change: Some(Change::Enable(EnableAuth {
+                token_key: "secret".into(),
+            })),
+        };
+        let told = without_key(&enable);
+        assert!(!told.encode_to_vec().windows(6).any(|bytes| bytes == b"secret"));
+    }
+}

@@ -1,0 +1,39 @@
+//! The MVCC history: events for watches, and reads at an earlier revision.
+//!
+//! `cur` holds only the latest record of each key. Every change also appends an event to `ev`, in revision order.
+//!
+//! | module | role |
+//! |---|---|
+//! | `events` | reads pages of events for watches |
+//! | `event_cache` | keeps the most recent events in memory |
+//! | `reference_window` | decides whether a new event references the previous value or embeds a copy |
+//! | `journal` | records the time and author of each revision, and changes to leases and users |
+//!
+//! # Finding an old value
+//!
+//! A key that has not changed since the requested revision is read from `cur`. For any other key, the read must find
+//! the event that holds the old record. [`record_at`] and [`scan_at`] combine three methods, and try them in this order
+//! at each step back:
+//!
+//! | module | method | applies |
+//! |---|---|---|
+//! | `revision_pointers` | follows the key's changes in memory | to recent revisions' first events, until a restart |
+//! | `historical_cache` | scans the later events once for a whole range | once lookups have cost as much as a scan |
+//! | `event_chain` | reads the key's events, newest first, one lookup each | always |
+//!
+//! The event chain alone gives the correct result, and the other two only skip parts of it. Pointers make the first
+//! read of a frequently updated key fast. The cache covers what they do not: transactions that change several keys,
+//! and revisions that are old or precede a restart. Only reads through a `View` use the pointers and share the cache. A
+//! read in a write transaction has no pointers, and a cache of its own.
+
+pub(crate) mod event_cache;
+mod event_chain;
+pub(crate) mod events;
+pub(crate) mod historical_cache;
+pub(crate) mod journal;
+pub(crate) mod reference_window;
+mod revision_pointers;
+
+pub(crate) use self::event_chain::{
+    Live, MissingEvent, change_before, event, last_change, latest, record_at, record_of, scan_at, scan_latest,
+};

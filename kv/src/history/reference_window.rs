@@ -1,0 +1,179 @@
+//! The back-reference window, which decides whether an event references its previous value or embeds a copy.
+//!
+//! Embedding the previous value would double the bytes written for a frequently updated key. A reference avoids that,
+//! but the referenced event must then survive compaction. References are therefore limited to a window of recent
+//! events, measured in bytes. Each event stores the window's start (its *floor*), and a compaction keeps the events
+//! from the floor of the first event after it.
+//!
+//! A delete that embeds the previous value writes as much as it deletes, just when the user wants to free space. Large
+//! deletes, and all deletes on a full disk, therefore reference events outside the window too, unless a compaction may
+//! have dropped those. One row records how far back they point ([`FarReferences`]), and compactions keep those events
+//! until they pass the last such delete. The first release does not know this row, so it needs cluster version
+//! [`FAR_FROM`].
+
+use crate::format::{layout::number_at, state::State};
+use bytes::Bytes;
+use std::collections::VecDeque;
+
+/// Maximum bytes of previous values that the deletes of one batch embed. Further deletes use references.
+pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
+
+/// First cluster version in which a delete may reference an event outside the window.
+pub(crate) const FAR_FROM: u32 = 2;
+
+/// Number of buckets in which the window's bytes are tracked.
+const PIECES: usize = 64;
+
+/// The window of recent events that a new event may reference.
+#[derive(Debug)]
+pub(crate) struct ReferenceWindow {
+    /// (first revision, bytes), in order.
+    pieces: VecDeque<(i64, usize)>,
+    bytes: usize,
+    bytes_max: usize,
+    /// The oldest revision that may be referenced. It never decreases.
+    floor: i64,
+}
+
+impl ReferenceWindow {
+    /// Creates an empty window that starts at revision `start`.
+    pub(crate) fn new(start: i64, bytes_max: usize) -> Self {
+        Self {
+            pieces: VecDeque::new(),
+            bytes: 0,
+            bytes_max,
+            floor: start,
+        }
+    }
+
+    /// Returns the oldest revision that may be referenced.
+    pub(crate) fn floor(&self) -> i64 {
+        self.floor
+    }
+
+    /// Sets the window's size, which takes effect with the next `add`.
+    pub(crate) fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+    }
+
+    /// Records `bytes` of events for the revisions `[first, next)`, and advances the window.
+    pub(crate) fn add(&mut self, first: i64, next: i64, bytes: usize) {
+        match self.pieces.back_mut() {
+            Some((_, piece)) if bytes == 0 || *piece < self.bytes_max / PIECES => *piece += bytes,
+            _ => self.pieces.push_back((first, bytes)),
+        }
+        self.bytes += bytes;
+        while self.bytes > self.bytes_max {
+            let (_, piece) = self.pieces.pop_front().expect("a window with bytes has a bucket");
+            self.bytes -= piece;
+            self.floor = self.pieces.front().map_or(next, |(first, _)| *first);
+        }
+    }
+}
+
+/// The rules for which events the changes of a batch may reference.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReferenceRules {
+    /// The oldest revision that any event may reference.
+    pub(crate) floor: i64,
+    /// Existing deletes that reference events below `floor`.
+    pub(crate) far: Option<FarReferences>,
+    /// Whether the cluster version allows such deletes.
+    pub(crate) may_be_far: bool,
+    /// Records written up to this revision may have lost their events to a compaction.
+    unnamed_until: i64,
+    unnamed_bytes: i64,
+}
+
+impl ReferenceRules {
+    /// Creates the rules after a compaction or a restart. If the store was ever compacted, assumes that any live record
+    /// may have lost its event.
+    pub(crate) fn new(floor: i64, far: Option<FarReferences>, may_be_far: bool, state: &State) -> Self {
+        let is_compacted = state.compact_revision > 0;
+        Self {
+            floor,
+            far,
+            may_be_far,
+            unnamed_until: if is_compacted { state.revision } else { 0 },
+            unnamed_bytes: if is_compacted { state.live_bytes } else { 0 },
+        }
+    }
+
+    /// Records that a record written at revision `made` was overwritten or deleted.
+    pub(crate) fn replaced(&mut self, made: i64, live_bytes: i64) {
+        if made <= self.unnamed_until {
+            self.unnamed_bytes -= live_bytes;
+        }
+    }
+
+    /// Returns the maximum bytes that deleting all keys would have to embed.
+    pub(crate) fn unnamed_bytes(&self, live_bytes: i64) -> u64 {
+        let held = if self.may_be_far {
+            self.unnamed_bytes
+        } else {
+            live_bytes
+        };
+        held.max(0) as u64
+    }
+}
+
+/// A summary of the deletes that reference events outside the window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FarReferences {
+    /// The revision of the last such delete.
+    last: i64,
+    /// The oldest revision that they reference.
+    named: i64,
+}
+
+impl FarReferences {
+    /// Extends `before` with a delete at `revision` that references revision `named`.
+    pub(crate) fn with(before: Option<Self>, revision: i64, named: i64) -> Self {
+        let named = before.map_or(named, |before| before.named.min(named));
+        Self { last: revision, named }
+    }
+
+    /// Returns the oldest revision that a compaction must keep for these deletes.
+    pub(crate) fn needed(self, compacted: i64) -> Option<i64> {
+        (compacted < self.last).then_some(self.named)
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        [self.last.to_be_bytes(), self.named.to_be_bytes()].concat().into()
+    }
+
+    pub(crate) fn decode(row: &[u8]) -> Self {
+        Self {
+            last: number_at(row, 0),
+            named: number_at(row, 8),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn window_is_bounded_in_bytes() {
+        let mut reach = ReferenceWindow::new(5, 1000);
+        assert_eq!(reach.floor(), 5);
+        reach.add(5, 7, 600);
+        reach.add(7, 8, 400);
+        assert_eq!(reach.floor(), 5);
+        reach.add(8, 9, 1);
+        assert_eq!(reach.floor(), 7);
+        reach.add(9, 20, 2000);
+        assert_eq!(reach.floor(), 20, "the batch is larger than the window");
+    }
+
+    #[test]
+    fn small_batches_share_a_bucket() {
+        let mut reach = ReferenceWindow::new(1, 6400);
+        for revision in 1..=10_000 {
+            reach.add(revision, revision + 1, 1);
+        }
+        assert!(reach.pieces.len() <= PIECES + 1);
+        assert!((3500..=3700).contains(&reach.floor()), "{}", reach.floor());
+    }
+}

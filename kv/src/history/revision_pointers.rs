@@ -1,0 +1,218 @@
+//! Previous-revision pointers (links). For each recent revision they say when its key last changed, so that a
+//! historical read can follow a key's changes without reading events.
+//!
+//! ```text
+//! revision   6   7   8   9        "a" was written at 3, 6 and 9. Reading it at 5:
+//! link       3   -   1   3        9 - 3 = 6, which is too new; 6 - 3 = 3, which is the result
+//! ```
+//! A link takes 4 bytes and stores no key, and the writer only appends. An index by key and revision would also avoid
+//! the reads, but would add a search to every write.
+//!
+//! Links connect only the first events of revisions, because Kubernetes changes one key at a time. They are only an
+//! optimization: they start empty after a restart, and where they end a reader uses `historical_cache` and
+//! `event_chain`.
+
+#![allow(clippy::disallowed_types, reason = "a short lock that readers share with the writer")]
+
+use crate::{
+    format::record::{Before, EventRef, Revision},
+    history::event_cache::Change,
+};
+use std::{
+    collections::VecDeque,
+    iter,
+    num::NonZeroU32,
+    ops::ControlFlow,
+    sync::{RwLock, RwLockWriteGuard},
+};
+
+/// Number of links that can be followed in the time of one lookup. For longer chains the historical-read cache is
+/// faster.
+const LINKS_PER_LOOKUP: usize = 64;
+const NO_PANIC: &str = "nothing that holds this lock panics: a panic ends the process";
+
+/// The links of the latest revisions.
+#[derive(Debug, Default)]
+pub(crate) struct Links(RwLock<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// The revision of the first link.
+    start: i64,
+    links: VecDeque<Option<Link>>,
+}
+
+/// The distance in revisions, times 2. The low bit is set if the event references its previous value, in which case
+/// compaction keeps the earlier event.
+#[derive(Clone, Copy, Debug)]
+struct Link(NonZeroU32);
+
+impl Links {
+    /// Adds the changes of one batch. Evicts the oldest links to stay within `bytes_max`.
+    pub(crate) fn push(&self, changes: &[Change], bytes_max: usize) {
+        let count_max = (bytes_max / size_of::<Option<Link>>()).clamp(1, i32::MAX as usize) as i64;
+        let mut kept = self.write();
+        for change in changes {
+            if let Some(link) = Link::of(change) {
+                kept.forget_before(change.at.main + 1 - count_max);
+                kept.push(change.at.main, link);
+            }
+        }
+    }
+
+    /// Drops the links up to a compacted revision.
+    pub(crate) fn compact(&self, revision: i64) {
+        self.write().forget_before(revision + 1);
+    }
+
+    /// Follows links back from a change after `revision`. Breaks with the event that wrote the record as of `revision`
+    /// if that event is referenced, and otherwise with the first change after it. Continues with the earliest change
+    /// reached if the links do not go that far.
+    pub(crate) fn follow(&self, mut at: Revision, revision: i64) -> ControlFlow<Revision, Revision> {
+        let kept = self.0.read().expect(NO_PANIC);
+        for _ in 0..LINKS_PER_LOOKUP {
+            let Some(link) = kept.link(at) else { break };
+            let main = at.main - link.revisions();
+            let earlier = Revision { main, sub: 0 };
+            if main <= revision {
+                return ControlFlow::Break(if link.is_named() { earlier } else { at });
+            }
+            at = earlier;
+        }
+        ControlFlow::Continue(at)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Kept> {
+        self.0.write().expect(NO_PANIC)
+    }
+}
+
+impl Kept {
+    fn push(&mut self, main: i64, link: Link) {
+        if self.links.is_empty() {
+            self.start = main;
+        }
+        let skipped = usize::try_from(main - self.start - self.links.len() as i64);
+        let skipped = skipped.expect("events come in the order of their revisions");
+        self.links.extend(iter::repeat_n(None, skipped));
+        self.links.push_back(Some(link));
+    }
+
+    fn forget_before(&mut self, main: i64) {
+        let count = (main - self.start).clamp(0, self.links.len() as i64);
+        self.links.drain(..count as usize);
+        self.start += count;
+    }
+
+    fn link(&self, at: Revision) -> Option<Link> {
+        let position = usize::try_from(at.main - self.start).ok().filter(|_| at.sub == 0)?;
+        *self.links.get(position)?
+    }
+}
+
+impl Link {
+    fn of(change: &Change) -> Option<Self> {
+        let before = EventRef::read(&change.row).before();
+        let (then, named) = (before.revision()?, u32::from(matches!(before, Before::Named(_))));
+        if change.at.sub != 0 || then.sub != 0 {
+            return None;
+        }
+        let link = u32::try_from(change.at.main - then.main).ok()?.checked_mul(2)? + named;
+        link.try_into().ok().map(Self)
+    }
+
+    fn revisions(self) -> i64 {
+        i64::from(self.0.get() / 2)
+    }
+
+    fn is_named(self) -> bool {
+        self.0.get() % 2 == 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        arena::Arena,
+        format::record::{Record, seal},
+    };
+    use ControlFlow::{Break, Continue};
+
+    const ROOMY: usize = 1 << 20;
+
+    fn first(main: i64) -> Revision {
+        Revision { main, sub: 0 }
+    }
+
+    fn change(at: Revision, before: Before<'_>) -> Change {
+        let (row, _) = seal(b"k", None, before, 0, &mut Arena::default());
+        Change { at, row }
+    }
+
+    fn named(main: i64, then: i64) -> Change {
+        change(first(main), Before::Named(first(then)))
+    }
+
+    #[test]
+    fn follow_returns_earlier_event_only_if_referenced() {
+        let held = Record {
+            create_revision: 3,
+            modified: first(6),
+            version: 2,
+            lease: 0,
+            value: "v".into(),
+        };
+        let changes = [
+            named(6, 3),
+            change(first(9), Before::Held(&held.encode())),
+            change(first(12), Before::Deleted(first(9))),
+            named(15, 12),
+        ];
+        let links = Links::default();
+        links.push(&changes, ROOMY);
+        let found = [14, 11, 8, 5, 2].map(|revision| links.follow(first(15), revision));
+        let [a, b, c, d] = [12, 12, 9, 3].map(|main| Break(first(main)));
+        assert_eq!(found, [a, b, c, d, Continue(first(3))]);
+    }
+
+    #[test]
+    fn only_first_events_of_revisions_are_linked() {
+        let second = Revision { main: 6, sub: 1 };
+        let changes = [
+            named(6, 3),
+            change(second, Before::Named(first(4))),
+            change(first(7), Before::Named(second)),
+        ];
+        let links = Links::default();
+        links.push(&changes, ROOMY);
+        for at in [second, first(7)] {
+            assert_eq!(links.follow(at, 5), Continue(at));
+        }
+    }
+
+    #[test]
+    fn links_end_at_size_limit_compaction_and_long_gaps() {
+        let links = Links::default();
+        let changes: Vec<_> = (2..=50).map(|main| named(main, main - 1)).collect();
+        links.push(&changes, 40);
+        assert_eq!(links.follow(first(50), 0), Continue(first(40)));
+        links.compact(45);
+        assert_eq!(links.follow(first(50), 45), Break(first(45)));
+        assert_eq!(links.write().links.len(), 5);
+        // Revisions that only create keys take no space. The last link does not fit in 4 bytes.
+        links.push(&[named(1 << 30, 50), named(1 << 40, 1 << 30)], 40);
+        assert_eq!(links.write().links.len(), 1);
+        assert_eq!(links.follow(first(1 << 30), 0), Continue(first(50)));
+        assert_eq!(links.follow(first(1 << 40), 0), Continue(first(1 << 40)));
+    }
+
+    #[test]
+    fn follow_takes_a_bounded_number_of_steps() {
+        let links = Links::default();
+        let changes: Vec<_> = (2..=1000).map(|main| named(main, main - 1)).collect();
+        links.push(&changes, ROOMY);
+        let reached = first(1000 - LINKS_PER_LOOKUP as i64);
+        assert_eq!(links.follow(first(1000), 1), Continue(reached));
+    }
+}

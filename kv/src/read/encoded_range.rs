@@ -1,0 +1,320 @@
+//! Encodes a range response while scanning. Rows are copied once, from the engine's memory into the buffers that are
+//! sent to the client, without an allocation per row.
+//!
+//! ```text
+//!   rest     header, count, more                 other fields of RangeResponse; protobuf allows any field order
+//!   pieces   kvs: row | row ..   row | row ..    in wire format
+//!   tail     length of the remaining rows        read again from the same snapshot when they can be sent
+//! ```
+//! A gRPC message starts with its length, so a large response is scanned twice: the first scan only measures the tail.
+//! It therefore takes no more memory than a small one.
+//!
+//! A historical response has no tail, because a compaction could drop its rows between the two scans. A sorted range is
+//! collected (`range`) and left in `rest` for the caller to encode.
+
+use crate::{
+    engine::{Engine, Family, Rows},
+    format::{record::RecordRef, state::header},
+    history,
+    history::MissingEvent,
+    read::{
+        key_value_ref::WireRow,
+        range,
+        range::{At, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, UNMEASURED_BYTES_MAX},
+        range_size,
+        range_size::Cost,
+        view::View,
+    },
+};
+use bytes::{Bytes, BytesMut};
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{RangeRequest, RangeResponse},
+};
+use std::{ops::ControlFlow, sync::Arc};
+
+/// Maximum bytes that the first scan encodes. Beyond this, a second scan is cheaper than the memory.
+const PIECES_BYTES_MAX: usize = 2 << 20;
+/// Maximum bytes of a tail that are encoded per step.
+const STEP_BYTES: usize = 1 << 20;
+/// Approximate limit on the encoded bytes of all large responses together. With hundreds in flight, each gets less.
+const ALL_BYTES_MAX: usize = 128 << 20;
+/// Minimum bytes per step. Smaller steps cost more than they save.
+const STEP_BYTES_MIN: usize = 64 << 10;
+
+/// A range response, as the parts of one message.
+pub struct EncodedRange<E: Engine> {
+    /// All other fields, and any rows that are not encoded yet.
+    pub rest: RangeResponse,
+    /// Encoded rows. No buffer is empty.
+    pub pieces: Vec<Bytes>,
+    /// The remaining rows.
+    pub tail: Option<RangeTail<E>>,
+}
+
+/// Rows that are measured but not encoded yet.
+pub struct RangeTail<E: Engine> {
+    view: View<E>,
+    request: RangeRequest,
+    from: Bytes,
+    bytes: usize,
+    _counts: Arc<()>,
+}
+
+impl<E: Engine> View<E> {
+    /// Returns how many bytes a large response may encode now: its share of `ALL_BYTES_MAX`, up to `most`.
+    fn share(&self, most: usize) -> usize {
+        let answers = Arc::strong_count(&self.shared.large_responses);
+        (ALL_BYTES_MAX / answers).clamp(STEP_BYTES_MIN, most)
+    }
+
+    /// Reads a range like [`View::range`], and encodes its rows. May read the disk.
+    pub fn range_encoded(&self, request: &RangeRequest) -> Result<EncodedRange<E>, Error> {
+        let at = self.admit(request)?;
+        let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+        let is_many = !matches!(range, KeyRange::Key(_)) && !range.is_empty() && !request.count_only;
+        if is_many && range::is_in_order_of_keys(request) {
+            return self.encode_in_order(request, &range, at);
+        }
+        Ok(EncodedRange {
+            rest: self.range_at(request, at)?,
+            pieces: Vec::new(),
+            tail: None,
+        })
+    }
+
+    fn encode_in_order(&self, request: &RangeRequest, range: &KeyRange, at: At) -> Result<EncodedRange<E>, Error> {
+        let (mut walk, mut pieces) = (Walk::new(request), Pieces::default());
+        let tail = match at {
+            At::Latest => self.walk_latest(range, &mut walk, &mut pieces),
+            At::Revision(revision) => {
+                self.check_compacted(at, self.walk_historical(range, revision, &mut walk, &mut pieces))?;
+                None
+            }
+        };
+        if walk.bytes > REPLY_BYTES_MAX {
+            return Err(range::too_large(REPLY_BYTES_MAX));
+        }
+        let more = walk.next.is_some();
+        let count = match walk.next {
+            Some(next) => {
+                let count = self.check_compacted(at, self.count(range, at))?;
+                self.cache_remainder(request, at, next, count - walk.rows as i64);
+                count
+            }
+            None => walk.walked,
+        };
+        let rest = RangeResponse {
+            header: header(self.revision()),
+            more,
+            count,
+            ..RangeResponse::default()
+        };
+        let pieces = pieces.finish();
+        Ok(EncodedRange { rest, pieces, tail })
+    }
+
+    /// Encodes the first rows and measures the rest.
+    fn walk_latest(&self, range: &KeyRange, walk: &mut Walk<'_>, pieces: &mut Pieces) -> Option<RangeTail<E>> {
+        let (request, end) = (walk.request, range.to());
+        let (mut from, mut bytes) = (None, 0);
+        let bytes_max = self.share(PIECES_BYTES_MAX);
+        self.visit(request, range.from(), end.as_deref(), |key, row| {
+            if pieces.bytes >= bytes_max {
+                from = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            walk.take(key, RecordRef::read(row), |row| pieces.add(row))
+        });
+        let from = from?;
+        self.snapshot.measure(Family::Cur, &from, end.as_deref(), |key, row| {
+            walk.take(key, RecordRef::read(row), |row| bytes += row.bytes())
+        });
+        (bytes > 0).then(|| RangeTail {
+            view: self.clone(),
+            request: request.clone(),
+            from,
+            bytes,
+            _counts: Arc::clone(&self.shared.large_responses),
+        })
+    }
+
+    /// Encodes all rows as they were at a revision.
+    fn walk_historical(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        walk: &mut Walk<'_>,
+        pieces: &mut Pieces,
+    ) -> Result<(), MissingEvent> {
+        let (rows, end, request) = (self.rows(), range.to(), walk.request);
+        let mut is_measured = false;
+        for live in history::scan_at(&rows, range.from(), end.as_deref(), revision) {
+            let (key, record) = live?;
+            if walk.take(&key, record.borrowed(), |row| pieces.add(row)).is_break() {
+                break;
+            }
+            if !is_measured && pieces.bytes > UNMEASURED_BYTES_MAX {
+                is_measured = true;
+                let at = At::Revision(revision);
+                let bytes = range_size::measure(&rows, request, at, Cost::encoded(request), REPLY_BYTES_MAX)?;
+                if bytes > REPLY_BYTES_MAX {
+                    walk.bytes = bytes;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits the latest rows. Loads their values only if the response includes them.
+    fn visit(
+        &self,
+        request: &RangeRequest,
+        from: &[u8],
+        to: Option<&[u8]>,
+        see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) {
+        if request.keys_only {
+            self.snapshot.measure(Family::Cur, from, to, see);
+        } else {
+            self.snapshot.visit(Family::Cur, from, to, see);
+        }
+    }
+}
+
+/// The progress of a scan.
+struct Walk<'a> {
+    request: &'a RangeRequest,
+    limit: Option<usize>,
+    /// Number of keys scanned.
+    walked: i64,
+    rows: usize,
+    bytes: usize,
+    /// The first key beyond the limit.
+    next: Option<Bytes>,
+}
+
+impl<'a> Walk<'a> {
+    fn new(request: &'a RangeRequest) -> Self {
+        Self {
+            request,
+            limit: range::limit(request),
+            walked: 0,
+            rows: 0,
+            bytes: 0,
+            next: None,
+        }
+    }
+
+    /// Passes a row to `add` if it matches the request's filters. Breaks when the response is full.
+    fn take(&mut self, key: &[u8], record: RecordRef<'_>, add: impl FnOnce(&WireRow<'_>)) -> ControlFlow<()> {
+        self.walked += 1;
+        let Some(row) = WireRow::of(self.request, key, record) else {
+            return ControlFlow::Continue(());
+        };
+        if self.limit.is_some_and(|limit| self.rows == limit) {
+            self.next = Some(Bytes::copy_from_slice(key));
+            return ControlFlow::Break(());
+        }
+        self.rows += 1;
+        self.bytes += key.len() + row.value.len() + RESPONSE_ROW_BYTES;
+        if self.bytes > REPLY_BYTES_MAX {
+            return ControlFlow::Break(());
+        }
+        add(&row);
+        ControlFlow::Continue(())
+    }
+}
+
+impl<E: Engine> RangeTail<E> {
+    /// Returns the encoded size of the remaining rows.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns whether so many large responses are in flight that each gets a reduced share of memory.
+    pub fn is_one_of_many(&self) -> bool {
+        self.view.share(STEP_BYTES) < STEP_BYTES
+    }
+
+    /// Encodes up to about 1 MiB of further rows. Returns an empty list at the end. May read the disk.
+    pub fn next_pieces(&mut self) -> Vec<Bytes> {
+        let mut pieces = Pieces::default();
+        let mut next = None;
+        let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
+        let end = range.to();
+        let (request, left) = (&self.request, self.bytes);
+        let bytes_max = self.view.share(STEP_BYTES);
+        let see = |key: &[u8], row: &[u8]| {
+            let Some(row) = WireRow::of(request, key, RecordRef::read(row)) else {
+                return ControlFlow::Continue(());
+            };
+            // Rows beyond the limit are not part of the announced length.
+            if pieces.bytes == left {
+                return ControlFlow::Break(());
+            }
+            if pieces.bytes >= bytes_max {
+                next = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            pieces.add(&row);
+            ControlFlow::Continue(())
+        };
+        if left > 0 {
+            self.view.visit(request, &self.from, end.as_deref(), see);
+        }
+        let read = pieces.bytes;
+        assert!(
+            read <= left && (next.is_some() || read == left),
+            "a second walk over a snapshot found {read} bytes where the first had found {left}"
+        );
+        self.bytes -= read;
+        if let Some(next) = next {
+            self.from = next;
+        }
+        pieces.finish()
+    }
+}
+
+/// Buffers of consecutive encoded rows.
+#[derive(Default)]
+struct Pieces {
+    full: Vec<Bytes>,
+    piece: BytesMut,
+    bytes: usize,
+}
+
+impl Pieces {
+    const FIRST_BYTES: usize = 4 << 10;
+    const BYTES_MAX: usize = 256 << 10;
+
+    fn add(&mut self, row: &WireRow<'_>) {
+        let bytes = row.bytes();
+        self.reserve(bytes);
+        row.encode(&mut self.piece);
+        self.bytes += bytes;
+    }
+
+    /// Ensures capacity for `bytes`. Buffers double in size, up to what HTTP/2 sends in one write.
+    fn reserve(&mut self, bytes: usize) {
+        if self.piece.capacity() - self.piece.len() >= bytes {
+            return;
+        }
+        let next = (2 * self.piece.capacity()).clamp(Self::FIRST_BYTES, Self::BYTES_MAX);
+        let full = std::mem::replace(&mut self.piece, BytesMut::with_capacity(next.max(bytes)));
+        self.keep(full);
+    }
+
+    fn keep(&mut self, piece: BytesMut) {
+        if !piece.is_empty() {
+            self.full.push(piece.freeze());
+        }
+    }
+
+    fn finish(mut self) -> Vec<Bytes> {
+        let last = std::mem::take(&mut self.piece);
+        self.keep(last);
+        self.full
+    }
+}

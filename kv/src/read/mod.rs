@@ -1,0 +1,22 @@
+//! The read path: a [`View`](view::View) of the state at one revision, and the range requests that it serves.
+//!
+//! | module | role |
+//! |---|---|
+//! | `view` | the entry point: an immutable snapshot of the state that any number of readers share |
+//! | `range` | the semantics of a range request: revision, filters, sorting and limit |
+//! | `encoded_range` | the fast path of Range, which encodes the response while it scans |
+//! | `range_chunks` | splits a range into the chunks of a RangeStream response |
+//! | `range_size` | computes a response's size without building it |
+//! | `count_index` | counts the keys of a range without scanning all of them |
+//! | `key_value_ref` | encodes a stored row as a protobuf `KeyValue` without allocating |
+//!
+//! Transactions also use `range`, on top of the uncommitted write batch. Watches and reads at an earlier revision are
+//! in `history`.
+
+pub(crate) mod count_index;
+pub(crate) mod encoded_range;
+pub(crate) mod key_value_ref;
+pub(crate) mod range;
+pub(crate) mod range_chunks;
+pub(crate) mod range_size;
+pub(crate) mod view;

@@ -1,0 +1,408 @@
+//! Executes a RangeRequest: revision, filters, sorting, limit, count and `more`, each with etcd's quirks.
+//!
+//! | quirk | what happens |
+//! |---|---|
+//! | count | counts all keys in the range, regardless of limit and filters |
+//! | order NONE, target not KEY | the first limit + 1 *keys* are fetched, and only those are sorted |
+//! | filters | apply to the fetched keys, before sorting and the limit; `more` refers to the filtered list |
+//! | keys_only | only the value is omitted; the lease stays, as in etcd 3.4 to 3.6 |
+//! | revision <= 0 | the latest (inside a transaction the check comes first, see `txn`) |
+//!
+//! Pairs that a limit will cut are dropped during the scan, and the scan fails when it holds more than its caller
+//! allows. `range_size` computes that size in advance. The caller supplies the count when the scan does not see every
+//! key.
+
+use crate::{
+    arena::Arena,
+    engine::{Family, Rows},
+    format::{record::Record, state::header},
+    history,
+    history::{Live, MissingEvent},
+    mutants,
+    read::range_size::Cost,
+};
+use bytes::Bytes;
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{
+        RangeRequest, RangeResponse,
+        range_request::{SortOrder, SortTarget},
+    },
+    mvccpb::KeyValue,
+};
+use std::cmp::Ordering;
+
+/// Maximum size of the response to one request: below gRPC's limit of 2 GiB per message, and small enough for a small
+/// machine to hold once. Apply rejects a transaction with a single range above it, so changing it takes a new cluster
+/// version.
+pub const REPLY_BYTES_MAX: usize = 512 << 20;
+/// Maximum bytes of a range that are collected before its full size is checked. Smaller ranges are scanned only once.
+pub const UNMEASURED_BYTES_MAX: usize = 64 << 20;
+/// Overhead of a pair in an encoded response.
+pub const RESPONSE_ROW_BYTES: usize = 64;
+/// Number of rows beyond twice the limit that triggers sorting and truncation.
+const SORT_SLACK_ROWS: usize = 1024;
+/// Number of bytes beyond twice the size after the last truncation that also triggers it.
+const SORT_SLACK_BYTES: usize = 4 << 20;
+
+/// The revision at which to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum At {
+    /// The latest revision.
+    Latest,
+    /// An earlier revision that is not compacted.
+    Revision(i64),
+}
+
+/// Resolves a requested revision. Fails if it is compacted or in the future.
+pub fn at(requested: i64, current: i64, compact: i64) -> Result<At, Error> {
+    if requested <= 0 || requested == current {
+        Ok(At::Latest)
+    } else if requested > current {
+        Err(Error::FutureRev)
+    } else if requested < compact || (requested == compact && mutants::is("compaction-off-by-one")) {
+        Err(Error::Compacted)
+    } else {
+        Ok(At::Revision(requested))
+    }
+}
+
+/// Returns the live keys of a range, in order.
+pub fn scan<'a, R: Rows>(
+    rows: &'a R,
+    from: &'a [u8],
+    to: Option<&'a [u8]>,
+    at: At,
+) -> Box<dyn Iterator<Item = Result<Live, MissingEvent>> + 'a> {
+    match at {
+        At::Latest => Box::new(history::scan_latest(rows, from, to)),
+        At::Revision(revision) => Box::new(history::scan_at(rows, from, to, revision)),
+    }
+}
+
+/// Returns the record of one key.
+pub fn get<R: Rows>(rows: &R, key: &[u8], at: At) -> Result<Option<Record>, MissingEvent> {
+    match at {
+        At::Latest => Ok(history::latest(rows, key)),
+        At::Revision(revision) => history::record_at(rows, key, revision),
+    }
+}
+
+/// Counts the live keys in `[from, to)` by scanning them.
+pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<i64, MissingEvent> {
+    if at == At::Latest {
+        return Ok(rows.count(Family::Cur, from, to) as i64);
+    }
+    scan(rows, from, to, at).try_fold(0, |keys, live| live.map(|_| keys + 1))
+}
+
+/// The reason why a range failed.
+#[derive(Debug)]
+pub enum Failure {
+    /// It needs more memory than the caller allows.
+    TooLarge,
+    /// The history was compacted during the read.
+    MissingEvent,
+}
+
+impl From<MissingEvent> for Failure {
+    fn from(_: MissingEvent) -> Self {
+        Self::MissingEvent
+    }
+}
+
+/// Executes a validated request. `current` is the revision for the header. Calls `count` if the scan did not see every
+/// key of the range.
+pub fn range<R: Rows>(
+    rows: &R,
+    request: &RangeRequest,
+    at: At,
+    (current, bytes_max): (i64, usize),
+    count: impl FnOnce(&KeyRange) -> Result<i64, MissingEvent>,
+) -> Result<RangeResponse, Failure> {
+    let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+    let mut reply = RangeResponse {
+        header: header(current),
+        ..Default::default()
+    };
+    if range.is_empty() {
+        return Ok(reply);
+    }
+    if let KeyRange::Key(key) = &range {
+        let mut record = get(rows, key, at)?;
+        if let (Some(record), At::Revision(_)) = (&mut record, at) {
+            // A historical value shares its buffer with the other value of the same event.
+            record.value = Bytes::copy_from_slice(&record.value);
+        }
+        fill_single(&mut reply, request, record);
+        return Ok(reply);
+    }
+    if request.count_only {
+        reply.count = count(&range)?;
+        return Ok(reply);
+    }
+    let mut gathered = Collector::new(request, at, bytes_max);
+    let end = range.to();
+    for live in scan(rows, range.from(), end.as_deref(), at) {
+        let (key, record) = live?;
+        if gathered.add(key, record)? == Walk::Stop {
+            break;
+        }
+    }
+    reply.count = match gathered.walked_all() {
+        Some(keys) => keys,
+        None => count(&range)?,
+    };
+    (reply.kvs, reply.more) = gathered.finish();
+    if mutants::is("count-after-filter") && has_filter(request) {
+        reply.count = reply.kvs.len() as i64;
+    }
+    Ok(reply)
+}
+
+/// Fills in the response for a single key.
+pub fn fill_single(reply: &mut RangeResponse, request: &RangeRequest, record: Option<Record>) {
+    let Some(record) = record else { return };
+    reply.count = 1;
+    if !request.count_only && passes(request, record.create_revision, record.modified.main) {
+        reply.kvs.push(answer(request, request.key.clone(), &record));
+    }
+}
+
+/// Converts a record to a response pair. Omits the value for `keys_only`.
+pub fn answer(request: &RangeRequest, key: Bytes, record: &Record) -> KeyValue {
+    let mut kv = record.to_proto(key);
+    if request.keys_only {
+        kv.value = Bytes::new();
+    }
+    kv
+}
+
+/// Returns whether a request filters by revision.
+pub fn has_filter(request: &RangeRequest) -> bool {
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
+}
+
+/// Returns whether a key with these revisions passes the request's filters.
+pub fn passes(request: &RangeRequest, create_revision: i64, mod_revision: i64) -> bool {
+    let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
+    within(mod_revision, request.min_mod_revision, request.max_mod_revision)
+        && within(
+            create_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        )
+}
+
+/// Returns whether the response is in ascending key order, which needs no sorting.
+pub fn is_in_order_of_keys(request: &RangeRequest) -> bool {
+    order(request) == Order::Keys
+}
+
+/// Returns the request's limit, if it has one.
+pub fn limit(request: &RangeRequest) -> Option<usize> {
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
+}
+
+/// Returns the error for a request that was rejected for the size of its response.
+pub fn too_large(bytes_max: usize) -> Error {
+    let text = format!("etcdserver: the answer is larger than {bytes_max} bytes: use a limit or RangeStream");
+    Error::ResourceExhausted(text)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Walk {
+    Continue,
+    Stop,
+}
+
+/// The order of a response, which determines how much of the range is scanned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Order {
+    /// Key order. The scan stops after the limit.
+    Keys,
+    /// Fetched in key order up to the limit, then sorted by the target.
+    KeysThen(SortTarget),
+    /// The whole range is sorted by the target.
+    By(SortTarget, SortOrder),
+}
+
+pub fn order(request: &RangeRequest) -> Order {
+    let (order, target) = (request.sort_order(), request.sort_target());
+    match (order, target) {
+        (SortOrder::None | SortOrder::Ascend, SortTarget::Key) => Order::Keys,
+        (SortOrder::None, target) if has_filter(request) => Order::By(target, SortOrder::Ascend),
+        (SortOrder::None, target) => Order::KeysThen(target),
+        (order, target) => Order::By(target, order),
+    }
+}
+
+/// Where kept pairs are stored. The pairs of a scan share buffers, so keeping one pair would keep its skipped
+/// neighbours and its omitted value in memory too, without counting them.
+enum Storage {
+    /// In the scan's buffers, because nothing in them is skipped.
+    Shared,
+    /// Copied next to each other.
+    Packed(Arena),
+    /// Copied one by one, because a later truncation may drop any of them.
+    Separate,
+}
+
+impl Storage {
+    fn store(&mut self, bytes: Bytes) -> Bytes {
+        match self {
+            Self::Shared => bytes,
+            Self::Packed(arena) => {
+                arena.room(bytes.len()).extend_from_slice(&bytes);
+                arena.take()
+            }
+            Self::Separate => Bytes::copy_from_slice(&bytes),
+        }
+    }
+}
+
+/// Collects the pairs of a response during a scan.
+struct Collector<'a> {
+    request: &'a RangeRequest,
+    order: Order,
+    /// The limit plus one, to determine `more`.
+    keep: Option<usize>,
+    kept: Vec<Live>,
+    storage: Storage,
+    cost: Cost,
+    bytes: usize,
+    /// The size after the last truncation.
+    cut_bytes: usize,
+    bytes_max: usize,
+    walked: i64,
+    stopped: bool,
+}
+
+impl<'a> Collector<'a> {
+    fn new(request: &'a RangeRequest, at: At, bytes_max: usize) -> Self {
+        let (order, keep) = (order(request), limit(request).map(|limit| limit.saturating_add(1)));
+        let storage = if matches!(order, Order::By(..)) && keep.is_some() {
+            Storage::Separate
+        } else if request.keys_only || has_filter(request) || at != At::Latest {
+            Storage::Packed(Arena::default())
+        } else {
+            Storage::Shared
+        };
+        Self {
+            request,
+            order,
+            keep,
+            kept: Vec::new(),
+            storage,
+            cost: Cost::in_memory(request),
+            bytes: 0,
+            cut_bytes: 0,
+            bytes_max,
+            walked: 0,
+            stopped: false,
+        }
+    }
+
+    fn add(&mut self, key: Bytes, mut record: Record) -> Result<Walk, Failure> {
+        self.walked += 1;
+        if !passes(self.request, record.create_revision, record.modified.main) {
+            return Ok(Walk::Continue);
+        }
+        self.bytes += self.cost.of(&key, &record.value);
+        record.value = if self.cost.counts_value {
+            self.storage.store(record.value)
+        } else {
+            Bytes::new()
+        };
+        self.kept.push((self.storage.store(key), record));
+        let Some(keep) = self.keep else {
+            return self.check_size();
+        };
+        match self.order {
+            Order::Keys | Order::KeysThen(_) if self.kept.len() == keep => {
+                self.stopped = true;
+                return Ok(Walk::Stop);
+            }
+            Order::By(..) if self.is_cut_due(keep) => self.cut(keep),
+            _ => {}
+        }
+        self.check_size()
+    }
+
+    fn is_cut_due(&self, keep: usize) -> bool {
+        let has_many = self.kept.len() >= keep.saturating_mul(2).saturating_add(SORT_SLACK_ROWS);
+        has_many || self.kept.len() > keep && self.bytes >= 2 * self.cut_bytes + SORT_SLACK_BYTES
+    }
+
+    /// Enforces `bytes_max`. Truncates first, so that only pairs that may still be returned count.
+    fn check_size(&mut self) -> Result<Walk, Failure> {
+        if self.bytes > self.bytes_max
+            && let (Some(keep), Order::By(..)) = (self.keep, self.order)
+        {
+            self.cut(keep);
+        }
+        if self.bytes > self.bytes_max {
+            return Err(Failure::TooLarge);
+        }
+        Ok(Walk::Continue)
+    }
+
+    fn cut(&mut self, keep: usize) {
+        self.sort();
+        self.kept.truncate(keep);
+        let sizes = self.kept.iter().map(|(key, record)| self.cost.of(key, &record.value));
+        self.bytes = sizes.sum();
+        self.cut_bytes = self.bytes;
+    }
+
+    /// Sorts the pairs. The sort is stable, so ties are in key order; etcd leaves their order unspecified.
+    fn sort(&mut self) {
+        let (target, order) = match self.order {
+            Order::Keys => return,
+            Order::KeysThen(target) => (target, SortOrder::Ascend),
+            Order::By(target, order) => (target, order),
+        };
+        let compare = |(a_key, a): &Live, (b_key, b): &Live| match target {
+            SortTarget::Key => a_key.cmp(b_key),
+            SortTarget::Version => a.version.cmp(&b.version),
+            SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+            SortTarget::Mod => a.modified.main.cmp(&b.modified.main),
+            SortTarget::Value => a.value.cmp(&b.value),
+        };
+        let ordered = |a: &Live, b: &Live| -> Ordering {
+            if order == SortOrder::Descend {
+                compare(b, a)
+            } else {
+                compare(a, b)
+            }
+        };
+        self.kept.sort_by(ordered);
+    }
+
+    fn walked_all(&self) -> Option<i64> {
+        (!self.stopped).then_some(self.walked)
+    }
+
+    fn finish(mut self) -> (Vec<KeyValue>, bool) {
+        self.sort();
+        let limit = self.keep.map_or(usize::MAX, |keep| keep - 1);
+        let more = self.kept.len() > limit;
+        self.kept.truncate(limit);
+        self.kept.shrink_to_fit();
+        let request = self.request;
+        let to_pair = |(key, record): Live| {
+            // With `keys_only`, a key that was sorted by value may share its buffer with that value.
+            let is_shared = request.keys_only && self.cost.counts_value;
+            answer(
+                request,
+                if is_shared { Storage::Separate.store(key) } else { key },
+                &record,
+            )
+        };
+        let kvs = self.kept.into_iter().map(to_pair).collect();
+        (kvs, more)
+    }
+}

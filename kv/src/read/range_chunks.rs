@@ -1,0 +1,190 @@
+//! Splits a range into chunks for RangeStream. All chunks come from one snapshot and grow toward the message size
+//! limit. Only the last has the header, count and `more`, so the merged chunks equal the Range response.
+//!
+//! Each chunk uses a new iterator, so a slow client pins a snapshot but no files. A range that is not sorted by key is
+//! the exception: it is read and sorted in full before the first chunk.
+
+use crate::{
+    engine::Engine,
+    format::state::header,
+    read::{range, range::At, view::View},
+};
+use bytes::Bytes;
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{
+        RangeRequest, RangeResponse,
+        range_request::{SortOrder, SortTarget},
+    },
+    mvccpb::KeyValue,
+};
+
+/// Number of keys in the first chunk. It is small so that the client gets data early.
+const FIRST_PIECE_KEYS: usize = 10;
+
+/// The chunks of one range response.
+pub struct RangeChunks<E: Engine> {
+    view: View<E>,
+    request: RangeRequest,
+    at: At,
+    range: KeyRange,
+    /// First key of the next chunk; `None` after the last chunk.
+    from: Option<Bytes>,
+    left: usize,
+    keys: usize,
+    count: Option<i64>,
+    /// The unsent part of a response that had to be sorted.
+    sorted: Option<RangeResponse>,
+}
+
+impl<E: Engine> View<E> {
+    /// Starts a chunked range. Returns the errors that can be detected before the first chunk.
+    pub fn range_chunks(&self, request: RangeRequest) -> Result<RangeChunks<E>, Error> {
+        let at = self.admit(&request)?;
+        check_range_stream(&request)?;
+        let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+        let left = usize::try_from(request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .unwrap_or(usize::MAX);
+        let from = Some(range.from().clone());
+        let is_sorted = request.sort_target() != SortTarget::Key;
+        let sorted = is_sorted.then(|| self.range(&request)).transpose()?;
+        Ok(RangeChunks {
+            view: self.clone(),
+            request,
+            at,
+            range,
+            from,
+            left,
+            keys: FIRST_PIECE_KEYS,
+            count: None,
+            sorted,
+        })
+    }
+}
+
+/// Rejects options that RangeStream does not support. Clients fall back to Range on exactly this error code.
+pub fn check_range_stream(request: &RangeRequest) -> Result<(), Error> {
+    let is_ordered_by_key = match request.sort_order() {
+        SortOrder::None => true,
+        SortOrder::Ascend => request.sort_target() == SortTarget::Key,
+        SortOrder::Descend => false,
+    };
+    if !is_ordered_by_key {
+        return Err(Error::Unimplemented("RangeStream does not support custom sort orders"));
+    }
+    if range::has_filter(request) {
+        return Err(Error::Unimplemented("RangeStream does not support revision filters"));
+    }
+    Ok(())
+}
+
+impl<E: Engine> RangeChunks<E> {
+    /// Returns the next chunk, of about `bytes_max`, or `None` after the last. May read the disk.
+    pub fn next_chunk(&mut self, bytes_max: usize) -> Option<Result<RangeResponse, Error>> {
+        let from = self.from.take()?;
+        if let Some(sorted) = &mut self.sorted {
+            let piece = cut(sorted, bytes_max);
+            self.from = (!sorted.kvs.is_empty()).then_some(from);
+            return Some(Ok(piece));
+        }
+        Some(self.piece(&from, bytes_max))
+    }
+
+    fn piece(&mut self, from: &Bytes, bytes_max: usize) -> Result<RangeResponse, Error> {
+        if self.view.is_compacted_by_now(self.view.revision_at(self.at)) {
+            return Err(Error::Compacted);
+        }
+        let count = match self.count {
+            Some(count) => count,
+            // Count early, while the events since the revision are still cached.
+            None => self
+                .view
+                .check_compacted(self.at, self.view.count(&self.range, self.at))?,
+        };
+        self.count = Some(count);
+        let mut reply = RangeResponse::default();
+        let mut more = false;
+        if !self.request.count_only && !self.range.is_empty() {
+            let end = self.range.to();
+            let read = read_piece(self, from, end.as_deref(), bytes_max)?;
+            let bytes: usize = read.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            self.keys = if bytes * 2 <= bytes_max {
+                self.keys * 2
+            } else {
+                (self.keys / 2).max(1)
+            };
+            self.left -= read.kvs.len();
+            more = read.next.is_some();
+            self.from = read.next.filter(|_| self.left > 0);
+            reply.kvs = read.kvs;
+        }
+        if self.from.is_none() {
+            reply.header = header(self.view.revision());
+            reply.count = count;
+            reply.more = more;
+        }
+        Ok(reply)
+    }
+}
+
+/// Splits the first pairs off a response. The last chunk also gets all other fields.
+fn cut(answer: &mut RangeResponse, bytes_max: usize) -> RangeResponse {
+    let mut bytes = 0;
+    let fits = |kv: &&KeyValue| {
+        let is_room = bytes < bytes_max;
+        bytes += kv.key.len() + kv.value.len();
+        is_room
+    };
+    let keys = answer.kvs.iter().take_while(fits).count();
+    let rest = answer.kvs.split_off(keys);
+    let kvs = std::mem::replace(&mut answer.kvs, rest);
+    if answer.kvs.is_empty() {
+        RangeResponse {
+            kvs,
+            ..std::mem::take(answer)
+        }
+    } else {
+        RangeResponse {
+            kvs,
+            ..RangeResponse::default()
+        }
+    }
+}
+
+struct Piece {
+    kvs: Vec<KeyValue>,
+    /// The first key that did not fit.
+    next: Option<Bytes>,
+}
+
+fn read_piece<E: Engine>(
+    chunks: &RangeChunks<E>,
+    from: &[u8],
+    to: Option<&[u8]>,
+    bytes_max: usize,
+) -> Result<Piece, Error> {
+    let mut piece = Piece {
+        kvs: Vec::new(),
+        next: None,
+    };
+    let keys_max = chunks.keys.min(chunks.left);
+    let mut bytes = 0;
+    let rows = chunks.view.rows();
+    for live in range::scan(&rows, from, to, chunks.at) {
+        let (key, record) = chunks.view.check_compacted(chunks.at, live)?;
+        if piece.kvs.len() >= keys_max || (bytes >= bytes_max && !piece.kvs.is_empty()) {
+            piece.next = Some(key);
+            break;
+        }
+        let mut kv = range::answer(&chunks.request, key, &record);
+        if chunks.request.keys_only {
+            // The key shares its buffer with the omitted value.
+            kv.key = Bytes::copy_from_slice(&kv.key);
+        }
+        bytes += kv.key.len() + kv.value.len();
+        piece.kvs.push(kv);
+    }
+    Ok(piece)
+}

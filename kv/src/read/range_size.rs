@@ -1,0 +1,390 @@
+//! Computes the size of a range's response without building it.
+
+use crate::{
+    engine::{Family, Rows},
+    format::{record::RecordRef, state::State},
+    history,
+    history::MissingEvent,
+    read::{
+        range,
+        range::{At, Order},
+    },
+};
+use bytes::Bytes;
+use proto::{
+    KeyRange,
+    etcdserverpb::{
+        RangeRequest,
+        range_request::{SortOrder, SortTarget},
+    },
+};
+use std::{borrow::Cow, cell::Cell, cmp::Ordering, collections::BinaryHeap, ops::ControlFlow};
+
+/// Maximum bytes of values that are kept to rank keys by value. Other values are read again for each comparison.
+const RANKED_VALUES_BYTES_MAX: usize = 32 << 20;
+
+/// How many bytes a key-value pair counts toward a limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cost {
+    overhead_bytes: usize,
+    pub(crate) counts_value: bool,
+}
+
+impl Cost {
+    /// The cost of a whole pair in memory. The overhead covers its struct and the numbers in its record.
+    pub(crate) const PAIR: Self = Self {
+        overhead_bytes: 128,
+        counts_value: true,
+    };
+
+    /// Returns the cost in a response that is built in memory. Sorting by value needs the values even with `keys_only`.
+    pub(crate) fn in_memory(request: &RangeRequest) -> Self {
+        Self {
+            counts_value: !request.keys_only || request.sort_target() == SortTarget::Value,
+            ..Self::PAIR
+        }
+    }
+
+    /// Returns the cost in an encoded response. Apply rejects transactions by this cost, so changing it takes a new
+    /// cluster version.
+    pub(crate) fn encoded(request: &RangeRequest) -> Self {
+        Self {
+            overhead_bytes: range::RESPONSE_ROW_BYTES,
+            counts_value: !request.keys_only,
+        }
+    }
+
+    pub(crate) fn of(self, key: &[u8], value: &[u8]) -> usize {
+        self.overhead_bytes + key.len() + if self.counts_value { value.len() } else { 0 }
+    }
+}
+
+/// Returns an upper bound for the size of any range, at any [`Cost`], without reading a key.
+pub(crate) fn upper_bound(state: &State, at: At) -> usize {
+    match at {
+        At::Latest => state.live_bytes as usize + state.keys_total as usize * Cost::PAIR.overhead_bytes,
+        At::Revision(_) => usize::MAX,
+    }
+}
+
+/// Returns whether [`measure`] finds more than `bytes_max`. Avoids ranking keys where their order cannot matter.
+pub(crate) fn exceeds<R: Rows>(
+    rows: &R,
+    request: &RangeRequest,
+    at: At,
+    cost: Cost,
+    bytes_max: usize,
+) -> Result<bool, MissingEvent> {
+    if let (Order::By(..), Some(limit)) = (range::order(request), range::limit(request)) {
+        let (mut total, mut largest) = (0, 0);
+        visit(rows, request, at, Values::LengthOnly, |key, record| {
+            let bytes = cost.of(key, record.value);
+            (total, largest) = (total + bytes, bytes.max(largest));
+            ControlFlow::Continue(())
+        })?;
+        if total.min(largest.saturating_mul(limit.saturating_add(1))) <= bytes_max {
+            return Ok(false);
+        }
+    }
+    Ok(measure(rows, request, at, cost, bytes_max)? > bytes_max)
+}
+
+/// Returns the size of the pairs that a range must hold at once. Stops early with some size above `bytes_max`.
+///
+/// For a sorted range with a limit, that is the largest size that the best `limit + 1` pairs have at any point of the
+/// scan.
+pub(crate) fn measure<R: Rows>(
+    rows: &R,
+    request: &RangeRequest,
+    at: At,
+    cost: Cost,
+    bytes_max: usize,
+) -> Result<usize, MissingEvent> {
+    if request.count_only {
+        return Ok(0);
+    }
+    let limit = range::limit(request);
+    if let (Order::By(target, order), Some(limit)) = (range::order(request), limit) {
+        let keep = limit.saturating_add(1);
+        return measure_best(rows, request, at, cost, bytes_max, (target, order, keep));
+    }
+    let (mut pairs, mut bytes) = (0, 0);
+    visit(rows, request, at, Values::LengthOnly, |key, record| {
+        pairs += 1;
+        bytes += cost.of(key, record.value);
+        stop_if(bytes > bytes_max || Some(pairs) == limit)
+    })?;
+    Ok(bytes)
+}
+
+fn measure_best<R: Rows>(
+    rows: &R,
+    request: &RangeRequest,
+    at: At,
+    cost: Cost,
+    bytes_max: usize,
+    (target, order, keep): (SortTarget, SortOrder, usize),
+) -> Result<usize, MissingEvent> {
+    let is_descending = order == SortOrder::Descend;
+    if target != SortTarget::Value {
+        let mut best = Best::new(keep);
+        visit(rows, request, at, Values::LengthOnly, |key, record| {
+            let rank = match target {
+                SortTarget::Version => record.version,
+                SortTarget::Create => record.create_revision,
+                SortTarget::Mod => record.modified.main,
+                SortTarget::Key | SortTarget::Value => best.seen,
+            };
+            best.add(if is_descending { !rank } else { rank }, cost.of(key, record.value));
+            stop_if(best.peak_bytes > bytes_max)
+        })?;
+        return Ok(best.peak_bytes);
+    }
+    let is_forgotten = Cell::new(false);
+    let read = |key: &[u8]| {
+        let record = range::get(rows, key, at).inspect_err(|_| is_forgotten.set(true));
+        record.ok().flatten().map_or_else(Bytes::new, |record| record.value)
+    };
+    let mut best = Best::new(keep);
+    visit(rows, request, at, Values::Whole, |key, record| {
+        let is_kept = record.value.len() <= key.len().max(RANKED_VALUES_BYTES_MAX / keep);
+        let rank = ValueRank {
+            bytes: if is_kept { record.value } else { key }.into(),
+            read: if is_kept { None } else { Some(&read) },
+            is_descending,
+        };
+        best.add(rank, cost.of(key, record.value));
+        stop_if(best.peak_bytes > bytes_max)
+    })?;
+    if is_forgotten.get() {
+        return Err(MissingEvent);
+    }
+    Ok(best.peak_bytes)
+}
+
+/// The sizes of the `keep` pairs with the lowest ranks so far. Among equal ranks the earlier pair wins.
+struct Best<K> {
+    /// Rank, position in the scan, size.
+    heap: BinaryHeap<(K, i64, usize)>,
+    keep: usize,
+    seen: i64,
+    bytes: usize,
+    peak_bytes: usize,
+}
+
+impl<K: Ord> Best<K> {
+    fn new(keep: usize) -> Self {
+        Self {
+            heap: BinaryHeap::new(),
+            keep,
+            seen: 0,
+            bytes: 0,
+            peak_bytes: 0,
+        }
+    }
+
+    fn add(&mut self, rank: K, bytes: usize) {
+        let pair = (rank, self.seen, bytes);
+        self.seen += 1;
+        if self.heap.len() < self.keep {
+            self.bytes += bytes;
+            self.heap.push(pair);
+        } else if let Some(mut worst) = self.heap.peek_mut()
+            && pair < *worst
+        {
+            self.bytes = self.bytes - worst.2 + bytes;
+            *worst = pair;
+        }
+        self.peak_bytes = self.peak_bytes.max(self.bytes);
+    }
+}
+
+type ReadValue<'a> = &'a dyn Fn(&[u8]) -> Bytes;
+
+/// The rank of a pair in a range that is sorted by value.
+struct ValueRank<'a> {
+    /// The value, or the key to pass to `read`.
+    bytes: Box<[u8]>,
+    read: Option<ReadValue<'a>>,
+    is_descending: bool,
+}
+
+impl ValueRank<'_> {
+    fn value(&self) -> Cow<'_, [u8]> {
+        match self.read {
+            Some(read) => Cow::Owned(read(&self.bytes).into()),
+            None => Cow::Borrowed(&self.bytes),
+        }
+    }
+}
+
+impl Ord for ValueRank<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let ordering = self.value().cmp(&other.value());
+        if self.is_descending {
+            ordering.reverse()
+        } else {
+            ordering
+        }
+    }
+}
+
+impl PartialOrd for ValueRank<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for ValueRank<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for ValueRank<'_> {}
+
+/// How much of each value a scan needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Values {
+    Whole,
+    LengthOnly,
+}
+
+/// Calls `see` for each key of the range that passes the request's filters.
+fn visit<R: Rows>(
+    rows: &R,
+    request: &RangeRequest,
+    at: At,
+    values: Values,
+    mut see: impl FnMut(&[u8], RecordRef<'_>) -> ControlFlow<()>,
+) -> Result<(), MissingEvent> {
+    let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+    if range.is_empty() {
+        return Ok(());
+    }
+    let mut see = |key: &[u8], record: RecordRef<'_>| {
+        if range::passes(request, record.create_revision, record.modified.main) {
+            see(key, record)
+        } else {
+            ControlFlow::Continue(())
+        }
+    };
+    let (from, end) = (range.from(), range.to());
+    if let At::Revision(revision) = at {
+        for live in history::scan_at(rows, from, end.as_deref(), revision) {
+            let (key, record) = live?;
+            if see(&key, record.borrowed()).is_break() {
+                break;
+            }
+        }
+        return Ok(());
+    }
+    let see = |key: &[u8], row: &[u8]| see(key, RecordRef::read(row));
+    match values {
+        Values::Whole => rows.visit(Family::Cur, from, end.as_deref(), see),
+        Values::LengthOnly => rows.measure(Family::Cur, from, end.as_deref(), see),
+    }
+    Ok(())
+}
+
+fn stop_if(is_done: bool) -> ControlFlow<()> {
+    if is_done {
+        ControlFlow::Break(())
+    } else {
+        ControlFlow::Continue(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        MemoryEngine, Record, Revision,
+        engine::{Batch, Engine},
+    };
+    use proptest::{collection::vec, prelude::*, sample::select};
+
+    /// The rule by which earlier releases reject a transaction: they collect the range, and fail as soon as the
+    /// pairs that are still candidates exceed the limit.
+    fn is_rejected_by_earlier_releases(pairs: &[(Bytes, Record)], request: &RangeRequest, bytes_max: usize) -> bool {
+        let keep = range::limit(request).map_or(usize::MAX, |limit| limit.saturating_add(1));
+        let mut kept = Vec::new();
+        for pair @ (_, record) in pairs {
+            if !range::passes(request, record.create_revision, record.modified.main) {
+                continue;
+            }
+            kept.push(pair);
+            if let Order::By(target, order) = range::order(request) {
+                kept.sort_by(|(a_key, a), (b_key, b)| {
+                    let ordering = match target {
+                        SortTarget::Key => a_key.cmp(b_key),
+                        SortTarget::Version => a.version.cmp(&b.version),
+                        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+                        SortTarget::Mod => a.modified.main.cmp(&b.modified.main),
+                        SortTarget::Value => a.value.cmp(&b.value),
+                    };
+                    if order == SortOrder::Descend {
+                        ordering.reverse()
+                    } else {
+                        ordering
+                    }
+                });
+                kept.truncate(keep);
+            } else if kept.len() == keep {
+                return false;
+            }
+            let value_bytes = |record: &Record| if request.keys_only { 0 } else { record.value.len() };
+            let sizes = kept.iter().map(|(key, record)| key.len() + value_bytes(record) + 64);
+            if sizes.sum::<usize>() > bytes_max {
+                return true;
+            }
+        }
+        false
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            cases: 3_000,
+            rng_seed: proptest::test_runner::RngSeed::Fixed(7),
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn rejects_the_same_ranges_as_earlier_releases(
+            records in vec((1..90_usize, 1..4_i64, 1..4_i64, 1..4_i64, 0..3_u8, 0..200_usize), 0..12),
+            (sort_order, sort_target, keys_only, min_mod_revision) in (0..3, 0..5, any::<bool>(), 0..3_i64),
+            limit in select(vec![-1, 0, 1, 2, 3, 5, i64::MAX]),
+            bytes_max in 0..1_200_usize,
+        ) {
+            let (engine, mut batch, mut pairs) = (MemoryEngine::new(), Batch::default(), Vec::new());
+            for (number, (key_bytes, create_revision, main, version, byte, value_bytes)) in (1_u8..).zip(records) {
+                let (modified, value) = (Revision { main, sub: 0 }, vec![byte; value_bytes].into());
+                let record = Record { create_revision, modified, version, lease: 0, value };
+                let key = Bytes::from(vec![number; key_bytes]);
+                batch.put(Family::Cur, key.clone(), record.encode());
+                pairs.push((key, record));
+            }
+            engine.write(&batch);
+            let request = RangeRequest {
+                key: "\0".into(),
+                range_end: "\0".into(),
+                limit, sort_order, sort_target, keys_only, min_mod_revision,
+                ..RangeRequest::default()
+            };
+            let found = exceeds(&engine.snapshot(), &request, At::Latest, Cost::encoded(&request), bytes_max);
+            prop_assert_eq!(found, Ok(is_rejected_by_earlier_releases(&pairs, &request, bytes_max)));
+        }
+    }
+
+    #[test]
+    fn values_that_are_not_kept_rank_like_those_that_are() {
+        let read = |key: &[u8]| Bytes::from(key.repeat(2));
+        let rank = |bytes: &[u8], read| ValueRank {
+            bytes: bytes.into(),
+            read,
+            is_descending: false,
+        };
+        let unkept = rank(b"b", Some(&read));
+        assert!(rank(b"ba", None) < unkept && unkept == rank(b"bb", None) && unkept < rank(b"bc", None));
+    }
+}

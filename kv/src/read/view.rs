@@ -1,0 +1,409 @@
+//! A read-only view of the state at one revision. The writer publishes one after every batch, and any number of readers
+//! can share it.
+//!
+//! A view holds an engine snapshot and its state row. It also uses the shared event cache and count index, which may be
+//! newer, and corrects their results to its own revision.
+//!
+//! Methods that may read the disk say so; call them on a thread that may block. See `history::events` for watches and
+//! `range_chunks` for streaming.
+
+use crate::{
+    auth,
+    auth::{Auth, KeyRanges},
+    engine::{Cached, Engine, Family, Rows, Snapshot},
+    format::{
+        hash,
+        hash::HashKv,
+        layout,
+        record::{EventRef, Record},
+        state::{Applied, State, header},
+    },
+    history::{
+        MissingEvent,
+        historical_cache::{CachedRows, PageRemainder},
+    },
+    read::{
+        count_index::WholeGaps,
+        range,
+        range::{At, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
+        range_size,
+        range_size::Cost,
+    },
+    store::{
+        apply::{check, txn},
+        shared::Shared,
+    },
+};
+use bytes::Bytes;
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{AlarmMember, RangeRequest, RangeResponse, TxnRequest, TxnResponse},
+    node::Membership,
+};
+use std::sync::Arc;
+
+/// Number of cached events that can be examined in the time it takes to count one key at an earlier revision.
+const EVENTS_PER_KEY: i64 = 32;
+
+/// The state as of one applied entry.
+pub struct View<E: Engine> {
+    pub(crate) snapshot: E::Snapshot,
+    pub(crate) state: State,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) alarms: Arc<Vec<AlarmMember>>,
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) shared: Arc<Shared>,
+}
+
+impl<E: Engine> Clone for View<E> {
+    fn clone(&self) -> Self {
+        Self {
+            snapshot: self.snapshot.clone(),
+            state: self.state,
+            membership: self.membership.clone(),
+            alarms: self.alarms.clone(),
+            auth: self.auth.clone(),
+            shared: self.shared.clone(),
+        }
+    }
+}
+
+/// A lease as the state machine stores it. Only the leader knows its expiry time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRow {
+    /// The lease ID.
+    pub id: i64,
+    /// The granted TTL in seconds.
+    pub ttl: i64,
+}
+
+impl LeaseRow {
+    pub(crate) fn read(key: &[u8], row: &[u8]) -> Self {
+        Self {
+            id: layout::number_at(key, 1),
+            ttl: layout::number_at(row, 0),
+        }
+    }
+}
+
+impl<E: Engine> View<E> {
+    /// Returns the store's revision.
+    pub fn revision(&self) -> i64 {
+        self.state.revision
+    }
+
+    /// Returns the revision below which history is compacted; -1 before the first compaction.
+    pub fn compact_revision(&self) -> i64 {
+        self.state.compact_revision
+    }
+
+    /// Returns the last entry whose effects are visible.
+    pub fn applied(&self) -> Applied {
+        self.state.applied
+    }
+
+    /// Returns the bytes that the live keys count against the quota.
+    pub fn live_bytes(&self) -> u64 {
+        self.state.live_bytes as u64
+    }
+
+    /// Returns the number of live keys.
+    pub fn keys_total(&self) -> u64 {
+        self.state.keys_total as u64
+    }
+
+    /// Returns the cluster's membership.
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership
+    }
+
+    /// Returns the users, roles and permissions.
+    pub fn auth(&self) -> &Arc<Auth> {
+        &self.auth
+    }
+
+    /// Returns whether all keys attached to a lease are in `ranges`. May read the disk.
+    pub fn is_attached_within(&self, lease: i64, ranges: &KeyRanges) -> bool {
+        auth::is_attached_within(&self.snapshot, lease, ranges)
+    }
+
+    /// Returns whether all keys attached to any lease are in `ranges`. May read the disk.
+    pub fn are_attached_within(&self, ranges: &KeyRanges) -> bool {
+        let rows = self
+            .snapshot
+            .scan(Family::Meta, &[layout::LEASE_KEY], Some(&[layout::LEASE_KEY + 1]));
+        rows.map(|(row, _)| row)
+            .all(|row| ranges.contains(&row[layout::LEASE_KEY_PREFIX_BYTES..]))
+    }
+
+    /// Returns the active alarms.
+    pub fn alarms(&self) -> Vec<AlarmMember> {
+        self.alarms.to_vec()
+    }
+
+    /// Executes a range request. May read the disk.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
+        let at = self.admit(request)?;
+        self.range_at(request, at)
+    }
+
+    /// Executes a range request if that needs no disk read: a cached key, a count of all keys, or an error.
+    pub fn range_cached(&self, request: &RangeRequest) -> Option<Result<RangeResponse, Error>> {
+        let at = match self.admit(request) {
+            Ok(at) => at,
+            Err(error) => return Some(Err(error)),
+        };
+        let mut reply = RangeResponse {
+            header: header(self.revision()),
+            ..Default::default()
+        };
+        match KeyRange::new(request.key.clone(), request.range_end.clone()) {
+            KeyRange::Key(_) => self.fill_cached(&mut reply, request, at)?,
+            range if range.is_empty() => {}
+            KeyRange::From(key) if request.count_only && at == At::Latest && key <= b"\0"[..] => {
+                reply.count = self.state.keys_total;
+            }
+            _ => return None,
+        }
+        Some(Ok(reply))
+    }
+
+    /// Executes a read-only transaction at this view's revision. May read the disk.
+    pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
+        self.refuse_if_corrupt()?;
+        check::check_txn(request, usize::MAX)?;
+        txn::read_only(self, request)
+    }
+
+    /// Hashes the live keys at a revision (0 is the latest) by reading them all.
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        let at = range::at(revision, self.revision(), self.compact_revision())?;
+        let sum = self.check_compacted(at, hash::sum_of_rows(&self.snapshot, at))?;
+        // As in etcd, report the requested revision, or the current one for 0.
+        let hash_revision = if revision == 0 { self.revision() } else { revision };
+        Ok(HashKv {
+            hash: hash::folded(sum),
+            compact_revision: self.compact_revision(),
+            hash_revision,
+        })
+    }
+
+    /// Returns the result of [`View::hash_kv`] for this revision from the maintained hash, without a scan.
+    pub fn hash_kv_kept(&self) -> HashKv {
+        HashKv {
+            hash: hash::folded(self.state.rows_hash),
+            compact_revision: self.compact_revision(),
+            hash_revision: self.revision(),
+        }
+    }
+
+    /// Returns a hash that is equal on all members that applied the same entries.
+    pub fn state_hash(&self) -> u64 {
+        hash::of_state(&self.state, &self.membership)
+    }
+
+    /// Returns the IDs of all leases, in order. May read the disk.
+    pub fn leases(&self) -> Vec<i64> {
+        self.lease_rows().into_iter().map(|lease| lease.id).collect()
+    }
+
+    /// Returns all leases, ordered by ID. May read the disk.
+    pub fn lease_rows(&self) -> Vec<LeaseRow> {
+        lease_rows(&self.snapshot)
+    }
+
+    /// Returns one lease. May read the disk.
+    pub fn lease(&self, id: i64) -> Option<LeaseRow> {
+        let row = self.snapshot.get(Family::Meta, &layout::lease(id))?;
+        Some(LeaseRow {
+            id,
+            ttl: layout::number_at(&row, 0),
+        })
+    }
+
+    /// Returns the keys attached to a lease, in order. May read the disk.
+    pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
+        let prefix = layout::lease_keys(id);
+        let end = layout::prefix_end(&prefix);
+        let rows = self.snapshot.scan(Family::Meta, &prefix, Some(&end));
+        rows.map(|(row, _)| row.slice(layout::LEASE_KEY_PREFIX_BYTES..))
+            .collect()
+    }
+
+    /// Validates a range request and resolves its revision.
+    pub(crate) fn admit(&self, request: &RangeRequest) -> Result<At, Error> {
+        check::check_range(request)?;
+        self.refuse_if_corrupt()?;
+        range::at(request.revision, self.revision(), self.compact_revision())
+    }
+
+    /// Responds to a checked range. A large one is measured before it is collected.
+    pub(crate) fn range_at(&self, request: &RangeRequest, at: At) -> Result<RangeResponse, Error> {
+        let too_large = || range::too_large(REPLY_BYTES_MAX);
+        if range_size::upper_bound(&self.state, at) > REPLY_BYTES_MAX {
+            if let Some(reply) = self.range_within(request, at, UNMEASURED_BYTES_MAX)? {
+                return Ok(reply);
+            }
+            let exceeds = range_size::exceeds(&self.rows(), request, at, Cost::in_memory(request), REPLY_BYTES_MAX);
+            if self.check_compacted(at, exceeds)? {
+                return Err(too_large());
+            }
+        }
+        self.range_within(request, at, REPLY_BYTES_MAX)?.ok_or_else(too_large)
+    }
+
+    /// Responds to a checked range, or returns `None` once it has collected more than `bytes_max`.
+    pub(crate) fn range_within(
+        &self,
+        request: &RangeRequest,
+        at: At,
+        bytes_max: usize,
+    ) -> Result<Option<RangeResponse>, Error> {
+        let count = |range: &KeyRange| self.count(range, at);
+        match range::range(&self.rows(), request, at, (self.revision(), bytes_max), count) {
+            Ok(reply) => {
+                if let Some(last) = reply.kvs.last().filter(|_| reply.more) {
+                    let next = [&last.key[..], &[0]].concat();
+                    self.cache_remainder(request, at, next.into(), reply.count - reply.kvs.len() as i64);
+                }
+                Ok(Some(reply))
+            }
+            Err(Failure::TooLarge) => Ok(None),
+            Err(Failure::MissingEvent) => self.check_compacted(at, Err(MissingEvent)),
+        }
+    }
+
+    /// Returns the snapshot's rows together with the historical-read cache.
+    pub(crate) fn rows(&self) -> CachedRows<'_, E::Snapshot> {
+        CachedRows {
+            rows: &self.snapshot,
+            notebook: &self.shared.notebook,
+        }
+    }
+
+    pub(crate) fn revision_at(&self, at: At) -> i64 {
+        match at {
+            At::Latest => self.revision(),
+            At::Revision(revision) => revision,
+        }
+    }
+
+    /// Caches the number of keys after a page, from `next` on, so that the next page need not count them.
+    pub(crate) fn cache_remainder(&self, request: &RangeRequest, at: At, next: Bytes, keys: i64) {
+        if range::is_in_order_of_keys(request) && !range::has_filter(request) {
+            let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+            self.shared.notebook.cache_remainder(PageRemainder {
+                revision: self.revision_at(at),
+                from: next,
+                to: range.to(),
+                keys,
+            });
+        }
+    }
+
+    /// Counts the live keys of a range. The count index covers the complete gaps, corrected to the requested revision
+    /// with cached events, and the two ends are scanned. Without those events, the whole range is scanned.
+    pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
+        if range.is_empty() {
+            return Ok(0);
+        }
+        let (revision, rows) = (self.revision_at(at), self.rows());
+        let end = range.to();
+        if let Some((next, keys)) = self.shared.notebook.rest(revision, range.from(), end.as_deref())
+            && has_no_keys(&rows, range.from(), Some(&next), at)?
+        {
+            return Ok(keys);
+        }
+        let around = |key: &[u8]| self.shared.read().count_index.around(key);
+        let (from, end) = widened(&rows, range, at, around)?;
+        let recent = self.shared.read();
+        let whole = recent.count_index.whole(&from, end.as_deref());
+        // Scan the keys instead if that is cheaper than examining the events.
+        let is_near = |whole: &WholeGaps| recent.revision - revision <= EVENTS_PER_KEY * whole.keys;
+        let whole = whole.filter(is_near);
+        let since = whole.as_ref().and_then(|_| recent.event_cache.since(revision + 1));
+        let since = since.map(|segments| segments.cloned().collect::<Vec<_>>());
+        drop(recent);
+        let (Some(whole), Some(since)) = (whole, since) else {
+            return range::walk(&rows, &from, end.as_deref(), at);
+        };
+        let later = since.iter().flat_map(|segment| segment.changes());
+        let later = later.filter(|change| change.at.main > revision);
+        let later = later.map(|change| EventRef::read(&change.row));
+        let within = later.filter(|event| whole.contains(event.key));
+        let since: i64 = within.map(|event| event.keys_delta()).sum();
+        let mut keys = whole.keys - since + range::walk(&rows, &from, Some(&whole.from), at)?;
+        if let Some(to) = &whole.to {
+            keys += range::walk(&rows, to, end.as_deref(), at)?;
+        }
+        Ok(keys)
+    }
+
+    /// Maps a missing event to `Error::Compacted`. Panics if no compaction explains it.
+    pub(crate) fn check_compacted<T>(&self, at: At, found: Result<T, MissingEvent>) -> Result<T, Error> {
+        match (found, at) {
+            (Ok(found), _) => Ok(found),
+            (Err(MissingEvent), At::Revision(revision)) if self.is_compacted_by_now(revision) => Err(Error::Compacted),
+            (Err(MissingEvent), at) => panic!("an event needed to read at {at:?} is missing but was not compacted"),
+        }
+    }
+
+    /// Returns whether a revision is compacted, including by a compaction that is newer than this view.
+    pub(crate) fn is_compacted_by_now(&self, revision: i64) -> bool {
+        revision < self.shared.read().compact_revision
+    }
+
+    fn refuse_if_corrupt(&self) -> Result<(), Error> {
+        if self.is_stopped() { Err(Error::Corrupt) } else { Ok(()) }
+    }
+
+    /// Fills in the response for a single key if that needs no disk read.
+    fn fill_cached(&self, reply: &mut RangeResponse, request: &RangeRequest, at: At) -> Option<()> {
+        let Cached::Hit(row) = self.snapshot.get_cached(Family::Cur, &request.key) else {
+            return None;
+        };
+        let record = row.map(Record::decode);
+        let is_answer = match (at, &record) {
+            (At::Latest, _) => true,
+            (At::Revision(revision), Some(record)) => record.modified.main <= revision,
+            (At::Revision(_), None) => false,
+        };
+        is_answer.then(|| range::fill_single(reply, request, record))
+    }
+}
+
+/// Returns all leases in `rows`, ordered by ID.
+pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
+    let rows = rows.scan(Family::Meta, &[layout::LEASE], Some(&[layout::LEASE + 1]));
+    let mut leases: Vec<_> = rows.map(|(key, row)| LeaseRow::read(&key, &row)).collect();
+    // The rows are sorted as unsigned numbers, but IDs are signed.
+    leases.sort_by_key(|lease| lease.id);
+    leases
+}
+
+/// Widens each end of a range to its count-index boundary if no key lies in between, so that the end needs no scan.
+/// This applies to a range over the whole store, and to most prefixes at the end of the key space.
+pub(crate) fn widened<R: Rows>(
+    rows: &R,
+    range: &KeyRange,
+    at: At,
+    around: impl Fn(&[u8]) -> (Bytes, Option<Bytes>),
+) -> Result<(Bytes, Option<Bytes>), MissingEvent> {
+    let (mut from, mut to) = (range.from().clone(), range.to());
+    let (low, _) = around(&from);
+    if low < from && has_no_keys(rows, &low, Some(&from), at)? {
+        from = low;
+    }
+    if let Some(end) = &to {
+        let (low, next) = around(end);
+        if low < *end && has_no_keys(rows, end, next.as_deref(), at)? {
+            to = next;
+        }
+    }
+    Ok((from, to))
+}
+
+fn has_no_keys<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result<bool, MissingEvent> {
+    let live = range::scan(rows, from, to, at).next().transpose()?;
+    Ok(live.is_none())
+}

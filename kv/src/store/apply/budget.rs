@@ -1,0 +1,81 @@
+//! The memory budget for the key-value pairs in one request's response.
+//!
+//! A budget decides only which pairs are collected. It never decides whether a command applies or what it changes, so
+//! members with different budgets for the same command reach the same state.
+
+use crate::read::{range::REPLY_BYTES_MAX, range_size::Cost};
+use proto::{Error, mvccpb::KeyValue};
+
+/// Memory that the ranges and `prev_kv` options of one request may take together.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    mode: Mode,
+    spent_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// No client waits for the response on this member.
+    Unwanted,
+    Open,
+    /// The response is too large to be sent.
+    Exceeded,
+}
+
+impl Budget {
+    /// Returns the budget of a request that this member responds to.
+    pub(crate) fn full() -> Self {
+        Self {
+            mode: Mode::Open,
+            spent_bytes: 0,
+        }
+    }
+
+    /// Returns the budget of a command that is applied without a response.
+    pub(crate) fn none() -> Self {
+        Self {
+            mode: Mode::Unwanted,
+            spent_bytes: 0,
+        }
+    }
+
+    /// Returns the bytes that remain, or `None` if no further pair is to be read.
+    pub(crate) fn left(&self) -> Option<usize> {
+        (self.mode == Mode::Open).then(|| REPLY_BYTES_MAX - self.spent_bytes)
+    }
+
+    /// Charges for pairs, and returns whether they may be added to the response.
+    pub(crate) fn spend(&mut self, kvs: &[KeyValue]) -> bool {
+        let Some(left) = self.left() else { return false };
+        let bytes = kvs.iter().map(|kv| Cost::PAIR.of(&kv.key, &kv.value)).sum::<usize>();
+        if bytes > left {
+            self.exceed();
+            return false;
+        }
+        self.spent_bytes += bytes;
+        true
+    }
+
+    /// Gives up on the response.
+    pub(crate) fn exceed(&mut self) {
+        self.mode = Mode::Exceeded;
+    }
+
+    pub(crate) fn is_exceeded(&self) -> bool {
+        self.mode == Mode::Exceeded
+    }
+
+    pub(crate) fn spent_bytes(&self) -> usize {
+        self.spent_bytes
+    }
+}
+
+/// Returns the error for a write that took effect, but whose response is larger than `bytes_max`. `result` summarizes
+/// the response.
+pub fn applied_without_response(result: &str, bytes_max: usize) -> Error {
+    // dipper-client recognizes the beginning of this text.
+    Error::ResourceExhausted(format!(
+        "dipper: the request was applied{result}, but its response is larger than {bytes_max} bytes and was not sent. \
+         Do not retry it. Use smaller ranges or omit prev_kv in future requests"
+    ))
+}

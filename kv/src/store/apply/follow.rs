@@ -1,0 +1,204 @@
+//! Replays the changes of another cluster, either while following it or when restoring from its archive. Revisions are
+//! preserved, so a client can move from one cluster to the other.
+//!
+//! ```text
+//!   source entry                         result on a store at revision 5
+//!   grant lease 9; 6: a = 1; 7: b = 2    revisions 6 and 7
+//!   the same entry again                 no change: already applied
+//!   10: c = 3                            rejected: 8 and 9 are missing
+//! ```
+//! While a cluster follows another one, clients cannot change its keys and leases (`apply`), and leases do not expire.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message;
+use proto::{
+    Error,
+    etcdserverpb::DeleteRangeRequest,
+    node::{ArchivedEntry, ArchivedEvent, ChangedLease, Follow, Journal},
+};
+
+use crate::{
+    auth,
+    engine::{Engine, Family, Rows},
+    format::{layout, record::Revision},
+    store::{
+        apply::{LeaseChange, Response, budget::Budget, delete_attached, members, remove_hashed, set_hashed, txn},
+        writer::Writer,
+    },
+};
+
+/// The error for a follow request to a cluster that is not following another one.
+pub const FOLLOWS_NOBODY: Error = Error::FailedPrecondition(
+    "dipper: this cluster does not follow another one; `dipperctl snapshot restore --follow` makes one that does",
+);
+pub(crate) const READ_ONLY: Error = Error::FailedPrecondition(
+    "dipper: this cluster follows another one, and takes no writes before `dipperctl move` or `dipperctl follow --end`",
+);
+const DOES_NOT_FIT: Error = Error::InvalidArgument(
+    "dipper: these changes do not fit the state of this cluster; restore it from a snapshot of their source",
+);
+
+/// The error for an entry that cannot be replayed on this state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DoesNotFit;
+
+/// Replays the entries of a request. Stops at the first entry that does not fit the state; earlier ones stay applied.
+pub(crate) fn apply<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &Follow,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<Response, Error> {
+    if !writer.registry.membership.follows {
+        return Err(FOLLOWS_NOBODY);
+    }
+    for entry in &request.entries {
+        // User and lease changes have no revision, so duplicates are detected by entry index. Entries that come from a
+        // watch have no index.
+        let place = entry.place.unwrap_or_default();
+        if (1..=writer.registry.followed.index).contains(&place.index) {
+            continue;
+        }
+        redo(writer, entry, i64::MAX, changes).map_err(|_| DOES_NOT_FIT)?;
+        if place.index > 0 {
+            redo_users(writer, entry).map_err(|_| DOES_NOT_FIT)?;
+            writer.registry.followed = place;
+            writer.set_with_state(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
+        }
+    }
+    if request.ends {
+        members::end_following(writer);
+    }
+    Ok(Response::Follow(writer.revision(), writer.registry.followed))
+}
+
+/// Replays an entry's key and lease changes up to `last_revision`. Skips revisions that the state already has.
+pub(crate) fn redo<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    entry: &ArchivedEntry,
+    last_revision: i64,
+    changes: &mut Vec<LeaseChange>,
+) -> Result<(), DoesNotFit> {
+    let (Some(place), Some(journal)) = (&entry.place, &entry.journal) else {
+        return Err(DoesNotFit);
+    };
+    if !(1..=place.revision.saturating_add(1)).contains(&journal.first) {
+        return Err(DoesNotFit);
+    }
+    // Grant leases first, because the events may attach keys to them.
+    for lease in journal.leases.iter().filter(|lease| lease.ttl > 0) {
+        set_lease(writer, lease.id, lease.ttl, changes);
+    }
+    for events in entry.events.chunk_by(|one, next| one.revision == next.revision) {
+        let revision = events[0].revision;
+        if revision > last_revision {
+            return Ok(());
+        }
+        if revision > writer.revision() {
+            redo_revision(writer, revision, events)?;
+        }
+    }
+    if place.revision > writer.revision() {
+        return Err(DoesNotFit);
+    }
+    // Apply the final state of each lease.
+    let leases: BTreeMap<i64, &ChangedLease> = journal.leases.iter().map(|lease| (lease.id, lease)).collect();
+    for (id, lease) in leases {
+        set_lease(writer, id, lease.ttl, changes);
+    }
+    if !journal.authors.is_empty() {
+        // Index 0 sorts before all of this cluster's own entries at the same revision.
+        let at = Revision {
+            main: place.revision,
+            sub: 0,
+        };
+        // Omit user changes, which may contain the token signing key.
+        let journal = Journal {
+            users: Vec::new(),
+            ..journal.clone()
+        };
+        writer.set_with_state(layout::journal(at), Some(journal.encode_to_vec().into()));
+    }
+    Ok(())
+}
+
+/// Replays an entry's changes to users and roles.
+pub(crate) fn redo_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), DoesNotFit> {
+    let mut changes = entry.journal.iter().flat_map(|journal| &journal.users);
+    changes.try_for_each(|change| {
+        // The client supplies these changes, so one of an unknown kind is bad input and must not stop the member.
+        change.change.as_ref().ok_or(DoesNotFit)?;
+        auth::change(writer, change).map(drop).map_err(|_| DoesNotFit)
+    })
+}
+
+/// Replays one revision atomically.
+fn redo_revision<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    revision: i64,
+    events: &[ArchivedEvent],
+) -> Result<(), DoesNotFit> {
+    if revision != writer.revision() + 1 || !fit(writer, events) {
+        return Err(DoesNotFit);
+    }
+    for event in events {
+        if !event.is_delete {
+            writer.put(&event.key, event.value.clone(), event.lease);
+        } else if event.lease != 0 {
+            delete_attached(writer, event.lease);
+        } else {
+            let (key, range_end) = (event.key.clone(), event.range_end.clone());
+            txn::apply_delete(
+                writer,
+                &DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv: false,
+                },
+                &mut Budget::none(),
+            );
+        }
+    }
+    writer.end_request();
+    Ok(())
+}
+
+/// Returns whether a revision deletes only keys that exist or that it put itself, and uses only existing leases.
+fn fit<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) -> bool {
+    let mut put = BTreeSet::new();
+    events.iter().all(|event| {
+        if event.is_delete {
+            return put.contains(&event.key) || writer.summary(&event.key).is_some();
+        }
+        put.insert(&event.key);
+        !event.key.is_empty() && (event.lease == 0 || writer.registry.leases.contains_key(&event.lease))
+    })
+}
+
+/// Creates or updates a lease. A TTL of 0 revokes it, unless keys are attached to it.
+fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: &mut Vec<LeaseChange>) {
+    let row = |ttl: i64| Bytes::copy_from_slice(&ttl.to_be_bytes());
+    let before = writer.registry.leases.get(&id).copied();
+    let keys = layout::lease_keys(id);
+    let has_keys = || {
+        writer
+            .scan(Family::Meta, &keys, Some(&layout::prefix_end(&keys)))
+            .next()
+            .is_some()
+    };
+    if before.unwrap_or(0) == ttl.max(0) || ttl <= 0 && has_keys() {
+        return;
+    }
+    if let Some(before) = before {
+        writer.registry.leases.remove(&id);
+        remove_hashed(writer, layout::lease(id), &row(before));
+    }
+    if ttl > 0 {
+        writer.registry.leases.insert(id, ttl);
+        set_hashed(writer, layout::lease(id), row(ttl));
+        changes.push(LeaseChange::Granted { id, ttl });
+    } else {
+        changes.push(LeaseChange::Revoked { id });
+    }
+}

@@ -1,0 +1,321 @@
+//! Applies membership changes. The member table is also Raft's configuration. The replica reads it after the entry is
+//! applied, so a change that is rejected here does not reach Raft either.
+//!
+//! Whether a change is safe right now (which members are reachable, how far a learner lags) is checked only by the
+//! leader when it proposes the change, in `replica/src/change_rules.rs`.
+
+use crate::{
+    engine::Engine,
+    format::layout,
+    store::{apply::Response, writer::Writer},
+};
+use bytes::Bytes;
+use prost::Message;
+use proto::{
+    Error,
+    node::{AddMember, Member, Membership, PublishMember, Reconfigure, UpdateMember, reconfigure::Change},
+};
+use std::sync::Arc;
+
+pub(crate) fn publish<E: Engine>(writer: &mut Writer<'_, E>, request: &PublishMember) {
+    change(writer, |membership| {
+        if let Some(member) = member_mut(membership, request.id) {
+            member.name.clone_from(&request.name);
+            member.client_urls.clone_from(&request.client_urls);
+        }
+    });
+}
+
+pub(crate) fn raise_version<E: Engine>(writer: &mut Writer<'_, E>, version: u32) {
+    change(writer, |membership| {
+        membership.version = membership.version.max(version);
+    });
+}
+
+pub(crate) fn reconfigure<E: Engine>(writer: &mut Writer<'_, E>, request: &Reconfigure) -> Result<Response, Error> {
+    let known = &writer.registry.membership;
+    match request.change.as_ref() {
+        Some(Change::Add(add)) => {
+            let member = check_add(known, add)?.clone();
+            reconfigured(writer, |membership| membership.members.push(member));
+        }
+        Some(Change::Remove(id)) => {
+            let member = member(known, *id)?;
+            if !member.is_learner && known.voters().count() == 1 {
+                return Err(Error::MemberNotEnoughStarted);
+            }
+            reconfigured(writer, |membership| {
+                membership.members.retain(|member| member.id != *id);
+                membership.removed.push(*id);
+            });
+        }
+        Some(Change::Promote(id)) => {
+            if !member(known, *id)?.is_learner {
+                return Err(Error::MemberNotLearner);
+            }
+            reconfigured(writer, |membership| {
+                if let Some(member) = member_mut(membership, *id) {
+                    (member.is_learner, member.replaces) = (false, 0);
+                }
+            });
+        }
+        None => panic!("a change of members was written by a newer dipper: this build does not know its kind"),
+    }
+    Ok(Response::ChangeMembers)
+}
+
+/// Updates a member's peer URLs and nothing else: a learner stays a learner.
+pub(crate) fn update<E: Engine>(writer: &mut Writer<'_, E>, request: &UpdateMember) -> Result<Response, Error> {
+    let known = &writer.registry.membership;
+    member(known, request.id)?;
+    check_urls(known, &request.peer_urls, &[request.id])?;
+    change(writer, |membership| {
+        if let Some(member) = member_mut(membership, request.id) {
+            member.peer_urls.clone_from(&request.peer_urls);
+        }
+    });
+    Ok(Response::ChangeMembers)
+}
+
+pub(crate) fn dismiss<E: Engine>(writer: &mut Writer<'_, E>, id: u64) -> Result<Response, Error> {
+    member(&writer.registry.membership, id)?;
+    change(writer, |membership| {
+        if let Some(member) = member_mut(membership, id) {
+            member.is_dismissed = true;
+        }
+    });
+    Ok(Response::ChangeMembers)
+}
+
+/// Stops following another cluster, which lets clients write.
+pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
+    change(writer, |membership| membership.follows = false);
+}
+
+/// Returns the membership with `id` as the only member and voter. All other IDs are marked as removed.
+pub(crate) fn only(known: &Membership, id: u64) -> Membership {
+    let mut alone = known.clone();
+    alone.members.retain(|member| member.id == id);
+    for member in &mut alone.members {
+        (member.is_learner, member.replaces, member.is_dismissed) = (false, 0, false);
+    }
+    let others = known
+        .members
+        .iter()
+        .map(|member| member.id)
+        .filter(|other| *other != id);
+    alone.removed.extend(others);
+    alone.conf_state = Bytes::new();
+    alone
+}
+
+fn check_add<'a>(known: &Membership, add: &'a AddMember) -> Result<&'a Member, Error> {
+    let added = add.member.as_ref().ok_or(Error::MemberBadURLs)?;
+    if known.removed.contains(&added.id) || member(known, added.id).is_ok() {
+        return Err(Error::MemberExist);
+    }
+    if added.replaces != 0 {
+        member(known, added.replaces)?;
+    }
+    // A replacement may reuse the address of the member that it replaces.
+    check_urls(known, &added.peer_urls, &[added.replaces])?;
+    let learners = known.members.len() - known.voters().count();
+    if added.is_learner && learners >= add.learners_max as usize {
+        return Err(Error::TooManyLearners);
+    }
+    Ok(added)
+}
+
+/// Refuses URLs that another member has.
+fn check_urls(known: &Membership, urls: &[String], except: &[u64]) -> Result<(), Error> {
+    let others = known.members.iter().filter(|member| !except.contains(&member.id));
+    if others
+        .flat_map(|member| &member.peer_urls)
+        .any(|url| urls.contains(url))
+    {
+        return Err(Error::PeerURLExist);
+    }
+    Ok(())
+}
+
+fn member(known: &Membership, id: u64) -> Result<&Member, Error> {
+    known.member(id).ok_or(Error::MemberNotFound)
+}
+
+fn member_mut(membership: &mut Membership, id: u64) -> Option<&mut Member> {
+    membership.members.iter_mut().find(|member| member.id == id)
+}
+
+fn reconfigured<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
+    change(writer, |membership| {
+        how(membership);
+        // The stored Raft configuration is now stale. Releases that need it cannot read the new state anyway.
+        membership.conf_state = Bytes::new();
+    });
+}
+
+fn change<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
+    let mut membership = (*writer.registry.membership).clone();
+    how(&mut membership);
+    writer.set_with_state(
+        Bytes::from_static(layout::MEMBERSHIP),
+        Some(membership.encode_to_vec().into()),
+    );
+    writer.registry.membership = Arc::new(membership);
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::node::{Command, CommandBatch, DismissMember, command::Op};
+
+    use super::*;
+    use crate::{LogEntry, MemoryEngine, Store, StoreOptions};
+
+    fn entry(index: u64, op: Op) -> LogEntry {
+        let changes_members = matches!(op, Op::Reconfigure(_));
+        let batch = CommandBatch {
+            version: proto::COMMAND_VERSION,
+            commands: vec![Command::from(op)],
+            ..CommandBatch::default()
+        };
+        LogEntry {
+            index,
+            term: 1,
+            data: batch.encode_to_vec().into(),
+            changes_members,
+        }
+    }
+
+    fn members_of(ids: &[u64]) -> Membership {
+        let member = |id: &u64| Member {
+            id: *id,
+            peer_urls: vec![format!("http://m{id}:1")],
+            ..Member::default()
+        };
+        Membership {
+            cluster_id: 1,
+            members: ids.iter().map(member).collect(),
+            conf_state: "of an earlier release".into(),
+            ..Membership::default()
+        }
+    }
+
+    /// A store with helpers for changing its members.
+    struct Members(Store<MemoryEngine>);
+
+    impl Members {
+        fn change(&mut self, op: Op) -> Result<(), Error> {
+            let entry = entry(self.0.applied().index + 1, op);
+            self.0.apply(&[entry]).remove(0).results.remove(0).map(drop)
+        }
+
+        fn reconfigure(&mut self, change: Change) -> Result<(), Error> {
+            self.change(Op::Reconfigure(Reconfigure { change: Some(change) }))
+        }
+
+        fn add(&mut self, id: u64, url: &str, is_learner: bool, replaces: u64) -> Result<(), Error> {
+            let member = Member {
+                id,
+                peer_urls: vec![url.to_owned()],
+                is_learner,
+                replaces,
+                ..Member::default()
+            };
+            self.reconfigure(Change::Add(AddMember {
+                member: Some(member),
+                learners_max: 1,
+            }))
+        }
+
+        fn ids(&self) -> Vec<u64> {
+            self.0.membership().members.iter().map(|member| member.id).collect()
+        }
+    }
+
+    #[test]
+    fn membership_changes_follow_etcd_rules() {
+        let engine = MemoryEngine::new();
+        let mut store = Store::open(engine.clone(), StoreOptions::default());
+        assert!(store.is_empty() && store.membership().members.is_empty());
+        store.bootstrap(members_of(&[1, 2, 3]));
+        let mut members = Members(store);
+        let publish = PublishMember {
+            id: 3,
+            name: "m".into(),
+            client_urls: vec!["http://c".into()],
+        };
+        assert_eq!(members.change(Op::PublishMember(publish)), Ok(()));
+
+        assert_eq!(members.add(3, "http://new:1", false, 0), Err(Error::MemberExist));
+        assert_eq!(members.add(4, "http://m2:1", false, 0), Err(Error::PeerURLExist));
+        assert_eq!(members.add(4, "http://m2:1", true, 9), Err(Error::MemberNotFound));
+        assert_eq!(members.reconfigure(Change::Promote(3)), Err(Error::MemberNotLearner));
+        assert_eq!(members.reconfigure(Change::Promote(4)), Err(Error::MemberNotFound));
+        assert!(!members.0.membership().conf_state.is_empty(), "nothing has changed");
+        assert_eq!(
+            members.add(4, "http://m2:1", true, 2),
+            Ok(()),
+            "a replacement may reuse the address"
+        );
+        assert!(members.0.membership().conf_state.is_empty());
+        assert_eq!(members.add(5, "http://new:1", true, 0), Err(Error::TooManyLearners));
+
+        let update = |id, url: &str| {
+            Op::UpdateMember(UpdateMember {
+                id,
+                peer_urls: vec![url.to_owned()],
+            })
+        };
+        assert_eq!(members.change(update(4, "http://m3:1")), Err(Error::PeerURLExist));
+        assert_eq!(members.change(update(4, "http://m4:1")), Ok(()));
+        assert!(
+            members.0.membership().members[3].is_learner,
+            "an update changes only the URLs"
+        );
+        assert_eq!(members.change(Op::DismissMember(DismissMember { id: 2 })), Ok(()));
+        assert_eq!(
+            members.change(Op::DismissMember(DismissMember { id: 5 })),
+            Err(Error::MemberNotFound)
+        );
+        assert_eq!(members.reconfigure(Change::Remove(2)), Ok(()));
+        assert_eq!(members.reconfigure(Change::Remove(2)), Err(Error::MemberNotFound));
+        assert_eq!(
+            members.add(2, "http://new:1", false, 0),
+            Err(Error::MemberExist),
+            "an id is used once"
+        );
+        assert_eq!(members.reconfigure(Change::Promote(4)), Ok(()));
+        assert_eq!(members.ids(), [1, 3, 4]);
+        for id in [1, 3] {
+            assert_eq!(members.reconfigure(Change::Remove(id)), Ok(()));
+        }
+        assert_eq!(
+            members.reconfigure(Change::Remove(4)),
+            Err(Error::MemberNotEnoughStarted)
+        );
+
+        members.0.flush();
+        let reopened = Store::open(engine.crash(), StoreOptions::default());
+        assert_eq!(reopened.membership(), members.0.membership());
+        assert_eq!(reopened.membership().removed, [2, 1, 3]);
+
+        let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
+        store.bootstrap(members_of(&[1, 2, 3]));
+        store.keep_only(2);
+        let reopened = Store::open(store.engine().crash(), StoreOptions::default());
+        assert_eq!(
+            (reopened.membership().members.len(), &reopened.membership().removed[..]),
+            (1, &[1, 3][..])
+        );
+    }
+
+    #[test]
+    #[should_panic(expected = "a membership change must be applied alone")]
+    fn membership_change_must_be_applied_alone() {
+        let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
+        store.bootstrap(members_of(&[1, 2]));
+        let dismiss = Op::DismissMember(DismissMember { id: 1 });
+        let change = Some(Change::Remove(1));
+        store.apply(&[entry(1, dismiss), entry(2, Op::Reconfigure(Reconfigure { change }))]);
+    }
+}

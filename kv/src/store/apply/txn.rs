@@ -1,0 +1,508 @@
+//! Executes transactions atomically: the compares choose the branches, and then their operations run.
+//!
+//! | step | sees |
+//! |---|---|
+//! | 1. compares, of nested transactions too, choose the path | the state before the transaction |
+//! | 2. every operation on the path is checked | the state before the transaction |
+//! | 3. operations run in order | the earlier ones of this transaction |
+//!
+//! Step 1 follows etcd: a nested compare does not see the outer transaction's puts. Step 2 detects every possible
+//! error, so step 3 cannot fail and a failed transaction changes nothing.
+//!
+//! Step 3 reads ranges and returns previous values only within a [`Budget`]. A member that does not respond has none
+//! and reads no range. A transaction that exceeds its budget still applies in full.
+
+use crate::{
+    engine::{Engine, Rows},
+    format::{
+        record::Record,
+        state::{State, header},
+    },
+    history,
+    history::{Live, MissingEvent},
+    mutants,
+    read::{
+        range,
+        range::{At, Failure, REPLY_BYTES_MAX},
+        range_size,
+        range_size::Cost,
+        view,
+        view::View,
+    },
+    store::{
+        apply::budget::Budget,
+        writer::{Writer, key_cache::Summary},
+    },
+};
+use bytes::Bytes;
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+        RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op::Request,
+        response_op::Response,
+    },
+};
+use std::{cmp::Ordering, slice};
+
+/// Maximum keys and bytes that a range delete holds in memory at a time.
+const DELETE_PAGE_KEYS: usize = 4096;
+const DELETE_PAGE_BYTES: usize = 4 << 20;
+/// Assumed size of a single pair when deciding whether to measure a response: the default request limit, rounded up.
+const PAIR_BYTES_ASSUMED: usize = 2 << 20;
+
+/// The branches taken, parents before children, children in order.
+type Path = Vec<bool>;
+
+/// Applies a validated transaction.
+pub(crate) fn apply<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &TxnRequest,
+    budget: &mut Budget,
+) -> Result<TxnResponse, Error> {
+    let mut path = Path::new();
+    choose_now(writer, request, &mut path);
+    let has_lease = |id| writer.registry.leases.contains_key(&id);
+    let state = (writer.state.revision, writer.state.compact_revision);
+    check(&*writer, state, &has_lease, request, &path)?;
+    check_range_sizes(writer, request, &path)?;
+    if budget.left().is_some() && is_response_too_large(&*writer, &writer.state, request, &path) {
+        budget.exceed();
+    }
+    let mut reply = run(writer, request, &mut path.into_iter(), budget)?;
+    reply.header = header(writer.revision());
+    Ok(reply)
+}
+
+/// Executes a read-only transaction at a view's revision.
+pub(crate) fn read_only<E: Engine>(view: &View<E>, request: &TxnRequest) -> Result<TxnResponse, Error> {
+    let mut path = Path::new();
+    let latest = |key: &[u8]| history::latest(&view.snapshot, key);
+    choose(&view.snapshot, &latest, request, &mut path);
+    check(
+        &view.snapshot,
+        (view.revision(), view.compact_revision()),
+        &|_| false,
+        request,
+        &path,
+    )?;
+    let too_large = || range::too_large(REPLY_BYTES_MAX);
+    if is_response_too_large(&view.rows(), &view.state, request, &path) {
+        return Err(too_large());
+    }
+    let mut budget = Budget::full();
+    let mut reply = TxnResponse {
+        header: header(view.revision()),
+        succeeded: path[0],
+        responses: Vec::new(),
+    };
+    for op in branch(request, path[0]) {
+        let Some(Request::RequestRange(range)) = &op.request else {
+            return Err(Error::Unimplemented(
+                "a transaction that does more than compare and read is not read-only",
+            ));
+        };
+        let at = range::at(range.revision, view.revision(), view.compact_revision())?;
+        let found = view.range_within(range, at, budget.left().unwrap_or(0))?;
+        let found = found.filter(|found| budget.spend(&found.kvs)).ok_or_else(too_large)?;
+        reply.responses.push(ResponseOp {
+            response: Some(Response::ResponseRange(found)),
+        });
+    }
+    Ok(reply)
+}
+
+fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
+    if succeeded { &request.success } else { &request.failure }
+}
+
+fn choose_now<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &mut Path) {
+    let latest = |key: &[u8]| writer.summary(key).map(Summary::into_record);
+    choose(writer, &latest, request, path);
+}
+
+/// A function that returns the latest record of a key. It may omit the value.
+type Latest<'a> = dyn Fn(&[u8]) -> Option<Record> + 'a;
+
+fn choose<R: Rows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &mut Path) {
+    let succeeded = request.compare.iter().all(|compare| holds(rows, latest, compare));
+    path.push(succeeded);
+    for op in branch(request, succeeded) {
+        if let Some(Request::RequestTxn(txn)) = &op.request {
+            choose(rows, latest, txn, path);
+        }
+    }
+}
+
+/// Returns whether every key in the compare's range satisfies it. An empty range counts as a missing key. A value
+/// compare on a missing key is false for every operator.
+fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -> bool {
+    let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
+    let has_no_value = compare.target == CompareTarget::Value as i32 && !mutants::is("value-compare-missing");
+    let missing = || !has_no_value && satisfies(compare, None);
+    if let KeyRange::Key(key) = &range {
+        let record = if compare.target == CompareTarget::Value as i32 {
+            history::latest(rows, key)
+        } else {
+            latest(key)
+        };
+        return record.map_or_else(missing, |record| satisfies(compare, Some(&record)));
+    }
+    if range.is_empty() {
+        return missing();
+    }
+    let end = range.to();
+    let mut is_missing = true;
+    for live in history::scan_latest(rows, range.from(), end.as_deref()) {
+        is_missing = false;
+        if !live.is_ok_and(|(_, record)| satisfies(compare, Some(&record))) {
+            return false;
+        }
+    }
+    if is_missing { missing() } else { true }
+}
+
+/// Compares one record; a missing record counts as all zeros. As in etcd, an operand of the wrong kind for the target
+/// counts as zero, and an unknown operator is true.
+fn satisfies(compare: &Compare, record: Option<&Record>) -> bool {
+    let number = |value: fn(&Record) -> i64| record.map_or(0, value);
+    let union = compare.target_union.as_ref();
+    let ordering = match CompareTarget::try_from(compare.target) {
+        Ok(CompareTarget::Version) => {
+            number(|record| record.version).cmp(&wanted(union, |u| matches!(u, TargetUnion::Version(_))))
+        }
+        Ok(CompareTarget::Create) => {
+            number(|record| record.create_revision).cmp(&wanted(union, |u| matches!(u, TargetUnion::CreateRevision(_))))
+        }
+        Ok(CompareTarget::Mod) => {
+            number(|record| record.modified.main).cmp(&wanted(union, |u| matches!(u, TargetUnion::ModRevision(_))))
+        }
+        Ok(CompareTarget::Lease) => {
+            number(|record| record.lease).cmp(&wanted(union, |u| matches!(u, TargetUnion::Lease(_))))
+        }
+        Ok(CompareTarget::Value) => {
+            let wanted = if let Some(TargetUnion::Value(value)) = union {
+                value.as_ref()
+            } else {
+                &[]
+            };
+            record.map_or(&[][..], |record| &record.value).cmp(wanted)
+        }
+        Err(_) => Ordering::Equal,
+    };
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => ordering.is_eq(),
+        Ok(CompareResult::NotEqual) => ordering.is_ne(),
+        Ok(CompareResult::Greater) => ordering.is_gt(),
+        Ok(CompareResult::Less) => ordering.is_lt(),
+        Err(_) => true,
+    }
+}
+
+fn wanted(union: Option<&TargetUnion>, is_kind: impl Fn(&TargetUnion) -> bool) -> i64 {
+    match union.filter(|union| is_kind(union)) {
+        Some(
+            TargetUnion::Version(number)
+            | TargetUnion::CreateRevision(number)
+            | TargetUnion::ModRevision(number)
+            | TargetUnion::Lease(number),
+        ) => *number,
+        _ => 0,
+    }
+}
+
+/// Checks every operation on the path before any runs. The first failing one decides the error, as in etcd 3.7.
+fn check<R: Rows>(
+    rows: &R,
+    (revision, compact_revision): (i64, i64),
+    has_lease: &dyn Fn(i64) -> bool,
+    request: &TxnRequest,
+    path: &[bool],
+) -> Result<(), Error> {
+    walk_path(request, &mut path.iter(), &mut |op| match op {
+        Request::RequestPut(put) => check_put(rows, has_lease, put),
+        Request::RequestRange(range) if range.revision > revision => Err(Error::FutureRev),
+        Request::RequestRange(range) if range.revision != 0 && range.revision < compact_revision => {
+            Err(Error::Compacted)
+        }
+        _ => Ok(()),
+    })
+}
+
+/// Visits the operations of the chosen branches in execution order, including nested ones.
+fn walk_path(
+    request: &TxnRequest,
+    path: &mut slice::Iter<'_, bool>,
+    visit: &mut dyn FnMut(&Request) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let succeeded = *path.next().expect("the path has a step for every transaction on it");
+    for op in branch(request, succeeded) {
+        match &op.request {
+            Some(Request::RequestTxn(txn)) => walk_path(txn, path, visit)?,
+            Some(op) => visit(op)?,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+fn check_put<R: Rows>(rows: &R, has_lease: &dyn Fn(i64) -> bool, put: &PutRequest) -> Result<(), Error> {
+    if put.lease != 0 && !has_lease(put.lease) {
+        return Err(Error::LeaseNotFound);
+    }
+    if (put.ignore_value || put.ignore_lease) && history::latest(rows, &put.key).is_none() {
+        return Err(Error::KeyNotFound);
+    }
+    Ok(())
+}
+
+/// Rejects a transaction if one of its ranges alone is too large. This decides whether the transaction applies, so
+/// every member runs it, and it must give the same result as in earlier releases.
+fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &[bool]) -> Result<(), Error> {
+    walk_path(request, &mut path.iter(), &mut |op| match op {
+        Request::RequestRange(range) if !range.range_end.is_empty() && !range.count_only => {
+            let at = range::at(range.revision, writer.revision(), writer.state.compact_revision)?;
+            if range_size::upper_bound(&writer.state, at) <= REPLY_BYTES_MAX {
+                return Ok(());
+            }
+            match range_size::exceeds(writer, range, at, Cost::encoded(range), REPLY_BYTES_MAX) {
+                Ok(false) => Ok(()),
+                Ok(true) => Err(range::too_large(REPLY_BYTES_MAX)),
+                Err(MissingEvent) => missing_event(at),
+            }
+        }
+        _ => Ok(()),
+    })
+}
+
+/// Returns whether the operations together return too much from the state before the transaction. This avoids building
+/// a response that cannot be sent. The budget still enforces the limit, because the transaction's own puts can add to
+/// it.
+fn is_response_too_large<R: Rows>(rows: &R, state: &State, request: &TxnRequest, path: &[bool]) -> bool {
+    let sum_exceeds = |size: &dyn Fn(&RangeRequest, At, usize) -> usize| {
+        let mut left = REPLY_BYTES_MAX;
+        let mut add = |range: &RangeRequest| {
+            let at = range::at(range.revision, state.revision, state.compact_revision).unwrap_or(At::Latest);
+            left = left.checked_sub(size(range, at, left)).ok_or(Error::RequestTooLarge)?;
+            Ok(())
+        };
+        let walked = walk_path(request, &mut path.iter(), &mut |op| match op {
+            Request::RequestRange(range) if !range.count_only => add(range),
+            Request::RequestPut(put) if put.prev_kv => add(&range_of(&put.key, &Bytes::new())),
+            Request::RequestDeleteRange(delete) if delete.prev_kv => add(&range_of(&delete.key, &delete.range_end)),
+            _ => Ok(()),
+        });
+        walked.is_err()
+    };
+    let assumed = |range: &RangeRequest, at: At, _: usize| {
+        if range.range_end.is_empty() {
+            PAIR_BYTES_ASSUMED
+        } else {
+            range_size::upper_bound(state, at)
+        }
+    };
+    // Reading the range reports a concurrent compaction.
+    let measured = |range: &RangeRequest, at: At, left: usize| {
+        range_size::measure(rows, range, at, Cost::in_memory(range), left).unwrap_or(0)
+    };
+    sum_exceeds(&assumed) && sum_exceeds(&measured)
+}
+
+fn range_of(key: &Bytes, range_end: &Bytes) -> RangeRequest {
+    RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        ..RangeRequest::default()
+    }
+}
+
+/// Runs a transaction's chosen branch. Everything that can fail was checked before.
+fn run<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &TxnRequest,
+    path: &mut std::vec::IntoIter<bool>,
+    budget: &mut Budget,
+) -> Result<TxnResponse, Error> {
+    let succeeded = path.next().expect("the path has a step for every transaction on it");
+    // etcd leaves the header of a nested transaction empty.
+    let header = Some(ResponseHeader::default());
+    let mut reply = TxnResponse {
+        header,
+        succeeded,
+        responses: Vec::with_capacity(branch(request, succeeded).len()),
+    };
+    for op in branch(request, succeeded) {
+        let response = match &op.request {
+            Some(Request::RequestRange(range)) => Response::ResponseRange(read(writer, range, budget)?),
+            Some(Request::RequestPut(put)) => Response::ResponsePut(run_put(writer, put, budget)),
+            Some(Request::RequestDeleteRange(delete)) => {
+                Response::ResponseDeleteRange(run_delete(writer, delete, budget))
+            }
+            Some(Request::RequestTxn(txn)) if mutants::is("compare-after-write") => {
+                let mut path = Path::new();
+                choose_now(writer, txn, &mut path);
+                Response::ResponseTxn(run(writer, txn, &mut path.into_iter(), budget)?)
+            }
+            Some(Request::RequestTxn(txn)) => Response::ResponseTxn(run(writer, txn, path, budget)?),
+            None => return Err(Error::KeyNotFound),
+        };
+        reply.responses.push(ResponseOp {
+            response: Some(response),
+        });
+    }
+    Ok(reply)
+}
+
+/// Returns whether a put needs the previous record.
+pub(crate) fn reads_value(put: &PutRequest) -> bool {
+    put.prev_kv || put.ignore_value || put.ignore_lease
+}
+
+/// Sets a key. `ignore_value` or `ignore_lease` on a key that this transaction deleted yields an empty value or no
+/// lease. etcd accepts such a transaction and then crashes.
+pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest, budget: &mut Budget) -> PutResponse {
+    let (mut value, mut lease) = (put.value.clone(), put.lease);
+    let prev = reads_value(put).then(|| history::latest(&*writer, &put.key)).flatten();
+    if put.ignore_value {
+        value = prev.as_ref().map(|prev| prev.value.clone()).unwrap_or_default();
+    }
+    if put.ignore_lease {
+        lease = prev.as_ref().map_or(0, |prev| prev.lease);
+    }
+    if mutants::is("reput-keeps-lease") && lease == 0 {
+        lease = history::latest(&*writer, &put.key).map_or(0, |kept| kept.lease);
+    }
+    writer.put(&put.key, value, lease);
+    let prev_kv = prev.filter(|_| put.prev_kv).map(|prev| prev.to_proto(put.key.clone()));
+    PutResponse {
+        header: header(writer.revision()),
+        prev_kv: prev_kv.filter(|kv| budget.spend(slice::from_ref(kv))),
+    }
+}
+
+/// Applies a delete that is not part of a transaction.
+pub(crate) fn apply_delete<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    delete: &DeleteRangeRequest,
+    budget: &mut Budget,
+) -> DeleteRangeResponse {
+    let may_be_large = delete.prev_kv
+        && !delete.range_end.is_empty()
+        && range_size::upper_bound(&writer.state, At::Latest) > REPLY_BYTES_MAX;
+    if may_be_large && let Some(left) = budget.left() {
+        let range = range_of(&delete.key, &delete.range_end);
+        if range_size::exceeds(&*writer, &range, At::Latest, Cost::PAIR, left) == Ok(true) {
+            budget.exceed();
+        }
+    }
+    run_delete(writer, delete, budget)
+}
+
+/// Deletes a single key, or a range one page at a time.
+fn run_delete<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    delete: &DeleteRangeRequest,
+    budget: &mut Budget,
+) -> DeleteRangeResponse {
+    let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
+    let mut reply = DeleteRangeResponse::default();
+    let mut from = if let KeyRange::Key(key) = &range {
+        let live = history::latest(&*writer, key).map(|record| (key.clone(), record));
+        delete_all(writer, delete, live, &mut reply, budget);
+        None
+    } else {
+        (!range.is_empty()).then(|| range.from().clone())
+    };
+    let end = range.to();
+    while let Some(start) = from.take() {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        for live in history::scan_latest(&*writer, &start, end.as_deref()) {
+            let Ok((key, record)) = live else {
+                unreachable!("the latest state is never compacted")
+            };
+            if page.len() == DELETE_PAGE_KEYS || bytes >= DELETE_PAGE_BYTES {
+                from = Some(key);
+                break;
+            }
+            bytes += key.len() + record.value.len();
+            page.push((key, record));
+        }
+        delete_all(writer, delete, page, &mut reply, budget);
+    }
+    if mutants::is("noop-delete-bumps") && reply.deleted == 0 {
+        writer.next_change();
+    }
+    reply.header = header(writer.revision());
+    reply
+}
+
+fn delete_all<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    delete: &DeleteRangeRequest,
+    keys: impl IntoIterator<Item = Live>,
+    reply: &mut DeleteRangeResponse,
+    budget: &mut Budget,
+) {
+    for (key, record) in keys {
+        reply.deleted += 1;
+        // The writer keeps the key, which would keep the value in memory: a scan puts both into one buffer.
+        writer.delete(&Bytes::copy_from_slice(&key), &record);
+        if delete.prev_kv {
+            let prev = record.to_proto(key);
+            if budget.spend(slice::from_ref(&prev)) {
+                reply.prev_kvs.push(prev);
+            }
+        }
+    }
+}
+
+/// Reads a range. Returns an empty response if there is no budget for it.
+fn read<E: Engine>(
+    writer: &Writer<'_, E>,
+    request: &RangeRequest,
+    budget: &mut Budget,
+) -> Result<RangeResponse, Error> {
+    let current = writer.revision();
+    let at = range::at(request.revision, current, writer.state.compact_revision)?;
+    let Some(bytes_max) = budget.left() else {
+        return Ok(RangeResponse::default());
+    };
+    let count = |range: &KeyRange| {
+        if at == At::Latest {
+            Ok(count(writer, range))
+        } else {
+            walk(writer, range, at)
+        }
+    };
+    match range::range(writer, request, at, (current, bytes_max), count) {
+        Ok(reply) if budget.spend(&reply.kvs) => Ok(reply),
+        Ok(_) | Err(Failure::TooLarge) => {
+            budget.exceed();
+            Ok(RangeResponse::default())
+        }
+        Err(Failure::MissingEvent) => missing_event(at),
+    }
+}
+
+fn missing_event(at: At) -> ! {
+    panic!("an event is missing that a transaction's read at {at:?} needs")
+}
+
+fn walk<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
+    range::walk(writer, range.from(), range.to().as_deref(), at)
+}
+
+fn count<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange) -> i64 {
+    let around = |key: &[u8]| writer.around(key);
+    let (from, end) = view::widened(writer, range, At::Latest, around).expect("the latest state is never compacted");
+    let walk = |from: &[u8], to: Option<&[u8]>| writer.count(crate::engine::Family::Cur, from, to) as i64;
+    match writer.whole(&from, end.as_deref()) {
+        None => walk(&from, end.as_deref()),
+        Some(whole) => {
+            let behind = whole.to.as_ref().map_or(0, |to| walk(to, end.as_deref()));
+            walk(&from, Some(&whole.from)) + whole.keys + behind
+        }
+    }
+}

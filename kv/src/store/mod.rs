@@ -1,0 +1,619 @@
+//! The state machine. It applies log entries, returns their outcomes, and publishes a view after every batch.
+//!
+//! ```text
+//! apply(entries) -> decode -> commands (apply) -> one write -> publish -> outcomes
+//!                                                               event cache, count index, view
+//! ```
+//! Nothing is durable before [`Store::flush`]. After a crash the engine reopens at its last flush, and the later
+//! entries are applied again with the same results. The store uses no clock, randomness or threads.
+//!
+//! | module | role |
+//! |---|---|
+//! | `entry` | decodes a log entry and collects the results of its commands |
+//! | `apply` | the semantics of each command |
+//! | `writer` | turns puts and deletes into rows, and writes a batch to the engine |
+//! | `registry` | the leases, alarms, members, users and roles that commands consult in memory |
+//! | `shared` | the caches and the count index that the store shares with its views |
+//! | `recovery` | crash recovery when the store opens |
+//! | `sweep` | deletes obsolete rows after a compaction |
+//! | `integrity` | corruption checks |
+//! | `options` | cache sizes and other limits |
+
+pub(crate) mod apply;
+mod entry;
+pub(crate) mod integrity;
+mod options;
+mod recovery;
+mod registry;
+pub(crate) mod shared;
+mod sweep;
+pub(crate) mod writer;
+
+pub use self::options::StoreOptions;
+
+use self::{
+    apply::{LeaseChange, Response, members, tally::Tally},
+    integrity::{Agreed, Hashes},
+    registry::Registry,
+    shared::{Recent, Shared},
+    writer::{Writer, Written, key_cache::RecentKeys},
+};
+use crate::{
+    arena::Arena,
+    engine::{Batch, Engine, Family, Rows, Void},
+    format::{
+        hash,
+        large_values::LARGE_FROM,
+        layout,
+        record::{EventRef, Revision},
+        state::{Applied, State},
+    },
+    history::reference_window::{FAR_FROM, FarReferences, ReferenceRules, ReferenceWindow},
+    mutants,
+    read::view::View,
+};
+use bytes::Bytes;
+use prost::Message;
+use proto::{
+    Error,
+    node::{CommandBatch, Membership},
+};
+use std::sync::Arc;
+
+/// Maximum bytes of entries that are decoded at once, give or take one entry. Decoding can multiply the size by 40.
+const DECODED_BYTES_MAX: usize = 2 << 20;
+
+/// A Raft log entry to apply.
+#[derive(Clone, Debug, Default)]
+pub struct LogEntry {
+    /// The entry's index, which must follow the last applied index.
+    pub index: u64,
+    /// The entry's term.
+    pub term: u64,
+    /// An encoded `CommandBatch`; empty for Raft's own entries.
+    pub data: Bytes,
+    /// Whether the entry changes the membership. Such an entry must be applied alone, see [`Store::apply`].
+    pub changes_members: bool,
+}
+
+/// The outcome of applying an entry.
+#[derive(Debug)]
+pub struct EntryOutcome {
+    /// The entry's index.
+    pub index: u64,
+    /// The entry's term.
+    pub term: u64,
+    /// One per command, in order. The result of a command that no client awaits on this member has no key-value pairs,
+    /// and for a transaction no responses to its operations.
+    pub results: Vec<Result<Response, Error>>,
+    /// Memory for the key-value pairs that were collected for the results.
+    pub response_bytes: usize,
+    /// Leases that were granted or revoked, in order.
+    pub lease_changes: Vec<LeaseChange>,
+    /// Counts of the commands and operations, for metrics.
+    pub tally: Tally,
+    /// The position and trace context of each traced command.
+    pub traces: Vec<(usize, Bytes)>,
+}
+
+/// A prepared flush. Running it makes everything that was applied before it durable.
+#[must_use = "nothing is durable before it runs"]
+pub struct Flush<E> {
+    engine: E,
+    /// The key of the last event that a compaction made obsolete.
+    reclaim: Option<Bytes>,
+}
+
+impl<E: Engine> Flush<E> {
+    /// Flushes to disk and returns the files that became obsolete. Blocks until the flush is durable.
+    pub fn run(self) -> Void {
+        if let Some(last) = &self.reclaim {
+            self.engine.set_aside(Family::Ev, last);
+        }
+        self.engine.flush();
+        let reclaimed = self.reclaim.map(|last| self.engine.reclaim(Family::Ev, &last));
+        reclaimed.unwrap_or_else(|| Void::new(Vec::new()))
+    }
+}
+
+/// The state machine.
+pub struct Store<E: Engine> {
+    engine: E,
+    options: StoreOptions,
+    registry: Registry,
+    state: State,
+    shared: Arc<Shared>,
+    view: Arc<View<E>>,
+    /// Memory for event rows.
+    arena: Arena,
+    known: RecentKeys,
+    reach: ReferenceWindow,
+    names: ReferenceRules,
+    /// Whether the engine is set up for out-of-line values.
+    allows_blobs: bool,
+    /// Whether all obsolete rows are swept.
+    is_swept: bool,
+    /// The last swept row of each kind. Resuming there avoids scanning over the rows that are already deleted.
+    swept: [Bytes; 3],
+    /// The last compacted revision whose files were reclaimed.
+    reclaimed: i64,
+}
+
+impl<E: Engine> Store<E> {
+    /// Opens the store in `engine`. Panics on a corrupt row.
+    pub fn open(engine: E, options: StoreOptions) -> Self {
+        recovery::undo_unpublished(&engine);
+        let snapshot = engine.snapshot();
+        let state = recovery::state(&snapshot);
+        let registry = Registry::open(&snapshot);
+        let shared = recovery::shared(&snapshot, state, options.ring_bytes);
+        let far = snapshot
+            .get(Family::Meta, layout::FAR)
+            .map(|row| FarReferences::decode(&row));
+        let may_be_far = registry.membership.version >= FAR_FROM;
+        let names = ReferenceRules::new(state.revision + 1, far, may_be_far, &state);
+        let membership = registry.membership.clone();
+        let alarms = Arc::new(registry.alarm_members());
+        let view = Arc::new(View {
+            snapshot,
+            state,
+            membership,
+            alarms,
+            auth: registry.auth.clone(),
+            shared: shared.clone(),
+        });
+        Self {
+            engine,
+            options,
+            registry,
+            state,
+            shared,
+            view,
+            arena: Arena::default(),
+            known: RecentKeys::new(options.known_keys, options.growth_max, state.keys_total == 0),
+            reach: ReferenceWindow::new(state.revision + 1, options.reach_bytes),
+            names,
+            allows_blobs: false,
+            is_swept: false,
+            swept: [layout::GONE_AT, layout::REPLACED_AT, layout::JOURNAL].map(|kind| Bytes::copy_from_slice(&[kind])),
+            reclaimed: -1,
+        }
+    }
+
+    /// Returns whether the store was never bootstrapped.
+    pub fn is_empty(&self) -> bool {
+        !self.registry.is_bootstrapped
+    }
+
+    /// Initializes a new store with its membership as of index 0, and flushes it.
+    pub fn bootstrap(&mut self, membership: Membership) {
+        assert!(self.is_empty(), "a store is bootstrapped once");
+        let mut batch = Batch::default();
+        batch.put(
+            Family::Meta,
+            Bytes::from_static(layout::MEMBERSHIP),
+            membership.encode_to_vec().into(),
+        );
+        batch.put(Family::Meta, Bytes::from_static(layout::STATE), self.state.encode());
+        self.engine.write(&batch);
+        self.registry.membership = Arc::new(membership);
+        self.registry.is_bootstrapped = true;
+        self.flush();
+        self.publish_view(self.engine.snapshot());
+    }
+
+    /// Durably removes all members except `id`, to recover a cluster that has permanently lost its quorum. This
+    /// bypasses the log, so the state no longer matches that of any other member.
+    pub fn keep_only(&mut self, id: u64) {
+        let membership = members::only(&self.registry.membership, id);
+        let mut batch = Batch::default();
+        batch.put(
+            Family::Meta,
+            Bytes::from_static(layout::MEMBERSHIP),
+            membership.encode_to_vec().into(),
+        );
+        self.engine.write(&batch);
+        self.registry.membership = Arc::new(membership);
+        self.flush();
+        self.publish_view(self.engine.snapshot());
+    }
+
+    /// Returns the last applied entry.
+    pub fn applied(&self) -> Applied {
+        self.state.applied
+    }
+
+    /// Returns the membership as of the last applied entry.
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.registry.membership
+    }
+
+    /// Returns the last applied entry that would survive a crash now. Reads the disk.
+    pub fn flushed(&self) -> Applied {
+        let row = self.engine.get_persisted(Family::Meta, layout::STATE);
+        row.map_or_else(Applied::default, |row| State::decode(&row).applied)
+    }
+
+    /// Returns the maximum bytes of previous values that deletes would have to write again, because a compaction may
+    /// have dropped their events.
+    pub fn unnamed_bytes(&self) -> u64 {
+        self.names.unnamed_bytes(self.state.live_bytes)
+    }
+
+    /// Returns whether a compaction has made files obsolete since the last flush. The next flush reclaims them.
+    pub fn has_void(&self) -> bool {
+        self.state.compact_revision > self.reclaimed.max(1)
+    }
+
+    /// Returns the number of revisions after which a flush is due, however small they are.
+    pub fn buffered_revisions(&self) -> i64 {
+        options::buffered_revisions(&self.state)
+    }
+
+    /// Makes everything applied so far durable.
+    pub fn flush(&mut self) {
+        self.begin_flush().run().remove();
+    }
+
+    /// Prepares a flush. [`Flush::run`] does the slow disk work, and entries may be applied while it runs.
+    pub fn begin_flush(&mut self) -> Flush<E> {
+        let rows = self.shared.write().count_index.take_rows();
+        let mut batch = Batch::default();
+        for (low, row) in rows {
+            match row {
+                Some(row) => batch.put(Family::Meta, layout::count_index(&low), row),
+                None => batch.delete(Family::Meta, layout::count_index(&low)),
+            }
+        }
+        let revision = Bytes::copy_from_slice(&self.state.revision.to_be_bytes());
+        batch.put(Family::Meta, Bytes::from_static(layout::FENCES_REVISION), revision);
+        self.engine.write(&batch);
+        let compacted = self.state.compact_revision;
+        let has_void = self.has_void();
+        self.reclaimed = self.reclaimed.max(compacted);
+        let last = || Revision {
+            main: self.first_needed(compacted) - i64::from(!mutants::is("compaction-takes-one-more")),
+            sub: i64::MAX,
+        };
+        Flush {
+            engine: self.engine.clone(),
+            reclaim: has_void.then(|| layout::event_key(last())),
+        }
+    }
+
+    /// Returns the oldest revision whose events a compaction must keep: the compacted revision, or an older one that
+    /// later events may reference.
+    fn first_needed(&self, compacted: i64) -> i64 {
+        let behind = layout::revision_key(compacted + 1);
+        let first = self.view.snapshot.scan(Family::Ev, &behind, None).next();
+        let floor = first.map_or(Some(self.reach.floor()), |(_, row)| EventRef::read(&row).floor());
+        let far = self.names.far.and_then(|far| far.needed(compacted));
+        floor.into_iter().chain(far).fold(compacted, i64::min)
+    }
+
+    /// Applies the entries that follow the last applied one, and publishes a view with their changes. Builds no
+    /// responses, see [`EntryOutcome::results`].
+    ///
+    /// Features of a new cluster version take effect only with the next call, so that the member can first mark its
+    /// data directory as unreadable by earlier releases. A membership change needs such a feature, so it must be the
+    /// only entry of its call.
+    pub fn apply(&mut self, entries: &[LogEntry]) -> Vec<EntryOutcome> {
+        self.apply_and_respond(entries, |_| None)
+    }
+
+    /// Applies entries like [`Store::apply`], and builds the responses that clients await on this member. `awaited`
+    /// maps the position of an entry in `entries` to the positions of those commands in the entry. It has no effect on
+    /// the state.
+    pub fn apply_and_respond<I: IntoIterator<Item = usize>>(
+        &mut self,
+        entries: &[LogEntry],
+        awaited: impl Fn(usize) -> I,
+    ) -> Vec<EntryOutcome> {
+        let version = self.membership().version;
+        assert!(
+            entries.len() <= 1 || entries.iter().all(|entry| !entry.changes_members),
+            "a membership change must be applied alone"
+        );
+        self.begin_version(version);
+        let mut outcomes = Vec::with_capacity(entries.len());
+        loop {
+            let (first, mut bytes) = (outcomes.len(), 0);
+            let fits = |entry: &&LogEntry| {
+                let fits = bytes < DECODED_BYTES_MAX;
+                bytes += entry.data.len();
+                fits
+            };
+            let end = first + entries[first..].iter().take_while(fits).count();
+            self.apply_batch(&entries[first..end], &awaited, &mut outcomes);
+            if end == entries.len() {
+                return outcomes;
+            }
+        }
+    }
+
+    /// Enables the storage features that a cluster version allows.
+    pub(crate) fn begin_version(&mut self, version: u32) {
+        self.names.may_be_far = version >= FAR_FROM;
+        if version >= LARGE_FROM && !self.allows_blobs {
+            self.engine.store_apart();
+            self.allows_blobs = true;
+        }
+    }
+
+    pub(crate) fn state(&self) -> State {
+        self.state
+    }
+
+    /// Returns a view of the state as of the last applied entry.
+    pub fn view(&self) -> Arc<View<E>> {
+        self.view.clone()
+    }
+
+    /// Returns a hash that is equal on all members that applied the same entries.
+    pub fn state_hash(&self) -> u64 {
+        hash::of_state(&self.state, &self.registry.membership)
+    }
+
+    /// Returns the underlying engine.
+    pub fn engine(&self) -> &E {
+        &self.engine
+    }
+
+    /// Applies entries in one write. `outcomes` holds those of the earlier entries of the same call.
+    fn apply_batch<I: IntoIterator<Item = usize>>(
+        &mut self,
+        entries: &[LogEntry],
+        awaited: &impl Fn(usize) -> I,
+        outcomes: &mut Vec<EntryOutcome>,
+    ) {
+        let batches: Vec<CommandBatch> = entries.iter().map(entry::decode).collect();
+        self.write(|writer| {
+            let mut keys = Vec::new();
+            for command in batches.iter().flat_map(|batch| &batch.commands) {
+                apply::prefetch_keys(command, &mut keys);
+            }
+            writer.prefetch(keys);
+            let (mut hashes, mut is_awaited) = (Vec::new(), Vec::new());
+            for (entry, batch) in entries.iter().zip(&batches) {
+                is_awaited.clear();
+                is_awaited.resize(batch.commands.len(), false);
+                for position in awaited(outcomes.len()).into_iter().take(batch.commands.len()) {
+                    is_awaited[position] = true;
+                }
+                outcomes.push(entry::apply(writer, entry, batch, &is_awaited));
+                if Hashes::is_due(entry.index) {
+                    hashes.push((entry.index, hash::of_state(&writer.state, &writer.registry.membership)));
+                }
+            }
+            ((), hashes)
+        });
+    }
+
+    /// Runs `change` as one write batch, and publishes the resulting view.
+    pub(crate) fn write<T>(&mut self, change: impl FnOnce(&mut Writer<'_, E>) -> (T, Vec<Agreed>)) -> T {
+        let shared = self.shared.clone();
+        let large_bytes = if self.allows_blobs {
+            self.options.large_bytes
+        } else {
+            usize::MAX
+        };
+        let bounds = (self.options.ring_bytes, self.options.piece_bytes_max, large_bytes);
+        let was_compacted = self.state.compact_revision;
+        self.names.floor = self.reach.floor();
+        let mut writer = Writer::new(
+            &self.engine,
+            &shared,
+            &mut self.registry,
+            (&mut self.arena, &mut self.known),
+            self.state,
+            self.names,
+            bounds,
+        );
+        let (done, hashes) = change(&mut writer);
+        let written = writer.finish();
+        self.publish(written, hashes);
+        if self.state.compact_revision != was_compacted {
+            self.shared.notebook.compact(self.state.compact_revision);
+            let far = self
+                .names
+                .far
+                .filter(|far| far.needed(self.state.compact_revision).is_some());
+            self.names = ReferenceRules::new(self.reach.floor(), far, self.names.may_be_far, &self.state);
+            self.is_swept = false;
+        }
+        self.sweep();
+        done
+    }
+
+    fn publish(&mut self, written: Written<E::Snapshot>, hashes: Vec<Agreed>) {
+        let (first, next) = (self.state.revision + 1, written.state.revision + 1);
+        self.reach
+            .resize(self.options.reach_bytes.saturating_mul(self.known.growth()));
+        self.reach.add(first, next, written.events_bytes);
+        self.state = written.state;
+        self.names = written.names;
+        if let Some(changes) = &written.recent {
+            self.shared.notebook.links.push(changes, self.options.ring_bytes / 2);
+        }
+        let mut recent = self.shared.write();
+        recent.hashes.extend(hashes);
+        written.counted.add_to(&mut recent.count_index);
+        let Recent {
+            event_cache,
+            revision,
+            compact_revision,
+            ..
+        } = &mut *recent;
+        match written.recent {
+            Some(changes) => event_cache.push(changes, self.buffered_revisions(), 2 * self.known.growth()),
+            None => event_cache.restart(self.state.revision + 1),
+        }
+        (*revision, *compact_revision) = (self.state.revision, self.state.compact_revision);
+        drop(recent);
+        self.publish_view(written.snapshot);
+    }
+
+    fn publish_view(&mut self, snapshot: E::Snapshot) {
+        self.view = Arc::new(View {
+            snapshot,
+            state: self.state,
+            membership: self.registry.membership.clone(),
+            alarms: Arc::new(self.registry.alarm_members()),
+            auth: self.registry.auth.clone(),
+            shared: self.shared.clone(),
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::{
+        COMMAND_VERSION, KeyRange,
+        etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
+        node::{Command, command::Op},
+    };
+
+    use super::*;
+    use crate::{MemoryEngine, PrevKv, engine::Rows};
+
+    fn store() -> Store<MemoryEngine> {
+        let mut store = Store::open(MemoryEngine::default(), StoreOptions::default());
+        store.bootstrap(Membership {
+            version: LARGE_FROM,
+            ..Membership::default()
+        });
+        store
+    }
+
+    fn apply(store: &mut Store<MemoryEngine>, op: Op) {
+        let batch = CommandBatch {
+            version: COMMAND_VERSION,
+            commands: vec![Command::from(op)],
+            ..CommandBatch::default()
+        };
+        store.apply(&[LogEntry {
+            index: store.applied().index + 1,
+            term: 1,
+            data: batch.encode_to_vec().into(),
+            changes_members: false,
+        }]);
+    }
+
+    fn put(key: &'static str, value_bytes: usize) -> Op {
+        Op::Put(PutRequest {
+            key: key.into(),
+            value: vec![b'v'; value_bytes].into(),
+            ..PutRequest::default()
+        })
+    }
+
+    fn delete(key: &'static str) -> Op {
+        Op::DeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            ..DeleteRangeRequest::default()
+        })
+    }
+
+    fn compact(revision: i64) -> Op {
+        Op::Compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+    }
+
+    #[test]
+    fn cached_pages_return_each_event_once_with_its_previous_value() {
+        let mut store = store();
+        for bytes in 0..3000 {
+            apply(&mut store, put("k", bytes));
+        }
+        let (view, range) = (store.view(), KeyRange::new("k".into(), Bytes::new()));
+        let (mut next, mut pages, mut replaced) = (3, 0, Vec::new());
+        while next <= view.revision() {
+            let page = view.events_in_memory(&range, next, usize::MAX, PrevKv::With);
+            let page = page.expect("the events are cached").expect("not compacted");
+            replaced.extend(
+                page.events
+                    .into_iter()
+                    .map(|event| event.prev.map(|prev| prev.value.len())),
+            );
+            (next, pages) = (page.next_revision, pages + 1);
+        }
+        assert_eq!((pages, replaced), (3, (0..2999).map(Some).collect()));
+    }
+
+    #[test]
+    fn published_view_excludes_swept_rows() {
+        let mut store = store();
+        for (op, kept) in [
+            (put("k", 0), 0),
+            (delete("k"), 1),
+            (put("later", 0), 1),
+            (compact(4), 0),
+        ] {
+            apply(&mut store, op);
+            assert_eq!(store.view().snapshot.count(Family::Gone, &[], None), kept);
+        }
+    }
+
+    #[test]
+    fn large_value_put_and_deleted_at_compacted_revision_stays_readable() {
+        let nested = |request| RequestOp {
+            request: Some(Request::RequestTxn(TxnRequest {
+                success: vec![RequestOp { request: Some(request) }],
+                ..TxnRequest::default()
+            })),
+        };
+        let (Op::Put(set), Op::DeleteRange(deleted)) = (put("k", 10_000), delete("k")) else {
+            unreachable!("the helpers return a put and a delete");
+        };
+        let both = TxnRequest {
+            success: vec![
+                nested(Request::RequestPut(set)),
+                nested(Request::RequestDeleteRange(deleted)),
+            ],
+            ..TxnRequest::default()
+        };
+        let mut store = store();
+        for (op, kept) in [
+            (Op::Txn(proto::ReplicatedTxn::new(both).unwrap()), 1),
+            (compact(2), 1),
+            (put("later", 0), 1),
+            (compact(3), 0),
+        ] {
+            apply(&mut store, op);
+            let rows = &store.view().snapshot;
+            assert_eq!(rows.count(Family::Val, &[], None), kept);
+            let set = layout::revision_key(2);
+            assert_eq!(rows.get(Family::Ev, &set).is_some(), kept == 1);
+        }
+    }
+
+    #[test]
+    fn compaction_frees_large_values_replaced_at_its_revision() {
+        let mut store = store();
+        for (op, kept) in [
+            (put("k", 10_000), 1),
+            (put("k", 20_000), 2),
+            (compact(3), 1),
+            (delete("k"), 1),
+            (compact(4), 0),
+        ] {
+            apply(&mut store, op);
+            let view = store.view();
+            assert_eq!(view.snapshot.count(Family::Val, &[], None), kept);
+            // Reading an event whose value is gone would panic.
+            view.snapshot.scan(Family::Ev, &[], None).for_each(drop);
+            let range = KeyRange::new("k".into(), Bytes::new());
+            let first = view.compact_revision().max(1);
+            let page = view
+                .events(&range, first, usize::MAX, PrevKv::With)
+                .expect("not compacted");
+            assert!(
+                page.events
+                    .iter()
+                    .all(|event| event.revision > first || event.prev.is_none())
+            );
+        }
+    }
+}

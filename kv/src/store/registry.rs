@@ -1,0 +1,86 @@
+//! Small state that the writer keeps in memory because any command may need it: leases (IDs and TTLs, but not their
+//! keys), alarms, the membership, users and roles.
+//!
+//! All of it is also stored in `meta`. Code that changes a lease or an alarm updates their hash in the state row
+//! (`apply`).
+
+use crate::{
+    auth::Auth,
+    engine::{Family, Rows},
+    format::layout,
+    read::view,
+};
+use prost::Message;
+use proto::{
+    etcdserverpb::{AlarmMember, AlarmType},
+    node::{Membership, Place},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// Leases, alarms, membership, users and roles, as of the last command applied.
+#[derive(Debug, Default)]
+pub(crate) struct Registry {
+    /// Lease -> TTL.
+    pub(crate) leases: BTreeMap<i64, i64>,
+    /// (alarm, member).
+    pub(crate) alarms: BTreeSet<(i32, u64)>,
+    /// Empty until the store is bootstrapped or replaced by a snapshot.
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) is_bootstrapped: bool,
+    pub(crate) auth: Arc<Auth>,
+    /// The position of the last entry replayed from the followed cluster's archive.
+    pub(crate) followed: Place,
+}
+
+impl Registry {
+    pub(crate) fn open<R: Rows>(rows: &R) -> Self {
+        let leases = view::lease_rows(rows)
+            .into_iter()
+            .map(|lease| (lease.id, lease.ttl))
+            .collect();
+        let alarms = rows.scan(Family::Meta, &[layout::ALARM], Some(&[layout::ALARM + 1]));
+        let alarms = alarms.map(|(key, _)| alarm_of(&key)).collect();
+        let membership = rows.get(Family::Meta, layout::MEMBERSHIP);
+        let is_bootstrapped = membership.is_some();
+        let membership = membership
+            .map(|row| Membership::decode(row).unwrap_or_else(|error| panic!("corrupt membership row: {error}")));
+        let followed = rows
+            .get(Family::Meta, layout::FOLLOWED)
+            .map(|row| Place::decode(row).unwrap_or_else(|error| panic!("corrupt follow position row: {error}")));
+        Self {
+            leases,
+            alarms,
+            membership: Arc::new(membership.unwrap_or_default()),
+            is_bootstrapped,
+            auth: Arc::new(Auth::open(rows)),
+            followed: followed.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the active alarms in the API's format.
+    pub(crate) fn alarm_members(&self) -> Vec<AlarmMember> {
+        self.alarms
+            .iter()
+            .map(|&(alarm, member_id)| AlarmMember { member_id, alarm })
+            .collect()
+    }
+
+    /// Returns whether any member has this alarm.
+    pub(crate) fn has_alarm(&self, alarm: AlarmType) -> bool {
+        self.alarms.iter().any(|(active, _)| *active == alarm as i32)
+    }
+}
+
+fn alarm_of(key: &[u8]) -> (i32, u64) {
+    let alarm = key
+        .get(1..5)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(i32::from_be_bytes);
+    (
+        alarm.expect("corrupt alarm row: its key is too short"),
+        layout::number_at(key, 5) as u64,
+    )
+}

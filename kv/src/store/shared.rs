@@ -1,0 +1,66 @@
+//! State that the writer and all views share besides the engine: the event cache and the count index under one lock,
+//! and the historical-read cache.
+//!
+//! The lock is held only for a few comparisons or to clone references, never across an engine read. The shared state
+//! can be newer than a view but never older, so a view corrects for the changes after its own revision.
+
+#![allow(
+    clippy::disallowed_types,
+    reason = "a short lock on the event cache and count index, which views share with the writer"
+)]
+
+use crate::{
+    history::{event_cache::EventCache, historical_cache::Notebook},
+    read::count_index::CountIndex,
+    store::integrity::Hashes,
+};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+/// Recent events and key counts, as of the last published batch.
+#[derive(Debug)]
+pub struct Recent {
+    /// Recent events.
+    pub event_cache: EventCache,
+    /// Counts as of `revision`.
+    pub count_index: CountIndex,
+    /// The latest published revision.
+    pub revision: i64,
+    /// The latest published compaction.
+    pub compact_revision: i64,
+    /// State hashes, for comparison with other members.
+    pub hashes: Hashes,
+}
+
+/// The lock around [`Recent`], and the historical-read cache.
+#[derive(Debug)]
+pub struct Shared {
+    recent: RwLock<Recent>,
+    pub(crate) notebook: Notebook,
+    /// Each large response in flight holds a clone, so the reference count tracks their number.
+    pub(crate) large_responses: Arc<()>,
+}
+
+impl Shared {
+    /// Wraps the initial state of an opened store.
+    pub fn new(recent: Recent) -> Self {
+        Self {
+            recent: RwLock::new(recent),
+            notebook: Notebook::default(),
+            large_responses: Arc::default(),
+        }
+    }
+
+    /// Locks the state for reading.
+    pub fn read(&self) -> RwLockReadGuard<'_, Recent> {
+        self.recent
+            .read()
+            .expect("nothing that holds this lock panics: a panic ends the process")
+    }
+
+    /// Locks the state for the store's single writer.
+    pub fn write(&self) -> RwLockWriteGuard<'_, Recent> {
+        self.recent
+            .write()
+            .expect("nothing that holds this lock panics: a panic ends the process")
+    }
+}

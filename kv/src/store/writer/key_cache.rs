@@ -1,0 +1,359 @@
+//! The key metadata cache. It holds the records of recently changed keys without their values, so most writes need no
+//! read. A hit or a miss never changes a result.
+//!
+//! There are two generations. Changed keys go into the young one. When it is full, it becomes the old one and the
+//! previous old one is dropped.
+//!
+//! The generations grow when evicted keys are written again, as when a million nodes renew their leases every 10 s.
+//! Keys that are written only once do not make them grow.
+
+use crate::format::record::{Record, Revision};
+use bytes::Bytes;
+use std::{hint::black_box, mem};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Quota overhead of a live key: its record's numbers and its share of an index.
+const LIVE_ROW_BYTES: i64 = 48;
+/// Maximum bytes of keys in a generation of the initial size.
+const KEYS_BYTES_MAX: usize = 16 << 20;
+/// Maximum length of a cached key.
+const KEY_BYTES_MAX: usize = 1 << 10;
+/// Number of bits in a bucket that hold the slot's position. The others hold part of the hash.
+const POSITION_BITS: u32 = 21;
+/// The next generation is 4 times as large if more than 1 in this many keys of the current one had been evicted.
+const MISS_SHARE: usize = 16;
+/// Maximum hash-table probes per key. Only keys crafted to collide need more, and they are not cached.
+const PROBES_MAX: usize = 64;
+
+/// A record without its value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub(crate) create_revision: i64,
+    pub(crate) modified: Revision,
+    pub(crate) version: i64,
+    pub(crate) lease: i64,
+    pub(crate) value_bytes: usize,
+    /// The hash of its row: see [`crate::format::record::row_hash`].
+    pub(crate) hash: u64,
+}
+
+impl Summary {
+    /// Summarizes a record, given its row's hash.
+    pub(crate) fn new(record: &Record, hash: u64) -> Self {
+        Self {
+            create_revision: record.create_revision,
+            modified: record.modified,
+            version: record.version,
+            lease: record.lease,
+            value_bytes: record.value.len(),
+            hash,
+        }
+    }
+
+    /// Returns the record with an empty value.
+    pub(crate) fn into_record(self) -> Record {
+        Record {
+            create_revision: self.create_revision,
+            modified: self.modified,
+            version: self.version,
+            lease: self.lease,
+            value: Bytes::new(),
+        }
+    }
+
+    /// Returns the bytes that the pair counts against the quota.
+    pub(crate) fn live_bytes(&self, key: &[u8]) -> i64 {
+        (key.len() + self.value_bytes) as i64 + LIVE_ROW_BYTES
+    }
+}
+
+/// The result of a cache lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Latest {
+    /// The key exists.
+    Live(Summary),
+    /// The key does not exist.
+    Absent,
+    /// The key is not cached.
+    Unknown,
+}
+
+/// A key and its summary, in one CPU cache line.
+#[derive(Debug)]
+#[repr(align(64))]
+struct Slot {
+    /// The key's start and end in the generation's `keys`.
+    key: (u32, u32),
+    /// Has version 0 if the key is deleted.
+    summary: Summary,
+}
+
+#[derive(Debug)]
+struct Generation {
+    keys: Vec<u8>,
+    slots: Vec<Slot>,
+    /// An open-addressing table that is at most half full. A bucket is 0 if it is free, and otherwise holds a slot's
+    /// 1-based position and part of its key's hash.
+    buckets: Vec<u32>,
+}
+
+impl Generation {
+    fn new(keys: usize) -> Self {
+        Self {
+            // Reserve everything now: untouched pages are free, and reallocating 100 MB would stall all writes.
+            keys: Vec::with_capacity(keys * size_of::<Slot>()),
+            slots: Vec::with_capacity(keys),
+            buckets: vec![0; (2 * keys).next_power_of_two()],
+        }
+    }
+
+    /// Returns the slot in a bucket if its tag matches `hash`.
+    fn slot_at(&self, bucket: usize, hash: u64) -> Option<usize> {
+        let (tag, position) = (
+            self.buckets[bucket] >> POSITION_BITS,
+            self.buckets[bucket] % (1 << POSITION_BITS),
+        );
+        (position > 0 && tag == tag_of(hash)).then(|| position as usize - 1)
+    }
+
+    fn bucket(&self, hash: u64, step: usize) -> usize {
+        (hash as usize).wrapping_add(step) & (self.buckets.len() - 1)
+    }
+
+    /// Returns the key's slot, or else a free bucket for it if there is one.
+    fn find(&self, hash: u64, key: &[u8]) -> Result<usize, Option<usize>> {
+        for bucket in (0..PROBES_MAX).map(|step| self.bucket(hash, step)) {
+            match self.slot_at(bucket, hash) {
+                Some(position) if self.key(position) == key => return Ok(position),
+                None if self.buckets[bucket] == 0 => return Err(Some(bucket)),
+                _ => {}
+            }
+        }
+        Err(None)
+    }
+
+    fn key(&self, position: usize) -> &[u8] {
+        let (start, end) = self.slots[position].key;
+        &self.keys[start as usize..end as usize]
+    }
+
+    /// Inserts or updates a key. Returns false if it cannot be cached.
+    fn set(&mut self, hash: u64, key: &[u8], summary: Summary) -> bool {
+        match self.find(hash, key) {
+            Ok(position) => self.slots[position].summary = summary,
+            Err(Some(bucket)) if key.len() <= KEY_BYTES_MAX => {
+                let start = self.keys.len() as u32;
+                self.keys.extend_from_slice(key);
+                let key = (start, self.keys.len() as u32);
+                self.slots.push(Slot { key, summary });
+                self.buckets[bucket] = self.slots.len() as u32 | tag_of(hash) << POSITION_BITS;
+            }
+            Err(_) => return false,
+        }
+        true
+    }
+
+    fn clear(&mut self) {
+        self.keys.clear();
+        self.slots.clear();
+        self.buckets.fill(0);
+    }
+}
+
+fn tag_of(hash: u64) -> u32 {
+    (hash >> (u64::BITS - u32::BITS + POSITION_BITS)) as u32
+}
+
+/// A cache of the revisions and leases of recently changed keys.
+#[derive(Debug)]
+pub(crate) struct RecentKeys {
+    young: Generation,
+    old: Generation,
+    /// Maximum keys per generation.
+    keys_max: usize,
+    /// The young generation's size as a multiple of the initial size.
+    growth: usize,
+    growth_max: usize,
+    /// Number of keys in the young generation that already existed but were not cached.
+    misses: usize,
+    /// Whether every live key is cached, so that a miss means that the key does not exist.
+    is_complete: bool,
+}
+
+impl RecentKeys {
+    /// Creates an empty cache with an initial capacity of `keys`. For an empty store, it is already complete.
+    pub(crate) fn new(keys: usize, growth_max: usize, is_empty: bool) -> Self {
+        let keys_max = (keys / 2).clamp(1, (1 << POSITION_BITS) - 1);
+        Self {
+            young: Generation::new(keys_max),
+            old: Generation::new(keys_max),
+            keys_max,
+            growth: 1,
+            growth_max: growth_max.clamp(1, ((1 << POSITION_BITS) - 1) / keys_max),
+            misses: 0,
+            is_complete: is_empty,
+        }
+    }
+
+    /// Returns the capacity as a multiple of the initial capacity.
+    pub(crate) fn growth(&self) -> usize {
+        self.growth
+    }
+
+    pub(crate) fn get(&self, key: &[u8]) -> Latest {
+        let hash = xxh3_64(key);
+        let found = [&self.young, &self.old].into_iter().find_map(|generation| {
+            let position = generation.find(hash, key).ok()?;
+            Some(generation.slots[position].summary)
+        });
+        match found {
+            Some(summary) if summary.version > 0 => Latest::Live(summary),
+            None if !self.is_complete => Latest::Unknown,
+            _ => Latest::Absent,
+        }
+    }
+
+    /// Prefetches these keys' entries into the CPU cache. Each lookup has three dependent cache misses, and handling
+    /// many keys together lets the CPU overlap them.
+    pub(crate) fn warm<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) {
+        let guess = |key: &Bytes| {
+            let hash = xxh3_64(key);
+            let slot_in = |generation: &Generation| generation.slot_at(generation.bucket(hash, 0), hash);
+            (slot_in(&self.young), slot_in(&self.old))
+        };
+        let guesses: Vec<_> = keys.map(guess).collect();
+        let near = |(young, old): (Option<usize>, Option<usize>)| match (young, old) {
+            (Some(position), _) => Some((&self.young, self.young.slots[position].key.0)),
+            (None, Some(position)) => Some((&self.old, self.old.slots[position].key.0)),
+            (None, None) => None,
+        };
+        let starts: Vec<_> = guesses.into_iter().filter_map(near).collect();
+        let bytes = starts
+            .into_iter()
+            .map(|(generation, start)| generation.keys.get(start as usize));
+        black_box(bytes.flatten().fold(0, |all, byte| all ^ byte));
+    }
+
+    /// Records the new state of a key. `None` means that it was deleted.
+    pub(crate) fn set(&mut self, key: &[u8], summary: Option<Summary>) {
+        let (hash, summary) = (xxh3_64(key), summary.unwrap_or_default());
+        let noted = self.young.slots.len();
+        if !self.young.set(hash, key, summary) {
+            self.is_complete = false;
+            // An entry in the old generation would otherwise be stale.
+            if self.old.find(hash, key).is_ok() {
+                self.old.set(hash, key, summary);
+            }
+        }
+        if self.young.slots.len() > noted && summary.version > 1 && self.old.find(hash, key).is_err() {
+            self.misses += 1;
+        }
+        if self.young.slots.len() >= self.keys_max || self.young.keys.len() >= self.growth * KEYS_BYTES_MAX {
+            self.begin_generation();
+        }
+    }
+
+    fn begin_generation(&mut self) {
+        self.is_complete &= self.old.slots.is_empty();
+        let is_too_small = mem::take(&mut self.misses) * MISS_SHARE > self.young.slots.len();
+        if is_too_small {
+            let growth = (4 * self.growth).min(self.growth_max);
+            (self.growth, self.keys_max) = (growth, self.keys_max / self.growth * growth);
+        }
+        mem::swap(&mut self.young, &mut self.old);
+        if self.young.buckets.len() < 2 * self.keys_max {
+            self.young = Generation::new(self.keys_max);
+        } else {
+            self.young.clear();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn summary(version: i64) -> Summary {
+        Summary {
+            version,
+            ..Summary::default()
+        }
+    }
+
+    fn version(known: &RecentKeys, key: &str) -> Option<i64> {
+        match known.get(key.as_bytes()) {
+            Latest::Live(summary) => Some(summary.version),
+            Latest::Absent => Some(0),
+            Latest::Unknown => None,
+        }
+    }
+
+    #[test]
+    fn caches_recently_changed_keys() {
+        let mut known = RecentKeys::new(8, 1, false);
+        assert_eq!(version(&known, "a"), None);
+        for (key, made) in [("a", 1), ("b", 2), ("a", 3)] {
+            known.set(key.as_bytes(), Some(summary(made)));
+        }
+        known.set(b"b", None);
+        assert_eq!((version(&known, "a"), version(&known, "b")), (Some(3), Some(0)));
+        // The fourth key fills the generation. Four more keys evict it.
+        known.set(b"c", Some(summary(1)));
+        known.set(b"d", Some(summary(1)));
+        known.set(b"a", Some(summary(4)));
+        assert_eq!((version(&known, "a"), version(&known, "c")), (Some(4), Some(1)));
+        for key in ["e", "f", "g"] {
+            known.set(key.as_bytes(), Some(summary(1)));
+        }
+        assert_eq!((version(&known, "a"), version(&known, "c")), (Some(4), None));
+        known.warm([Bytes::from("a"), Bytes::from("c")].iter());
+    }
+
+    #[test]
+    fn cache_of_new_store_is_complete_until_first_eviction() {
+        let mut known = RecentKeys::new(4, 1, true);
+        assert_eq!(version(&known, "z"), Some(0));
+        for key in ["a", "b", "c"] {
+            known.set(key.as_bytes(), Some(summary(1)));
+        }
+        assert_eq!(version(&known, "z"), Some(0));
+        known.set(b"d", Some(summary(1)));
+        assert_eq!(
+            (version(&known, "z"), version(&known, "a"), version(&known, "d")),
+            (None, None, Some(1))
+        );
+    }
+
+    #[test]
+    fn grows_for_rewritten_keys_but_not_for_new_ones() {
+        for (growth_max, grown, known_keys) in [(64, 16, 100..=100), (2, 2, 16..=32)] {
+            let mut known = RecentKeys::new(16, growth_max, true);
+            let keys = || (0..100).map(|key| key.to_string());
+            for round in 1..=5 {
+                keys().for_each(|key| known.set(key.as_bytes(), Some(summary(round))));
+                assert!(keys().all(|key| version(&known, &key).is_none_or(|version| version == round)));
+                assert!(round > 1 || known.growth() == 1);
+            }
+            assert_eq!(known.growth(), grown);
+            assert!(known_keys.contains(&keys().filter_map(|key| version(&known, &key)).count()));
+        }
+    }
+
+    #[test]
+    fn failed_insert_leaves_no_stale_entry() {
+        let mut known = RecentKeys::new(1 << 10, 1, true);
+        let (hash, key) = (xxh3_64(b"k"), b"k");
+        known.set(key, Some(summary(1)));
+        mem::swap(&mut known.young, &mut known.old);
+        for step in 0..PROBES_MAX {
+            let bucket = known.young.bucket(hash, step);
+            // Occupy the bucket with another hash.
+            known.young.buckets[bucket] = 1 | (tag_of(hash) ^ 1) << POSITION_BITS;
+        }
+        known.set(key, Some(summary(2)));
+        assert_eq!((version(&known, "k"), version(&known, "z")), (Some(2), None));
+        let long = "l".repeat(KEY_BYTES_MAX + 1);
+        known.set(long.as_bytes(), Some(summary(1)));
+        assert_eq!(version(&known, &long), None);
+    }
+}

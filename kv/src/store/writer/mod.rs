@@ -1,0 +1,475 @@
+//! Collects the changes of one batch and writes them to the engine. Every put and delete goes through here, and each
+//! command sees the changes of earlier commands in the batch.
+//!
+//! ```text
+//! reads      overlay (changed or prefetched rows)  ->  base (snapshot of the engine)
+//! put k      writes cur[k], ev[revision], val if large, lease rows; removes gone[k]; updates totals and hashes
+//! ```
+//! The rows and the state row normally go into one atomic write. A batch larger than [`PIECE_BYTES_MAX`] takes several
+//! writes, with the state row in the last:
+//!
+//! | crash after | state at open | recovery |
+//! |---|---|---|
+//! | some writes | events above the state row's revision | they are rolled back (`recovery`), and applied again |
+//! | the last write | the state row covers all rows | none |
+//!
+//! Readers see none of this until the store publishes a view. See `apply` and `txn` for the commands themselves.
+//!
+//! | module | role |
+//! |---|---|
+//! | `overlay` | the rows that the batch has read or changed |
+//! | `batch_events` | the events that the batch has appended |
+//! | `rows` | reads that merge both with the engine's snapshot |
+//! | `key_cache` | metadata of recently changed keys, which outlives the batch and lets most writes skip a read |
+
+mod batch_events;
+pub(crate) mod key_cache;
+mod overlay;
+mod rows;
+
+use self::{
+    batch_events::BatchEvents,
+    key_cache::{Latest, RecentKeys, Summary},
+    overlay::{BatchOverlay, Held},
+};
+use crate::{
+    arena::Arena,
+    engine::{Batch, Engine, Family, Rows},
+    format::{
+        hash, large_values, layout, record,
+        record::{Before, Record, Revision, row_hash},
+        state::State,
+    },
+    history::{
+        event_cache::Change,
+        reference_window::{FarReferences, HELD_BYTES_MAX, ReferenceRules},
+    },
+    mutants,
+    read::{count_index, count_index::CountIndex},
+    store::{registry::Registry, shared::Shared},
+};
+use bytes::Bytes;
+use proto::etcdserverpb::AlarmType;
+use std::collections::BTreeMap;
+
+/// Maximum bytes per engine write. This bounds the memory that a large batch needs.
+pub const PIECE_BYTES_MAX: usize = 64 << 20;
+/// Maximum bytes that a batch prefetches, give or take one lookup. Commands read the remaining rows one at a time.
+const PREFETCH_BYTES_MAX: usize = 16 << 20;
+/// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
+const PREFETCH_KEYS: usize = 32;
+/// Memory overhead of a row beyond its key and value.
+const ROW_BYTES: usize = 96;
+
+/// Events for the event cache.
+type Recent = Vec<Change>;
+type Changes = BTreeMap<Bytes, Held>;
+
+/// A key to prefetch for a command.
+#[derive(Debug, PartialEq)]
+pub(crate) struct PrefetchKey {
+    pub(crate) key: Bytes,
+    /// Whether the command also needs the value.
+    pub(crate) value: bool,
+}
+
+/// The state of a key before a change.
+struct PreviousState {
+    live: Option<Summary>,
+    /// The key's row of `cur`, if the new event must embed it.
+    row: Option<Bytes>,
+    /// The revision of the key's tombstone, if it has one.
+    deleted: Option<Revision>,
+}
+
+/// One batch being applied.
+pub(crate) struct Writer<'s, E: Engine> {
+    engine: &'s E,
+    shared: &'s Shared,
+    pub(crate) registry: &'s mut Registry,
+    arena: &'s mut Arena,
+    known: &'s mut RecentKeys,
+    pub(crate) state: State,
+    base: E::Snapshot,
+    touched: [BatchOverlay; 4],
+    /// The batch's rows of `ev`, which do not use the overlay.
+    events: BatchEvents,
+    changed_bytes: usize,
+    piece_bytes_max: usize,
+    /// Minimum size of an out-of-line value.
+    large_bytes: usize,
+    /// Rows that are written only together with the state row, because no event exists from which to roll them back.
+    rest: Changes,
+    /// Number of changes made by the current request.
+    sub: i64,
+    names: ReferenceRules,
+    /// Bytes of previous values that this batch's deletes embed.
+    held_bytes: usize,
+    events_bytes: usize,
+    recent: Recent,
+    recent_bytes: usize,
+    recent_bytes_max: usize,
+    /// The change in key count for each gap of the count index.
+    counted: BTreeMap<Bytes, i64>,
+}
+
+/// A batch that is written and ready to be published.
+pub(crate) struct Written<S> {
+    pub(crate) state: State,
+    pub(crate) names: ReferenceRules,
+    pub(crate) snapshot: S,
+    /// Bytes written to `ev`.
+    pub(crate) events_bytes: usize,
+    /// The batch's events; `None` if they exceed the event cache's size.
+    pub(crate) recent: Option<Recent>,
+    pub(crate) counted: CountUpdate,
+}
+
+/// A pending update to the count index.
+pub(crate) struct CountUpdate {
+    deltas: BTreeMap<Bytes, i64>,
+    splits: Vec<Vec<(Bytes, i64)>>,
+}
+
+impl CountUpdate {
+    /// Computes new boundaries for the gaps that grew too large. `rows` must already contain the changes.
+    pub(crate) fn new<R: Rows>(shared: &Shared, rows: &R, deltas: BTreeMap<Bytes, i64>) -> Self {
+        let crowded = shared.read().count_index.crowded(&deltas);
+        let splits = crowded
+            .into_iter()
+            .map(|(low, to)| count_index::place_boundaries(low.clone(), rows.keys(Family::Cur, &low, to.as_deref())));
+        let splits = splits.collect();
+        Self { deltas, splits }
+    }
+
+    pub(crate) fn add_to(self, count_index: &mut CountIndex) {
+        count_index.add(&self.deltas);
+        for pieces in self.splits {
+            count_index.split(pieces);
+        }
+    }
+}
+
+impl<'s, E: Engine> Writer<'s, E> {
+    pub(crate) fn new(
+        engine: &'s E,
+        shared: &'s Shared,
+        registry: &'s mut Registry,
+        (arena, known): (&'s mut Arena, &'s mut RecentKeys),
+        state: State,
+        names: ReferenceRules,
+        (recent_bytes_max, piece_bytes_max, large_bytes): (usize, usize, usize),
+    ) -> Self {
+        Self {
+            engine,
+            shared,
+            registry,
+            arena,
+            known,
+            state,
+            base: engine.snapshot(),
+            touched: Default::default(),
+            events: BatchEvents::default(),
+            changed_bytes: 0,
+            piece_bytes_max,
+            large_bytes,
+            rest: Changes::new(),
+            sub: 0,
+            names,
+            held_bytes: 0,
+            events_bytes: 0,
+            recent: Recent::default(),
+            recent_bytes: 0,
+            recent_bytes_max,
+            counted: BTreeMap::new(),
+        }
+    }
+
+    /// Reads the rows that the commands will need in bulk, except where the key metadata cache is enough.
+    pub(crate) fn prefetch(&mut self, mut keys: Vec<PrefetchKey>) {
+        // A transaction usually puts the key that it compares.
+        keys.dedup();
+        // Each put writes one row of `cur` and one of `ev`.
+        self.touched[Family::Cur as usize] = BatchOverlay::with_room(keys.len());
+        self.events = BatchEvents::with_room(keys.len());
+        self.known.warm(keys.iter().map(|wanted| &wanted.key));
+        let (mut cur, mut gone) = (Vec::new(), Vec::new());
+        for PrefetchKey { key, value } in keys {
+            match self.known.get(&key) {
+                Latest::Live(summary) if !value && summary.modified.main >= self.names.floor => {}
+                Latest::Live(_) | Latest::Unknown => cur.push(key),
+                Latest::Absent => gone.push(key),
+            }
+        }
+        self.read(Family::Cur, cur, &mut gone);
+        self.read(Family::Gone, gone, &mut Vec::new());
+    }
+
+    fn read(&mut self, family: Family, keys: Vec<Bytes>, missing: &mut Vec<Bytes>) {
+        let (mut keys, mut bytes) = (overlay::sorted(keys).into_iter(), 0);
+        while keys.len() > 0 && bytes < PREFETCH_BYTES_MAX {
+            let next = &keys.as_slice()[..keys.len().min(PREFETCH_KEYS)];
+            for (row, key) in self.engine.multi_get(family, next).into_iter().zip(&mut keys) {
+                match &row {
+                    Some(row) => bytes += row.len(),
+                    None => missing.push(key.clone()),
+                }
+                self.touched[family as usize].cache_read(key, row);
+            }
+        }
+    }
+
+    /// Returns the store's revision, including the current request's changes so far.
+    pub(crate) fn revision(&self) -> i64 {
+        self.state.revision + i64::from(self.sub > 0)
+    }
+
+    /// Ends the current request, and advances the revision if it changed anything.
+    pub(crate) fn end_request(&mut self) {
+        self.state.revision = self.revision();
+        self.sub = 0;
+    }
+
+    /// Returns the latest record of a key, without its value.
+    pub(crate) fn summary(&self, key: &[u8]) -> Option<Summary> {
+        match self.known.get(key) {
+            Latest::Live(summary) => Some(summary),
+            Latest::Absent => None,
+            Latest::Unknown => self.get(Family::Cur, key).map(|row| {
+                let hash = row_hash(key, &row);
+                Summary::new(&Record::decode(row), hash)
+            }),
+        }
+    }
+
+    /// Sets a key.
+    pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) {
+        let live = self.summary(key);
+        let is_far = live.is_some_and(|live| live.modified.main < self.names.floor);
+        let was = PreviousState {
+            live,
+            row: is_far.then(|| self.get(Family::Cur, key).expect("a live key has a row")),
+            deleted: if live.is_none() { self.revive(key) } else { None },
+        };
+        let at = self.next_change();
+        let record = Record {
+            create_revision: live.map_or(at.main, |live| live.create_revision),
+            modified: at,
+            version: live.map_or(1, |live| live.version + 1),
+            lease,
+            value,
+        };
+        self.change(at, key, Some(&record), &was);
+    }
+
+    /// Deletes a live key.
+    pub(crate) fn delete(&mut self, key: &Bytes, record: &Record) {
+        let at = self.next_change();
+        self.set(Family::Gone, key.clone(), Some(layout::event_key(at)));
+        self.set(Family::Meta, layout::gone_at(at), Some(key.clone()));
+        let row = record.encode();
+        let was = PreviousState {
+            live: Some(Summary::new(record, row_hash(key, &row))),
+            row: self.is_held(at, record, row.len()).then_some(row),
+            deleted: None,
+        };
+        self.change(at, key, None, &was);
+    }
+
+    /// Decides whether the delete at `at` embeds the previous record instead of referencing its event.
+    fn is_held(&mut self, at: Revision, record: &Record, bytes: usize) -> bool {
+        let made = record.modified.main;
+        if made >= self.names.floor {
+            return false;
+        }
+        let is_there = made > self.state.compact_revision;
+        let is_much = self.held_bytes + bytes > HELD_BYTES_MAX || self.registry.has_alarm(AlarmType::Nospace);
+        if is_there && is_much && self.names.may_be_far {
+            self.names.far = Some(FarReferences::with(self.names.far, at.main, made));
+            return false;
+        }
+        self.held_bytes += bytes;
+        true
+    }
+
+    /// Sets a row of `meta` that is written with the state row.
+    pub(crate) fn set_with_state(&mut self, key: Bytes, row: Option<Bytes>) {
+        self.rest.insert(key, row);
+    }
+
+    /// Returns the count-index boundaries on both sides of a key.
+    pub(crate) fn around(&self, key: &[u8]) -> (Bytes, Option<Bytes>) {
+        self.shared.read().count_index.around(key)
+    }
+
+    /// Returns the complete count-index gaps in `[from, to)` and their key count, including this batch's changes.
+    pub(crate) fn whole(&self, from: &[u8], to: Option<&[u8]>) -> Option<count_index::WholeGaps> {
+        let mut whole = self.shared.read().count_index.whole(from, to)?;
+        let within = self.counted.iter().filter(|(low, _)| whole.contains(low));
+        whole.keys += within.map(|(_, delta)| delta).sum::<i64>();
+        Some(whole)
+    }
+
+    /// Writes the remaining rows together with the state row.
+    pub(crate) fn finish(mut self) -> Written<E::Snapshot> {
+        assert!(self.sub == 0, "a batch ends with a request that has not ended");
+        let mut batch = self.take_batch();
+        if let Some(far) = self.names.far {
+            batch.put(Family::Meta, Bytes::from_static(layout::FAR), far.encode());
+        }
+        for (key, row) in std::mem::take(&mut self.rest) {
+            match row {
+                Some(row) => batch.put(Family::Meta, key, row),
+                None => batch.delete(Family::Meta, key),
+            }
+        }
+        if mutants::is("applied-apart") {
+            let mut state = Batch::default();
+            state.put(Family::Meta, Bytes::from_static(layout::STATE), self.state.encode());
+            self.engine.write(&state);
+        }
+        batch.put(Family::Meta, Bytes::from_static(layout::STATE), self.state.encode());
+        self.engine.write(&batch);
+        let snapshot = self.engine.snapshot();
+        let counted = CountUpdate::new(self.shared, &snapshot, self.counted);
+        let recent = (self.recent_bytes <= self.recent_bytes_max).then_some(self.recent);
+        Written {
+            state: self.state,
+            names: self.names,
+            snapshot,
+            events_bytes: self.events_bytes,
+            recent,
+            counted,
+        }
+    }
+
+    pub(crate) fn next_change(&mut self) -> Revision {
+        let at = Revision {
+            main: self.state.revision + 1,
+            sub: self.sub,
+        };
+        self.sub += 1;
+        at
+    }
+
+    /// Removes a key's tombstone, if there is one, and returns the revision of the delete.
+    fn revive(&mut self, key: &Bytes) -> Option<Revision> {
+        let before = layout::revision_of(&self.get(Family::Gone, key)?);
+        self.set(Family::Gone, key.clone(), None);
+        self.set(Family::Meta, layout::gone_at(before), None);
+        Some(before)
+    }
+
+    fn change(&mut self, at: Revision, key: &Bytes, record: Option<&Record>, was: &PreviousState) {
+        let before = match (was.live, &was.row, was.deleted) {
+            (Some(_), Some(row), _) => Before::Held(row),
+            (Some(live), None, _) => Before::Named(live.modified),
+            (None, _, Some(deleted)) => Before::Deleted(deleted),
+            (None, _, None) => Before::Nothing,
+        };
+        let (event, mut row) = record::seal(key, record, before, self.names.floor, self.arena);
+        let is = record.zip(row.as_ref());
+        let is = is.map(|(record, row)| Summary::new(record, row_hash(key, row)));
+        if mutants::is("rotten-row") && at.main % 100 == 0 {
+            row = row.as_ref().map(rotten);
+        }
+        let bytes = |summary: Option<Summary>| summary.map_or(0, |summary| summary.live_bytes(key));
+        let hash = |summary: Option<Summary>| summary.map(|summary| summary.hash);
+        let lease = |summary: Option<Summary>| summary.map_or(0, |summary| summary.lease);
+        let keys = i64::from(is.is_some()) - i64::from(was.live.is_some());
+        if let Some(live) = was.live {
+            self.names.replaced(live.modified.main, bytes(was.live));
+            if live.value_bytes >= self.large_bytes {
+                let place = large_values::place(live.modified, live.value_bytes);
+                self.set(Family::Meta, layout::replaced_at(at), Some(place));
+            }
+        }
+        self.state.live_bytes += bytes(is) - bytes(was.live);
+        self.state.keys_total += keys;
+        self.state.rows_hash = self
+            .state
+            .rows_hash
+            .wrapping_sub(hash(was.live).unwrap_or(0))
+            .wrapping_add(hash(is).unwrap_or(0));
+        self.state.events_hash = hash::chained(self.state.events_hash, at, key, hash(is));
+        if keys != 0 {
+            let boundary = self.shared.read().count_index.boundary_of(key);
+            *self.counted.entry(boundary).or_default() += keys;
+        }
+        self.attach(key, lease(was.live), lease(is));
+        self.known.set(key, is);
+        self.keep_recent(Change { at, row: event.clone() });
+        let event_key = layout::event_key_in(at, self.arena);
+        let bytes = event_key.len() + event.len();
+        let apart = record.map_or(0, |record| record.value.len());
+        self.events_bytes += bytes - if apart >= self.large_bytes { apart } else { 0 };
+        self.changed_bytes += ROW_BYTES + bytes;
+        self.events.push(event_key, event);
+        self.set(Family::Cur, key.clone(), row);
+        if self.changed_bytes > self.piece_bytes_max {
+            self.write_piece();
+        }
+    }
+
+    fn attach(&mut self, key: &[u8], was: i64, is: i64) {
+        if was != is && was != 0 {
+            self.set(Family::Meta, layout::lease_key(was, key), None);
+        }
+        if was != is && is != 0 {
+            self.set(Family::Meta, layout::lease_key(is, key), Some(Bytes::new()));
+        }
+    }
+
+    fn keep_recent(&mut self, change: Change) {
+        self.recent_bytes += change.bytes();
+        if self.recent_bytes <= self.recent_bytes_max {
+            self.recent.push(change);
+        } else {
+            // This batch alone exceeds the event cache, so there is no point in keeping its events.
+            self.recent = Recent::default();
+        }
+    }
+
+    fn set(&mut self, family: Family, key: Bytes, row: Option<Bytes>) {
+        self.changed_bytes += ROW_BYTES + key.len() + row.as_ref().map_or(0, Bytes::len);
+        self.touched[family as usize].set(key, row);
+    }
+
+    fn write_piece(&mut self) {
+        let batch = self.take_batch();
+        if !batch.is_empty() {
+            self.engine.write(&batch);
+            self.base = self.engine.snapshot();
+        }
+    }
+
+    fn take_batch(&mut self) -> Batch {
+        let mut batch = Batch::with_room(2 * self.recent.len() + self.rest.len() + 2);
+        let mut add = |family, key, row| match row {
+            Some(row) if matches!(family, Family::Cur | Family::Ev) => {
+                large_values::put(&mut batch, family, key, row, self.large_bytes);
+            }
+            Some(row) => batch.put(family, key, row),
+            None => batch.delete(family, key),
+        };
+        for (key, row) in std::mem::take(&mut self.events).into_rows() {
+            add(Family::Ev, key, row);
+        }
+        for (family, touched) in Family::ALL.into_iter().zip(std::mem::take(&mut self.touched)) {
+            for (key, row) in touched.into_changes() {
+                add(family, key, row);
+            }
+        }
+        self.changed_bytes = 0;
+        batch
+    }
+}
+
+/// Flips one bit in the row's last byte, which belongs to the value.
+fn rotten(row: &Bytes) -> Bytes {
+    let mut row = row.to_vec();
+    if let Some(last) = row.last_mut() {
+        *last ^= 1;
+    }
+    row.into()
+}
