@@ -17,7 +17,7 @@ impl Arena {
     const BYTES_MAX: usize = 64 << 10;
 
     /// Returns the buffer for the next row, which must be exactly `bytes` long. [`Arena::take`] completes the row.
-    pub(crate) fn room(&mut self, bytes: usize) -> &mut BytesMut {
+    pub(crate) fn reserve(&mut self, bytes: usize) -> &mut BytesMut {
         if self.free.capacity() < bytes {
             self.free = BytesMut::with_capacity(bytes.max(self.bytes));
             self.bytes = (2 * self.bytes).clamp(Self::SECOND_BYTES, Self::BYTES_MAX);
@@ -39,7 +39,7 @@ mod tests {
     fn small_rows_share_an_allocation() {
         let mut arena = Arena::default();
         let mut row = |bytes: usize| {
-            arena.room(bytes).resize(bytes, bytes as u8);
+            arena.reserve(bytes).resize(bytes, bytes as u8);
             arena.take()
         };
         let (first, second, third) = (row(10), row(20), row(30));

@@ -32,7 +32,7 @@ mod store;
 pub use auth::{Auth, Principal};
 pub use engine::{
     memory::MemoryEngine,
-    rocks::{RocksEngine, RocksOptions, Verified},
+    rocks::{RocksEngine, RocksOptions, VerifyProgress},
 };
 pub use format::{
     hash::HashKv,
@@ -55,8 +55,8 @@ pub use store::{
         LeaseChange, Response,
         budget::applied_without_response,
         check::{check_delete, check_put, check_range, check_txn, quota_cost},
-        follow::FOLLOWS_NOBODY,
+        follow::NOT_FOLLOWING,
         tally::Tally,
     },
-    integrity::Agreed,
+    integrity::IndexedHash,
 };

@@ -16,7 +16,7 @@
 //! | vote-not-persisted | a vote without entries is not written |
 //! | read-without-index | a linearizable read skips `ReadIndex` |
 //! | read-context-reused | every `ReadIndex` round has the same context |
-//! | read-before-noop | a new leader answers reads before it has committed in its term |
+//! | read-before-noop | a new leader serves reads before it has committed in its term |
 //! | serve-while-installing | reads are served before a received snapshot is installed |
 //! | stale-leader-revokes | a deposed leader expires leases by its own clock |
 //! | applied-apart | the applied index is written before the applied changes |

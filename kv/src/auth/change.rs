@@ -13,8 +13,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error, authpb,
-    authpb::{Permission, Role},
+    Error,
+    authpb::{self, Permission, Role},
     etcdserverpb::{
         AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
         AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
@@ -153,8 +153,8 @@ impl Auth {
             }),
             changed_at: self.state.revision + 1,
         };
-        let (row, rights) = (Arc::new(row), Arc::default());
-        self.users.insert(name, User { row, rights });
+        let (row, permissions) = (Arc::new(row), Arc::default());
+        self.users.insert(name, User { row, permissions });
         Ok(())
     }
 
@@ -222,7 +222,7 @@ impl Auth {
                     inner.roles.retain(|role| role != name);
                 }
                 user.row = Arc::new(row);
-                user.rights = Arc::default();
+                user.permissions = Arc::default();
             }
         }
         self.recompute_permissions(|_| true);
@@ -252,7 +252,7 @@ impl Auth {
                 key: Bytes::copy_from_slice(key),
                 range_end: Bytes::copy_from_slice(end),
             };
-            match permissions.binary_search_by(|known| (&known.key, &known.range_end).cmp(&(key, end))) {
+            match permissions.binary_search_by(|granted| (&granted.key, &granted.range_end).cmp(&(key, end))) {
                 Ok(same) => permissions[same] = granted,
                 Err(place) => permissions.insert(place, granted),
             }
@@ -260,13 +260,13 @@ impl Auth {
     }
 
     fn revoke_permission(&mut self, request: &AuthRoleRevokePermissionRequest) -> Result<(), Error> {
-        let is_meant = |known: &Permission| known.key == request.key && known.range_end == request.range_end;
+        let matches = |granted: &Permission| granted.key == request.key && granted.range_end == request.range_end;
         let role = self.roles.get(request.role.as_bytes()).ok_or(Error::RoleNotFound)?;
-        if !role.key_permission.iter().any(is_meant) {
+        if !role.key_permission.iter().any(matches) {
             return Err(Error::PermissionNotGranted);
         }
         self.change_role(&request.role, |permissions| {
-            permissions.retain(|known| !is_meant(known));
+            permissions.retain(|granted| !matches(granted));
         })
     }
 }

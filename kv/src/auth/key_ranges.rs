@@ -61,15 +61,15 @@ impl KeyRanges {
 
     /// Returns the `(from, to)` intervals outside the set. A `to` of `None` is unbounded.
     pub fn gaps(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        let ends = std::iter::once(Some(&[][..])).chain(self.0.iter().map(|known| known.to.as_deref()));
-        let starts = self.0.iter().map(|known| Some(&known.from[..])).chain([None]);
+        let ends = std::iter::once(Some(&[][..])).chain(self.0.iter().map(|interval| interval.to.as_deref()));
+        let starts = self.0.iter().map(|interval| Some(&interval.from[..])).chain([None]);
         ends.zip(starts).filter_map(|(from, to)| Some((from?, to)))
     }
 
     /// Returns the last interval that starts at or before `key`.
     fn around(&self, key: &[u8]) -> Option<&Interval> {
-        let behind = self.0.partition_point(|known| known.from[..] <= *key);
-        self.0.get(behind.checked_sub(1)?)
+        let after = self.0.partition_point(|interval| interval.from[..] <= *key);
+        self.0.get(after.checked_sub(1)?)
     }
 }
 

@@ -35,7 +35,7 @@ use std::{collections::BTreeMap, sync::Arc};
 /// Name of the user and the role that have all permissions.
 pub const ROOT: &str = "root";
 
-/// The identity behind a request.
+/// The identity of the user who sent a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Principal {
     /// The user name; empty for an anonymous request.
@@ -53,7 +53,7 @@ impl Principal {
 
     /// Returns the principal for an open stream, which stays authorized after a password change.
     #[must_use]
-    pub fn whatever_password(self) -> Self {
+    pub fn for_open_stream(self) -> Self {
         Self {
             revision: u64::MAX,
             ..self
@@ -81,7 +81,7 @@ pub struct Auth {
 #[derive(Clone, Debug)]
 pub struct User {
     row: Arc<AuthUser>,
-    rights: Arc<Permissions>,
+    permissions: Arc<Permissions>,
 }
 
 #[derive(Debug, Default)]
@@ -129,8 +129,8 @@ impl Auth {
             .map(|(name, row)| (name, Arc::new(decoded(row))))
             .collect();
         let users = all(layout::USER).into_iter().map(|(name, row)| {
-            let (row, rights) = (Arc::new(decoded(row)), Arc::default());
-            (name, User { row, rights })
+            let (row, permissions) = (Arc::new(decoded(row)), Arc::default());
+            (name, User { row, permissions })
         });
         auth.users = users.collect();
         auth.recompute_permissions(|_| true);
@@ -203,7 +203,7 @@ impl Auth {
         if !self.is_enabled() || askers == Askers::Members {
             return Ok(());
         }
-        let user = self.known(principal)?;
+        let user = self.authenticated_user(principal)?;
         let may = match askers {
             Askers::Users | Askers::Members => true,
             Askers::Root => user.is_root(),
@@ -223,7 +223,7 @@ impl Auth {
     }
 
     /// Checks that `principal` is a known user whose credentials are current.
-    pub fn may_ask(&self, principal: &Principal) -> Result<(), Error> {
+    pub fn check_credentials(&self, principal: &Principal) -> Result<(), Error> {
         self.authorize(principal, |_| true)
     }
 
@@ -234,12 +234,12 @@ impl Auth {
 
     /// Returns the keys that `principal` may read, or `None` if unrestricted.
     pub fn readable(&self, principal: &Principal) -> Result<Option<KeyRanges>, Error> {
-        self.keys(principal, |rights| &rights.read)
+        self.keys(principal, |permissions| &permissions.read)
     }
 
     /// Returns the keys that `principal` may write, or `None` if unrestricted.
     pub fn writable(&self, principal: &Principal) -> Result<Option<KeyRanges>, Error> {
-        self.keys(principal, |rights| &rights.write)
+        self.keys(principal, |permissions| &permissions.write)
     }
 
     fn keys(
@@ -250,19 +250,19 @@ impl Auth {
         if !self.is_enabled() {
             return Ok(None);
         }
-        let user = self.known(principal)?;
-        Ok((!user.is_root()).then(|| which(&user.rights).clone()))
+        let user = self.authenticated_user(principal)?;
+        Ok((!user.is_root()).then(|| which(&user.permissions).clone()))
     }
 
     fn authorize(&self, principal: &Principal, may: impl FnOnce(&User) -> bool) -> Result<(), Error> {
         if !self.is_enabled() {
             return Ok(());
         }
-        let user = self.known(principal)?;
+        let user = self.authenticated_user(principal)?;
         allowed(user.is_root() || may(user))
     }
 
-    fn known(&self, principal: &Principal) -> Result<&User, Error> {
+    fn authenticated_user(&self, principal: &Principal) -> Result<&User, Error> {
         if principal.name.is_empty() {
             return Err(Error::UserEmpty);
         }
@@ -279,11 +279,11 @@ impl Auth {
         let mut found: BTreeMap<Vec<String>, Arc<Permissions>> = BTreeMap::new();
         for user in self.users.values_mut().filter(|user| has_changed(&user.row)) {
             let roles = user.roles();
-            let known = found.get(roles).cloned();
-            user.rights = known.unwrap_or_else(|| {
-                let rights = Arc::new(Permissions::of(roles, &self.roles));
-                found.insert(roles.to_vec(), Arc::clone(&rights));
-                rights
+            let cached = found.get(roles).cloned();
+            user.permissions = cached.unwrap_or_else(|| {
+                let permissions = Arc::new(Permissions::of(roles, &self.roles));
+                found.insert(roles.to_vec(), Arc::clone(&permissions));
+                permissions
             });
         }
     }
@@ -335,7 +335,7 @@ impl User {
 
     /// Returns whether the user has the root role.
     pub fn is_root(&self) -> bool {
-        self.rights.is_root
+        self.permissions.is_root
     }
 
     /// Returns whether the user has permission for every key that `op` touches. Unlisted operations are denied.
@@ -344,25 +344,25 @@ impl User {
             Op::Put(put) => self.may_put(put, attached),
             Op::DeleteRange(delete) => self.may_delete(delete),
             Op::Txn(txn) => self.may_txn(txn, attached),
-            Op::LeaseRevoke(revoke) => attached(revoke.id, &self.rights.write),
+            Op::LeaseRevoke(revoke) => attached(revoke.id, &self.permissions.write),
             _ => false,
         }
     }
 
     fn may_read(&self, range: &KeyRange) -> bool {
-        self.rights.read.cover(range)
+        self.permissions.read.cover(range)
     }
 
     /// Checks a put. Using a lease needs write permission for all of its keys, because the user could let it expire.
     fn may_put(&self, put: &PutRequest, attached: &Attached<'_>) -> bool {
-        self.rights.write.contains(&put.key)
-            && (!put.prev_kv || self.rights.read.contains(&put.key))
-            && (put.lease == 0 || attached(put.lease, &self.rights.write))
+        self.permissions.write.contains(&put.key)
+            && (!put.prev_kv || self.permissions.read.contains(&put.key))
+            && (put.lease == 0 || attached(put.lease, &self.permissions.write))
     }
 
     fn may_delete(&self, delete: &DeleteRangeRequest) -> bool {
         let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
-        self.rights.write.cover(&range) && (!delete.prev_kv || self.may_read(&range))
+        self.permissions.write.cover(&range) && (!delete.prev_kv || self.may_read(&range))
     }
 
     /// Checks the comparisons and both branches, including nested transactions, whichever branch would run.

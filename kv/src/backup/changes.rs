@@ -51,12 +51,12 @@ impl<E: Engine> View<E> {
     }
 
     /// Returns the changes of the entries after `place`, up to this view or about `bytes_max` bytes. May read the disk.
-    pub fn changes_behind(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
-        let behind = layout::journal(Revision {
+    pub fn changes_after(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
+        let after = layout::journal(Revision {
             main: place.revision,
             sub: place.index as i64 + 1,
         });
-        let rows = self.snapshot.scan(Family::Meta, &behind, Some(&[layout::JOURNAL + 1]));
+        let rows = self.snapshot.scan(Family::Meta, &after, Some(&[layout::JOURNAL + 1]));
         let from = layout::revision_key(place.revision + 1);
         let mut events = self.snapshot.scan(Family::Ev, &from, None).peekable();
         let (mut entries, mut bytes, mut revision) = (Vec::new(), 0, place.revision);
@@ -127,7 +127,12 @@ impl<E: Engine> Store<E> {
     /// Completes a restore by making the state that of a new cluster, and flushes it for the next open. `members`
     /// derives the membership from the state's hash. `place` is the archive position from which a following cluster
     /// continues.
-    pub fn found(mut self, bump_revision: i64, place: Place, members: impl FnOnce(u64) -> Membership) -> Imported {
+    pub fn finish_restore(
+        mut self,
+        bump_revision: i64,
+        place: Place,
+        members: impl FnOnce(u64) -> Membership,
+    ) -> Imported {
         let mut state = self.state();
         state.revision += bump_revision;
         if bump_revision > 0 {
@@ -172,10 +177,10 @@ fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_rev
     if first != writer.revision() + 1 {
         return Err(damaged(first));
     }
-    follow::redo(writer, entry, last_revision, &mut Vec::new()).map_err(|_| damaged(first))?;
+    follow::replay(writer, entry, last_revision, &mut Vec::new()).map_err(|_| damaged(first))?;
     let is_whole = entry.place.is_some_and(|place| place.revision <= last_revision);
     if is_whole {
-        follow::redo_users(writer, entry).map_err(|_| damaged(first))?;
+        follow::replay_users(writer, entry).map_err(|_| damaged(first))?;
     }
     Ok(())
 }

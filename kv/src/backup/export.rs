@@ -2,7 +2,12 @@
 //! second pass writes the file sequentially. Both read the same engine snapshot, bypass the block cache and block no
 //! write.
 
-use std::{io, io::Write, ops::ControlFlow, path::Path, sync::Arc};
+use std::{
+    io::{self, Write},
+    ops::ControlFlow,
+    path::Path,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use prost::Message;
@@ -26,7 +31,7 @@ use crate::{
         record::{EventRef, RecordRef, Revision},
     },
     read::{
-        key_value_ref::WireRow,
+        key_value_ref::KeyValueRef,
         view::{LeaseRow, View},
     },
 };
@@ -158,7 +163,7 @@ fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pac
     let (mut read, mut result) = (0, Ok(()));
     view.snapshot.visit_once(Family::Cur, |key, row| {
         let record = RecordRef::read(row);
-        keys.add(CHANGE_KEY_BYTES, WireRow::new(key, &record).body);
+        keys.add(CHANGE_KEY_BYTES, KeyValueRef::new(key, &record).body);
         read += key.len() + row.len();
         result = changes.add(record.modified, false, row.len(), key);
         if read >= LOOKUP_BYTES && result.is_ok() {
@@ -206,7 +211,7 @@ fn write_changes<E: Engine, W: Write>(
         let row =
             row.unwrap_or_else(|| panic!("the second pass over a snapshot did not find the key {:?}", change.key));
         let record = RecordRef::read(&row);
-        bucket.put_with(key, |value| WireRow::new(&change.key, &record).encode_body(value))?;
+        bucket.put_with(key, |value| KeyValueRef::new(&change.key, &record).encode_body(value))?;
         bytes += change.key.len() + row.len();
     }
     Ok(bytes)

@@ -5,15 +5,17 @@ use std::{
     cmp::Reverse,
     collections::BinaryHeap,
     fs::File,
-    io,
-    io::{BufReader, BufWriter, Read, Seek, Write},
+    io::{self, BufReader, BufWriter, Read, Seek, Write},
     path::{Path, PathBuf},
     vec,
 };
 
 use bytes::{Buf, Bytes};
 
-use crate::format::{layout, layout::revision_of, record::Revision};
+use crate::format::{
+    layout::{self, revision_of},
+    record::Revision,
+};
 
 /// Maximum size of the in-memory run.
 const RUN_BYTES: usize = 32 << 20;

@@ -25,11 +25,11 @@ use crate::{
     bolt::Reader,
     engine::{Batch, Engine, Family, FileError, Snapshot},
     format::{
-        hash, layout, record,
-        record::{Before, Record, Revision, row_hash},
+        hash, layout,
+        record::{self, Before, Record, Revision, row_hash},
         state::State,
     },
-    store::writer::key_cache::Summary,
+    store::writer::key_cache::KeyMetadata,
 };
 
 /// Size at which a write batch is written.
@@ -153,7 +153,7 @@ impl<E: Engine> Loader<'_, E> {
         self.revision = self.revision.max(1) + bump_revision;
         let (revision, mut arena) = (self.revision, Arena::default());
         for (at, key, record) in last.into_iter().filter(|(at, ..)| at.main == revision) {
-            let (event, _) = record::seal(&key, record.as_ref(), Before::Nothing, at.main, &mut arena);
+            let (event, _) = record::encode_event(&key, record.as_ref(), Before::Nothing, at.main, &mut arena);
             self.put(Family::Ev, layout::event_key(at), event);
         }
     }
@@ -234,7 +234,7 @@ fn compute_totals<E: Engine>(loader: &mut Loader<'_, E>, state: &mut State) {
         let hash = row_hash(key, row);
         let record = Record::decode(Bytes::copy_from_slice(row));
         state.keys_total += 1;
-        state.live_bytes += Summary::new(&record, hash).live_bytes(key);
+        state.live_bytes += KeyMetadata::new(&record, hash).live_bytes(key);
         state.rows_hash = state.rows_hash.wrapping_add(hash);
         // An etcd that was stopped during a revoke can hold keys whose lease is gone. Keep them, as etcd does.
         if leases.contains_key(&record.lease) {

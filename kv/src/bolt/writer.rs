@@ -4,7 +4,7 @@
 //! A node is closed once it holds [`NODE_BYTES`], which spans many pages. This keeps two overheads small: the padding
 //! after each node, and the branch nodes held in memory until their last leaf is written.
 
-use std::{io, io::Write};
+use std::io::{self, Write};
 
 use super::{
     BRANCH, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, NO_FREELIST, PAGE_BYTES, VERSION,

@@ -14,7 +14,7 @@
     reason = "handles share the tables, so that the simulator can crash and reopen them"
 )]
 
-use super::{Batch, Cached, Engine, Family, Op, Row, Rows, Snapshot, Void, out_of_line::whole};
+use super::{Batch, Cached, Engine, Family, ObsoleteFiles, Op, Row, Rows, Snapshot, out_of_line::resolve};
 use bytes::Bytes;
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ struct Tables {
     sequence: u64,
     flushed: u64,
     /// Number of live snapshots at each sequence number.
-    seen: BTreeMap<u64, usize>,
+    snapshots: BTreeMap<u64, usize>,
 }
 
 /// A handle to an in-memory engine. Clones share the data.
@@ -81,7 +81,7 @@ impl Engine for MemoryEngine {
     fn snapshot(&self) -> MemorySnapshot {
         let mut tables = lock(&self.tables);
         let sequence = tables.sequence;
-        *tables.seen.entry(sequence).or_default() += 1;
+        *tables.snapshots.entry(sequence).or_default() += 1;
         MemorySnapshot {
             tables: self.tables.clone(),
             sequence,
@@ -121,12 +121,12 @@ impl Engine for MemoryEngine {
         tables.get(family, key, tables.flushed)
     }
 
-    fn set_aside(&self, _: Family, _: &[u8]) {}
+    fn prepare_reclaim(&self, _: Family, _: &[u8]) {}
 
-    fn reclaim(&self, family: Family, last: &[u8]) -> Void {
+    fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles {
         // Drop every record that may be dropped, to expose any reader that still depends on one.
         lock(&self.tables).rows[family as usize].retain(|key, _| key.as_ref() > last);
-        Void::new(Vec::new())
+        ObsoleteFiles::new(Vec::new())
     }
 
     fn checkpoint(&self, _: &Path) -> Result<(), String> {
@@ -150,7 +150,7 @@ impl Engine for MemoryEngine {
 impl Clone for MemorySnapshot {
     fn clone(&self) -> Self {
         let mut tables = lock(&self.tables);
-        *tables.seen.entry(self.sequence).or_default() += 1;
+        *tables.snapshots.entry(self.sequence).or_default() += 1;
         Self {
             tables: self.tables.clone(),
             sequence: self.sequence,
@@ -162,12 +162,12 @@ impl Drop for MemorySnapshot {
     fn drop(&mut self) {
         let mut tables = lock(&self.tables);
         let left = tables
-            .seen
+            .snapshots
             .get_mut(&self.sequence)
             .expect("every snapshot is counted when it is made");
         *left -= 1;
         if *left == 0 {
-            tables.seen.remove(&self.sequence);
+            tables.snapshots.remove(&self.sequence);
         }
     }
 }
@@ -179,12 +179,12 @@ impl Rows for MemorySnapshot {
 
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
         let mut from = Some(Bytes::copy_from_slice(from));
-        let mut most = FIRST_PAGE_ROWS;
+        let mut rows_max = FIRST_PAGE_ROWS;
         let pages = std::iter::from_fn(move || {
             let start = from.take()?;
-            let (page, next) = lock(&self.tables).page(family, (&start, to), most, self.sequence);
+            let (page, next) = lock(&self.tables).page(family, (&start, to), rows_max, self.sequence);
             from = next;
-            most = PAGE_ROWS_MAX.min(2 * most);
+            rows_max = PAGE_ROWS_MAX.min(2 * rows_max);
             Some(page)
         });
         pages.flatten()
@@ -200,17 +200,17 @@ impl Snapshot for MemorySnapshot {
 impl Tables {
     fn get(&self, family: Family, key: &[u8], sequence: u64) -> Option<Bytes> {
         let row = visible(self.rows[family as usize].get(key)?, sequence)?;
-        Some(self.whole(family, row, sequence))
+        Some(self.resolve(family, row, sequence))
     }
 
-    fn whole(&self, family: Family, row: Bytes, sequence: u64) -> Bytes {
-        whole(family, row, |place| self.get(Family::Val, place, sequence))
+    fn resolve(&self, family: Family, row: Bytes, sequence: u64) -> Bytes {
+        resolve(family, row, |value_key| self.get(Family::Val, value_key, sequence))
     }
 
     fn set(&mut self, family: Family, key: &Bytes, value: Option<Bytes>) {
         // A write prunes the record's versions that neither the last flush nor a snapshot can see.
         let oldest = self
-            .seen
+            .snapshots
             .keys()
             .next()
             .copied()
@@ -231,12 +231,12 @@ impl Tables {
         }
     }
 
-    /// Returns up to `most` records starting at `from`, and the key to resume at.
+    /// Returns up to `rows_max` records starting at `from`, and the key to resume at.
     fn page(
         &self,
         family: Family,
         (from, to): (&Bytes, Option<&[u8]>),
-        most: usize,
+        rows_max: usize,
         sequence: u64,
     ) -> (Vec<Row>, Option<Bytes>) {
         let mut rows = Vec::new();
@@ -244,11 +244,11 @@ impl Tables {
             if to.is_some_and(|to| key.as_ref() >= to) {
                 break;
             }
-            if rows.len() == most {
+            if rows.len() == rows_max {
                 return (rows, Some(key.clone()));
             }
             if let Some(value) = visible(versions, sequence) {
-                rows.push((key.clone(), self.whole(family, value, sequence)));
+                rows.push((key.clone(), self.resolve(family, value, sequence)));
             }
         }
         (rows, None)

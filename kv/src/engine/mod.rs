@@ -18,13 +18,12 @@ pub mod rocks;
 pub use self::{
     checkpoint::{checkpoint, flushed, members},
     file_error::FileError,
-    out_of_line::{apart, place},
+    out_of_line::{encode_reference, value_key},
 };
-use crate::history::historical_cache::Notebook;
+use crate::history::historical_cache::HistoricalCache;
 use bytes::Bytes;
 use std::{
-    fs,
-    fs::OpenOptions,
+    fs::{self, OpenOptions},
     io,
     ops::ControlFlow,
     os::unix::fs::MetadataExt,
@@ -42,7 +41,7 @@ pub enum Family {
     Gone,
     /// Everything else.
     Meta,
-    /// Out-of-line values of records in `cur` and `ev`. Created by [`Engine::store_apart`].
+    /// Out-of-line values of records in `cur` and `ev`. Created by [`Engine::enable_out_of_line_values`].
     Val,
 }
 
@@ -81,7 +80,7 @@ pub struct Batch {
 
 impl Batch {
     /// Creates a batch with capacity for `changes` operations.
-    pub(crate) fn with_room(changes: usize) -> Self {
+    pub(crate) fn with_capacity(changes: usize) -> Self {
         let ops = Vec::with_capacity(changes);
         Self { ops }
     }
@@ -161,7 +160,7 @@ pub trait Rows {
     }
 
     /// Returns the shared historical-read cache. Only a `View` has one.
-    fn notebook(&self) -> Option<&Notebook> {
+    fn historical_cache(&self) -> Option<&HistoricalCache> {
         None
     }
 }
@@ -197,14 +196,14 @@ pub trait Snapshot: Rows + Clone + Send + Sync + 'static {
 /// Engine files that are not removed are returned again by the next [`Engine::reclaim`].
 #[derive(Debug)]
 #[must_use = "disk space is freed only by `step` or `remove`"]
-pub struct Void {
+pub struct ObsoleteFiles {
     /// Removed from last to first, so a directory is listed before its files.
     files: Vec<PathBuf>,
     /// Remaining steps that may be spent waiting for a file's reader: an old snapshot or a checkpoint being sent.
     wait_steps: u32,
 }
 
-impl Void {
+impl ObsoleteFiles {
     /// Number of bytes that one step truncates from a file.
     const STEP_BYTES: u64 = 1 << 20;
     const WAIT_STEPS_MAX: u32 = 2_000;
@@ -247,13 +246,13 @@ impl Void {
             return;
         }
         // A reader holds its own hard link to the file, so a file with several links must not be truncated.
-        let is_read = found.nlink() > 1;
-        if is_read && self.wait_steps > 0 {
+        let has_reader = found.nlink() > 1;
+        if has_reader && self.wait_steps > 0 {
             self.wait_steps -= 1;
             return;
         }
         let rest = found.len().saturating_sub(Self::STEP_BYTES);
-        let is_shorter = !is_read && rest > 0 && shorten(path, rest).is_ok();
+        let is_shorter = !has_reader && rest > 0 && shorten(path, rest).is_ok();
         if !is_shorter {
             drop(fs::remove_file(path));
             self.files.pop();
@@ -288,7 +287,7 @@ pub trait Engine: Clone + Send + Sync + 'static {
 
     /// Creates the column family for out-of-line values if it is missing. The first release cannot open an instance
     /// that has it.
-    fn store_apart(&self) {}
+    fn enable_out_of_line_values(&self) {}
 
     /// Makes the changes visible together. Not durable before the next [`Engine::flush`].
     fn write(&self, batch: &Batch);
@@ -300,11 +299,11 @@ pub trait Engine: Clone + Send + Sync + 'static {
     fn get_persisted(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
     /// Does the slow part of [`Engine::reclaim`] in advance. Call it before the flush that precedes the reclaim.
-    fn set_aside(&self, family: Family, last: &[u8]);
+    fn prepare_reclaim(&self, family: Family, last: &[u8]);
 
     /// May drop the records up to and including `last`, even from open snapshots. Only whole files are dropped, without
     /// being read. The flushed state must already show that these records are no longer needed.
-    fn reclaim(&self, family: Family, last: &[u8]) -> Void;
+    fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles;
 
     /// Creates a checkpoint of all previous writes in a new `directory`, in time independent of the data size.
     fn checkpoint(&self, directory: &Path) -> Result<(), String>;
@@ -325,7 +324,7 @@ mod tests {
 
     fn file(directory: &Path, name: &str) -> PathBuf {
         let path = directory.join(name);
-        fs::write(&path, vec![1; 2 * Void::STEP_BYTES as usize + 1]).expect("the directory is there");
+        fs::write(&path, vec![1; 2 * ObsoleteFiles::STEP_BYTES as usize + 1]).expect("the directory is there");
         path
     }
 
@@ -333,13 +332,13 @@ mod tests {
     fn files_are_truncated_in_steps() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = file(directory.path(), "a");
-        let mut void = Void::new(vec![directory.path().join("gone"), path.clone()]);
+        let mut obsolete = ObsoleteFiles::new(vec![directory.path().join("gone"), path.clone()]);
         let mut lengths = Vec::new();
-        while !void.is_empty() {
-            void.step();
+        while !obsolete.is_empty() {
+            obsolete.step();
             lengths.extend(fs::metadata(&path).map(|found| found.len()));
         }
-        assert_eq!(lengths, [Void::STEP_BYTES + 1, 1]);
+        assert_eq!(lengths, [ObsoleteFiles::STEP_BYTES + 1, 1]);
     }
 
     #[test]
@@ -351,14 +350,14 @@ mod tests {
         fs::hard_link(file(&directory, "a"), &kept).expect("a hard link");
         fs::create_dir(directory.join("within")).expect("a new directory");
         file(&directory.join("within"), "b");
-        let mut void = Void::directory(&directory).expect("the path exists");
-        while !void.is_empty() {
-            void.step();
+        let mut obsolete = ObsoleteFiles::directory(&directory).expect("the path exists");
+        while !obsolete.is_empty() {
+            obsolete.step();
         }
         assert!(!directory.exists());
         assert_eq!(
             fs::metadata(kept).expect("the other hard link remains").len(),
-            2 * Void::STEP_BYTES + 1
+            2 * ObsoleteFiles::STEP_BYTES + 1
         );
     }
 
@@ -368,16 +367,16 @@ mod tests {
         let path = file(directory.path(), "a");
         let read = directory.path().join("read");
         fs::hard_link(&path, &read).expect("a hard link");
-        let mut void = Void::new(vec![path.clone()]);
-        for _ in 0..Void::WAIT_STEPS_MAX {
-            void.step();
+        let mut obsolete = ObsoleteFiles::new(vec![path.clone()]);
+        for _ in 0..ObsoleteFiles::WAIT_STEPS_MAX {
+            obsolete.step();
         }
         assert!(path.exists(), "removal waits for the reader");
-        void.step();
-        assert!(void.is_empty() && !path.exists());
+        obsolete.step();
+        assert!(obsolete.is_empty() && !path.exists());
         assert_eq!(
             fs::metadata(read).expect("the reader's hard link remains").len(),
-            2 * Void::STEP_BYTES + 1
+            2 * ObsoleteFiles::STEP_BYTES + 1
         );
     }
 }

@@ -12,74 +12,75 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::Family;
 
-const APART: u8 = 255;
+const MARKER: u8 = 255;
 
-/// Returns the key in `val` for an out-of-line value of `part_bytes` bytes.
-pub fn place(name: &[u8], part_bytes: usize) -> Bytes {
-    [name, &(part_bytes as u32).to_be_bytes()].concat().into()
+/// Returns the key in `val` for an out-of-line value of `value_bytes` bytes.
+pub fn value_key(name: &[u8], value_bytes: usize) -> Bytes {
+    [name, &(value_bytes as u32).to_be_bytes()].concat().into()
 }
 
-/// Encodes a record that references the out-of-line value stored under `place` in `val`.
-pub fn apart(before: &[u8], place: &[u8], behind: &[u8]) -> Bytes {
-    let mut row = BytesMut::with_capacity(1 + 2 * 5 + before.len() + place.len() + behind.len());
-    row.put_u8(APART);
-    for piece in [before, place] {
-        encode_varint(piece.len() as u64, &mut row);
-        row.put_slice(piece);
+/// Encodes a record that references the out-of-line value stored under `value_key` in `val`.
+pub fn encode_reference(before: &[u8], value_key: &[u8], after: &[u8]) -> Bytes {
+    let mut row = BytesMut::with_capacity(1 + 2 * 5 + before.len() + value_key.len() + after.len());
+    row.put_u8(MARKER);
+    for field in [before, value_key] {
+        encode_varint(field.len() as u64, &mut row);
+        row.put_slice(field);
     }
-    row.put_slice(behind);
+    row.put_slice(after);
     row.freeze()
 }
 
 /// Returns whether a record references an out-of-line value.
-pub(super) fn is_apart(family: Family, row: &[u8]) -> bool {
-    row.first() == Some(&APART) && matches!(family, Family::Cur | Family::Ev)
+pub(super) fn is_out_of_line(family: Family, row: &[u8]) -> bool {
+    row.first() == Some(&MARKER) && matches!(family, Family::Cur | Family::Ev)
 }
 
-/// Returns the full record, using `part` to fetch its out-of-line value if it has one.
-pub(super) fn whole<P: AsRef<[u8]>>(family: Family, row: Bytes, part: impl FnOnce(&[u8]) -> Option<P>) -> Bytes {
-    if is_apart(family, &row) {
-        joined(&row, part)
+/// Returns the full record, calling `value` to fetch its out-of-line value if it has one.
+pub(super) fn resolve<P: AsRef<[u8]>>(family: Family, row: Bytes, value: impl FnOnce(&[u8]) -> Option<P>) -> Bytes {
+    if is_out_of_line(family, &row) {
+        reassemble(&row, value)
     } else {
         row
     }
 }
 
 /// Reassembles a record that references an out-of-line value.
-pub(super) fn joined<P: AsRef<[u8]>>(row: &[u8], part: impl FnOnce(&[u8]) -> Option<P>) -> Bytes {
-    let [before, place, behind] = pieces(row);
-    let part = part(place).unwrap_or_else(|| panic!("corrupt row: its out-of-line value is missing at {place:?}"));
-    [before, part.as_ref(), behind].concat().into()
+pub(super) fn reassemble<P: AsRef<[u8]>>(row: &[u8], value: impl FnOnce(&[u8]) -> Option<P>) -> Bytes {
+    let [before, value_key, after] = split_fields(row);
+    let value =
+        value(value_key).unwrap_or_else(|| panic!("corrupt row: its out-of-line value is missing at {value_key:?}"));
+    [before, value.as_ref(), after].concat().into()
 }
 
 /// Returns the key in `val` that a record references.
-pub(super) fn place_in(row: &[u8]) -> &[u8] {
-    pieces(row)[1]
+pub(super) fn value_key_in(row: &[u8]) -> &[u8] {
+    split_fields(row)[1]
 }
 
 /// Expands a record to its full length without reading its out-of-line value, whose bytes are left unspecified.
-pub(super) fn measured<'a>(row: &[u8], buffer: &'a mut Vec<u8>) -> &'a [u8] {
-    let [before, place, behind] = pieces(row);
-    let length = place
+pub(super) fn padded_to_length<'a>(row: &[u8], buffer: &'a mut Vec<u8>) -> &'a [u8] {
+    let [before, value_key, after] = split_fields(row);
+    let length = value_key
         .last_chunk()
         .map_or(0, |length| u32::from_be_bytes(*length) as usize);
     let (start, end) = (before.len(), before.len() + length);
-    buffer.resize(buffer.len().max(end + behind.len()), 0);
+    buffer.resize(buffer.len().max(end + after.len()), 0);
     buffer[..start].copy_from_slice(before);
-    buffer[end..end + behind.len()].copy_from_slice(behind);
-    &buffer[..end + behind.len()]
+    buffer[end..end + after.len()].copy_from_slice(after);
+    &buffer[..end + after.len()]
 }
 
-fn pieces(mut row: &[u8]) -> [&[u8]; 3] {
+fn split_fields(mut row: &[u8]) -> [&[u8]; 3] {
     row.advance(1);
-    let mut piece = || {
+    let mut field = || {
         let length = decode_varint(&mut row).ok()?;
-        let (piece, rest) = row.split_at_checked(usize::try_from(length).ok()?)?;
+        let (field, rest) = row.split_at_checked(usize::try_from(length).ok()?)?;
         row = rest;
-        Some(piece)
+        Some(field)
     };
-    let (Some(before), Some(place)) = (piece(), piece()) else {
+    let (Some(before), Some(value_key)) = (field(), field()) else {
         panic!("corrupt row: the reference to its out-of-line value is truncated");
     };
-    [before, place, row]
+    [before, value_key, row]
 }

@@ -15,7 +15,7 @@ mod snapshot;
 
 pub use self::snapshot::RocksSnapshot;
 
-use super::{Batch, Engine, Family, FileError, Op, Void, out_of_line::whole};
+use super::{Batch, Engine, Family, FileError, ObsoleteFiles, Op, out_of_line::resolve};
 use bytes::Bytes;
 use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, BoundColumnFamily, Cache, ColumnFamilyDescriptor, DBCompressionType,
@@ -77,7 +77,7 @@ impl Default for RocksOptions {
 
 /// Progress of checksum verification. The default value is the start.
 #[derive(Clone, Debug, Default)]
-pub struct Verified {
+pub struct VerifyProgress {
     families: usize,
     /// The first unverified key in the current column family.
     key: Vec<u8>,
@@ -88,7 +88,7 @@ pub struct Verified {
 pub struct RocksEngine {
     db: Arc<DB>,
     /// Options for creating the `val` column family.
-    apart: Arc<Options>,
+    val_options: Arc<Options>,
 }
 
 impl RocksEngine {
@@ -98,31 +98,31 @@ impl RocksEngine {
         let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
         // Ignore errors here: opening the instance reports them.
         let found = DB::list_cf(&Options::default(), path).unwrap_or_default();
-        let is_there = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
-        let families = Family::KNOWN.into_iter().filter(is_there);
+        let exists = |family: &Family| Family::ALL.contains(family) || found.iter().any(|name| name == family.name());
+        let families = Family::KNOWN.into_iter().filter(exists);
         let families =
             families.map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, options, &cache)));
         let db = DB::open_cf_descriptors(&instance_options(options, is_new), path, families);
         let db = db.map_err(|error| {
-            FileError::of_rocksdb(error.as_ref()).map(|words| format!("{}: {words}", path.display()))
+            FileError::of_rocksdb(error.as_ref()).map(|message| format!("{}: {message}", path.display()))
         })?;
         Ok(Self {
             db: Arc::new(db),
-            apart: Arc::new(family_options(Family::Val, options, &cache)),
+            val_options: Arc::new(family_options(Family::Val, options, &cache)),
         })
     }
 
-    fn whole(&self, family: Family, row: Bytes) -> Bytes {
-        whole(family, row, |place| {
+    fn resolve(&self, family: Family, row: Bytes) -> Bytes {
+        resolve(family, row, |value_key| {
             found(
                 Family::Val,
-                self.db.get_pinned_cf(&column(&self.db, Family::Val), place),
+                self.db.get_pinned_cf(&column(&self.db, Family::Val), value_key),
             )
         })
     }
 
     /// Removes the obsolete files of the instance in `path`, which must not be open.
-    pub fn remove_void(path: &Path) -> io::Result<()> {
+    pub fn remove_obsolete_files(path: &Path) -> io::Result<()> {
         match fs::remove_dir_all(path.join(OBSOLETE_DIRECTORY)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -131,7 +131,7 @@ impl RocksEngine {
 
     /// Verifies the next data blocks, bypassing the cache, and fails with the first corrupt file. A call takes a few
     /// milliseconds. Pause between calls to leave CPU and disk bandwidth for clients.
-    pub fn verify_checksums(&self, from: &Verified) -> Result<Option<Verified>, FileError> {
+    pub fn verify_checksums(&self, from: &VerifyProgress) -> Result<Option<VerifyProgress>, FileError> {
         let Some((family, _)) = columns(&self.db).nth(from.families) else {
             return Ok(None);
         };
@@ -143,7 +143,7 @@ impl RocksEngine {
         let mut bytes = 0;
         while let Some((key, value)) = rows.item() {
             if bytes >= VERIFY_STEP_BYTES {
-                return Ok(Some(Verified {
+                return Ok(Some(VerifyProgress {
                     families: from.families,
                     key: key.to_vec(),
                 }));
@@ -152,9 +152,9 @@ impl RocksEngine {
             rows.next();
         }
         rows.status().map_err(|error| {
-            FileError::of_rocksdb(error.as_ref()).map(|words| format!("family {}: {words}", family.name()))
+            FileError::of_rocksdb(error.as_ref()).map(|message| format!("family {}: {message}", family.name()))
         })?;
-        Ok(Some(Verified {
+        Ok(Some(VerifyProgress {
             families: from.families + 1,
             key: Vec::new(),
         }))
@@ -169,21 +169,21 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        copied(family, self.db.get_pinned_cf(&column(&self.db, family), key)).map(|row| self.whole(family, row))
+        copied(family, self.db.get_pinned_cf(&column(&self.db, family), key)).map(|row| self.resolve(family, row))
     }
 
     fn multi_get(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         debug_assert!(keys.is_sorted());
         let found = self.db.batched_multi_get_cf(&column(&self.db, family), keys, true);
         let rows = found.into_iter().map(|row| copied(family, row));
-        rows.map(|row| row.map(|row| self.whole(family, row))).collect()
+        rows.map(|row| row.map(|row| self.resolve(family, row))).collect()
     }
 
-    fn store_apart(&self) {
+    fn enable_out_of_line_values(&self) {
         let name = Family::Val.name();
         if self.db.cf_handle(name).is_none() {
             self.db
-                .create_cf(name, &self.apart)
+                .create_cf(name, &self.val_options)
                 .unwrap_or_else(|error| panic!("making the family {name} failed: {error}"));
         }
     }
@@ -224,9 +224,9 @@ impl Engine for RocksEngine {
 
     /// Hard-links the files, so that they can be freed gradually. RocksDB would unlink them all as soon as they are
     /// unused.
-    fn set_aside(&self, family: Family, last: &[u8]) {
-        let void = self.db.path().join(OBSOLETE_DIRECTORY);
-        fs::create_dir_all(&void).unwrap_or_else(|error| panic!("cannot make {}: {error}", void.display()));
+    fn prepare_reclaim(&self, family: Family, last: &[u8]) {
+        let obsolete = self.db.path().join(OBSOLETE_DIRECTORY);
+        fs::create_dir_all(&obsolete).unwrap_or_else(|error| panic!("cannot make {}: {error}", obsolete.display()));
         let files = self.db.live_files();
         let files = files.unwrap_or_else(|error| panic!("listing the files of {} failed: {error}", family.name()));
         // RocksDB does not drop level-0 files.
@@ -236,18 +236,19 @@ impl Engine for RocksEngine {
         for file in own.filter(|file| file.end_key.as_deref().is_some_and(|end| end <= last)) {
             let name = file.name.trim_start_matches('/');
             // The link may already exist. On a file system without hard links, the file is simply deleted immediately.
-            drop(fs::hard_link(self.db.path().join(name), void.join(name)));
+            drop(fs::hard_link(self.db.path().join(name), obsolete.join(name)));
         }
     }
 
-    fn reclaim(&self, family: Family, last: &[u8]) -> Void {
-        self.set_aside(family, last);
+    fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles {
+        self.prepare_reclaim(family, last);
         self.db
             .delete_file_in_range_cf(&column(&self.db, family), &[][..], last)
             .unwrap_or_else(|error| panic!("dropping files of {} failed: {error}", family.name()));
-        let void = self.db.path().join(OBSOLETE_DIRECTORY);
-        let left = fs::read_dir(&void).unwrap_or_else(|error| panic!("cannot read {}: {error}", void.display()));
-        Void::new(left.filter_map(Result::ok).map(|file| file.path()).collect())
+        let obsolete = self.db.path().join(OBSOLETE_DIRECTORY);
+        let left =
+            fs::read_dir(&obsolete).unwrap_or_else(|error| panic!("cannot read {}: {error}", obsolete.display()));
+        ObsoleteFiles::new(left.filter_map(Result::ok).map(|file| file.path()).collect())
     }
 
     fn checkpoint(&self, directory: &Path) -> Result<(), String> {
@@ -377,7 +378,8 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
         Family::Gone => enable_filters(&mut table, &mut options),
         Family::Ev => table.set_block_size(32 << 10),
         Family::Val => {
-            // A smaller memtable is flushed sooner, so the Raft log can drop these large entries sooner.
+            // A smaller memtable is flushed sooner. The Raft log can then truncate these large entries before it
+            // flushes its own memtable, so they are never written to its SST files.
             options.set_write_buffer_size(chosen.memtable_bytes / 2);
             options.set_enable_blob_files(true);
             options.set_blob_cache(cache);

@@ -17,7 +17,7 @@ use crate::{
         state::State,
     },
     history::MissingEvent,
-    read::{range, range::At},
+    read::range::{self, At},
 };
 use prost::Message;
 use proto::node::Membership;

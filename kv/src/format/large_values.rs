@@ -11,8 +11,7 @@
 //! The engines put the value back into its row on every read (`engine::out_of_line`).
 
 use crate::{
-    engine,
-    engine::{Batch, Family, apart},
+    engine::{self, Batch, Family, encode_reference},
     format::{
         layout,
         record::{EventRef, RecordRef, Revision},
@@ -21,29 +20,31 @@ use crate::{
 use bytes::Bytes;
 
 /// First cluster version that allows out-of-line values. Every release that supports this version can read them.
-pub(crate) const LARGE_FROM: u32 = 4;
+pub(crate) const OUT_OF_LINE_FROM: u32 = 4;
 
 /// Returns the key in `val` of an out-of-line value that was written at `set`.
-pub(crate) fn place(set: Revision, value_bytes: usize) -> Bytes {
-    engine::place(&layout::revision_bytes(set), value_bytes)
+pub(crate) fn value_key(set: Revision, value_bytes: usize) -> Bytes {
+    engine::value_key(&layout::revision_bytes(set), value_bytes)
 }
 
-/// Adds a row of `cur` or `ev` to a batch. A value of at least `large_bytes` is replaced by a pointer to its blob.
-pub(crate) fn put(batch: &mut Batch, family: Family, key: Bytes, row: Bytes, large_bytes: usize) {
+/// Adds a row of `cur` or `ev` to a batch. A value of at least `out_of_line_bytes_min` is replaced by a pointer to its
+/// blob.
+pub(crate) fn put(batch: &mut Batch, family: Family, key: Bytes, row: Bytes, out_of_line_bytes_min: usize) {
     let record = match family {
-        _ if row.len() < large_bytes => None,
+        _ if row.len() < out_of_line_bytes_min => None,
         Family::Ev => EventRef::read(&row).record,
         _ => Some(&row[..]),
     };
     let record = record.map(RecordRef::read);
-    let Some(RecordRef { modified, value, .. }) = record.filter(|record| record.value.len() >= large_bytes) else {
+    let Some(RecordRef { modified, value, .. }) = record.filter(|record| record.value.len() >= out_of_line_bytes_min)
+    else {
         return batch.put(family, key, row);
     };
-    let place = place(modified, value.len());
+    let value_key = value_key(modified, value.len());
     let start = value.as_ptr().addr() - row.as_ptr().addr();
-    let rest = apart(&row[..start], &place, &row[start + value.len()..]);
+    let rest = encode_reference(&row[..start], &value_key, &row[start + value.len()..]);
     if family == Family::Ev {
-        batch.put(Family::Val, place, row.slice_ref(value));
+        batch.put(Family::Val, value_key, row.slice_ref(value));
     }
     batch.put(family, key, rest);
 }

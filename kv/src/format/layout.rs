@@ -29,9 +29,9 @@ pub const STATE: &[u8] = b"s";
 /// The membership row of `meta`.
 pub const MEMBERSHIP: &[u8] = b"m";
 /// The row of `meta` with the revision of the stored count index.
-pub const FENCES_REVISION: &[u8] = b"r";
+pub const COUNT_INDEX_REVISION: &[u8] = b"r";
 /// The row of `meta` about deletes that reference events outside the back-reference window.
-pub const FAR: &[u8] = b"n";
+pub const FAR_REFERENCES: &[u8] = b"n";
 /// The row of `meta` about authentication.
 pub const AUTH: &[u8] = b"e";
 /// The row of `meta` with the position reached in the followed cluster.
@@ -47,13 +47,13 @@ pub const LEASE: u8 = b'l';
 /// The first byte of rows that attach a key to a lease.
 pub const LEASE_KEY: u8 = b'k';
 /// The first byte of rows that index tombstones by revision.
-pub const GONE_AT: u8 = b'g';
+pub const TOMBSTONE_AT: u8 = b'g';
 /// The first byte of rows that index replaced out-of-line values by revision.
 pub const REPLACED_AT: u8 = b'v';
 /// The first byte of the journal's rows.
 pub const JOURNAL: u8 = b'j';
 /// The first byte of the count index's rows.
-pub const FENCES: u8 = b'f';
+pub const COUNT_INDEX: u8 = b'f';
 
 /// The length of an encoded revision.
 pub const REVISION_BYTES: usize = 16;
@@ -66,7 +66,7 @@ pub fn event_key(at: Revision) -> Bytes {
 /// Returns the same key as [`event_key`], allocated in an arena.
 pub(crate) fn event_key_in(at: Revision, arena: &mut Arena) -> Bytes {
     let key = revision_bytes(at);
-    arena.room(key.len()).extend_from_slice(&key);
+    arena.reserve(key.len()).extend_from_slice(&key);
     arena.take()
 }
 
@@ -98,8 +98,8 @@ pub fn revision_of(key: &[u8]) -> Revision {
 }
 
 /// Returns the key in `meta` that indexes a tombstone by its revision.
-pub fn gone_at(at: Revision) -> Bytes {
-    prefixed(GONE_AT, &[&revision_bytes(at)])
+pub fn tombstone_at(at: Revision) -> Bytes {
+    prefixed(TOMBSTONE_AT, &[&revision_bytes(at)])
 }
 
 /// Returns the key in `meta` for a change that replaced an out-of-line value.
@@ -147,7 +147,7 @@ pub fn role(name: &[u8]) -> Bytes {
 
 /// Returns the key of the count-index block that starts at `low`.
 pub fn count_index(low: &[u8]) -> Bytes {
-    prefixed(FENCES, &[low])
+    prefixed(COUNT_INDEX, &[low])
 }
 
 /// Reads the big-endian number at `offset`. Panics if the row is too short.

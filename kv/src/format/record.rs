@@ -20,9 +20,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 const RECORD_FORMAT: u8 = 1;
 const HAS_RECORD: u8 = 1;
-const HOLDS_REPLACED: u8 = 2;
-const NAMES_DELETE: u8 = 4;
-const NAMES_REPLACED: u8 = 8;
+const EMBEDS_PREVIOUS: u8 = 2;
+const REFERENCES_DELETE: u8 = 4;
+const REFERENCES_PREVIOUS: u8 = 8;
 const HAS_FLOOR: u8 = 16;
 /// Maximum size of a record's format byte and numbers, so that encoding allocates once.
 const RECORD_NUMBERS_BYTES: usize = 51;
@@ -32,7 +32,7 @@ const EVENT_BYTES: usize = size_of::<Event>() + 96;
 /// When a change happened: the store's revision, and the position among the changes of that revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
-    /// What etcd calls the revision: one per write request.
+    /// etcd's revision, which increases by 1 with each write request that changes a key.
     pub main: i64,
     /// The position of the change within its request.
     pub sub: i64,
@@ -161,39 +161,39 @@ pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
 
 /// Encodes a change as a row of `ev`, whose key holds the revision. Also returns the slice of it that is the new row of
 /// `cur`. No later event will reference one below `floor`.
-pub(crate) fn seal(
+pub(crate) fn encode_event(
     key: &[u8],
     record: Option<&Record>,
     before: Before<'_>,
     floor: i64,
     arena: &mut Arena,
 ) -> (Bytes, Option<Bytes>) {
-    let (flags, held, revision) = match before {
+    let (flags, embedded, revision) = match before {
         Before::Nothing => (0, None, None),
-        Before::Deleted(then) => (NAMES_DELETE, None, Some(then)),
-        Before::Held(held) => (HOLDS_REPLACED, Some(held), None),
-        Before::Named(then) => (NAMES_REPLACED, None, Some(then)),
+        Before::Deleted(then) => (REFERENCES_DELETE, None, Some(then)),
+        Before::Embedded(embedded) => (EMBEDS_PREVIOUS, Some(embedded), None),
+        Before::Referenced(then) => (REFERENCES_PREVIOUS, None, Some(then)),
     };
     // Allocate the exact size, because the event cache holds tens of thousands of rows.
-    let piece = |length: usize| encoded_len_varint(length as u64) + length;
+    let field = |length: usize| encoded_len_varint(length as u64) + length;
     let number = |number: i64| encoded_len_varint(number as u64);
     let size = 1
-        + piece(key.len())
-        + record.map_or(0, |record| piece(record.encoded_len()))
-        + held.map_or(0, |held| piece(held.len()))
+        + field(key.len())
+        + record.map_or(0, |record| field(record.encoded_len()))
+        + embedded.map_or(0, |embedded| field(embedded.len()))
         + revision.map_or(0, |revision| number(revision.main) + number(revision.sub))
         + number(floor);
-    let row = arena.room(size);
+    let row = arena.reserve(size);
     row.put_u8(flags | HAS_FLOOR | if record.is_some() { HAS_RECORD } else { 0 });
-    put_piece(row, key);
+    put_field(row, key);
     let record = record.map(|record| {
         encode_varint(record.encoded_len() as u64, row);
         let start = row.len();
         record.encode_into(row);
         start..row.len()
     });
-    if let Some(held) = held {
-        put_piece(row, held);
+    if let Some(embedded) = embedded {
+        put_field(row, embedded);
     }
     if let Some(revision) = revision {
         encode_varint(revision.main as u64, row);
@@ -223,9 +223,9 @@ pub(crate) enum Before<'a> {
     /// The key was deleted at this revision.
     Deleted(Revision),
     /// An embedded copy of the previous row of `cur`.
-    Held(&'a [u8]),
+    Embedded(&'a [u8]),
     /// A reference to the event that wrote the previous record.
-    Named(Revision),
+    Referenced(Revision),
 }
 
 impl Before<'_> {
@@ -233,8 +233,8 @@ impl Before<'_> {
     pub(crate) fn revision(self) -> Option<Revision> {
         match self {
             Self::Nothing => None,
-            Self::Deleted(then) | Self::Named(then) => Some(then),
-            Self::Held(held) => Some(RecordRef::read(held).modified),
+            Self::Deleted(then) | Self::Referenced(then) => Some(then),
+            Self::Embedded(embedded) => Some(RecordRef::read(embedded).modified),
         }
     }
 }
@@ -279,11 +279,11 @@ impl<'a> EventRef<'a> {
     fn tail(&self) -> (Before<'a>, Option<i64>) {
         let mut row = self.rest;
         let has = |flag| self.flags & flag != 0;
-        let before = if has(HOLDS_REPLACED) {
-            Before::Held(slice(&mut row))
-        } else if has(NAMES_REPLACED) {
-            Before::Named(revision(&mut row))
-        } else if has(NAMES_DELETE) {
+        let before = if has(EMBEDS_PREVIOUS) {
+            Before::Embedded(slice(&mut row))
+        } else if has(REFERENCES_PREVIOUS) {
+            Before::Referenced(revision(&mut row))
+        } else if has(REFERENCES_DELETE) {
             Before::Deleted(revision(&mut row))
         } else {
             Before::Nothing
@@ -295,7 +295,7 @@ impl<'a> EventRef<'a> {
 
     /// Returns the same as [`Event::keys_delta`].
     pub(crate) fn keys_delta(&self) -> i64 {
-        let was_live = self.flags & (HOLDS_REPLACED | NAMES_REPLACED) != 0;
+        let was_live = self.flags & (EMBEDS_PREVIOUS | REFERENCES_PREVIOUS) != 0;
         i64::from(self.record.is_some()) - i64::from(was_live)
     }
 }
@@ -363,14 +363,15 @@ impl Event {
         }
     }
 
-    /// Decodes a row without copying keys or values. `named` is the previous row of `cur`, if the event references it.
-    pub(crate) fn decode(at: Revision, row: &Bytes, named: Option<Bytes>) -> Self {
+    /// Decodes a row without copying keys or values. `referenced` is the previous row of `cur`, if the event references
+    /// it.
+    pub(crate) fn decode(at: Revision, row: &Bytes, referenced: Option<Bytes>) -> Self {
         let event = EventRef::read(row);
         let (prev, before) = match event.before() {
             Before::Nothing => (None, None),
             Before::Deleted(before) => (None, Some(before)),
-            Before::Held(held) => (Some(row.slice_ref(held)), None),
-            Before::Named(_) => (named, None),
+            Before::Embedded(embedded) => (Some(row.slice_ref(embedded)), None),
+            Before::Referenced(_) => (referenced, None),
         };
         Self {
             revision: at.main,
@@ -394,16 +395,16 @@ fn number(row: &mut impl Buf) -> i64 {
     decode_varint(row).expect("corrupt row: truncated number") as i64
 }
 
-fn put_piece(row: &mut BytesMut, piece: &[u8]) {
-    encode_varint(piece.len() as u64, row);
-    row.put_slice(piece);
+fn put_field(row: &mut BytesMut, field: &[u8]) {
+    encode_varint(field.len() as u64, row);
+    row.put_slice(field);
 }
 
 fn slice<'a>(row: &mut &'a [u8]) -> &'a [u8] {
     let length = length(row);
-    let (piece, rest) = row.split_at(length);
+    let (field, rest) = row.split_at(length);
     *row = rest;
-    piece
+    field
 }
 
 fn length(row: &mut impl Buf) -> usize {
@@ -449,19 +450,19 @@ mod tests {
             let row = |record: &Option<Record>| record.as_ref().map(Record::encode);
             let replaced = row(&event.prev);
             let befores = match (&replaced, event.before) {
-                (Some(replaced), _) => vec![Before::Named(modified), Before::Held(replaced)],
+                (Some(replaced), _) => vec![Before::Referenced(modified), Before::Embedded(replaced)],
                 (None, Some(before)) => vec![Before::Deleted(before)],
                 (None, None) => vec![Before::Nothing],
             };
             for before in befores {
-                let (sealed, made) = seal(&event.key, event.record.as_ref(), before, 8, &mut Arena::default());
+                let (sealed, made) = encode_event(&event.key, event.record.as_ref(), before, 8, &mut Arena::default());
                 assert_eq!(made, row(&event.record));
                 let read = EventRef::read(&sealed);
                 assert_eq!((read.key, read.record), (&event.key[..], made.as_deref()));
                 assert_eq!((read.before(), read.floor()), (before, Some(8)));
                 assert_eq!(read.keys_delta(), event.keys_delta());
-                let named = replaced.clone().filter(|_| before == Before::Named(modified));
-                assert_eq!(Event::decode(event.at(), &sealed, named), event);
+                let referenced = replaced.clone().filter(|_| before == Before::Referenced(modified));
+                assert_eq!(Event::decode(event.at(), &sealed, referenced), event);
             }
         }
     }
@@ -470,7 +471,7 @@ mod tests {
     fn decodes_rows_that_predate_references() {
         let event = EventRef::read(b"\x03\x01k\x01r\x02pr");
         assert_eq!((event.key, event.record), (&b"k"[..], Some(&b"r"[..])));
-        assert_eq!((event.before(), event.floor()), (Before::Held(b"pr"), None));
+        assert_eq!((event.before(), event.floor()), (Before::Embedded(b"pr"), None));
         let event = EventRef::read(b"\x05\x01k\x01r\x07\x01");
         assert_eq!(event.before(), Before::Deleted(Revision { main: 7, sub: 1 }));
     }

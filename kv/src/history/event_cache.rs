@@ -5,8 +5,8 @@
 //! per segment.
 //!
 //! The Kubernetes API server watches with `prev_kv`, and the previous value of a node's lease is 10 s old. Reading it
-//! from the engine costs more than the write did. The cache therefore stretches as far back as readers look, and
-//! shrinks when they stop.
+//! from the engine costs more than the write did. The cache therefore grows to cover the oldest events that readers
+//! request (its *stretch*), and shrinks again when they stop.
 
 use crate::format::record::Revision;
 use bytes::Bytes;
@@ -141,12 +141,12 @@ mod tests {
     use super::*;
     use crate::{
         arena::Arena,
-        format::record::{Before, seal},
+        format::record::{Before, encode_event},
     };
 
     fn change(key: &'static str, revision: i64, sub: i64) -> Change {
         let at = Revision { main: revision, sub };
-        let (row, _) = seal(key.as_bytes(), None, Before::Nothing, 0, &mut Arena::default());
+        let (row, _) = encode_event(key.as_bytes(), None, Before::Nothing, 0, &mut Arena::default());
         Change { at, row }
     }
 

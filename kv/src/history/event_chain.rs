@@ -1,4 +1,4 @@
-//! Historical reads: the record of a key, or the keys of a range, at an earlier revision.
+//! Reads a key or a range at an earlier revision, by following each key's chain of events backward.
 //!
 //! ```text
 //! cur  "a" -> written at 9          reading at 5:
@@ -67,7 +67,7 @@ pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<
     let next = [key, &[0]].concat();
     match HistoricalRead::new(rows, revision, key, Some(&next)).follow(key, record, at)? {
         KeyAtRevision::Known(record) => Ok(record),
-        KeyAtRevision::InEvent(then) => made(rows, then).map(|row| Some(Record::decode(row))),
+        KeyAtRevision::InEvent(then) => read_record(rows, then).map(|row| Some(Record::decode(row))),
     }
 }
 
@@ -90,7 +90,7 @@ pub fn scan_at<'a, R: Rows>(
 ) -> impl Iterator<Item = Result<Live, MissingEvent>> + 'a {
     let mut live = rows.scan(Family::Cur, from, to).peekable();
     let mut gone = rows.scan(Family::Gone, from, to).peekable();
-    let mut past = HistoricalRead::new(rows, revision, from, to);
+    let mut reader = HistoricalRead::new(rows, revision, from, to);
     let (mut found, mut ahead) = (VecDeque::new(), 1);
     std::iter::from_fn(move || {
         while found.is_empty() {
@@ -106,7 +106,7 @@ pub fn scan_at<'a, R: Rows>(
                 return None;
             }
             ahead = (2 * ahead).min(AHEAD_MAX);
-            found.extend(past.follow_all(changes));
+            found.extend(reader.follow_all(changes));
         }
         found.pop_front()
     })
@@ -156,7 +156,7 @@ struct HistoricalRead<'a, R> {
     /// The newest revision seen so far.
     newest: i64,
     /// The historical-read cache of this range. Set at the first key that in-memory pointers cannot resolve.
-    notes: Option<Arc<RecordLocations>>,
+    locations: Option<Arc<RecordLocations>>,
 }
 
 impl<'a, R: Rows> HistoricalRead<'a, R> {
@@ -168,7 +168,7 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
             from,
             to,
             newest: revision,
-            notes: None,
+            locations: None,
         }
     }
 
@@ -178,17 +178,20 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
             .into_iter()
             .map(|(key, record, at)| (self.follow(&key, record, at), key))
             .collect();
-        let place = |then: &Result<KeyAtRevision, MissingEvent>| match then {
+        let location = |then: &Result<KeyAtRevision, MissingEvent>| match then {
             Ok(KeyAtRevision::InEvent(then)) => Some(*then),
             _ => None,
         };
-        let mut places: Vec<_> = found.iter().filter_map(|(then, _)| place(then)).collect();
-        places.sort_unstable();
-        let rows: Vec<_> = places.iter().map(|then| layout::event_key(*then)).collect();
+        let mut event_revisions: Vec<_> = found.iter().filter_map(|(then, _)| location(then)).collect();
+        event_revisions.sort_unstable();
+        let rows: Vec<_> = event_revisions.iter().map(|then| layout::event_key(*then)).collect();
         let rows = self.rows.get_all(Family::Ev, &rows);
         for (then, _) in &mut found {
-            if let Some(at) = place(then) {
-                let row = places.binary_search(&at).ok().and_then(|place| rows[place].as_ref());
+            if let Some(at) = location(then) {
+                let row = event_revisions
+                    .binary_search(&at)
+                    .ok()
+                    .and_then(|position| rows[position].as_ref());
                 let record = row.map(|row| Record::decode(record_of(at, row)));
                 *then = record
                     .map(|record| KeyAtRevision::Known(Some(record)))
@@ -198,7 +201,7 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
         let live = found.into_iter().filter_map(|(then, key)| match then {
             Ok(KeyAtRevision::Known(record)) => record.map(|record| Ok((key, record))),
             Ok(KeyAtRevision::InEvent(_)) => None,
-            Err(forgotten) => Some(Err(forgotten)),
+            Err(missing) => Some(Err(missing)),
         });
         live.collect()
     }
@@ -223,9 +226,9 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
                     record = None;
                     then
                 }
-                Before::Held(held) => record.insert(Record::decode(row.slice_ref(held))).modified,
-                Before::Named(then) if then.main <= self.revision => return Ok(KeyAtRevision::InEvent(then)),
-                Before::Named(then) => then,
+                Before::Embedded(embedded) => record.insert(Record::decode(row.slice_ref(embedded))).modified,
+                Before::Referenced(then) if then.main <= self.revision => return Ok(KeyAtRevision::InEvent(then)),
+                Before::Referenced(then) => then,
             };
             assert!(previous < at, "the event at {at:?} follows one at {previous:?}");
             at = previous;
@@ -236,32 +239,32 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
     /// Skips back from `at` as far as the in-memory pointers and the historical-read cache allow, but not beyond the
     /// event that wrote the requested record.
     fn skip_back(&mut self, key: &[u8], mut at: Revision) -> Revision {
-        let notebook = self.rows.notebook();
-        match notebook.map(|notebook| notebook.links.follow(at, self.revision)) {
-            Some(ControlFlow::Break(place)) => return place,
+        let cache = self.rows.historical_cache();
+        match cache.map(|cache| cache.pointers.follow(at, self.revision)) {
+            Some(ControlFlow::Break(location)) => return location,
             Some(ControlFlow::Continue(earlier)) => at = earlier,
             None => {}
         }
-        let notes = self.notes.get_or_insert_with(|| match notebook {
-            Some(notebook) => notebook.notes(self.revision, self.from, self.to),
+        let locations = self.locations.get_or_insert_with(|| match cache {
+            Some(cache) => cache.locations(self.revision, self.from, self.to),
             None => Arc::new(RecordLocations::new(self.revision, self.from, self.to)),
         });
-        let noted = notes.place(self.rows, key, self.newest);
-        noted.map_or(at, |noted| at.min(noted))
+        let cached = locations.locate(self.rows, key, self.newest);
+        cached.map_or(at, |cached| at.min(cached))
     }
 }
 
 /// Decodes an event and loads its previous value.
 pub(crate) fn event<R: Rows>(rows: &R, at: Revision, row: &Bytes) -> Result<Event, MissingEvent> {
-    let named = match EventRef::read(row).before() {
-        Before::Named(then) => Some(made(rows, then)?),
+    let referenced = match EventRef::read(row).before() {
+        Before::Referenced(then) => Some(read_record(rows, then)?),
         _ => None,
     };
-    Ok(Event::decode(at, row, named))
+    Ok(Event::decode(at, row, referenced))
 }
 
 /// Returns the encoded record that the event at `then` wrote.
-fn made<R: Rows>(rows: &R, then: Revision) -> Result<Bytes, MissingEvent> {
+fn read_record<R: Rows>(rows: &R, then: Revision) -> Result<Bytes, MissingEvent> {
     let row = rows.get(Family::Ev, &layout::event_key(then)).ok_or(MissingEvent)?;
     Ok(record_of(then, &row))
 }
@@ -278,10 +281,10 @@ mod tests {
     use crate::{
         arena::Arena,
         engine::{Batch, Engine, Row, memory::MemoryEngine},
-        format::record::seal,
+        format::record::encode_event,
         history::{
             event_cache::Change,
-            historical_cache::{CachedRows, EVENTS_PER_LOOKUP, Notebook, STEP_EVENTS},
+            historical_cache::{CachedRows, EVENTS_PER_LOOKUP, HistoricalCache, STEP_EVENTS},
         },
     };
     use std::{cell::Cell, collections::BTreeMap};
@@ -319,8 +322,8 @@ mod tests {
                 lease: 0,
                 value: at.main.to_string().into(),
             };
-            let before = was.map_or(Before::Nothing, |was| Before::Named(was.modified));
-            let (event, row) = seal(&key, Some(&record), before, 0, &mut Arena::default());
+            let before = was.map_or(Before::Nothing, |was| Before::Referenced(was.modified));
+            let (event, row) = encode_event(&key, Some(&record), before, 0, &mut Arena::default());
             batch.put(Family::Ev, layout::event_key(at), event);
             batch.put(Family::Cur, key, row.expect("a put has a record"));
             latest.insert(number, record);
@@ -340,7 +343,7 @@ mod tests {
         let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let rows = CachedRows {
             rows: &counted,
-            notebook: &Notebook::default(),
+            historical_cache: &HistoricalCache::default(),
         };
         let revision = 2 * KEYS;
         let then = |from: &[u8]| -> Vec<_> {
@@ -364,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn links_limit_historical_scan_to_one_lookup_per_key() {
+    fn pointers_limit_historical_scan_to_one_lookup_per_key() {
         const KEYS: i64 = 100;
         let counted = after((1..=20 * KEYS).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let events = counted.rows.scan(Family::Ev, &[], None);
@@ -372,11 +375,11 @@ mod tests {
             at: layout::revision_of(&key),
             row,
         });
-        let notebook = Notebook::default();
-        notebook.links.push(&changes.collect::<Vec<_>>(), 1 << 20);
+        let historical_cache = HistoricalCache::default();
+        historical_cache.pointers.push(&changes.collect::<Vec<_>>(), 1 << 20);
         let rows = CachedRows {
             rows: &counted,
-            notebook: &notebook,
+            historical_cache: &historical_cache,
         };
         let found = scan_at(&rows, b"k", None, 2 * KEYS - 1).map(|live| live.map(|(_, record)| record.modified.main));
         assert!(found.eq((KEYS..2 * KEYS).map(Ok)));

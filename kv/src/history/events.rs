@@ -10,8 +10,10 @@ use crate::{
         layout,
         record::{Before, Event, EventRef, PrevKv, Revision},
     },
-    history,
-    history::event_cache::{Change, Segment},
+    history::{
+        self,
+        event_cache::{Change, Segment},
+    },
     mutants,
     read::view::View,
 };
@@ -80,7 +82,7 @@ impl<E: Engine> View<E> {
             let read = |then| Ok::<_, Infallible>(self.snapshot.get(Family::Ev, &layout::event_key(then)));
             self.event(change, prev_kv, read, &mut incomplete)
         });
-        self.explain(from_revision, incomplete)?;
+        self.check_not_compacted(from_revision, incomplete)?;
         Ok(page)
     }
 
@@ -101,7 +103,7 @@ impl<E: Engine> View<E> {
             if events.len() == count || bytes >= bytes_max {
                 return (events, true);
             }
-            let event = if self.is_before_wanted(at, PrevKv::With) {
+            let event = if self.needs_previous_value(at, PrevKv::With) {
                 history::event(&self.snapshot, at, &row)
             } else {
                 Ok(Event::decode(at, &row, None))
@@ -175,13 +177,13 @@ impl<E: Engine> View<E> {
         let changes = segments.iter().flat_map(|segment| segment.between(from_revision, last));
         let mut incomplete = None;
         let read = |then| {
-            let kept = self.shared.read().event_cache.look_back(then);
-            kept.map_or_else(|| read(&layout::event_key(then)), |row| Ok(Some(row)))
+            let cached = self.shared.read().event_cache.look_back(then);
+            cached.map_or_else(|| read(&layout::event_key(then)), |row| Ok(Some(row)))
         };
         let event = |change: &Change| self.event(change, prev_kv, read, &mut incomplete);
         let page = builder.fill(changes, PAGE_EVENTS_MAX, last, event)?;
         if incomplete.is_some()
-            && let Err(compacted) = self.explain(from_revision, incomplete)
+            && let Err(compacted) = self.check_not_compacted(from_revision, incomplete)
         {
             return Ok(Err(compacted));
         }
@@ -190,7 +192,7 @@ impl<E: Engine> View<E> {
 
     /// Returns an error if a concurrent compaction passed `from_revision`, because it can remove rows even from a
     /// snapshot. Panics if the event at `incomplete` references a missing event and no compaction explains that.
-    fn explain(&self, from_revision: i64, incomplete: Option<i64>) -> Result<(), Compacted> {
+    fn check_not_compacted(&self, from_revision: i64, incomplete: Option<i64>) -> Result<(), Compacted> {
         let compact_revision = self.shared.read().compact_revision;
         if from_revision < compact_revision {
             return Err(Compacted { compact_revision });
@@ -203,7 +205,7 @@ impl<E: Engine> View<E> {
     }
 
     /// Returns whether to load an event's previous value. At the compacted revision, that value is no longer readable.
-    fn is_before_wanted(&self, at: Revision, prev_kv: PrevKv) -> bool {
+    fn needs_previous_value(&self, at: Revision, prev_kv: PrevKv) -> bool {
         prev_kv == PrevKv::With && at.main > self.compact_revision()
     }
 
@@ -215,16 +217,16 @@ impl<E: Engine> View<E> {
         read: impl Fn(Revision) -> Result<Option<Bytes>, M>,
         incomplete: &mut Option<i64>,
     ) -> Result<Event, M> {
-        let mut named = None;
-        if self.is_before_wanted(change.at, prev_kv)
-            && let Before::Named(then) = EventRef::read(&change.row).before()
+        let mut referenced = None;
+        if self.needs_previous_value(change.at, prev_kv)
+            && let Before::Referenced(then) = EventRef::read(&change.row).before()
         {
-            named = read(then)?.map(|row| history::record_of(then, &row));
-            if named.is_none() {
+            referenced = read(then)?.map(|row| history::record_of(then, &row));
+            if referenced.is_none() {
                 *incomplete = Some(change.at.main);
             }
         }
-        let mut event = Event::decode(change.at, &change.row, named);
+        let mut event = Event::decode(change.at, &change.row, referenced);
         // The row may embed a previous value that is already compacted.
         if event.revision <= self.compact_revision() {
             event.prev = None;

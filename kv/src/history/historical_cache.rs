@@ -6,7 +6,7 @@
 //! | `PageRemainder` | the number of keys after a page | counting them again for the next page |
 //!
 //! Entries never go stale, because the first change after a revision stays the first. They are only an optimization: on
-//! a miss, the reader follows the events.
+//! a miss, the reader follows the events (`event_chain`).
 
 #![allow(
     clippy::disallowed_types,
@@ -20,7 +20,7 @@ use crate::{
         layout,
         record::{Before, EventRef, Revision},
     },
-    history::revision_pointers::Links,
+    history::revision_pointers::RevisionPointers,
 };
 use bytes::Bytes;
 use std::{
@@ -37,25 +37,25 @@ pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
 /// Events scanned per step. Keys that change often also change soon, so the first few steps find them.
 pub(crate) const STEP_EVENTS: i64 = 1 << 10;
 /// Maximum cached keys over all ranges, about 30 MB.
-const NOTES_MAX: usize = 1 << 18;
+const LOCATIONS_MAX: usize = 1 << 18;
 /// Maximum number of cached ranges, and of cached page counts.
-const KEPT_MAX: usize = 64;
+const ENTRIES_MAX: usize = 64;
 /// Maximum combined length of the bounds of a cached page count.
 const KEY_BYTES_MAX: usize = 4 << 10;
 
-/// The historical-read cache that all readers of a store share.
+/// The historical-read cache and the previous-revision pointers, which all readers of a store share.
 #[derive(Debug, Default)]
-pub struct Notebook {
-    kept: Mutex<Kept>,
+pub struct HistoricalCache {
+    entries: Mutex<Entries>,
     /// Previous-revision pointers. Only the writer adds to them.
-    pub(crate) links: Links,
+    pub(crate) pointers: RevisionPointers,
 }
 
 /// The cache entries, least recently used first.
 #[derive(Debug, Default)]
-struct Kept {
-    notes: VecDeque<Arc<RecordLocations>>,
-    rests: VecDeque<PageRemainder>,
+struct Entries {
+    locations: VecDeque<Arc<RecordLocations>>,
+    remainders: VecDeque<PageRemainder>,
 }
 
 /// The number of live keys after a page.
@@ -70,53 +70,64 @@ pub(crate) struct PageRemainder {
     pub(crate) keys: i64,
 }
 
-impl Notebook {
+impl HistoricalCache {
     /// Returns the cache entry that covers a range at a revision, and creates it if necessary.
-    pub(crate) fn notes(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Arc<RecordLocations> {
-        let mut kept = self.lock();
-        let known = kept.notes.iter().position(|notes| notes.cover(revision, from, to));
-        let notes = known.and_then(|known| kept.notes.remove(known));
-        let notes = notes.unwrap_or_else(|| Arc::new(RecordLocations::new(revision, from, to)));
-        let mut held: usize = kept.notes.iter().map(|notes| notes.held()).sum();
-        while kept.notes.len() >= KEPT_MAX || held + notes.held() > NOTES_MAX {
-            let Some(oldest) = kept.notes.pop_front() else { break };
-            held -= oldest.held();
+    pub(crate) fn locations(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Arc<RecordLocations> {
+        let mut entries = self.lock();
+        let existing = entries
+            .locations
+            .iter()
+            .position(|locations| locations.covers(revision, from, to));
+        let locations = existing.and_then(|existing| entries.locations.remove(existing));
+        let locations = locations.unwrap_or_else(|| Arc::new(RecordLocations::new(revision, from, to)));
+        let mut key_count: usize = entries.locations.iter().map(|locations| locations.key_count()).sum();
+        while entries.locations.len() >= ENTRIES_MAX || key_count + locations.key_count() > LOCATIONS_MAX {
+            let Some(oldest) = entries.locations.pop_front() else {
+                break;
+            };
+            key_count -= oldest.key_count();
         }
-        kept.notes.push_back(notes.clone());
-        notes
+        entries.locations.push_back(locations.clone());
+        locations
     }
 
     /// Returns the start and key count of the nearest cached remainder that starts at or after `from` and ends at `to`.
-    pub(crate) fn rest(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Option<(Bytes, i64)> {
-        let kept = self.lock();
-        let is_of = |rest: &&PageRemainder| rest.revision == revision && rest.to.as_deref() == to && rest.from >= from;
-        let next = kept.rests.iter().filter(is_of).min_by(|a, b| a.from.cmp(&b.from))?;
+    pub(crate) fn remainder(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Option<(Bytes, i64)> {
+        let entries = self.lock();
+        let matches = |remainder: &&PageRemainder| {
+            remainder.revision == revision && remainder.to.as_deref() == to && remainder.from >= from
+        };
+        let next = entries
+            .remainders
+            .iter()
+            .filter(matches)
+            .min_by(|a, b| a.from.cmp(&b.from))?;
         Some((next.from.clone(), next.keys))
     }
 
     /// Caches the number of keys after a page.
-    pub(crate) fn cache_remainder(&self, rest: PageRemainder) {
-        if rest.from.len() + rest.to.as_ref().map_or(0, Bytes::len) > KEY_BYTES_MAX {
+    pub(crate) fn cache_remainder(&self, remainder: PageRemainder) {
+        if remainder.from.len() + remainder.to.as_ref().map_or(0, Bytes::len) > KEY_BYTES_MAX {
             return;
         }
-        let mut kept = self.lock();
-        kept.rests.retain(|known| known != &rest);
-        if kept.rests.len() == KEPT_MAX {
-            kept.rests.pop_front();
+        let mut entries = self.lock();
+        entries.remainders.retain(|existing| existing != &remainder);
+        if entries.remainders.len() == ENTRIES_MAX {
+            entries.remainders.pop_front();
         }
-        kept.rests.push_back(rest);
+        entries.remainders.push_back(remainder);
     }
 
     /// Drops the entries below a compacted revision.
     pub(crate) fn compact(&self, revision: i64) {
-        self.links.compact(revision);
-        let mut kept = self.lock();
-        kept.notes.retain(|notes| notes.revision >= revision);
-        kept.rests.retain(|rest| rest.revision >= revision);
+        self.pointers.compact(revision);
+        let mut entries = self.lock();
+        entries.locations.retain(|locations| locations.revision >= revision);
+        entries.remainders.retain(|remainder| remainder.revision >= revision);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.entries
             .lock()
             .expect("nothing that holds this lock panics: a panic ends the process")
     }
@@ -129,9 +140,9 @@ pub(crate) struct RecordLocations {
     from: Bytes,
     to: Option<Bytes>,
     /// For each key, the event that wrote its record if that event is referenced, or else its first later change.
-    places: RwLock<HashMap<Bytes, Revision>>,
-    /// The length of `places`, readable without the lock.
-    held: AtomicUsize,
+    by_key: RwLock<HashMap<Bytes, Revision>>,
+    /// The length of `by_key`, readable without the lock.
+    key_count: AtomicUsize,
     /// The last revision whose events were scanned.
     read: AtomicI64,
     /// Cache misses since the last scan step.
@@ -145,8 +156,8 @@ impl RecordLocations {
             revision,
             from: Bytes::copy_from_slice(from),
             to: to.map(Bytes::copy_from_slice),
-            places: RwLock::default(),
-            held: AtomicUsize::new(0),
+            by_key: RwLock::default(),
+            key_count: AtomicUsize::new(0),
             read: AtomicI64::new(revision),
             lookups: AtomicI64::new(0),
         }
@@ -154,29 +165,29 @@ impl RecordLocations {
 
     /// Returns the event at which to start looking for a key's record, or `None` on a miss. `newest` is the newest
     /// revision that the reader has seen. Scans more events once the misses have cost as much as a scan step.
-    pub(crate) fn place<R: Rows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
-        let noted = self.noted(key);
-        if noted.is_some() {
-            return noted;
+    pub(crate) fn locate<R: Rows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
+        let cached = self.cached(key);
+        if cached.is_some() {
+            return cached;
         }
         let unread = newest - self.read.load(Ordering::Relaxed);
         let lookups = self.lookups.fetch_add(1, Ordering::Relaxed);
-        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.held() == NOTES_MAX {
+        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.key_count() == LOCATIONS_MAX {
             return None;
         }
         self.scan_step(rows);
-        self.noted(key)
+        self.cached(key)
     }
 
-    fn noted(&self, key: &[u8]) -> Option<Revision> {
-        let places = self.places.read();
-        let places = places.expect("nothing that holds this lock panics: a panic ends the process");
-        places.get(key).copied()
+    fn cached(&self, key: &[u8]) -> Option<Revision> {
+        let by_key = self.by_key.read();
+        let by_key = by_key.expect("nothing that holds this lock panics: a panic ends the process");
+        by_key.get(key).copied()
     }
 
     fn scan_step<R: Rows>(&self, rows: &R) {
-        let places = self.places.write();
-        let mut places = places.expect("nothing that holds this lock panics: a panic ends the process");
+        let by_key = self.by_key.write();
+        let mut by_key = by_key.expect("nothing that holds this lock panics: a panic ends the process");
         let (mut last, mut left) = (self.read.load(Ordering::Relaxed), STEP_EVENTS as usize);
         rows.measure(Family::Ev, &layout::revision_key(last + 1), None, |at, row| {
             let at = layout::revision_of(at);
@@ -187,39 +198,39 @@ impl RecordLocations {
             last = at.main;
             left = left.saturating_sub(1);
             let event = EventRef::read(row);
-            let is_asked_for = event.key >= &self.from[..] && self.to.as_ref().is_none_or(|to| event.key < &to[..]);
-            if is_asked_for && places.len() < NOTES_MAX && !places.contains_key(event.key) {
-                let place = match event.before() {
-                    Before::Named(then) if then.main <= self.revision => then,
+            let is_in_range = event.key >= &self.from[..] && self.to.as_ref().is_none_or(|to| event.key < &to[..]);
+            if is_in_range && by_key.len() < LOCATIONS_MAX && !by_key.contains_key(event.key) {
+                let location = match event.before() {
+                    Before::Referenced(then) if then.main <= self.revision => then,
                     _ => at,
                 };
-                places.insert(Bytes::copy_from_slice(event.key), place);
+                by_key.insert(Bytes::copy_from_slice(event.key), location);
             }
             ControlFlow::Continue(())
         });
-        self.held.store(places.len(), Ordering::Relaxed);
+        self.key_count.store(by_key.len(), Ordering::Relaxed);
         self.read.store(last, Ordering::Relaxed);
         self.lookups.store(0, Ordering::Relaxed);
     }
 
-    fn cover(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> bool {
-        let reaches = match (&self.to, to) {
+    fn covers(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> bool {
+        let covers_end = match (&self.to, to) {
             (None, _) => true,
             (Some(_), None) => false,
             (Some(own), Some(to)) => to <= &own[..],
         };
-        self.revision == revision && &self.from[..] <= from && reaches
+        self.revision == revision && &self.from[..] <= from && covers_end
     }
 
-    fn held(&self) -> usize {
-        self.held.load(Ordering::Relaxed)
+    fn key_count(&self) -> usize {
+        self.key_count.load(Ordering::Relaxed)
     }
 }
 
 /// Rows combined with the historical-read cache.
 pub(crate) struct CachedRows<'a, R> {
     pub(crate) rows: &'a R,
-    pub(crate) notebook: &'a Notebook,
+    pub(crate) historical_cache: &'a HistoricalCache,
 }
 
 impl<R: Rows> Rows for CachedRows<'_, R> {
@@ -254,7 +265,7 @@ impl<R: Rows> Rows for CachedRows<'_, R> {
         self.rows.count(family, from, to)
     }
 
-    fn notebook(&self) -> Option<&Notebook> {
-        Some(self.notebook)
+    fn historical_cache(&self) -> Option<&HistoricalCache> {
+        Some(self.historical_cache)
     }
 }

@@ -50,9 +50,9 @@ impl Entry {
     }
 
     /// Records an applied command. `revision` is the store's revision after it.
-    pub(crate) fn note(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
+    pub(crate) fn add_command(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
         if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
-            self.row.users.push(without_key(change));
+            self.row.users.push(without_token_key(change));
         }
         if matches!(command.op, Some(Op::Follow(_))) && (result.is_ok() || revision != self.revision) {
             (self.row.first, self.revision, self.is_replay) = (revision + 1, revision, true);
@@ -100,7 +100,7 @@ fn changed(change: &LeaseChange) -> ChangedLease {
 }
 
 /// Removes the token signing key, with which a reader of the journal could impersonate any user.
-fn without_key(change: &ChangeAuth) -> ChangeAuth {
+fn without_token_key(change: &ChangeAuth) -> ChangeAuth {
     let mut change = change.clone();
     if let Some(Change::Enable(enable)) = &mut change.change {
         enable.token_key = Bytes::new();
@@ -143,8 +143,8 @@ impl<E: Engine> View<E> {
         let Some(row) = row.filter(|row| row.first <= revision) else {
             return Origin::default();
         };
-        let is_by_then = |author: &&Author| row.first + i64::from(author.behind) <= revision;
-        let author = row.authors.iter().take_while(is_by_then).last();
+        let has_started = |author: &&Author| row.first + i64::from(author.behind) <= revision;
+        let author = row.authors.iter().take_while(has_started).last();
         author.map_or_else(Origin::default, |author| Origin {
             time_ms: row.time_ms,
             user: author.user.clone(),
@@ -232,7 +232,7 @@ mod tests {
             }]);
         }
 
-        fn who(&self, revision: i64) -> (u64, String, bool) {
+        fn author_of(&self, revision: i64) -> (u64, String, bool) {
             let origin = self.0.view().origin(revision);
             let user = String::from_utf8_lossy(&origin.user).into_owned();
             assert_eq!(origin.client.is_empty(), origin == Origin::default());
@@ -270,7 +270,7 @@ mod tests {
         );
         store.by(0, &[("bob", put("c", 0))]);
         store.by(50, &[("", expire)]);
-        let who: Vec<_> = (1..=8).map(|revision| store.who(revision)).collect();
+        let authors: Vec<_> = (1..=8).map(|revision| store.author_of(revision)).collect();
         let by = |time_ms, user: &str| (time_ms, user.to_owned(), false);
         let nobody = by(0, "");
         let expected = [
@@ -283,7 +283,7 @@ mod tests {
             (50, String::new(), true),
             nobody,
         ];
-        assert_eq!(who, expected);
+        assert_eq!(authors, expected);
         assert_eq!(store.rows(), 5);
         store.by(
             60,
@@ -296,7 +296,11 @@ mod tests {
             )],
         );
         while store.0.sweep() {}
-        assert_eq!(store.who(5), by(30, "bob"), "the compacted revision keeps its author");
+        assert_eq!(
+            store.author_of(5),
+            by(30, "bob"),
+            "the compacted revision keeps its author"
+        );
         assert_eq!(store.rows(), 3);
     }
 
@@ -329,7 +333,7 @@ mod tests {
                 token_key: "secret".into(),
             })),
         };
-        let told = without_key(&enable);
-        assert!(!told.encode_to_vec().windows(6).any(|bytes| bytes == b"secret"));
+        let recorded = without_token_key(&enable);
+        assert!(!recorded.encode_to_vec().windows(6).any(|bytes| bytes == b"secret"));
     }
 }

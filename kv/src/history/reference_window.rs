@@ -9,26 +9,26 @@
 //! deletes, and all deletes on a full disk, therefore reference events outside the window too, unless a compaction may
 //! have dropped those. One row records how far back they point ([`FarReferences`]), and compactions keep those events
 //! until they pass the last such delete. The first release does not know this row, so it needs cluster version
-//! [`FAR_FROM`].
+//! [`FAR_REFERENCES_FROM`].
 
 use crate::format::{layout::number_at, state::State};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
 /// Maximum bytes of previous values that the deletes of one batch embed. Further deletes use references.
-pub(crate) const HELD_BYTES_MAX: usize = 4 << 20;
+pub(crate) const EMBEDDED_BYTES_MAX: usize = 4 << 20;
 
 /// First cluster version in which a delete may reference an event outside the window.
-pub(crate) const FAR_FROM: u32 = 2;
+pub(crate) const FAR_REFERENCES_FROM: u32 = 2;
 
 /// Number of buckets in which the window's bytes are tracked.
-const PIECES: usize = 64;
+const BUCKETS: usize = 64;
 
 /// The window of recent events that a new event may reference.
 #[derive(Debug)]
 pub(crate) struct ReferenceWindow {
     /// (first revision, bytes), in order.
-    pieces: VecDeque<(i64, usize)>,
+    buckets: VecDeque<(i64, usize)>,
     bytes: usize,
     bytes_max: usize,
     /// The oldest revision that may be referenced. It never decreases.
@@ -39,7 +39,7 @@ impl ReferenceWindow {
     /// Creates an empty window that starts at revision `start`.
     pub(crate) fn new(start: i64, bytes_max: usize) -> Self {
         Self {
-            pieces: VecDeque::new(),
+            buckets: VecDeque::new(),
             bytes: 0,
             bytes_max,
             floor: start,
@@ -58,15 +58,15 @@ impl ReferenceWindow {
 
     /// Records `bytes` of events for the revisions `[first, next)`, and advances the window.
     pub(crate) fn add(&mut self, first: i64, next: i64, bytes: usize) {
-        match self.pieces.back_mut() {
-            Some((_, piece)) if bytes == 0 || *piece < self.bytes_max / PIECES => *piece += bytes,
-            _ => self.pieces.push_back((first, bytes)),
+        match self.buckets.back_mut() {
+            Some((_, bucket)) if bytes == 0 || *bucket < self.bytes_max / BUCKETS => *bucket += bytes,
+            _ => self.buckets.push_back((first, bytes)),
         }
         self.bytes += bytes;
         while self.bytes > self.bytes_max {
-            let (_, piece) = self.pieces.pop_front().expect("a window with bytes has a bucket");
-            self.bytes -= piece;
-            self.floor = self.pieces.front().map_or(next, |(first, _)| *first);
+            let (_, bucket) = self.buckets.pop_front().expect("a window with bytes has a bucket");
+            self.bytes -= bucket;
+            self.floor = self.buckets.front().map_or(next, |(first, _)| *first);
         }
     }
 }
@@ -79,41 +79,42 @@ pub(crate) struct ReferenceRules {
     /// Existing deletes that reference events below `floor`.
     pub(crate) far: Option<FarReferences>,
     /// Whether the cluster version allows such deletes.
-    pub(crate) may_be_far: bool,
+    pub(crate) allows_far_references: bool,
     /// Records written up to this revision may have lost their events to a compaction.
-    unnamed_until: i64,
-    unnamed_bytes: i64,
+    unreferenceable_until: i64,
+    /// The size of those records that are still live.
+    unreferenceable_bytes: i64,
 }
 
 impl ReferenceRules {
     /// Creates the rules after a compaction or a restart. If the store was ever compacted, assumes that any live record
     /// may have lost its event.
-    pub(crate) fn new(floor: i64, far: Option<FarReferences>, may_be_far: bool, state: &State) -> Self {
+    pub(crate) fn new(floor: i64, far: Option<FarReferences>, allows_far_references: bool, state: &State) -> Self {
         let is_compacted = state.compact_revision > 0;
         Self {
             floor,
             far,
-            may_be_far,
-            unnamed_until: if is_compacted { state.revision } else { 0 },
-            unnamed_bytes: if is_compacted { state.live_bytes } else { 0 },
+            allows_far_references,
+            unreferenceable_until: if is_compacted { state.revision } else { 0 },
+            unreferenceable_bytes: if is_compacted { state.live_bytes } else { 0 },
         }
     }
 
-    /// Records that a record written at revision `made` was overwritten or deleted.
-    pub(crate) fn replaced(&mut self, made: i64, live_bytes: i64) {
-        if made <= self.unnamed_until {
-            self.unnamed_bytes -= live_bytes;
+    /// Records that a record written at revision `written_at` was overwritten or deleted.
+    pub(crate) fn replaced(&mut self, written_at: i64, live_bytes: i64) {
+        if written_at <= self.unreferenceable_until {
+            self.unreferenceable_bytes -= live_bytes;
         }
     }
 
     /// Returns the maximum bytes that deleting all keys would have to embed.
-    pub(crate) fn unnamed_bytes(&self, live_bytes: i64) -> u64 {
-        let held = if self.may_be_far {
-            self.unnamed_bytes
+    pub(crate) fn delete_rewrite_bytes(&self, live_bytes: i64) -> u64 {
+        let embedded = if self.allows_far_references {
+            self.unreferenceable_bytes
         } else {
             live_bytes
         };
-        held.max(0) as u64
+        embedded.max(0) as u64
     }
 }
 
@@ -123,29 +124,32 @@ pub(crate) struct FarReferences {
     /// The revision of the last such delete.
     last: i64,
     /// The oldest revision that they reference.
-    named: i64,
+    referenced: i64,
 }
 
 impl FarReferences {
-    /// Extends `before` with a delete at `revision` that references revision `named`.
-    pub(crate) fn with(before: Option<Self>, revision: i64, named: i64) -> Self {
-        let named = before.map_or(named, |before| before.named.min(named));
-        Self { last: revision, named }
+    /// Extends `before` with a delete at `revision` that references revision `referenced`.
+    pub(crate) fn with(before: Option<Self>, revision: i64, referenced: i64) -> Self {
+        let referenced = before.map_or(referenced, |before| before.referenced.min(referenced));
+        Self {
+            last: revision,
+            referenced,
+        }
     }
 
     /// Returns the oldest revision that a compaction must keep for these deletes.
     pub(crate) fn needed(self, compacted: i64) -> Option<i64> {
-        (compacted < self.last).then_some(self.named)
+        (compacted < self.last).then_some(self.referenced)
     }
 
     pub(crate) fn encode(self) -> Bytes {
-        [self.last.to_be_bytes(), self.named.to_be_bytes()].concat().into()
+        [self.last.to_be_bytes(), self.referenced.to_be_bytes()].concat().into()
     }
 
     pub(crate) fn decode(row: &[u8]) -> Self {
         Self {
             last: number_at(row, 0),
-            named: number_at(row, 8),
+            referenced: number_at(row, 8),
         }
     }
 }
@@ -156,24 +160,24 @@ mod tests {
 
     #[test]
     fn window_is_bounded_in_bytes() {
-        let mut reach = ReferenceWindow::new(5, 1000);
-        assert_eq!(reach.floor(), 5);
-        reach.add(5, 7, 600);
-        reach.add(7, 8, 400);
-        assert_eq!(reach.floor(), 5);
-        reach.add(8, 9, 1);
-        assert_eq!(reach.floor(), 7);
-        reach.add(9, 20, 2000);
-        assert_eq!(reach.floor(), 20, "the batch is larger than the window");
+        let mut window = ReferenceWindow::new(5, 1000);
+        assert_eq!(window.floor(), 5);
+        window.add(5, 7, 600);
+        window.add(7, 8, 400);
+        assert_eq!(window.floor(), 5);
+        window.add(8, 9, 1);
+        assert_eq!(window.floor(), 7);
+        window.add(9, 20, 2000);
+        assert_eq!(window.floor(), 20, "the batch is larger than the window");
     }
 
     #[test]
     fn small_batches_share_a_bucket() {
-        let mut reach = ReferenceWindow::new(1, 6400);
+        let mut window = ReferenceWindow::new(1, 6400);
         for revision in 1..=10_000 {
-            reach.add(revision, revision + 1, 1);
+            window.add(revision, revision + 1, 1);
         }
-        assert!(reach.pieces.len() <= PIECES + 1);
-        assert!((3500..=3700).contains(&reach.floor()), "{}", reach.floor());
+        assert!(window.buckets.len() <= BUCKETS + 1);
+        assert!((3500..=3700).contains(&window.floor()), "{}", window.floor());
     }
 }

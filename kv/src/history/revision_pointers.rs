@@ -1,14 +1,14 @@
-//! Previous-revision pointers (links). For each recent revision they say when its key last changed, so that a
+//! Previous-revision pointers. For each recent revision they say when its key last changed, so that a
 //! historical read can follow a key's changes without reading events.
 //!
 //! ```text
 //! revision   6   7   8   9        "a" was written at 3, 6 and 9. Reading it at 5:
-//! link       3   -   1   3        9 - 3 = 6, which is too new; 6 - 3 = 3, which is the result
+//! pointer    3   -   1   3        9 - 3 = 6, which is too new; 6 - 3 = 3, which is the result
 //! ```
-//! A link takes 4 bytes and stores no key, and the writer only appends. An index by key and revision would also avoid
-//! the reads, but would add a search to every write.
+//! A pointer takes 4 bytes and stores no key, and the writer only appends. An index by key and revision would also
+//! avoid the reads, but would add a search to every write.
 //!
-//! Links connect only the first events of revisions, because Kubernetes changes one key at a time. They are only an
+//! Pointers connect only the first events of revisions, because Kubernetes changes one key at a time. They are only an
 //! optimization: they start empty after a restart, and where they end a reader uses `historical_cache` and
 //! `event_chain`.
 
@@ -26,106 +26,106 @@ use std::{
     sync::{RwLock, RwLockWriteGuard},
 };
 
-/// Number of links that can be followed in the time of one lookup. For longer chains the historical-read cache is
+/// Number of pointers that can be followed in the time of one lookup. For longer chains the historical-read cache is
 /// faster.
-const LINKS_PER_LOOKUP: usize = 64;
+const POINTERS_PER_LOOKUP: usize = 64;
 const NO_PANIC: &str = "nothing that holds this lock panics: a panic ends the process";
 
-/// The links of the latest revisions.
+/// The pointers of the latest revisions.
 #[derive(Debug, Default)]
-pub(crate) struct Links(RwLock<Kept>);
+pub(crate) struct RevisionPointers(RwLock<Window>);
 
 #[derive(Debug, Default)]
-struct Kept {
-    /// The revision of the first link.
+struct Window {
+    /// The revision of the first pointer.
     start: i64,
-    links: VecDeque<Option<Link>>,
+    pointers: VecDeque<Option<Pointer>>,
 }
 
 /// The distance in revisions, times 2. The low bit is set if the event references its previous value, in which case
 /// compaction keeps the earlier event.
 #[derive(Clone, Copy, Debug)]
-struct Link(NonZeroU32);
+struct Pointer(NonZeroU32);
 
-impl Links {
-    /// Adds the changes of one batch. Evicts the oldest links to stay within `bytes_max`.
+impl RevisionPointers {
+    /// Adds the changes of one batch. Evicts the oldest pointers to stay within `bytes_max`.
     pub(crate) fn push(&self, changes: &[Change], bytes_max: usize) {
-        let count_max = (bytes_max / size_of::<Option<Link>>()).clamp(1, i32::MAX as usize) as i64;
-        let mut kept = self.write();
+        let count_max = (bytes_max / size_of::<Option<Pointer>>()).clamp(1, i32::MAX as usize) as i64;
+        let mut window = self.write();
         for change in changes {
-            if let Some(link) = Link::of(change) {
-                kept.forget_before(change.at.main + 1 - count_max);
-                kept.push(change.at.main, link);
+            if let Some(pointer) = Pointer::of(change) {
+                window.evict_before(change.at.main + 1 - count_max);
+                window.push(change.at.main, pointer);
             }
         }
     }
 
-    /// Drops the links up to a compacted revision.
+    /// Drops the pointers up to a compacted revision.
     pub(crate) fn compact(&self, revision: i64) {
-        self.write().forget_before(revision + 1);
+        self.write().evict_before(revision + 1);
     }
 
-    /// Follows links back from a change after `revision`. Breaks with the event that wrote the record as of `revision`
-    /// if that event is referenced, and otherwise with the first change after it. Continues with the earliest change
-    /// reached if the links do not go that far.
+    /// Follows pointers back from a change after `revision`. Breaks with the event that wrote the record as of
+    /// `revision` if that event is referenced, and otherwise with the first change after it. Continues with the
+    /// earliest change reached if the pointers do not go that far.
     pub(crate) fn follow(&self, mut at: Revision, revision: i64) -> ControlFlow<Revision, Revision> {
-        let kept = self.0.read().expect(NO_PANIC);
-        for _ in 0..LINKS_PER_LOOKUP {
-            let Some(link) = kept.link(at) else { break };
-            let main = at.main - link.revisions();
+        let window = self.0.read().expect(NO_PANIC);
+        for _ in 0..POINTERS_PER_LOOKUP {
+            let Some(pointer) = window.pointer(at) else { break };
+            let main = at.main - pointer.revisions();
             let earlier = Revision { main, sub: 0 };
             if main <= revision {
-                return ControlFlow::Break(if link.is_named() { earlier } else { at });
+                return ControlFlow::Break(if pointer.is_reference() { earlier } else { at });
             }
             at = earlier;
         }
         ControlFlow::Continue(at)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Kept> {
+    fn write(&self) -> RwLockWriteGuard<'_, Window> {
         self.0.write().expect(NO_PANIC)
     }
 }
 
-impl Kept {
-    fn push(&mut self, main: i64, link: Link) {
-        if self.links.is_empty() {
+impl Window {
+    fn push(&mut self, main: i64, pointer: Pointer) {
+        if self.pointers.is_empty() {
             self.start = main;
         }
-        let skipped = usize::try_from(main - self.start - self.links.len() as i64);
+        let skipped = usize::try_from(main - self.start - self.pointers.len() as i64);
         let skipped = skipped.expect("events come in the order of their revisions");
-        self.links.extend(iter::repeat_n(None, skipped));
-        self.links.push_back(Some(link));
+        self.pointers.extend(iter::repeat_n(None, skipped));
+        self.pointers.push_back(Some(pointer));
     }
 
-    fn forget_before(&mut self, main: i64) {
-        let count = (main - self.start).clamp(0, self.links.len() as i64);
-        self.links.drain(..count as usize);
+    fn evict_before(&mut self, main: i64) {
+        let count = (main - self.start).clamp(0, self.pointers.len() as i64);
+        self.pointers.drain(..count as usize);
         self.start += count;
     }
 
-    fn link(&self, at: Revision) -> Option<Link> {
+    fn pointer(&self, at: Revision) -> Option<Pointer> {
         let position = usize::try_from(at.main - self.start).ok().filter(|_| at.sub == 0)?;
-        *self.links.get(position)?
+        *self.pointers.get(position)?
     }
 }
 
-impl Link {
+impl Pointer {
     fn of(change: &Change) -> Option<Self> {
         let before = EventRef::read(&change.row).before();
-        let (then, named) = (before.revision()?, u32::from(matches!(before, Before::Named(_))));
+        let (then, referenced) = (before.revision()?, u32::from(matches!(before, Before::Referenced(_))));
         if change.at.sub != 0 || then.sub != 0 {
             return None;
         }
-        let link = u32::try_from(change.at.main - then.main).ok()?.checked_mul(2)? + named;
-        link.try_into().ok().map(Self)
+        let pointer = u32::try_from(change.at.main - then.main).ok()?.checked_mul(2)? + referenced;
+        pointer.try_into().ok().map(Self)
     }
 
     fn revisions(self) -> i64 {
         i64::from(self.0.get() / 2)
     }
 
-    fn is_named(self) -> bool {
+    fn is_reference(self) -> bool {
         self.0.get() % 2 == 1
     }
 }
@@ -135,28 +135,28 @@ mod tests {
     use super::*;
     use crate::{
         arena::Arena,
-        format::record::{Record, seal},
+        format::record::{Record, encode_event},
     };
     use ControlFlow::{Break, Continue};
 
-    const ROOMY: usize = 1 << 20;
+    const AMPLE_BYTES: usize = 1 << 20;
 
     fn first(main: i64) -> Revision {
         Revision { main, sub: 0 }
     }
 
     fn change(at: Revision, before: Before<'_>) -> Change {
-        let (row, _) = seal(b"k", None, before, 0, &mut Arena::default());
+        let (row, _) = encode_event(b"k", None, before, 0, &mut Arena::default());
         Change { at, row }
     }
 
-    fn named(main: i64, then: i64) -> Change {
-        change(first(main), Before::Named(first(then)))
+    fn referenced(main: i64, then: i64) -> Change {
+        change(first(main), Before::Referenced(first(then)))
     }
 
     #[test]
     fn follow_returns_earlier_event_only_if_referenced() {
-        let held = Record {
+        let embedded = Record {
             create_revision: 3,
             modified: first(6),
             version: 2,
@@ -164,55 +164,55 @@ mod tests {
             value: "v".into(),
         };
         let changes = [
-            named(6, 3),
-            change(first(9), Before::Held(&held.encode())),
+            referenced(6, 3),
+            change(first(9), Before::Embedded(&embedded.encode())),
             change(first(12), Before::Deleted(first(9))),
-            named(15, 12),
+            referenced(15, 12),
         ];
-        let links = Links::default();
-        links.push(&changes, ROOMY);
-        let found = [14, 11, 8, 5, 2].map(|revision| links.follow(first(15), revision));
+        let pointers = RevisionPointers::default();
+        pointers.push(&changes, AMPLE_BYTES);
+        let found = [14, 11, 8, 5, 2].map(|revision| pointers.follow(first(15), revision));
         let [a, b, c, d] = [12, 12, 9, 3].map(|main| Break(first(main)));
         assert_eq!(found, [a, b, c, d, Continue(first(3))]);
     }
 
     #[test]
-    fn only_first_events_of_revisions_are_linked() {
+    fn only_first_events_of_revisions_have_pointers() {
         let second = Revision { main: 6, sub: 1 };
         let changes = [
-            named(6, 3),
-            change(second, Before::Named(first(4))),
-            change(first(7), Before::Named(second)),
+            referenced(6, 3),
+            change(second, Before::Referenced(first(4))),
+            change(first(7), Before::Referenced(second)),
         ];
-        let links = Links::default();
-        links.push(&changes, ROOMY);
+        let pointers = RevisionPointers::default();
+        pointers.push(&changes, AMPLE_BYTES);
         for at in [second, first(7)] {
-            assert_eq!(links.follow(at, 5), Continue(at));
+            assert_eq!(pointers.follow(at, 5), Continue(at));
         }
     }
 
     #[test]
-    fn links_end_at_size_limit_compaction_and_long_gaps() {
-        let links = Links::default();
-        let changes: Vec<_> = (2..=50).map(|main| named(main, main - 1)).collect();
-        links.push(&changes, 40);
-        assert_eq!(links.follow(first(50), 0), Continue(first(40)));
-        links.compact(45);
-        assert_eq!(links.follow(first(50), 45), Break(first(45)));
-        assert_eq!(links.write().links.len(), 5);
-        // Revisions that only create keys take no space. The last link does not fit in 4 bytes.
-        links.push(&[named(1 << 30, 50), named(1 << 40, 1 << 30)], 40);
-        assert_eq!(links.write().links.len(), 1);
-        assert_eq!(links.follow(first(1 << 30), 0), Continue(first(50)));
-        assert_eq!(links.follow(first(1 << 40), 0), Continue(first(1 << 40)));
+    fn pointers_end_at_size_limit_compaction_and_long_gaps() {
+        let pointers = RevisionPointers::default();
+        let changes: Vec<_> = (2..=50).map(|main| referenced(main, main - 1)).collect();
+        pointers.push(&changes, 40);
+        assert_eq!(pointers.follow(first(50), 0), Continue(first(40)));
+        pointers.compact(45);
+        assert_eq!(pointers.follow(first(50), 45), Break(first(45)));
+        assert_eq!(pointers.write().pointers.len(), 5);
+        // Revisions that only create keys take no space. The last pointer does not fit in 4 bytes.
+        pointers.push(&[referenced(1 << 30, 50), referenced(1 << 40, 1 << 30)], 40);
+        assert_eq!(pointers.write().pointers.len(), 1);
+        assert_eq!(pointers.follow(first(1 << 30), 0), Continue(first(50)));
+        assert_eq!(pointers.follow(first(1 << 40), 0), Continue(first(1 << 40)));
     }
 
     #[test]
     fn follow_takes_a_bounded_number_of_steps() {
-        let links = Links::default();
-        let changes: Vec<_> = (2..=1000).map(|main| named(main, main - 1)).collect();
-        links.push(&changes, ROOMY);
-        let reached = first(1000 - LINKS_PER_LOOKUP as i64);
-        assert_eq!(links.follow(first(1000), 1), Continue(reached));
+        let pointers = RevisionPointers::default();
+        let changes: Vec<_> = (2..=1000).map(|main| referenced(main, main - 1)).collect();
+        pointers.push(&changes, AMPLE_BYTES);
+        let reached = first(1000 - POINTERS_PER_LOOKUP as i64);
+        assert_eq!(pointers.follow(first(1000), 1), Continue(reached));
     }
 }

@@ -116,11 +116,11 @@ impl CountIndex {
     }
 
     /// Returns the bounds of the gaps that would hold too many keys after adding `deltas`.
-    pub fn crowded(&self, deltas: &BTreeMap<Bytes, i64>) -> Vec<(Bytes, Option<Bytes>)> {
-        let crowded = deltas
+    pub fn oversized_gaps(&self, deltas: &BTreeMap<Bytes, i64>) -> Vec<(Bytes, Option<Bytes>)> {
+        let oversized_gaps = deltas
             .iter()
             .filter(|(low, delta)| self.keys_at(low) + *delta > GAP_KEYS_MAX);
-        crowded.map(|(low, _)| self.around(low)).collect()
+        oversized_gaps.map(|(low, _)| self.around(low)).collect()
     }
 
     /// Returns the number of keys in the gap that starts at `low`.

@@ -15,14 +15,11 @@
 use crate::{
     engine::{Engine, Family, Rows},
     format::{record::RecordRef, state::header},
-    history,
-    history::MissingEvent,
+    history::{self, MissingEvent},
     read::{
-        key_value_ref::WireRow,
-        range,
-        range::{At, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, UNMEASURED_BYTES_MAX},
-        range_size,
-        range_size::Cost,
+        key_value_ref::KeyValueRef,
+        range::{self, At, REPLY_BYTES_MAX, RESPONSE_ROW_BYTES, UNMEASURED_BYTES_MAX},
+        range_size::{self, Cost},
         view::View,
     },
 };
@@ -58,19 +55,19 @@ pub struct RangeTail<E: Engine> {
     request: RangeRequest,
     from: Bytes,
     bytes: usize,
-    _counts: Arc<()>,
+    _in_flight: Arc<()>,
 }
 
 impl<E: Engine> View<E> {
     /// Returns how many bytes a large response may encode now: its share of `ALL_BYTES_MAX`, up to `most`.
     fn share(&self, most: usize) -> usize {
-        let answers = Arc::strong_count(&self.shared.large_responses);
-        (ALL_BYTES_MAX / answers).clamp(STEP_BYTES_MIN, most)
+        let responses = Arc::strong_count(&self.shared.large_responses);
+        (ALL_BYTES_MAX / responses).clamp(STEP_BYTES_MIN, most)
     }
 
     /// Reads a range like [`View::range`], and encodes its rows. May read the disk.
     pub fn range_encoded(&self, request: &RangeRequest) -> Result<EncodedRange<E>, Error> {
-        let at = self.admit(request)?;
+        let at = self.resolve_revision(request)?;
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let is_many = !matches!(range, KeyRange::Key(_)) && !range.is_empty() && !request.count_only;
         if is_many && range::is_in_order_of_keys(request) {
@@ -135,7 +132,7 @@ impl<E: Engine> View<E> {
             request: request.clone(),
             from,
             bytes,
-            _counts: Arc::clone(&self.shared.large_responses),
+            _in_flight: Arc::clone(&self.shared.large_responses),
         })
     }
 
@@ -208,9 +205,9 @@ impl<'a> Walk<'a> {
     }
 
     /// Passes a row to `add` if it matches the request's filters. Breaks when the response is full.
-    fn take(&mut self, key: &[u8], record: RecordRef<'_>, add: impl FnOnce(&WireRow<'_>)) -> ControlFlow<()> {
+    fn take(&mut self, key: &[u8], record: RecordRef<'_>, add: impl FnOnce(&KeyValueRef<'_>)) -> ControlFlow<()> {
         self.walked += 1;
-        let Some(row) = WireRow::of(self.request, key, record) else {
+        let Some(row) = KeyValueRef::of(self.request, key, record) else {
             return ControlFlow::Continue(());
         };
         if self.limit.is_some_and(|limit| self.rows == limit) {
@@ -247,7 +244,7 @@ impl<E: Engine> RangeTail<E> {
         let (request, left) = (&self.request, self.bytes);
         let bytes_max = self.view.share(STEP_BYTES);
         let see = |key: &[u8], row: &[u8]| {
-            let Some(row) = WireRow::of(request, key, RecordRef::read(row)) else {
+            let Some(row) = KeyValueRef::of(request, key, RecordRef::read(row)) else {
                 return ControlFlow::Continue(());
             };
             // Rows beyond the limit are not part of the announced length.
@@ -289,7 +286,7 @@ impl Pieces {
     const FIRST_BYTES: usize = 4 << 10;
     const BYTES_MAX: usize = 256 << 10;
 
-    fn add(&mut self, row: &WireRow<'_>) {
+    fn add(&mut self, row: &KeyValueRef<'_>) {
         let bytes = row.bytes();
         self.reserve(bytes);
         row.encode(&mut self.piece);

@@ -15,7 +15,7 @@ const VALUE: u32 = 5;
 const LEASE: u32 = 6;
 
 /// A `KeyValue` that borrows its key and value.
-pub(crate) struct WireRow<'a> {
+pub(crate) struct KeyValueRef<'a> {
     key: &'a [u8],
     pub(crate) value: &'a [u8],
     /// The numeric fields as (field number, value). Zeros are not encoded.
@@ -24,7 +24,7 @@ pub(crate) struct WireRow<'a> {
     pub(crate) body: usize,
 }
 
-impl<'a> WireRow<'a> {
+impl<'a> KeyValueRef<'a> {
     /// Returns the pair as the request wants it, or `None` if a filter excludes it.
     pub(crate) fn of(request: &RangeRequest, key: &'a [u8], mut record: RecordRef<'a>) -> Option<Self> {
         if !range::passes(request, record.create_revision, record.modified.main) {

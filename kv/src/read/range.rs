@@ -16,8 +16,7 @@ use crate::{
     arena::Arena,
     engine::{Family, Rows},
     format::{record::Record, state::header},
-    history,
-    history::{Live, MissingEvent},
+    history::{self, Live, MissingEvent},
     mutants,
     read::range_size::Cost,
 };
@@ -141,19 +140,19 @@ pub fn range<R: Rows>(
         reply.count = count(&range)?;
         return Ok(reply);
     }
-    let mut gathered = Collector::new(request, at, bytes_max);
+    let mut collector = Collector::new(request, at, bytes_max);
     let end = range.to();
     for live in scan(rows, range.from(), end.as_deref(), at) {
         let (key, record) = live?;
-        if gathered.add(key, record)? == Walk::Stop {
+        if collector.add(key, record)? == Walk::Stop {
             break;
         }
     }
-    reply.count = match gathered.walked_all() {
+    reply.count = match collector.walked_all() {
         Some(keys) => keys,
         None => count(&range)?,
     };
-    (reply.kvs, reply.more) = gathered.finish();
+    (reply.kvs, reply.more) = collector.finish();
     if mutants::is("count-after-filter") && has_filter(request) {
         reply.count = reply.kvs.len() as i64;
     }
@@ -165,12 +164,12 @@ pub fn fill_single(reply: &mut RangeResponse, request: &RangeRequest, record: Op
     let Some(record) = record else { return };
     reply.count = 1;
     if !request.count_only && passes(request, record.create_revision, record.modified.main) {
-        reply.kvs.push(answer(request, request.key.clone(), &record));
+        reply.kvs.push(to_key_value(request, request.key.clone(), &record));
     }
 }
 
 /// Converts a record to a response pair. Omits the value for `keys_only`.
-pub fn answer(request: &RangeRequest, key: Bytes, record: &Record) -> KeyValue {
+pub fn to_key_value(request: &RangeRequest, key: Bytes, record: &Record) -> KeyValue {
     let mut kv = record.to_proto(key);
     if request.keys_only {
         kv.value = Bytes::new();
@@ -256,7 +255,7 @@ impl Storage {
         match self {
             Self::Shared => bytes,
             Self::Packed(arena) => {
-                arena.room(bytes.len()).extend_from_slice(&bytes);
+                arena.reserve(bytes.len()).extend_from_slice(&bytes);
                 arena.take()
             }
             Self::Separate => Bytes::copy_from_slice(&bytes),
@@ -275,7 +274,7 @@ struct Collector<'a> {
     cost: Cost,
     bytes: usize,
     /// The size after the last truncation.
-    cut_bytes: usize,
+    truncated_bytes: usize,
     bytes_max: usize,
     walked: i64,
     stopped: bool,
@@ -299,7 +298,7 @@ impl<'a> Collector<'a> {
             storage,
             cost: Cost::in_memory(request),
             bytes: 0,
-            cut_bytes: 0,
+            truncated_bytes: 0,
             bytes_max,
             walked: 0,
             stopped: false,
@@ -326,15 +325,15 @@ impl<'a> Collector<'a> {
                 self.stopped = true;
                 return Ok(Walk::Stop);
             }
-            Order::By(..) if self.is_cut_due(keep) => self.cut(keep),
+            Order::By(..) if self.is_truncation_due(keep) => self.truncate_to(keep),
             _ => {}
         }
         self.check_size()
     }
 
-    fn is_cut_due(&self, keep: usize) -> bool {
+    fn is_truncation_due(&self, keep: usize) -> bool {
         let has_many = self.kept.len() >= keep.saturating_mul(2).saturating_add(SORT_SLACK_ROWS);
-        has_many || self.kept.len() > keep && self.bytes >= 2 * self.cut_bytes + SORT_SLACK_BYTES
+        has_many || self.kept.len() > keep && self.bytes >= 2 * self.truncated_bytes + SORT_SLACK_BYTES
     }
 
     /// Enforces `bytes_max`. Truncates first, so that only pairs that may still be returned count.
@@ -342,7 +341,7 @@ impl<'a> Collector<'a> {
         if self.bytes > self.bytes_max
             && let (Some(keep), Order::By(..)) = (self.keep, self.order)
         {
-            self.cut(keep);
+            self.truncate_to(keep);
         }
         if self.bytes > self.bytes_max {
             return Err(Failure::TooLarge);
@@ -350,12 +349,12 @@ impl<'a> Collector<'a> {
         Ok(Walk::Continue)
     }
 
-    fn cut(&mut self, keep: usize) {
+    fn truncate_to(&mut self, keep: usize) {
         self.sort();
         self.kept.truncate(keep);
         let sizes = self.kept.iter().map(|(key, record)| self.cost.of(key, &record.value));
         self.bytes = sizes.sum();
-        self.cut_bytes = self.bytes;
+        self.truncated_bytes = self.bytes;
     }
 
     /// Sorts the pairs. The sort is stable, so ties are in key order; etcd leaves their order unspecified.
@@ -396,7 +395,7 @@ impl<'a> Collector<'a> {
         let to_pair = |(key, record): Live| {
             // With `keys_only`, a key that was sorted by value may share its buffer with that value.
             let is_shared = request.keys_only && self.cost.counts_value;
-            answer(
+            to_key_value(
                 request,
                 if is_shared { Storage::Separate.store(key) } else { key },
                 &record,

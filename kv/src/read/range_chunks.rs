@@ -7,7 +7,10 @@
 use crate::{
     engine::Engine,
     format::state::header,
-    read::{range, range::At, view::View},
+    read::{
+        range::{self, At},
+        view::View,
+    },
 };
 use bytes::Bytes;
 use proto::{
@@ -20,7 +23,7 @@ use proto::{
 };
 
 /// Number of keys in the first chunk. It is small so that the client gets data early.
-const FIRST_PIECE_KEYS: usize = 10;
+const FIRST_CHUNK_KEYS: usize = 10;
 
 /// The chunks of one range response.
 pub struct RangeChunks<E: Engine> {
@@ -40,7 +43,7 @@ pub struct RangeChunks<E: Engine> {
 impl<E: Engine> View<E> {
     /// Starts a chunked range. Returns the errors that can be detected before the first chunk.
     pub fn range_chunks(&self, request: RangeRequest) -> Result<RangeChunks<E>, Error> {
-        let at = self.admit(&request)?;
+        let at = self.resolve_revision(&request)?;
         check_range_stream(&request)?;
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let left = usize::try_from(request.limit)
@@ -57,7 +60,7 @@ impl<E: Engine> View<E> {
             range,
             from,
             left,
-            keys: FIRST_PIECE_KEYS,
+            keys: FIRST_CHUNK_KEYS,
             count: None,
             sorted,
         })
@@ -85,14 +88,14 @@ impl<E: Engine> RangeChunks<E> {
     pub fn next_chunk(&mut self, bytes_max: usize) -> Option<Result<RangeResponse, Error>> {
         let from = self.from.take()?;
         if let Some(sorted) = &mut self.sorted {
-            let piece = cut(sorted, bytes_max);
+            let chunk = split_off_chunk(sorted, bytes_max);
             self.from = (!sorted.kvs.is_empty()).then_some(from);
-            return Some(Ok(piece));
+            return Some(Ok(chunk));
         }
-        Some(self.piece(&from, bytes_max))
+        Some(self.build_chunk(&from, bytes_max))
     }
 
-    fn piece(&mut self, from: &Bytes, bytes_max: usize) -> Result<RangeResponse, Error> {
+    fn build_chunk(&mut self, from: &Bytes, bytes_max: usize) -> Result<RangeResponse, Error> {
         if self.view.is_compacted_by_now(self.view.revision_at(self.at)) {
             return Err(Error::Compacted);
         }
@@ -108,7 +111,7 @@ impl<E: Engine> RangeChunks<E> {
         let mut more = false;
         if !self.request.count_only && !self.range.is_empty() {
             let end = self.range.to();
-            let read = read_piece(self, from, end.as_deref(), bytes_max)?;
+            let read = read_chunk(self, from, end.as_deref(), bytes_max)?;
             let bytes: usize = read.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
             self.keys = if bytes * 2 <= bytes_max {
                 self.keys * 2
@@ -130,20 +133,20 @@ impl<E: Engine> RangeChunks<E> {
 }
 
 /// Splits the first pairs off a response. The last chunk also gets all other fields.
-fn cut(answer: &mut RangeResponse, bytes_max: usize) -> RangeResponse {
+fn split_off_chunk(response: &mut RangeResponse, bytes_max: usize) -> RangeResponse {
     let mut bytes = 0;
     let fits = |kv: &&KeyValue| {
-        let is_room = bytes < bytes_max;
+        let has_capacity = bytes < bytes_max;
         bytes += kv.key.len() + kv.value.len();
-        is_room
+        has_capacity
     };
-    let keys = answer.kvs.iter().take_while(fits).count();
-    let rest = answer.kvs.split_off(keys);
-    let kvs = std::mem::replace(&mut answer.kvs, rest);
-    if answer.kvs.is_empty() {
+    let keys = response.kvs.iter().take_while(fits).count();
+    let rest = response.kvs.split_off(keys);
+    let kvs = std::mem::replace(&mut response.kvs, rest);
+    if response.kvs.is_empty() {
         RangeResponse {
             kvs,
-            ..std::mem::take(answer)
+            ..std::mem::take(response)
         }
     } else {
         RangeResponse {
@@ -153,19 +156,19 @@ fn cut(answer: &mut RangeResponse, bytes_max: usize) -> RangeResponse {
     }
 }
 
-struct Piece {
+struct Chunk {
     kvs: Vec<KeyValue>,
     /// The first key that did not fit.
     next: Option<Bytes>,
 }
 
-fn read_piece<E: Engine>(
+fn read_chunk<E: Engine>(
     chunks: &RangeChunks<E>,
     from: &[u8],
     to: Option<&[u8]>,
     bytes_max: usize,
-) -> Result<Piece, Error> {
-    let mut piece = Piece {
+) -> Result<Chunk, Error> {
+    let mut chunk = Chunk {
         kvs: Vec::new(),
         next: None,
     };
@@ -174,17 +177,17 @@ fn read_piece<E: Engine>(
     let rows = chunks.view.rows();
     for live in range::scan(&rows, from, to, chunks.at) {
         let (key, record) = chunks.view.check_compacted(chunks.at, live)?;
-        if piece.kvs.len() >= keys_max || (bytes >= bytes_max && !piece.kvs.is_empty()) {
-            piece.next = Some(key);
+        if chunk.kvs.len() >= keys_max || (bytes >= bytes_max && !chunk.kvs.is_empty()) {
+            chunk.next = Some(key);
             break;
         }
-        let mut kv = range::answer(&chunks.request, key, &record);
+        let mut kv = range::to_key_value(&chunks.request, key, &record);
         if chunks.request.keys_only {
             // The key shares its buffer with the omitted value.
             kv.key = Bytes::copy_from_slice(&kv.key);
         }
         bytes += kv.key.len() + kv.value.len();
-        piece.kvs.push(kv);
+        chunk.kvs.push(kv);
     }
-    Ok(piece)
+    Ok(chunk)
 }

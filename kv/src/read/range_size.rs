@@ -3,12 +3,8 @@
 use crate::{
     engine::{Family, Rows},
     format::{record::RecordRef, state::State},
-    history,
-    history::MissingEvent,
-    read::{
-        range,
-        range::{At, Order},
-    },
+    history::{self, MissingEvent},
+    read::range::{self, At, Order},
 };
 use bytes::Bytes;
 use proto::{
@@ -89,7 +85,8 @@ pub(crate) fn exceeds<R: Rows>(
     Ok(measure(rows, request, at, cost, bytes_max)? > bytes_max)
 }
 
-/// Returns the size of the pairs that a range must hold at once. Stops early with some size above `bytes_max`.
+/// Returns the size of the pairs that a range must hold in memory at the same time. Stops early with some size above
+/// `bytes_max`.
 ///
 /// For a sorted range with a limit, that is the largest size that the best `limit + 1` pairs have at any point of the
 /// scan.
@@ -140,9 +137,9 @@ fn measure_best<R: Rows>(
         })?;
         return Ok(best.peak_bytes);
     }
-    let is_forgotten = Cell::new(false);
+    let is_event_missing = Cell::new(false);
     let read = |key: &[u8]| {
-        let record = range::get(rows, key, at).inspect_err(|_| is_forgotten.set(true));
+        let record = range::get(rows, key, at).inspect_err(|_| is_event_missing.set(true));
         record.ok().flatten().map_or_else(Bytes::new, |record| record.value)
     };
     let mut best = Best::new(keep);
@@ -156,7 +153,7 @@ fn measure_best<R: Rows>(
         best.add(rank, cost.of(key, record.value));
         stop_if(best.peak_bytes > bytes_max)
     })?;
-    if is_forgotten.get() {
+    if is_event_missing.get() {
         return Err(MissingEvent);
     }
     Ok(best.peak_bytes)

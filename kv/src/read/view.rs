@@ -8,12 +8,10 @@
 //! `range_chunks` for streaming.
 
 use crate::{
-    auth,
-    auth::{Auth, KeyRanges},
+    auth::{self, Auth, KeyRanges},
     engine::{Cached, Engine, Family, Rows, Snapshot},
     format::{
-        hash,
-        hash::HashKv,
+        hash::{self, HashKv},
         layout,
         record::{EventRef, Record},
         state::{Applied, State, header},
@@ -24,10 +22,8 @@ use crate::{
     },
     read::{
         count_index::WholeGaps,
-        range,
-        range::{At, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
-        range_size,
-        range_size::Cost,
+        range::{self, At, Failure, REPLY_BYTES_MAX, UNMEASURED_BYTES_MAX},
+        range_size::{self, Cost},
     },
     store::{
         apply::{check, txn},
@@ -143,13 +139,13 @@ impl<E: Engine> View<E> {
 
     /// Executes a range request. May read the disk.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
-        let at = self.admit(request)?;
+        let at = self.resolve_revision(request)?;
         self.range_at(request, at)
     }
 
     /// Executes a range request if that needs no disk read: a cached key, a count of all keys, or an error.
     pub fn range_cached(&self, request: &RangeRequest) -> Option<Result<RangeResponse, Error>> {
-        let at = match self.admit(request) {
+        let at = match self.resolve_revision(request) {
             Ok(at) => at,
             Err(error) => return Some(Err(error)),
         };
@@ -189,7 +185,7 @@ impl<E: Engine> View<E> {
     }
 
     /// Returns the result of [`View::hash_kv`] for this revision from the maintained hash, without a scan.
-    pub fn hash_kv_kept(&self) -> HashKv {
+    pub fn hash_kv_maintained(&self) -> HashKv {
         HashKv {
             hash: hash::folded(self.state.rows_hash),
             compact_revision: self.compact_revision(),
@@ -231,13 +227,13 @@ impl<E: Engine> View<E> {
     }
 
     /// Validates a range request and resolves its revision.
-    pub(crate) fn admit(&self, request: &RangeRequest) -> Result<At, Error> {
+    pub(crate) fn resolve_revision(&self, request: &RangeRequest) -> Result<At, Error> {
         check::check_range(request)?;
         self.refuse_if_corrupt()?;
         range::at(request.revision, self.revision(), self.compact_revision())
     }
 
-    /// Responds to a checked range. A large one is measured before it is collected.
+    /// Executes a validated range request. A large one is measured before it is collected.
     pub(crate) fn range_at(&self, request: &RangeRequest, at: At) -> Result<RangeResponse, Error> {
         let too_large = || range::too_large(REPLY_BYTES_MAX);
         if range_size::upper_bound(&self.state, at) > REPLY_BYTES_MAX {
@@ -252,7 +248,7 @@ impl<E: Engine> View<E> {
         self.range_within(request, at, REPLY_BYTES_MAX)?.ok_or_else(too_large)
     }
 
-    /// Responds to a checked range, or returns `None` once it has collected more than `bytes_max`.
+    /// Executes a validated range request, or returns `None` once it has collected more than `bytes_max`.
     pub(crate) fn range_within(
         &self,
         request: &RangeRequest,
@@ -277,7 +273,7 @@ impl<E: Engine> View<E> {
     pub(crate) fn rows(&self) -> CachedRows<'_, E::Snapshot> {
         CachedRows {
             rows: &self.snapshot,
-            notebook: &self.shared.notebook,
+            historical_cache: &self.shared.historical_cache,
         }
     }
 
@@ -292,7 +288,7 @@ impl<E: Engine> View<E> {
     pub(crate) fn cache_remainder(&self, request: &RangeRequest, at: At, next: Bytes, keys: i64) {
         if range::is_in_order_of_keys(request) && !range::has_filter(request) {
             let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-            self.shared.notebook.cache_remainder(PageRemainder {
+            self.shared.historical_cache.cache_remainder(PageRemainder {
                 revision: self.revision_at(at),
                 from: next,
                 to: range.to(),
@@ -309,7 +305,10 @@ impl<E: Engine> View<E> {
         }
         let (revision, rows) = (self.revision_at(at), self.rows());
         let end = range.to();
-        if let Some((next, keys)) = self.shared.notebook.rest(revision, range.from(), end.as_deref())
+        if let Some((next, keys)) = self
+            .shared
+            .historical_cache
+            .remainder(revision, range.from(), end.as_deref())
             && has_no_keys(&rows, range.from(), Some(&next), at)?
         {
             return Ok(keys);
@@ -363,12 +362,12 @@ impl<E: Engine> View<E> {
             return None;
         };
         let record = row.map(Record::decode);
-        let is_answer = match (at, &record) {
+        let is_conclusive = match (at, &record) {
             (At::Latest, _) => true,
             (At::Revision(revision), Some(record)) => record.modified.main <= revision,
             (At::Revision(_), None) => false,
         };
-        is_answer.then(|| range::fill_single(reply, request, record))
+        is_conclusive.then(|| range::fill_single(reply, request, record))
     }
 }
 

@@ -8,9 +8,8 @@ use crate::{
     mutants,
     read::range::REPLY_BYTES_MAX,
     store::{
-        apply,
         apply::{
-            Response,
+            self, Response,
             budget::{Budget, applied_without_response},
             tally::Tally,
         },
@@ -60,7 +59,7 @@ pub(super) fn apply<E: Engine>(
         let mut budget = if responds { Budget::full() } else { Budget::none() };
         let mut result = apply::command(writer, entry.term, command, &mut lease_changes, &mut budget);
         tally.add(command, &result);
-        journal.note(command, &result, writer.state.revision);
+        journal.add_command(command, &result, writer.state.revision);
         response_bytes += budget.spent_bytes();
         match &mut result {
             Ok(response) if budget.is_exceeded() => result = Err(too_large(response, writer.state.revision)),

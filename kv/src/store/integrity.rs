@@ -32,51 +32,51 @@ const HASH_INTERVAL: u64 = 256;
 /// Maximum number of recorded hashes: about 30 s at full load.
 const HASHES_MAX: usize = 128;
 /// Bytes scanned between two pauses.
-const PIECE_BYTES: usize = 4 << 20;
+const STEP_BYTES: usize = 4 << 20;
 
 /// An entry index and the state hash after that entry.
-pub type Agreed = (u64, u64);
+pub type IndexedHash = (u64, u64);
 
 /// Recently recorded state hashes.
 #[derive(Debug, Default)]
-pub(crate) struct Hashes(VecDeque<Agreed>);
+pub(crate) struct Hashes(VecDeque<IndexedHash>);
 
 impl Hashes {
     pub(crate) fn is_due(index: u64) -> bool {
         index.is_multiple_of(HASH_INTERVAL)
     }
 
-    pub(crate) fn extend(&mut self, agreed: Vec<Agreed>) {
-        self.0.extend(agreed);
+    pub(crate) fn extend(&mut self, hashes: Vec<IndexedHash>) {
+        self.0.extend(hashes);
         let old = self.0.len().saturating_sub(HASHES_MAX);
         self.0.drain(..old);
     }
 }
 
 /// Returns whether the CORRUPT alarms stop the whole cluster.
-pub(crate) fn stops_all(alarms: impl Iterator<Item = (i32, u64)>, membership: &Membership) -> bool {
+pub(crate) fn stops_cluster(alarms: impl Iterator<Item = (i32, u64)>, membership: &Membership) -> bool {
     let corrupt = alarms.filter(|(alarm, _)| *alarm == AlarmType::Corrupt as i32);
     let corrupt: BTreeSet<u64> = corrupt.map(|(_, member)| member).collect();
     if corrupt.is_empty() || membership.version < INTEGRITY_FROM {
         return !corrupt.is_empty();
     }
     let voters = membership.members.iter().filter(|member| !member.is_learner);
-    let (sound, others): (Vec<_>, Vec<_>) = voters.partition(|voter| !corrupt.contains(&voter.id));
+    let (healthy, others): (Vec<_>, Vec<_>) = voters.partition(|voter| !corrupt.contains(&voter.id));
     // Member ID 0 means that it is unknown which state is correct.
-    corrupt.contains(&0) || sound.len() <= others.len()
+    corrupt.contains(&0) || healthy.len() <= others.len()
 }
 
 impl<E: Engine> View<E> {
     /// Returns the state hashes after recent entries, ending with this view's own.
-    pub fn agreed_hashes(&self) -> Vec<Agreed> {
-        let mut hashes: Vec<Agreed> = self.shared.read().hashes.0.iter().copied().collect();
+    pub fn recent_state_hashes(&self) -> Vec<IndexedHash> {
+        let mut hashes: Vec<IndexedHash> = self.shared.read().hashes.0.iter().copied().collect();
         hashes.retain(|(index, _)| *index < self.applied().index);
         hashes.push((self.applied().index, self.state_hash()));
         hashes
     }
 
     /// Returns whether a member is marked corrupt while the rest of the cluster keeps serving.
-    pub fn is_given_up(&self, member: u64) -> bool {
+    pub fn is_marked_corrupt(&self, member: u64) -> bool {
         let is_corrupt = |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && alarm.member_id == member;
         self.alarms.iter().any(is_corrupt) && !self.is_stopped()
     }
@@ -84,17 +84,17 @@ impl<E: Engine> View<E> {
     /// Returns whether CORRUPT alarms stop the whole cluster from serving.
     pub fn is_stopped(&self) -> bool {
         let alarms = self.alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id));
-        stops_all(alarms, &self.membership)
+        stops_cluster(alarms, &self.membership)
     }
 
     /// Scans all live keys and returns whether they match the maintained hash. Calls `pause` every 4 MiB. May read the
     /// disk for a long time.
-    pub fn are_rows_sound(&self, mut pause: impl FnMut()) -> bool {
+    pub fn verify_rows(&self, mut pause: impl FnMut()) -> bool {
         let (mut sum, mut read) = (0_u64, 0);
         self.snapshot.visit_once(Family::Cur, |key, row| {
             sum = sum.wrapping_add(row_hash(key, row));
             read += key.len() + row.len();
-            if read >= PIECE_BYTES {
+            if read >= STEP_BYTES {
                 read = 0;
                 pause();
             }
@@ -130,7 +130,7 @@ mod tests {
         };
         let stops = |corrupt: &[u64], membership: &Membership| {
             let alarms = corrupt.iter().map(|member| (AlarmType::Corrupt as i32, *member));
-            stops_all(alarms.chain([(AlarmType::Nospace as i32, 1)]), membership)
+            stops_cluster(alarms.chain([(AlarmType::Nospace as i32, 1)]), membership)
         };
         let three = members(3);
         assert!(!stops(&[], &three) && !stops(&[2], &three) && !stops(&[9], &three) && !stops(&[77], &three));

@@ -33,22 +33,22 @@ pub use self::options::StoreOptions;
 
 use self::{
     apply::{LeaseChange, Response, members, tally::Tally},
-    integrity::{Agreed, Hashes},
+    integrity::{Hashes, IndexedHash},
     registry::Registry,
     shared::{Recent, Shared},
-    writer::{Writer, Written, key_cache::RecentKeys},
+    writer::{Writer, Written, key_cache::KeyCache},
 };
 use crate::{
     arena::Arena,
-    engine::{Batch, Engine, Family, Rows, Void},
+    engine::{Batch, Engine, Family, ObsoleteFiles, Rows},
     format::{
         hash,
-        large_values::LARGE_FROM,
+        large_values::OUT_OF_LINE_FROM,
         layout,
         record::{EventRef, Revision},
         state::{Applied, State},
     },
-    history::reference_window::{FAR_FROM, FarReferences, ReferenceRules, ReferenceWindow},
+    history::reference_window::{FAR_REFERENCES_FROM, FarReferences, ReferenceRules, ReferenceWindow},
     mutants,
     read::view::View,
 };
@@ -60,7 +60,7 @@ use proto::{
 };
 use std::sync::Arc;
 
-/// Maximum bytes of entries that are decoded at once, give or take one entry. Decoding can multiply the size by 40.
+/// Maximum bytes of entries that are decoded together, give or take one entry. Decoding can multiply the size by 40.
 const DECODED_BYTES_MAX: usize = 2 << 20;
 
 /// A Raft log entry to apply.
@@ -106,13 +106,13 @@ pub struct Flush<E> {
 
 impl<E: Engine> Flush<E> {
     /// Flushes to disk and returns the files that became obsolete. Blocks until the flush is durable.
-    pub fn run(self) -> Void {
+    pub fn run(self) -> ObsoleteFiles {
         if let Some(last) = &self.reclaim {
-            self.engine.set_aside(Family::Ev, last);
+            self.engine.prepare_reclaim(Family::Ev, last);
         }
         self.engine.flush();
         let reclaimed = self.reclaim.map(|last| self.engine.reclaim(Family::Ev, &last));
-        reclaimed.unwrap_or_else(|| Void::new(Vec::new()))
+        reclaimed.unwrap_or_else(|| ObsoleteFiles::new(Vec::new()))
     }
 }
 
@@ -126,9 +126,9 @@ pub struct Store<E: Engine> {
     view: Arc<View<E>>,
     /// Memory for event rows.
     arena: Arena,
-    known: RecentKeys,
-    reach: ReferenceWindow,
-    names: ReferenceRules,
+    key_cache: KeyCache,
+    reference_window: ReferenceWindow,
+    reference_rules: ReferenceRules,
     /// Whether the engine is set up for out-of-line values.
     allows_blobs: bool,
     /// Whether all obsolete rows are swept.
@@ -142,16 +142,16 @@ pub struct Store<E: Engine> {
 impl<E: Engine> Store<E> {
     /// Opens the store in `engine`. Panics on a corrupt row.
     pub fn open(engine: E, options: StoreOptions) -> Self {
-        recovery::undo_unpublished(&engine);
+        recovery::roll_back_unpublished(&engine);
         let snapshot = engine.snapshot();
         let state = recovery::state(&snapshot);
         let registry = Registry::open(&snapshot);
-        let shared = recovery::shared(&snapshot, state, options.ring_bytes);
+        let shared = recovery::shared(&snapshot, state, options.event_cache_bytes);
         let far = snapshot
-            .get(Family::Meta, layout::FAR)
+            .get(Family::Meta, layout::FAR_REFERENCES)
             .map(|row| FarReferences::decode(&row));
-        let may_be_far = registry.membership.version >= FAR_FROM;
-        let names = ReferenceRules::new(state.revision + 1, far, may_be_far, &state);
+        let allows_far_references = registry.membership.version >= FAR_REFERENCES_FROM;
+        let reference_rules = ReferenceRules::new(state.revision + 1, far, allows_far_references, &state);
         let membership = registry.membership.clone();
         let alarms = Arc::new(registry.alarm_members());
         let view = Arc::new(View {
@@ -170,12 +170,13 @@ impl<E: Engine> Store<E> {
             shared,
             view,
             arena: Arena::default(),
-            known: RecentKeys::new(options.known_keys, options.growth_max, state.keys_total == 0),
-            reach: ReferenceWindow::new(state.revision + 1, options.reach_bytes),
-            names,
+            key_cache: KeyCache::new(options.cached_keys, options.growth_max, state.keys_total == 0),
+            reference_window: ReferenceWindow::new(state.revision + 1, options.reference_window_bytes),
+            reference_rules,
             allows_blobs: false,
             is_swept: false,
-            swept: [layout::GONE_AT, layout::REPLACED_AT, layout::JOURNAL].map(|kind| Bytes::copy_from_slice(&[kind])),
+            swept: [layout::TOMBSTONE_AT, layout::REPLACED_AT, layout::JOURNAL]
+                .map(|kind| Bytes::copy_from_slice(&[kind])),
             reclaimed: -1,
         }
     }
@@ -236,12 +237,12 @@ impl<E: Engine> Store<E> {
 
     /// Returns the maximum bytes of previous values that deletes would have to write again, because a compaction may
     /// have dropped their events.
-    pub fn unnamed_bytes(&self) -> u64 {
-        self.names.unnamed_bytes(self.state.live_bytes)
+    pub fn delete_rewrite_bytes(&self) -> u64 {
+        self.reference_rules.delete_rewrite_bytes(self.state.live_bytes)
     }
 
     /// Returns whether a compaction has made files obsolete since the last flush. The next flush reclaims them.
-    pub fn has_void(&self) -> bool {
+    pub fn has_obsolete_files(&self) -> bool {
         self.state.compact_revision > self.reclaimed.max(1)
     }
 
@@ -266,10 +267,10 @@ impl<E: Engine> Store<E> {
             }
         }
         let revision = Bytes::copy_from_slice(&self.state.revision.to_be_bytes());
-        batch.put(Family::Meta, Bytes::from_static(layout::FENCES_REVISION), revision);
+        batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), revision);
         self.engine.write(&batch);
         let compacted = self.state.compact_revision;
-        let has_void = self.has_void();
+        let has_obsolete_files = self.has_obsolete_files();
         self.reclaimed = self.reclaimed.max(compacted);
         let last = || Revision {
             main: self.first_needed(compacted) - i64::from(!mutants::is("compaction-takes-one-more")),
@@ -277,17 +278,19 @@ impl<E: Engine> Store<E> {
         };
         Flush {
             engine: self.engine.clone(),
-            reclaim: has_void.then(|| layout::event_key(last())),
+            reclaim: has_obsolete_files.then(|| layout::event_key(last())),
         }
     }
 
     /// Returns the oldest revision whose events a compaction must keep: the compacted revision, or an older one that
     /// later events may reference.
     fn first_needed(&self, compacted: i64) -> i64 {
-        let behind = layout::revision_key(compacted + 1);
-        let first = self.view.snapshot.scan(Family::Ev, &behind, None).next();
-        let floor = first.map_or(Some(self.reach.floor()), |(_, row)| EventRef::read(&row).floor());
-        let far = self.names.far.and_then(|far| far.needed(compacted));
+        let after = layout::revision_key(compacted + 1);
+        let first = self.view.snapshot.scan(Family::Ev, &after, None).next();
+        let floor = first.map_or(Some(self.reference_window.floor()), |(_, row)| {
+            EventRef::read(&row).floor()
+        });
+        let far = self.reference_rules.far.and_then(|far| far.needed(compacted));
         floor.into_iter().chain(far).fold(compacted, i64::min)
     }
 
@@ -333,9 +336,9 @@ impl<E: Engine> Store<E> {
 
     /// Enables the storage features that a cluster version allows.
     pub(crate) fn begin_version(&mut self, version: u32) {
-        self.names.may_be_far = version >= FAR_FROM;
-        if version >= LARGE_FROM && !self.allows_blobs {
-            self.engine.store_apart();
+        self.reference_rules.allows_far_references = version >= FAR_REFERENCES_FROM;
+        if version >= OUT_OF_LINE_FROM && !self.allows_blobs {
+            self.engine.enable_out_of_line_values();
             self.allows_blobs = true;
         }
     }
@@ -390,50 +393,65 @@ impl<E: Engine> Store<E> {
     }
 
     /// Runs `change` as one write batch, and publishes the resulting view.
-    pub(crate) fn write<T>(&mut self, change: impl FnOnce(&mut Writer<'_, E>) -> (T, Vec<Agreed>)) -> T {
+    pub(crate) fn write<T>(&mut self, change: impl FnOnce(&mut Writer<'_, E>) -> (T, Vec<IndexedHash>)) -> T {
         let shared = self.shared.clone();
-        let large_bytes = if self.allows_blobs {
-            self.options.large_bytes
+        let out_of_line_bytes_min = if self.allows_blobs {
+            self.options.out_of_line_bytes_min
         } else {
             usize::MAX
         };
-        let bounds = (self.options.ring_bytes, self.options.piece_bytes_max, large_bytes);
+        let bounds = (
+            self.options.event_cache_bytes,
+            self.options.write_bytes_max,
+            out_of_line_bytes_min,
+        );
         let was_compacted = self.state.compact_revision;
-        self.names.floor = self.reach.floor();
+        self.reference_rules.floor = self.reference_window.floor();
         let mut writer = Writer::new(
             &self.engine,
             &shared,
             &mut self.registry,
-            (&mut self.arena, &mut self.known),
+            (&mut self.arena, &mut self.key_cache),
             self.state,
-            self.names,
+            self.reference_rules,
             bounds,
         );
         let (done, hashes) = change(&mut writer);
         let written = writer.finish();
         self.publish(written, hashes);
         if self.state.compact_revision != was_compacted {
-            self.shared.notebook.compact(self.state.compact_revision);
+            self.shared.historical_cache.compact(self.state.compact_revision);
             let far = self
-                .names
+                .reference_rules
                 .far
                 .filter(|far| far.needed(self.state.compact_revision).is_some());
-            self.names = ReferenceRules::new(self.reach.floor(), far, self.names.may_be_far, &self.state);
+            self.reference_rules = ReferenceRules::new(
+                self.reference_window.floor(),
+                far,
+                self.reference_rules.allows_far_references,
+                &self.state,
+            );
             self.is_swept = false;
         }
         self.sweep();
         done
     }
 
-    fn publish(&mut self, written: Written<E::Snapshot>, hashes: Vec<Agreed>) {
+    fn publish(&mut self, written: Written<E::Snapshot>, hashes: Vec<IndexedHash>) {
         let (first, next) = (self.state.revision + 1, written.state.revision + 1);
-        self.reach
-            .resize(self.options.reach_bytes.saturating_mul(self.known.growth()));
-        self.reach.add(first, next, written.events_bytes);
+        self.reference_window.resize(
+            self.options
+                .reference_window_bytes
+                .saturating_mul(self.key_cache.growth()),
+        );
+        self.reference_window.add(first, next, written.events_bytes);
         self.state = written.state;
-        self.names = written.names;
+        self.reference_rules = written.reference_rules;
         if let Some(changes) = &written.recent {
-            self.shared.notebook.links.push(changes, self.options.ring_bytes / 2);
+            self.shared
+                .historical_cache
+                .pointers
+                .push(changes, self.options.event_cache_bytes / 2);
         }
         let mut recent = self.shared.write();
         recent.hashes.extend(hashes);
@@ -445,7 +463,7 @@ impl<E: Engine> Store<E> {
             ..
         } = &mut *recent;
         match written.recent {
-            Some(changes) => event_cache.push(changes, self.buffered_revisions(), 2 * self.known.growth()),
+            Some(changes) => event_cache.push(changes, self.buffered_revisions(), 2 * self.key_cache.growth()),
             None => event_cache.restart(self.state.revision + 1),
         }
         (*revision, *compact_revision) = (self.state.revision, self.state.compact_revision);
@@ -479,7 +497,7 @@ mod tests {
     fn store() -> Store<MemoryEngine> {
         let mut store = Store::open(MemoryEngine::default(), StoreOptions::default());
         store.bootstrap(Membership {
-            version: LARGE_FROM,
+            version: OUT_OF_LINE_FROM,
             ..Membership::default()
         });
         store

@@ -1,6 +1,6 @@
 //! Memory and disk limits of a store.
 
-use crate::{format::state::State, store::writer::PIECE_BYTES_MAX};
+use crate::{format::state::State, store::writer::WRITE_BYTES_MAX};
 
 /// The number of buffered revisions is the number of keys and retained revisions divided by this.
 const BUFFERED_SHARE: i64 = 16;
@@ -13,29 +13,29 @@ const BUFFERED_REVISIONS_MIN: i64 = 8 << 10;
 pub struct StoreOptions {
     /// Size of the event cache, which may double while watches request previous values. Previous-revision pointers take
     /// up to 50% more.
-    pub ring_bytes: usize,
+    pub event_cache_bytes: usize,
     /// Size of the back-reference window: compacted events that may be kept because later events reference them.
-    pub reach_bytes: usize,
+    pub reference_window_bytes: usize,
     /// Capacity of the key metadata cache. A cached key need not be read before it is changed.
-    pub known_keys: usize,
-    /// Maximum factor by which the three limits above grow when more keys than `known_keys` are updated repeatedly.
+    pub cached_keys: usize,
+    /// Maximum factor by which the three limits above grow when more keys than `cached_keys` are updated repeatedly.
     pub growth_max: usize,
     /// Maximum bytes per engine write. Only tests change it.
-    pub piece_bytes_max: usize,
+    pub write_bytes_max: usize,
     /// Minimum size of a value that is stored out of line. A release must never raise it, because replacing a smaller
     /// value does not free its blob.
-    pub large_bytes: usize,
+    pub out_of_line_bytes_min: usize,
 }
 
 impl Default for StoreOptions {
     fn default() -> Self {
         Self {
-            ring_bytes: 32 << 20,
-            reach_bytes: 64 << 20,
-            known_keys: 224 << 10,
+            event_cache_bytes: 32 << 20,
+            reference_window_bytes: 64 << 20,
+            cached_keys: 224 << 10,
             growth_max: 16,
-            piece_bytes_max: PIECE_BYTES_MAX,
-            large_bytes: 8 << 10,
+            write_bytes_max: WRITE_BYTES_MAX,
+            out_of_line_bytes_min: 8 << 10,
         }
     }
 }
@@ -43,6 +43,6 @@ impl Default for StoreOptions {
 /// Returns the maximum number of revisions that wait in memory for a flush, and that stay cached for watches. It scales
 /// with the store, so a member with little data uses little memory.
 pub(super) fn buffered_revisions(state: &State) -> i64 {
-    let held = state.keys_total + state.revision - state.compact_revision;
-    (held / BUFFERED_SHARE).max(BUFFERED_REVISIONS_MIN)
+    let retained = state.keys_total + state.revision - state.compact_revision;
+    (retained / BUFFERED_SHARE).max(BUFFERED_REVISIONS_MIN)
 }

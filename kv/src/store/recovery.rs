@@ -8,8 +8,7 @@ use crate::{
         record::{Event, EventRef, Record, Revision},
         state::State,
     },
-    history,
-    history::event_cache::EventCache,
+    history::{self, event_cache::EventCache},
     read::count_index::CountIndex,
     store::{
         integrity::Hashes,
@@ -33,7 +32,7 @@ pub(crate) fn state<R: Rows>(rows: &R) -> State {
 
 /// Rolls back every event above the state row's revision, newest first. After a crash during rollback, the next open
 /// continues with the remaining events.
-pub(crate) fn undo_unpublished<E: Engine>(engine: &E) {
+pub(crate) fn roll_back_unpublished<E: Engine>(engine: &E) {
     let snapshot = engine.snapshot();
     let published = state(&snapshot).revision;
     let from = layout::revision_key(published + 1);
@@ -74,7 +73,7 @@ fn undo(event: &Event, batch: &mut Batch) {
     }
     if event.record.is_none() {
         batch.delete(Family::Gone, event.key.clone());
-        batch.delete(Family::Meta, layout::gone_at(event.at()));
+        batch.delete(Family::Meta, layout::tombstone_at(event.at()));
     }
     match &event.prev {
         Some(prev) => batch.put(Family::Cur, event.key.clone(), prev.encode()),
@@ -82,24 +81,24 @@ fn undo(event: &Event, batch: &mut Batch) {
     }
     if let Some(before) = event.before {
         batch.put(Family::Gone, event.key.clone(), layout::event_key(before));
-        batch.put(Family::Meta, layout::gone_at(before), event.key.clone());
+        batch.put(Family::Meta, layout::tombstone_at(before), event.key.clone());
     }
 }
 
 /// Builds the shared state: an empty event cache and an up-to-date count index.
-pub(crate) fn shared<R: Rows>(rows: &R, state: State, ring_bytes: usize) -> Arc<Shared> {
+pub(crate) fn shared<R: Rows>(rows: &R, state: State, event_cache_bytes: usize) -> Arc<Shared> {
     let State {
         revision,
         compact_revision,
         ..
     } = state;
-    let event_cache = EventCache::new(revision + 1, ring_bytes);
+    let event_cache = EventCache::new(revision + 1, event_cache_bytes);
     let counted_at = rows
-        .get(Family::Meta, layout::FENCES_REVISION)
+        .get(Family::Meta, layout::COUNT_INDEX_REVISION)
         .map(|row| layout::number_at(&row, 0));
     let count_index = match counted_at {
         Some(counted_at) if compact_revision <= counted_at + 1 => CountIndex::from_rows(
-            rows.scan(Family::Meta, &[layout::FENCES], Some(&[layout::FENCES + 1]))
+            rows.scan(Family::Meta, &[layout::COUNT_INDEX], Some(&[layout::COUNT_INDEX + 1]))
                 .map(|(_, row)| row),
         ),
         _ => {

@@ -10,7 +10,7 @@
 )]
 
 use crate::{
-    history::{event_cache::EventCache, historical_cache::Notebook},
+    history::{event_cache::EventCache, historical_cache::HistoricalCache},
     read::count_index::CountIndex,
     store::integrity::Hashes,
 };
@@ -35,7 +35,7 @@ pub struct Recent {
 #[derive(Debug)]
 pub struct Shared {
     recent: RwLock<Recent>,
-    pub(crate) notebook: Notebook,
+    pub(crate) historical_cache: HistoricalCache,
     /// Each large response in flight holds a clone, so the reference count tracks their number.
     pub(crate) large_responses: Arc<()>,
 }
@@ -45,7 +45,7 @@ impl Shared {
     pub fn new(recent: Recent) -> Self {
         Self {
             recent: RwLock::new(recent),
-            notebook: Notebook::default(),
+            historical_cache: HistoricalCache::default(),
             large_responses: Arc::default(),
         }
     }

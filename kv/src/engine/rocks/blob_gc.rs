@@ -70,7 +70,7 @@ mod tests {
     /// Returns an engine with `FILES` blob files.
     fn filled(path: &Path) -> RocksEngine {
         let engine = RocksEngine::open(path, &RocksOptions::default()).expect("a new directory");
-        engine.store_apart();
+        engine.enable_out_of_line_values();
         for file in 0..FILES {
             let mut batch = Batch::default();
             for value in 0..IN_EACH {

@@ -10,7 +10,7 @@ use crate::{
     arena::Arena,
     engine::{
         Cached, Family, Row, Rows, Snapshot,
-        out_of_line::{is_apart, joined, measured, place_in, whole},
+        out_of_line::{is_out_of_line, padded_to_length, reassemble, resolve, value_key_in},
     },
 };
 
@@ -61,8 +61,9 @@ impl RocksSnapshot {
     pub(super) fn new(db: &Arc<DB>) -> Self {
         let snapshot = SnapshotWithThreadMode::new(&**db);
         let columns = columns(db).map(|(_, column)| column).collect();
-        // SAFETY: only lifetimes change. Snapshot and families borrow the DB behind `db`; the clone of that Arc beside them
-        // keeps the DB alive and in place until after they are dropped.
+        // SAFETY: only lifetimes change. The snapshot and the column family handles borrow the DB in `db`.
+        // `OwnedSnapshot` holds a clone of that `Arc`, which keeps the DB alive and at the same address until after
+        // they are dropped.
         #[allow(unsafe_code)]
         let (snapshot, columns) = unsafe {
             (
@@ -84,12 +85,12 @@ impl Rows for RocksSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let snapshot = &self.owned.snapshot;
         let row = copied(family, snapshot.get_pinned_cf(self.owned.column(family), key))?;
-        Some(self.whole(family, row, Reuse::Likely))
+        Some(self.resolve(family, row, Reuse::Likely))
     }
 
     fn get_all(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         if family == Family::Ev {
-            self.look_up_neighbours(family, keys)
+            self.look_up_adjacent(family, keys)
         } else {
             self.look_up(family, keys, Reuse::Likely)
         }
@@ -98,9 +99,9 @@ impl Rows for RocksSnapshot {
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
         let mut rows = Arena::default();
         self.walk(family, from, to, Reuse::Likely, move |key, value| {
-            let room = rows.room(key.len() + value.len());
-            room.extend_from_slice(key);
-            room.extend_from_slice(value);
+            let buffer = rows.reserve(key.len() + value.len());
+            buffer.extend_from_slice(key);
+            buffer.extend_from_slice(value);
             let mut value = rows.take();
             (value.split_to(key.len()), value)
         })
@@ -121,10 +122,10 @@ impl Rows for RocksSnapshot {
         let mut options = ReadOptions::default();
         // Events are scanned only once. Caching their blocks would allocate memory or evict blocks of keys.
         options.fill_cache(family != Family::Ev);
-        let (mut stored, mut room) = (self.stored(family, from, to, options), Vec::new());
+        let (mut stored, mut buffer) = (self.stored(family, from, to, options), Vec::new());
         while let Some((key, row)) = stored.next() {
-            let row = if is_apart(family, row) {
-                measured(row, &mut room)
+            let row = if is_out_of_line(family, row) {
+                padded_to_length(row, &mut buffer)
             } else {
                 row
             };
@@ -146,12 +147,12 @@ impl Rows for RocksSnapshot {
 }
 
 impl RocksSnapshot {
-    fn whole(&self, family: Family, row: Bytes, reuse: Reuse) -> Bytes {
+    fn resolve(&self, family: Family, row: Bytes, reuse: Reuse) -> Bytes {
         let snapshot = &self.owned.snapshot;
-        whole(family, row, |place| {
+        resolve(family, row, |value_key| {
             found(
                 Family::Val,
-                snapshot.get_pinned_cf_opt(self.owned.column(Family::Val), place, reuse.options()),
+                snapshot.get_pinned_cf_opt(self.owned.column(Family::Val), value_key, reuse.options()),
             )
         })
     }
@@ -166,14 +167,14 @@ impl RocksSnapshot {
             .flat_map(|keys| {
                 let found = db.batched_multi_get_cf_opt(self.owned.column(family), keys, true, &options);
                 let rows = found.into_iter().map(|row| copied(family, row));
-                rows.map(|row| row.map(|row| self.whole(family, row, reuse)))
+                rows.map(|row| row.map(|row| self.resolve(family, row, reuse)))
                     .collect::<Vec<_>>()
             })
             .collect()
     }
 
     /// Like `look_up`, for keys that are mostly adjacent: advancing an iterator costs about 20% of a lookup.
-    fn look_up_neighbours(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
+    fn look_up_adjacent(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         debug_assert!(keys.is_sorted());
         let snapshot = &self.owned.snapshot;
         let mut rows = snapshot.raw_iterator_cf(self.owned.column(family));
@@ -187,7 +188,7 @@ impl RocksSnapshot {
             rows.status()
                 .unwrap_or_else(|error| panic!("reading {} failed: {error}", family.name()));
             let (_, row) = rows.item().filter(|(at, _)| at == key)?;
-            Some(self.whole(family, Bytes::copy_from_slice(row), Reuse::Likely))
+            Some(self.resolve(family, Bytes::copy_from_slice(row), Reuse::Likely))
         };
         keys.iter().map(row_of).collect()
     }
@@ -210,7 +211,7 @@ impl RocksSnapshot {
         iter::from_fn(move || {
             if ahead.is_empty() {
                 let (key, row) = stored.next()?;
-                if !is_apart(family, row) {
+                if !is_out_of_line(family, row) {
                     return Some(take(key, row));
                 }
                 let first = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(row));
@@ -237,18 +238,18 @@ impl RocksSnapshot {
             rows.push_back((Bytes::copy_from_slice(key), Bytes::copy_from_slice(row)));
         }
         let family = stored.family;
-        let lacking = rows.iter().filter(|(_, row)| is_apart(family, row));
-        let mut places: Vec<_> = lacking.map(|(_, row)| row.slice_ref(place_in(row))).collect();
-        places.sort_unstable();
+        let incomplete = rows.iter().filter(|(_, row)| is_out_of_line(family, row));
+        let mut value_keys: Vec<_> = incomplete.map(|(_, row)| row.slice_ref(value_key_in(row))).collect();
+        value_keys.sort_unstable();
         let OwnedSnapshot { snapshot, db, .. } = &*self.owned;
         let mut options = reuse.options();
         options.set_snapshot(snapshot);
-        let parts = db.batched_multi_get_cf_opt(self.owned.column(Family::Val), &places, true, &options);
-        let parts: Vec<_> = parts.into_iter().map(|part| found(Family::Val, part)).collect();
-        for (_, row) in rows.iter_mut().filter(|(_, row)| is_apart(family, row)) {
-            *row = joined(row, |place| {
-                let position = places.binary_search_by(|other| other[..].cmp(place)).ok()?;
-                parts[position].as_ref()
+        let values = db.batched_multi_get_cf_opt(self.owned.column(Family::Val), &value_keys, true, &options);
+        let values: Vec<_> = values.into_iter().map(|value| found(Family::Val, value)).collect();
+        for (_, row) in rows.iter_mut().filter(|(_, row)| is_out_of_line(family, row)) {
+            *row = reassemble(row, |value_key| {
+                let position = value_keys.binary_search_by(|other| other[..].cmp(value_key)).ok()?;
+                values[position].as_ref()
             });
         }
         rows
@@ -271,7 +272,7 @@ impl RocksSnapshot {
             family,
             rows: snapshot.raw_iterator_cf_opt(self.owned.column(family), options),
             from: Some(from).filter(|_| !is_empty),
-            is_over: is_empty,
+            is_done: is_empty,
         }
     }
 }
@@ -282,12 +283,12 @@ struct RawCursor<'a> {
     rows: DBRawIteratorWithThreadMode<'a, DB>,
     /// The key to seek to on the first call.
     from: Option<&'a [u8]>,
-    is_over: bool,
+    is_done: bool,
 }
 
 impl RawCursor<'_> {
     fn next(&mut self) -> Option<(&[u8], &[u8])> {
-        if self.is_over {
+        if self.is_done {
             return None;
         }
         match self.from.take() {
@@ -296,7 +297,7 @@ impl RawCursor<'_> {
         }
         let row = self.rows.item();
         if row.is_none() {
-            self.is_over = true;
+            self.is_done = true;
             self.rows
                 .status()
                 .unwrap_or_else(|error| panic!("reading {} failed: {error}", self.family.name()));
@@ -314,7 +315,7 @@ impl Snapshot for RocksSnapshot {
             Err(error) if error.kind() == rocksdb::ErrorKind::Incomplete => Cached::Miss,
             found => match copied(family, found) {
                 // An out-of-line value needs a second lookup and is rarely cached.
-                Some(row) if is_apart(family, &row) => Cached::Miss,
+                Some(row) if is_out_of_line(family, &row) => Cached::Miss,
                 row => Cached::Hit(row),
             },
         }
@@ -335,7 +336,7 @@ mod tests {
     use super::*;
     use crate::engine::{
         Engine,
-        out_of_line::{apart, place},
+        out_of_line::{encode_reference, value_key},
         rocks::{RocksEngine, RocksOptions, column},
     };
 
@@ -344,13 +345,16 @@ mod tests {
         const VALUE_BYTES: usize = 256 << 10;
         let directory = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
-        engine.store_apart();
+        engine.enable_out_of_line_values();
         let (cur, val) = (column(&engine.db, Family::Cur), column(&engine.db, Family::Val));
         let keys: Vec<_> = (0..20).map(|key| Bytes::from(vec![key])).collect();
         for key in &keys {
-            let place = place(key, VALUE_BYTES);
-            engine.db.put_cf(&cur, key, apart(b"", &place, b"")).unwrap();
-            engine.db.put_cf(&val, place, vec![key[0]; VALUE_BYTES]).unwrap();
+            let value_key = value_key(key, VALUE_BYTES);
+            engine
+                .db
+                .put_cf(&cur, key, encode_reference(b"", &value_key, b""))
+                .unwrap();
+            engine.db.put_cf(&val, value_key, vec![key[0]; VALUE_BYTES]).unwrap();
         }
         engine.flush();
         let cached = || engine.db.property_int_value_cf(&cur, "rocksdb.block-cache-usage");

@@ -56,7 +56,7 @@ impl Budget {
         true
     }
 
-    /// Gives up on the response.
+    /// Marks the response as too large to send.
     pub(crate) fn exceed(&mut self) {
         self.mode = Mode::Exceeded;
     }

@@ -30,19 +30,19 @@ use crate::{
 };
 
 /// The error for a follow request to a cluster that is not following another one.
-pub const FOLLOWS_NOBODY: Error = Error::FailedPrecondition(
+pub const NOT_FOLLOWING: Error = Error::FailedPrecondition(
     "dipper: this cluster does not follow another one; `dipperctl snapshot restore --follow` makes one that does",
 );
 pub(crate) const READ_ONLY: Error = Error::FailedPrecondition(
     "dipper: this cluster follows another one, and takes no writes before `dipperctl move` or `dipperctl follow --end`",
 );
-const DOES_NOT_FIT: Error = Error::InvalidArgument(
+const STATE_MISMATCH: Error = Error::InvalidArgument(
     "dipper: these changes do not fit the state of this cluster; restore it from a snapshot of their source",
 );
 
 /// The error for an entry that cannot be replayed on this state.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DoesNotFit;
+pub(crate) struct StateMismatch;
 
 /// Replays the entries of a request. Stops at the first entry that does not fit the state; earlier ones stay applied.
 pub(crate) fn apply<E: Engine>(
@@ -51,7 +51,7 @@ pub(crate) fn apply<E: Engine>(
     changes: &mut Vec<LeaseChange>,
 ) -> Result<Response, Error> {
     if !writer.registry.membership.follows {
-        return Err(FOLLOWS_NOBODY);
+        return Err(NOT_FOLLOWING);
     }
     for entry in &request.entries {
         // User and lease changes have no revision, so duplicates are detected by entry index. Entries that come from a
@@ -60,9 +60,9 @@ pub(crate) fn apply<E: Engine>(
         if (1..=writer.registry.followed.index).contains(&place.index) {
             continue;
         }
-        redo(writer, entry, i64::MAX, changes).map_err(|_| DOES_NOT_FIT)?;
+        replay(writer, entry, i64::MAX, changes).map_err(|_| STATE_MISMATCH)?;
         if place.index > 0 {
-            redo_users(writer, entry).map_err(|_| DOES_NOT_FIT)?;
+            replay_users(writer, entry).map_err(|_| STATE_MISMATCH)?;
             writer.registry.followed = place;
             writer.set_with_state(Bytes::from_static(layout::FOLLOWED), Some(place.encode_to_vec().into()));
         }
@@ -74,17 +74,17 @@ pub(crate) fn apply<E: Engine>(
 }
 
 /// Replays an entry's key and lease changes up to `last_revision`. Skips revisions that the state already has.
-pub(crate) fn redo<E: Engine>(
+pub(crate) fn replay<E: Engine>(
     writer: &mut Writer<'_, E>,
     entry: &ArchivedEntry,
     last_revision: i64,
     changes: &mut Vec<LeaseChange>,
-) -> Result<(), DoesNotFit> {
+) -> Result<(), StateMismatch> {
     let (Some(place), Some(journal)) = (&entry.place, &entry.journal) else {
-        return Err(DoesNotFit);
+        return Err(StateMismatch);
     };
     if !(1..=place.revision.saturating_add(1)).contains(&journal.first) {
-        return Err(DoesNotFit);
+        return Err(StateMismatch);
     }
     // Grant leases first, because the events may attach keys to them.
     for lease in journal.leases.iter().filter(|lease| lease.ttl > 0) {
@@ -96,11 +96,11 @@ pub(crate) fn redo<E: Engine>(
             return Ok(());
         }
         if revision > writer.revision() {
-            redo_revision(writer, revision, events)?;
+            replay_revision(writer, revision, events)?;
         }
     }
     if place.revision > writer.revision() {
-        return Err(DoesNotFit);
+        return Err(StateMismatch);
     }
     // Apply the final state of each lease.
     let leases: BTreeMap<i64, &ChangedLease> = journal.leases.iter().map(|lease| (lease.id, lease)).collect();
@@ -124,23 +124,23 @@ pub(crate) fn redo<E: Engine>(
 }
 
 /// Replays an entry's changes to users and roles.
-pub(crate) fn redo_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), DoesNotFit> {
+pub(crate) fn replay_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), StateMismatch> {
     let mut changes = entry.journal.iter().flat_map(|journal| &journal.users);
     changes.try_for_each(|change| {
         // The client supplies these changes, so one of an unknown kind is bad input and must not stop the member.
-        change.change.as_ref().ok_or(DoesNotFit)?;
-        auth::change(writer, change).map(drop).map_err(|_| DoesNotFit)
+        change.change.as_ref().ok_or(StateMismatch)?;
+        auth::change(writer, change).map(drop).map_err(|_| StateMismatch)
     })
 }
 
 /// Replays one revision atomically.
-fn redo_revision<E: Engine>(
+fn replay_revision<E: Engine>(
     writer: &mut Writer<'_, E>,
     revision: i64,
     events: &[ArchivedEvent],
-) -> Result<(), DoesNotFit> {
-    if revision != writer.revision() + 1 || !fit(writer, events) {
-        return Err(DoesNotFit);
+) -> Result<(), StateMismatch> {
+    if revision != writer.revision() + 1 || !is_applicable(writer, events) {
+        return Err(StateMismatch);
     }
     for event in events {
         if !event.is_delete {
@@ -165,11 +165,11 @@ fn redo_revision<E: Engine>(
 }
 
 /// Returns whether a revision deletes only keys that exist or that it put itself, and uses only existing leases.
-fn fit<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) -> bool {
+fn is_applicable<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) -> bool {
     let mut put = BTreeSet::new();
     events.iter().all(|event| {
         if event.is_delete {
-            return put.contains(&event.key) || writer.summary(&event.key).is_some();
+            return put.contains(&event.key) || writer.metadata(&event.key).is_some();
         }
         put.insert(&event.key);
         !event.key.is_empty() && (event.lease == 0 || writer.registry.leases.contains_key(&event.lease))

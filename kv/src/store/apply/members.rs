@@ -33,15 +33,15 @@ pub(crate) fn raise_version<E: Engine>(writer: &mut Writer<'_, E>, version: u32)
 }
 
 pub(crate) fn reconfigure<E: Engine>(writer: &mut Writer<'_, E>, request: &Reconfigure) -> Result<Response, Error> {
-    let known = &writer.registry.membership;
+    let current = &writer.registry.membership;
     match request.change.as_ref() {
         Some(Change::Add(add)) => {
-            let member = check_add(known, add)?.clone();
+            let member = check_add(current, add)?.clone();
             reconfigured(writer, |membership| membership.members.push(member));
         }
         Some(Change::Remove(id)) => {
-            let member = member(known, *id)?;
-            if !member.is_learner && known.voters().count() == 1 {
+            let member = member(current, *id)?;
+            if !member.is_learner && current.voters().count() == 1 {
                 return Err(Error::MemberNotEnoughStarted);
             }
             reconfigured(writer, |membership| {
@@ -50,7 +50,7 @@ pub(crate) fn reconfigure<E: Engine>(writer: &mut Writer<'_, E>, request: &Recon
             });
         }
         Some(Change::Promote(id)) => {
-            if !member(known, *id)?.is_learner {
+            if !member(current, *id)?.is_learner {
                 return Err(Error::MemberNotLearner);
             }
             reconfigured(writer, |membership| {
@@ -66,9 +66,9 @@ pub(crate) fn reconfigure<E: Engine>(writer: &mut Writer<'_, E>, request: &Recon
 
 /// Updates a member's peer URLs and nothing else: a learner stays a learner.
 pub(crate) fn update<E: Engine>(writer: &mut Writer<'_, E>, request: &UpdateMember) -> Result<Response, Error> {
-    let known = &writer.registry.membership;
-    member(known, request.id)?;
-    check_urls(known, &request.peer_urls, &[request.id])?;
+    let current = &writer.registry.membership;
+    member(current, request.id)?;
+    check_urls(current, &request.peer_urls, &[request.id])?;
     change(writer, |membership| {
         if let Some(member) = member_mut(membership, request.id) {
             member.peer_urls.clone_from(&request.peer_urls);
@@ -93,13 +93,13 @@ pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
 }
 
 /// Returns the membership with `id` as the only member and voter. All other IDs are marked as removed.
-pub(crate) fn only(known: &Membership, id: u64) -> Membership {
-    let mut alone = known.clone();
+pub(crate) fn only(current: &Membership, id: u64) -> Membership {
+    let mut alone = current.clone();
     alone.members.retain(|member| member.id == id);
     for member in &mut alone.members {
         (member.is_learner, member.replaces, member.is_dismissed) = (false, 0, false);
     }
-    let others = known
+    let others = current
         .members
         .iter()
         .map(|member| member.id)
@@ -109,17 +109,17 @@ pub(crate) fn only(known: &Membership, id: u64) -> Membership {
     alone
 }
 
-fn check_add<'a>(known: &Membership, add: &'a AddMember) -> Result<&'a Member, Error> {
+fn check_add<'a>(current: &Membership, add: &'a AddMember) -> Result<&'a Member, Error> {
     let added = add.member.as_ref().ok_or(Error::MemberBadURLs)?;
-    if known.removed.contains(&added.id) || member(known, added.id).is_ok() {
+    if current.removed.contains(&added.id) || member(current, added.id).is_ok() {
         return Err(Error::MemberExist);
     }
     if added.replaces != 0 {
-        member(known, added.replaces)?;
+        member(current, added.replaces)?;
     }
     // A replacement may reuse the address of the member that it replaces.
-    check_urls(known, &added.peer_urls, &[added.replaces])?;
-    let learners = known.members.len() - known.voters().count();
+    check_urls(current, &added.peer_urls, &[added.replaces])?;
+    let learners = current.members.len() - current.voters().count();
     if added.is_learner && learners >= add.learners_max as usize {
         return Err(Error::TooManyLearners);
     }
@@ -127,8 +127,8 @@ fn check_add<'a>(known: &Membership, add: &'a AddMember) -> Result<&'a Member, E
 }
 
 /// Refuses URLs that another member has.
-fn check_urls(known: &Membership, urls: &[String], except: &[u64]) -> Result<(), Error> {
-    let others = known.members.iter().filter(|member| !except.contains(&member.id));
+fn check_urls(current: &Membership, urls: &[String], except: &[u64]) -> Result<(), Error> {
+    let others = current.members.iter().filter(|member| !except.contains(&member.id));
     if others
         .flat_map(|member| &member.peer_urls)
         .any(|url| urls.contains(url))
@@ -138,8 +138,8 @@ fn check_urls(known: &Membership, urls: &[String], except: &[u64]) -> Result<(),
     Ok(())
 }
 
-fn member(known: &Membership, id: u64) -> Result<&Member, Error> {
-    known.member(id).ok_or(Error::MemberNotFound)
+fn member(current: &Membership, id: u64) -> Result<&Member, Error> {
+    current.member(id).ok_or(Error::MemberNotFound)
 }
 
 fn member_mut(membership: &mut Membership, id: u64) -> Option<&mut Member> {

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `check` | stateless request validation |
 //! | `txn` | puts, deletes and transactions |
+//! | `compare` | evaluates a transaction's compares |
 //! | `members` | membership changes |
 //! | `follow` | replays the changes of another cluster |
 //! | `budget` | limits the memory of a response |
@@ -17,6 +18,7 @@
 
 pub(crate) mod budget;
 pub(crate) mod check;
+mod compare;
 pub(crate) mod follow;
 pub(crate) mod members;
 pub(crate) mod tally;
@@ -24,8 +26,7 @@ pub(crate) mod txn;
 
 use self::budget::Budget;
 use crate::{
-    auth,
-    auth::{KeyRanges, Principal},
+    auth::{self, KeyRanges, Principal},
     engine::{Engine, Family, Rows},
     format::{layout, record::row_hash, state::header},
     history, mutants,
@@ -200,7 +201,7 @@ fn prefetch_for_delete(delete: &DeleteRangeRequest) -> Option<PrefetchKey> {
 fn refuse_if_alarmed<E: Engine>(writer: &Writer<'_, E>, command: &Command) -> Result<(), Error> {
     let registry = &writer.registry;
     let is_full = registry.has_alarm(AlarmType::Nospace);
-    let is_corrupt = integrity::stops_all(registry.alarms.iter().copied(), &registry.membership);
+    let is_corrupt = integrity::stops_cluster(registry.alarms.iter().copied(), &registry.membership);
     let is_about_keys = |op: &Op| op.row().subject == Subject::Keys;
     if is_corrupt && command.op.as_ref().is_some_and(is_about_keys) {
         Err(Error::Corrupt)
@@ -337,7 +338,7 @@ pub(crate) fn delete_attached<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
 fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> AlarmResponse {
     let alarm = (request.alarm, request.member_id);
     let row = layout::alarm(request.alarm, request.member_id);
-    let answered = match request.action() {
+    let is_reported = match request.action() {
         AlarmAction::Activate if request.alarm != AlarmType::None as i32 => {
             if writer.registry.alarms.insert(alarm) {
                 set_hashed(writer, row, Bytes::new());
@@ -356,7 +357,7 @@ fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> Alarm
     };
     AlarmResponse {
         header: header(writer.revision()),
-        alarms: answered.then_some(member).into_iter().collect(),
+        alarms: is_reported.then_some(member).into_iter().collect(),
     }
 }
 

@@ -12,40 +12,31 @@
 //! Step 3 reads ranges and returns previous values only within a [`Budget`]. A member that does not respond has none
 //! and reads no range. A transaction that exceeds its budget still applies in full.
 
+use super::compare::{Latest, holds};
 use crate::{
     engine::{Engine, Rows},
-    format::{
-        record::Record,
-        state::{State, header},
-    },
-    history,
-    history::{Live, MissingEvent},
+    format::state::{State, header},
+    history::{self, Live, MissingEvent},
     mutants,
     read::{
-        range,
-        range::{At, Failure, REPLY_BYTES_MAX},
-        range_size,
-        range_size::Cost,
-        view,
-        view::View,
+        range::{self, At, Failure, REPLY_BYTES_MAX},
+        range_size::{self, Cost},
+        view::{self, View},
     },
     store::{
         apply::budget::Budget,
-        writer::{Writer, key_cache::Summary},
+        writer::{Writer, key_cache::KeyMetadata},
     },
 };
 use bytes::Bytes;
 use proto::{
     Error, KeyRange,
     etcdserverpb::{
-        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-        RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
-        response_op::Response,
+        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+        ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
 };
-use std::{cmp::Ordering, slice};
+use std::slice;
 
 /// Maximum keys and bytes that a range delete holds in memory at a time.
 const DELETE_PAGE_KEYS: usize = 4096;
@@ -119,12 +110,9 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 }
 
 fn choose_now<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &mut Path) {
-    let latest = |key: &[u8]| writer.summary(key).map(Summary::into_record);
+    let latest = |key: &[u8]| writer.metadata(key).map(KeyMetadata::into_record);
     choose(writer, &latest, request, path);
 }
-
-/// A function that returns the latest record of a key. It may omit the value.
-type Latest<'a> = dyn Fn(&[u8]) -> Option<Record> + 'a;
 
 fn choose<R: Rows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &mut Path) {
     let succeeded = request.compare.iter().all(|compare| holds(rows, latest, compare));
@@ -133,83 +121,6 @@ fn choose<R: Rows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &m
         if let Some(Request::RequestTxn(txn)) = &op.request {
             choose(rows, latest, txn, path);
         }
-    }
-}
-
-/// Returns whether every key in the compare's range satisfies it. An empty range counts as a missing key. A value
-/// compare on a missing key is false for every operator.
-fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -> bool {
-    let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
-    let has_no_value = compare.target == CompareTarget::Value as i32 && !mutants::is("value-compare-missing");
-    let missing = || !has_no_value && satisfies(compare, None);
-    if let KeyRange::Key(key) = &range {
-        let record = if compare.target == CompareTarget::Value as i32 {
-            history::latest(rows, key)
-        } else {
-            latest(key)
-        };
-        return record.map_or_else(missing, |record| satisfies(compare, Some(&record)));
-    }
-    if range.is_empty() {
-        return missing();
-    }
-    let end = range.to();
-    let mut is_missing = true;
-    for live in history::scan_latest(rows, range.from(), end.as_deref()) {
-        is_missing = false;
-        if !live.is_ok_and(|(_, record)| satisfies(compare, Some(&record))) {
-            return false;
-        }
-    }
-    if is_missing { missing() } else { true }
-}
-
-/// Compares one record; a missing record counts as all zeros. As in etcd, an operand of the wrong kind for the target
-/// counts as zero, and an unknown operator is true.
-fn satisfies(compare: &Compare, record: Option<&Record>) -> bool {
-    let number = |value: fn(&Record) -> i64| record.map_or(0, value);
-    let union = compare.target_union.as_ref();
-    let ordering = match CompareTarget::try_from(compare.target) {
-        Ok(CompareTarget::Version) => {
-            number(|record| record.version).cmp(&wanted(union, |u| matches!(u, TargetUnion::Version(_))))
-        }
-        Ok(CompareTarget::Create) => {
-            number(|record| record.create_revision).cmp(&wanted(union, |u| matches!(u, TargetUnion::CreateRevision(_))))
-        }
-        Ok(CompareTarget::Mod) => {
-            number(|record| record.modified.main).cmp(&wanted(union, |u| matches!(u, TargetUnion::ModRevision(_))))
-        }
-        Ok(CompareTarget::Lease) => {
-            number(|record| record.lease).cmp(&wanted(union, |u| matches!(u, TargetUnion::Lease(_))))
-        }
-        Ok(CompareTarget::Value) => {
-            let wanted = if let Some(TargetUnion::Value(value)) = union {
-                value.as_ref()
-            } else {
-                &[]
-            };
-            record.map_or(&[][..], |record| &record.value).cmp(wanted)
-        }
-        Err(_) => Ordering::Equal,
-    };
-    match CompareResult::try_from(compare.result) {
-        Ok(CompareResult::Equal) => ordering.is_eq(),
-        Ok(CompareResult::NotEqual) => ordering.is_ne(),
-        Ok(CompareResult::Greater) => ordering.is_gt(),
-        Ok(CompareResult::Less) => ordering.is_lt(),
-        Err(_) => true,
-    }
-}
-
-fn wanted(union: Option<&TargetUnion>, is_kind: impl Fn(&TargetUnion) -> bool) -> i64 {
-    match union.filter(|union| is_kind(union)) {
-        Some(
-            TargetUnion::Version(number)
-            | TargetUnion::CreateRevision(number)
-            | TargetUnion::ModRevision(number)
-            | TargetUnion::Lease(number),
-        ) => *number,
-        _ => 0,
     }
 }
 
@@ -501,8 +412,8 @@ fn count<E: Engine>(writer: &Writer<'_, E>, range: &KeyRange) -> i64 {
     match writer.whole(&from, end.as_deref()) {
         None => walk(&from, end.as_deref()),
         Some(whole) => {
-            let behind = whole.to.as_ref().map_or(0, |to| walk(to, end.as_deref()));
-            walk(&from, Some(&whole.from)) + whole.keys + behind
+            let after = whole.to.as_ref().map_or(0, |to| walk(to, end.as_deref()));
+            walk(&from, Some(&whole.from)) + whole.keys + after
         }
     }
 }

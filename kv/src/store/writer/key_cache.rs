@@ -27,7 +27,7 @@ const PROBES_MAX: usize = 64;
 
 /// A record without its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub(crate) struct KeyMetadata {
     pub(crate) create_revision: i64,
     pub(crate) modified: Revision,
     pub(crate) version: i64,
@@ -37,7 +37,7 @@ pub(crate) struct Summary {
     pub(crate) hash: u64,
 }
 
-impl Summary {
+impl KeyMetadata {
     /// Summarizes a record, given its row's hash.
     pub(crate) fn new(record: &Record, hash: u64) -> Self {
         Self {
@@ -69,9 +69,9 @@ impl Summary {
 
 /// The result of a cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Latest {
+pub(crate) enum Lookup {
     /// The key exists.
-    Live(Summary),
+    Live(KeyMetadata),
     /// The key does not exist.
     Absent,
     /// The key is not cached.
@@ -85,7 +85,7 @@ struct Slot {
     /// The key's start and end in the generation's `keys`.
     key: (u32, u32),
     /// Has version 0 if the key is deleted.
-    summary: Summary,
+    metadata: KeyMetadata,
 }
 
 #[derive(Debug)]
@@ -138,14 +138,14 @@ impl Generation {
     }
 
     /// Inserts or updates a key. Returns false if it cannot be cached.
-    fn set(&mut self, hash: u64, key: &[u8], summary: Summary) -> bool {
+    fn set(&mut self, hash: u64, key: &[u8], metadata: KeyMetadata) -> bool {
         match self.find(hash, key) {
-            Ok(position) => self.slots[position].summary = summary,
+            Ok(position) => self.slots[position].metadata = metadata,
             Err(Some(bucket)) if key.len() <= KEY_BYTES_MAX => {
                 let start = self.keys.len() as u32;
                 self.keys.extend_from_slice(key);
                 let key = (start, self.keys.len() as u32);
-                self.slots.push(Slot { key, summary });
+                self.slots.push(Slot { key, metadata });
                 self.buckets[bucket] = self.slots.len() as u32 | tag_of(hash) << POSITION_BITS;
             }
             Err(_) => return false,
@@ -166,7 +166,7 @@ fn tag_of(hash: u64) -> u32 {
 
 /// A cache of the revisions and leases of recently changed keys.
 #[derive(Debug)]
-pub(crate) struct RecentKeys {
+pub(crate) struct KeyCache {
     young: Generation,
     old: Generation,
     /// Maximum keys per generation.
@@ -180,7 +180,7 @@ pub(crate) struct RecentKeys {
     is_complete: bool,
 }
 
-impl RecentKeys {
+impl KeyCache {
     /// Creates an empty cache with an initial capacity of `keys`. For an empty store, it is already complete.
     pub(crate) fn new(keys: usize, growth_max: usize, is_empty: bool) -> Self {
         let keys_max = (keys / 2).clamp(1, (1 << POSITION_BITS) - 1);
@@ -200,16 +200,16 @@ impl RecentKeys {
         self.growth
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Latest {
+    pub(crate) fn get(&self, key: &[u8]) -> Lookup {
         let hash = xxh3_64(key);
         let found = [&self.young, &self.old].into_iter().find_map(|generation| {
             let position = generation.find(hash, key).ok()?;
-            Some(generation.slots[position].summary)
+            Some(generation.slots[position].metadata)
         });
         match found {
-            Some(summary) if summary.version > 0 => Latest::Live(summary),
-            None if !self.is_complete => Latest::Unknown,
-            _ => Latest::Absent,
+            Some(metadata) if metadata.version > 0 => Lookup::Live(metadata),
+            None if !self.is_complete => Lookup::Unknown,
+            _ => Lookup::Absent,
         }
     }
 
@@ -235,17 +235,17 @@ impl RecentKeys {
     }
 
     /// Records the new state of a key. `None` means that it was deleted.
-    pub(crate) fn set(&mut self, key: &[u8], summary: Option<Summary>) {
-        let (hash, summary) = (xxh3_64(key), summary.unwrap_or_default());
-        let noted = self.young.slots.len();
-        if !self.young.set(hash, key, summary) {
+    pub(crate) fn set(&mut self, key: &[u8], metadata: Option<KeyMetadata>) {
+        let (hash, metadata) = (xxh3_64(key), metadata.unwrap_or_default());
+        let slots_before = self.young.slots.len();
+        if !self.young.set(hash, key, metadata) {
             self.is_complete = false;
             // An entry in the old generation would otherwise be stale.
             if self.old.find(hash, key).is_ok() {
-                self.old.set(hash, key, summary);
+                self.old.set(hash, key, metadata);
             }
         }
-        if self.young.slots.len() > noted && summary.version > 1 && self.old.find(hash, key).is_err() {
+        if self.young.slots.len() > slots_before && metadata.version > 1 && self.old.find(hash, key).is_err() {
             self.misses += 1;
         }
         if self.young.slots.len() >= self.keys_max || self.young.keys.len() >= self.growth * KEYS_BYTES_MAX {
@@ -273,87 +273,87 @@ impl RecentKeys {
 mod tests {
     use super::*;
 
-    fn summary(version: i64) -> Summary {
-        Summary {
+    fn metadata(version: i64) -> KeyMetadata {
+        KeyMetadata {
             version,
-            ..Summary::default()
+            ..KeyMetadata::default()
         }
     }
 
-    fn version(known: &RecentKeys, key: &str) -> Option<i64> {
-        match known.get(key.as_bytes()) {
-            Latest::Live(summary) => Some(summary.version),
-            Latest::Absent => Some(0),
-            Latest::Unknown => None,
+    fn version(cache: &KeyCache, key: &str) -> Option<i64> {
+        match cache.get(key.as_bytes()) {
+            Lookup::Live(metadata) => Some(metadata.version),
+            Lookup::Absent => Some(0),
+            Lookup::Unknown => None,
         }
     }
 
     #[test]
     fn caches_recently_changed_keys() {
-        let mut known = RecentKeys::new(8, 1, false);
-        assert_eq!(version(&known, "a"), None);
+        let mut cache = KeyCache::new(8, 1, false);
+        assert_eq!(version(&cache, "a"), None);
         for (key, made) in [("a", 1), ("b", 2), ("a", 3)] {
-            known.set(key.as_bytes(), Some(summary(made)));
+            cache.set(key.as_bytes(), Some(metadata(made)));
         }
-        known.set(b"b", None);
-        assert_eq!((version(&known, "a"), version(&known, "b")), (Some(3), Some(0)));
+        cache.set(b"b", None);
+        assert_eq!((version(&cache, "a"), version(&cache, "b")), (Some(3), Some(0)));
         // The fourth key fills the generation. Four more keys evict it.
-        known.set(b"c", Some(summary(1)));
-        known.set(b"d", Some(summary(1)));
-        known.set(b"a", Some(summary(4)));
-        assert_eq!((version(&known, "a"), version(&known, "c")), (Some(4), Some(1)));
+        cache.set(b"c", Some(metadata(1)));
+        cache.set(b"d", Some(metadata(1)));
+        cache.set(b"a", Some(metadata(4)));
+        assert_eq!((version(&cache, "a"), version(&cache, "c")), (Some(4), Some(1)));
         for key in ["e", "f", "g"] {
-            known.set(key.as_bytes(), Some(summary(1)));
+            cache.set(key.as_bytes(), Some(metadata(1)));
         }
-        assert_eq!((version(&known, "a"), version(&known, "c")), (Some(4), None));
-        known.warm([Bytes::from("a"), Bytes::from("c")].iter());
+        assert_eq!((version(&cache, "a"), version(&cache, "c")), (Some(4), None));
+        cache.warm([Bytes::from("a"), Bytes::from("c")].iter());
     }
 
     #[test]
     fn cache_of_new_store_is_complete_until_first_eviction() {
-        let mut known = RecentKeys::new(4, 1, true);
-        assert_eq!(version(&known, "z"), Some(0));
+        let mut cache = KeyCache::new(4, 1, true);
+        assert_eq!(version(&cache, "z"), Some(0));
         for key in ["a", "b", "c"] {
-            known.set(key.as_bytes(), Some(summary(1)));
+            cache.set(key.as_bytes(), Some(metadata(1)));
         }
-        assert_eq!(version(&known, "z"), Some(0));
-        known.set(b"d", Some(summary(1)));
+        assert_eq!(version(&cache, "z"), Some(0));
+        cache.set(b"d", Some(metadata(1)));
         assert_eq!(
-            (version(&known, "z"), version(&known, "a"), version(&known, "d")),
+            (version(&cache, "z"), version(&cache, "a"), version(&cache, "d")),
             (None, None, Some(1))
         );
     }
 
     #[test]
     fn grows_for_rewritten_keys_but_not_for_new_ones() {
-        for (growth_max, grown, known_keys) in [(64, 16, 100..=100), (2, 2, 16..=32)] {
-            let mut known = RecentKeys::new(16, growth_max, true);
+        for (growth_max, grown, cached_keys) in [(64, 16, 100..=100), (2, 2, 16..=32)] {
+            let mut cache = KeyCache::new(16, growth_max, true);
             let keys = || (0..100).map(|key| key.to_string());
             for round in 1..=5 {
-                keys().for_each(|key| known.set(key.as_bytes(), Some(summary(round))));
-                assert!(keys().all(|key| version(&known, &key).is_none_or(|version| version == round)));
-                assert!(round > 1 || known.growth() == 1);
+                keys().for_each(|key| cache.set(key.as_bytes(), Some(metadata(round))));
+                assert!(keys().all(|key| version(&cache, &key).is_none_or(|version| version == round)));
+                assert!(round > 1 || cache.growth() == 1);
             }
-            assert_eq!(known.growth(), grown);
-            assert!(known_keys.contains(&keys().filter_map(|key| version(&known, &key)).count()));
+            assert_eq!(cache.growth(), grown);
+            assert!(cached_keys.contains(&keys().filter_map(|key| version(&cache, &key)).count()));
         }
     }
 
     #[test]
     fn failed_insert_leaves_no_stale_entry() {
-        let mut known = RecentKeys::new(1 << 10, 1, true);
+        let mut cache = KeyCache::new(1 << 10, 1, true);
         let (hash, key) = (xxh3_64(b"k"), b"k");
-        known.set(key, Some(summary(1)));
-        mem::swap(&mut known.young, &mut known.old);
+        cache.set(key, Some(metadata(1)));
+        mem::swap(&mut cache.young, &mut cache.old);
         for step in 0..PROBES_MAX {
-            let bucket = known.young.bucket(hash, step);
+            let bucket = cache.young.bucket(hash, step);
             // Occupy the bucket with another hash.
-            known.young.buckets[bucket] = 1 | (tag_of(hash) ^ 1) << POSITION_BITS;
+            cache.young.buckets[bucket] = 1 | (tag_of(hash) ^ 1) << POSITION_BITS;
         }
-        known.set(key, Some(summary(2)));
-        assert_eq!((version(&known, "k"), version(&known, "z")), (Some(2), None));
+        cache.set(key, Some(metadata(2)));
+        assert_eq!((version(&cache, "k"), version(&cache, "z")), (Some(2), None));
         let long = "l".repeat(KEY_BYTES_MAX + 1);
-        known.set(long.as_bytes(), Some(summary(1)));
-        assert_eq!(version(&known, &long), None);
+        cache.set(long.as_bytes(), Some(metadata(1)));
+        assert_eq!(version(&cache, &long), None);
     }
 }

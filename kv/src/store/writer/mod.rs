@@ -5,7 +5,7 @@
 //! reads      overlay (changed or prefetched rows)  ->  base (snapshot of the engine)
 //! put k      writes cur[k], ev[revision], val if large, lease rows; removes gone[k]; updates totals and hashes
 //! ```
-//! The rows and the state row normally go into one atomic write. A batch larger than [`PIECE_BYTES_MAX`] takes several
+//! The rows and the state row normally go into one atomic write. A batch larger than [`WRITE_BYTES_MAX`] takes several
 //! writes, with the state row in the last:
 //!
 //! | crash after | state at open | recovery |
@@ -29,23 +29,23 @@ mod rows;
 
 use self::{
     batch_events::BatchEvents,
-    key_cache::{Latest, RecentKeys, Summary},
-    overlay::{BatchOverlay, Held},
+    key_cache::{KeyCache, KeyMetadata, Lookup},
+    overlay::{BatchOverlay, MaybeRow},
 };
 use crate::{
     arena::Arena,
     engine::{Batch, Engine, Family, Rows},
     format::{
-        hash, large_values, layout, record,
-        record::{Before, Record, Revision, row_hash},
+        hash, large_values, layout,
+        record::{self, Before, Record, Revision, row_hash},
         state::State,
     },
     history::{
         event_cache::Change,
-        reference_window::{FarReferences, HELD_BYTES_MAX, ReferenceRules},
+        reference_window::{EMBEDDED_BYTES_MAX, FarReferences, ReferenceRules},
     },
     mutants,
-    read::{count_index, count_index::CountIndex},
+    read::count_index::{self, CountIndex},
     store::{registry::Registry, shared::Shared},
 };
 use bytes::Bytes;
@@ -53,7 +53,7 @@ use proto::etcdserverpb::AlarmType;
 use std::collections::BTreeMap;
 
 /// Maximum bytes per engine write. This bounds the memory that a large batch needs.
-pub const PIECE_BYTES_MAX: usize = 64 << 20;
+pub const WRITE_BYTES_MAX: usize = 64 << 20;
 /// Maximum bytes that a batch prefetches, give or take one lookup. Commands read the remaining rows one at a time.
 const PREFETCH_BYTES_MAX: usize = 16 << 20;
 /// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
@@ -63,7 +63,7 @@ const ROW_BYTES: usize = 96;
 
 /// Events for the event cache.
 type Recent = Vec<Change>;
-type Changes = BTreeMap<Bytes, Held>;
+type Changes = BTreeMap<Bytes, MaybeRow>;
 
 /// A key to prefetch for a command.
 #[derive(Debug, PartialEq)]
@@ -75,7 +75,7 @@ pub(crate) struct PrefetchKey {
 
 /// The state of a key before a change.
 struct PreviousState {
-    live: Option<Summary>,
+    live: Option<KeyMetadata>,
     /// The key's row of `cur`, if the new event must embed it.
     row: Option<Bytes>,
     /// The revision of the key's tombstone, if it has one.
@@ -88,23 +88,23 @@ pub(crate) struct Writer<'s, E: Engine> {
     shared: &'s Shared,
     pub(crate) registry: &'s mut Registry,
     arena: &'s mut Arena,
-    known: &'s mut RecentKeys,
+    key_cache: &'s mut KeyCache,
     pub(crate) state: State,
     base: E::Snapshot,
-    touched: [BatchOverlay; 4],
+    overlays: [BatchOverlay; 4],
     /// The batch's rows of `ev`, which do not use the overlay.
     events: BatchEvents,
     changed_bytes: usize,
-    piece_bytes_max: usize,
+    write_bytes_max: usize,
     /// Minimum size of an out-of-line value.
-    large_bytes: usize,
+    out_of_line_bytes_min: usize,
     /// Rows that are written only together with the state row, because no event exists from which to roll them back.
-    rest: Changes,
+    deferred: Changes,
     /// Number of changes made by the current request.
     sub: i64,
-    names: ReferenceRules,
+    reference_rules: ReferenceRules,
     /// Bytes of previous values that this batch's deletes embed.
-    held_bytes: usize,
+    embedded_bytes: usize,
     events_bytes: usize,
     recent: Recent,
     recent_bytes: usize,
@@ -116,7 +116,7 @@ pub(crate) struct Writer<'s, E: Engine> {
 /// A batch that is written and ready to be published.
 pub(crate) struct Written<S> {
     pub(crate) state: State,
-    pub(crate) names: ReferenceRules,
+    pub(crate) reference_rules: ReferenceRules,
     pub(crate) snapshot: S,
     /// Bytes written to `ev`.
     pub(crate) events_bytes: usize,
@@ -134,8 +134,8 @@ pub(crate) struct CountUpdate {
 impl CountUpdate {
     /// Computes new boundaries for the gaps that grew too large. `rows` must already contain the changes.
     pub(crate) fn new<R: Rows>(shared: &Shared, rows: &R, deltas: BTreeMap<Bytes, i64>) -> Self {
-        let crowded = shared.read().count_index.crowded(&deltas);
-        let splits = crowded
+        let oversized = shared.read().count_index.oversized_gaps(&deltas);
+        let splits = oversized
             .into_iter()
             .map(|(low, to)| count_index::place_boundaries(low.clone(), rows.keys(Family::Cur, &low, to.as_deref())));
         let splits = splits.collect();
@@ -155,28 +155,28 @@ impl<'s, E: Engine> Writer<'s, E> {
         engine: &'s E,
         shared: &'s Shared,
         registry: &'s mut Registry,
-        (arena, known): (&'s mut Arena, &'s mut RecentKeys),
+        (arena, key_cache): (&'s mut Arena, &'s mut KeyCache),
         state: State,
-        names: ReferenceRules,
-        (recent_bytes_max, piece_bytes_max, large_bytes): (usize, usize, usize),
+        reference_rules: ReferenceRules,
+        (recent_bytes_max, write_bytes_max, out_of_line_bytes_min): (usize, usize, usize),
     ) -> Self {
         Self {
             engine,
             shared,
             registry,
             arena,
-            known,
+            key_cache,
             state,
             base: engine.snapshot(),
-            touched: Default::default(),
+            overlays: Default::default(),
             events: BatchEvents::default(),
             changed_bytes: 0,
-            piece_bytes_max,
-            large_bytes,
-            rest: Changes::new(),
+            write_bytes_max,
+            out_of_line_bytes_min,
+            deferred: Changes::new(),
             sub: 0,
-            names,
-            held_bytes: 0,
+            reference_rules,
+            embedded_bytes: 0,
             events_bytes: 0,
             recent: Recent::default(),
             recent_bytes: 0,
@@ -190,15 +190,15 @@ impl<'s, E: Engine> Writer<'s, E> {
         // A transaction usually puts the key that it compares.
         keys.dedup();
         // Each put writes one row of `cur` and one of `ev`.
-        self.touched[Family::Cur as usize] = BatchOverlay::with_room(keys.len());
-        self.events = BatchEvents::with_room(keys.len());
-        self.known.warm(keys.iter().map(|wanted| &wanted.key));
+        self.overlays[Family::Cur as usize] = BatchOverlay::with_capacity(keys.len());
+        self.events = BatchEvents::with_capacity(keys.len());
+        self.key_cache.warm(keys.iter().map(|wanted| &wanted.key));
         let (mut cur, mut gone) = (Vec::new(), Vec::new());
         for PrefetchKey { key, value } in keys {
-            match self.known.get(&key) {
-                Latest::Live(summary) if !value && summary.modified.main >= self.names.floor => {}
-                Latest::Live(_) | Latest::Unknown => cur.push(key),
-                Latest::Absent => gone.push(key),
+            match self.key_cache.get(&key) {
+                Lookup::Live(metadata) if !value && metadata.modified.main >= self.reference_rules.floor => {}
+                Lookup::Live(_) | Lookup::Unknown => cur.push(key),
+                Lookup::Absent => gone.push(key),
             }
         }
         self.read(Family::Cur, cur, &mut gone);
@@ -214,7 +214,7 @@ impl<'s, E: Engine> Writer<'s, E> {
                     Some(row) => bytes += row.len(),
                     None => missing.push(key.clone()),
                 }
-                self.touched[family as usize].cache_read(key, row);
+                self.overlays[family as usize].cache_read(key, row);
             }
         }
     }
@@ -231,25 +231,29 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     /// Returns the latest record of a key, without its value.
-    pub(crate) fn summary(&self, key: &[u8]) -> Option<Summary> {
-        match self.known.get(key) {
-            Latest::Live(summary) => Some(summary),
-            Latest::Absent => None,
-            Latest::Unknown => self.get(Family::Cur, key).map(|row| {
+    pub(crate) fn metadata(&self, key: &[u8]) -> Option<KeyMetadata> {
+        match self.key_cache.get(key) {
+            Lookup::Live(metadata) => Some(metadata),
+            Lookup::Absent => None,
+            Lookup::Unknown => self.get(Family::Cur, key).map(|row| {
                 let hash = row_hash(key, &row);
-                Summary::new(&Record::decode(row), hash)
+                KeyMetadata::new(&Record::decode(row), hash)
             }),
         }
     }
 
     /// Sets a key.
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) {
-        let live = self.summary(key);
-        let is_far = live.is_some_and(|live| live.modified.main < self.names.floor);
+        let live = self.metadata(key);
+        let is_far = live.is_some_and(|live| live.modified.main < self.reference_rules.floor);
         let was = PreviousState {
             live,
             row: is_far.then(|| self.get(Family::Cur, key).expect("a live key has a row")),
-            deleted: if live.is_none() { self.revive(key) } else { None },
+            deleted: if live.is_none() {
+                self.remove_tombstone(key)
+            } else {
+                None
+            },
         };
         let at = self.next_change();
         let record = Record {
@@ -266,35 +270,36 @@ impl<'s, E: Engine> Writer<'s, E> {
     pub(crate) fn delete(&mut self, key: &Bytes, record: &Record) {
         let at = self.next_change();
         self.set(Family::Gone, key.clone(), Some(layout::event_key(at)));
-        self.set(Family::Meta, layout::gone_at(at), Some(key.clone()));
+        self.set(Family::Meta, layout::tombstone_at(at), Some(key.clone()));
         let row = record.encode();
         let was = PreviousState {
-            live: Some(Summary::new(record, row_hash(key, &row))),
-            row: self.is_held(at, record, row.len()).then_some(row),
+            live: Some(KeyMetadata::new(record, row_hash(key, &row))),
+            row: self.should_embed(at, record, row.len()).then_some(row),
             deleted: None,
         };
         self.change(at, key, None, &was);
     }
 
     /// Decides whether the delete at `at` embeds the previous record instead of referencing its event.
-    fn is_held(&mut self, at: Revision, record: &Record, bytes: usize) -> bool {
-        let made = record.modified.main;
-        if made >= self.names.floor {
+    fn should_embed(&mut self, at: Revision, record: &Record, bytes: usize) -> bool {
+        let written_at = record.modified.main;
+        if written_at >= self.reference_rules.floor {
             return false;
         }
-        let is_there = made > self.state.compact_revision;
-        let is_much = self.held_bytes + bytes > HELD_BYTES_MAX || self.registry.has_alarm(AlarmType::Nospace);
-        if is_there && is_much && self.names.may_be_far {
-            self.names.far = Some(FarReferences::with(self.names.far, at.main, made));
+        let is_event_retained = written_at > self.state.compact_revision;
+        let must_save_space =
+            self.embedded_bytes + bytes > EMBEDDED_BYTES_MAX || self.registry.has_alarm(AlarmType::Nospace);
+        if is_event_retained && must_save_space && self.reference_rules.allows_far_references {
+            self.reference_rules.far = Some(FarReferences::with(self.reference_rules.far, at.main, written_at));
             return false;
         }
-        self.held_bytes += bytes;
+        self.embedded_bytes += bytes;
         true
     }
 
     /// Sets a row of `meta` that is written with the state row.
     pub(crate) fn set_with_state(&mut self, key: Bytes, row: Option<Bytes>) {
-        self.rest.insert(key, row);
+        self.deferred.insert(key, row);
     }
 
     /// Returns the count-index boundaries on both sides of a key.
@@ -314,10 +319,10 @@ impl<'s, E: Engine> Writer<'s, E> {
     pub(crate) fn finish(mut self) -> Written<E::Snapshot> {
         assert!(self.sub == 0, "a batch ends with a request that has not ended");
         let mut batch = self.take_batch();
-        if let Some(far) = self.names.far {
-            batch.put(Family::Meta, Bytes::from_static(layout::FAR), far.encode());
+        if let Some(far) = self.reference_rules.far {
+            batch.put(Family::Meta, Bytes::from_static(layout::FAR_REFERENCES), far.encode());
         }
-        for (key, row) in std::mem::take(&mut self.rest) {
+        for (key, row) in std::mem::take(&mut self.deferred) {
             match row {
                 Some(row) => batch.put(Family::Meta, key, row),
                 None => batch.delete(Family::Meta, key),
@@ -335,7 +340,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         let recent = (self.recent_bytes <= self.recent_bytes_max).then_some(self.recent);
         Written {
             state: self.state,
-            names: self.names,
+            reference_rules: self.reference_rules,
             snapshot,
             events_bytes: self.events_bytes,
             recent,
@@ -353,35 +358,35 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     /// Removes a key's tombstone, if there is one, and returns the revision of the delete.
-    fn revive(&mut self, key: &Bytes) -> Option<Revision> {
+    fn remove_tombstone(&mut self, key: &Bytes) -> Option<Revision> {
         let before = layout::revision_of(&self.get(Family::Gone, key)?);
         self.set(Family::Gone, key.clone(), None);
-        self.set(Family::Meta, layout::gone_at(before), None);
+        self.set(Family::Meta, layout::tombstone_at(before), None);
         Some(before)
     }
 
     fn change(&mut self, at: Revision, key: &Bytes, record: Option<&Record>, was: &PreviousState) {
         let before = match (was.live, &was.row, was.deleted) {
-            (Some(_), Some(row), _) => Before::Held(row),
-            (Some(live), None, _) => Before::Named(live.modified),
+            (Some(_), Some(row), _) => Before::Embedded(row),
+            (Some(live), None, _) => Before::Referenced(live.modified),
             (None, _, Some(deleted)) => Before::Deleted(deleted),
             (None, _, None) => Before::Nothing,
         };
-        let (event, mut row) = record::seal(key, record, before, self.names.floor, self.arena);
+        let (event, mut row) = record::encode_event(key, record, before, self.reference_rules.floor, self.arena);
         let is = record.zip(row.as_ref());
-        let is = is.map(|(record, row)| Summary::new(record, row_hash(key, row)));
+        let is = is.map(|(record, row)| KeyMetadata::new(record, row_hash(key, row)));
         if mutants::is("rotten-row") && at.main % 100 == 0 {
-            row = row.as_ref().map(rotten);
+            row = row.as_ref().map(corrupted);
         }
-        let bytes = |summary: Option<Summary>| summary.map_or(0, |summary| summary.live_bytes(key));
-        let hash = |summary: Option<Summary>| summary.map(|summary| summary.hash);
-        let lease = |summary: Option<Summary>| summary.map_or(0, |summary| summary.lease);
+        let bytes = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.live_bytes(key));
+        let hash = |metadata: Option<KeyMetadata>| metadata.map(|metadata| metadata.hash);
+        let lease = |metadata: Option<KeyMetadata>| metadata.map_or(0, |metadata| metadata.lease);
         let keys = i64::from(is.is_some()) - i64::from(was.live.is_some());
         if let Some(live) = was.live {
-            self.names.replaced(live.modified.main, bytes(was.live));
-            if live.value_bytes >= self.large_bytes {
-                let place = large_values::place(live.modified, live.value_bytes);
-                self.set(Family::Meta, layout::replaced_at(at), Some(place));
+            self.reference_rules.replaced(live.modified.main, bytes(was.live));
+            if live.value_bytes >= self.out_of_line_bytes_min {
+                let value_key = large_values::value_key(live.modified, live.value_bytes);
+                self.set(Family::Meta, layout::replaced_at(at), Some(value_key));
             }
         }
         self.state.live_bytes += bytes(is) - bytes(was.live);
@@ -397,17 +402,18 @@ impl<'s, E: Engine> Writer<'s, E> {
             *self.counted.entry(boundary).or_default() += keys;
         }
         self.attach(key, lease(was.live), lease(is));
-        self.known.set(key, is);
+        self.key_cache.set(key, is);
         self.keep_recent(Change { at, row: event.clone() });
         let event_key = layout::event_key_in(at, self.arena);
         let bytes = event_key.len() + event.len();
-        let apart = record.map_or(0, |record| record.value.len());
-        self.events_bytes += bytes - if apart >= self.large_bytes { apart } else { 0 };
+        let value_bytes = record.map_or(0, |record| record.value.len());
+        let is_out_of_line = value_bytes >= self.out_of_line_bytes_min;
+        self.events_bytes += bytes - if is_out_of_line { value_bytes } else { 0 };
         self.changed_bytes += ROW_BYTES + bytes;
         self.events.push(event_key, event);
         self.set(Family::Cur, key.clone(), row);
-        if self.changed_bytes > self.piece_bytes_max {
-            self.write_piece();
+        if self.changed_bytes > self.write_bytes_max {
+            self.write_partial_batch();
         }
     }
 
@@ -432,10 +438,10 @@ impl<'s, E: Engine> Writer<'s, E> {
 
     fn set(&mut self, family: Family, key: Bytes, row: Option<Bytes>) {
         self.changed_bytes += ROW_BYTES + key.len() + row.as_ref().map_or(0, Bytes::len);
-        self.touched[family as usize].set(key, row);
+        self.overlays[family as usize].set(key, row);
     }
 
-    fn write_piece(&mut self) {
+    fn write_partial_batch(&mut self) {
         let batch = self.take_batch();
         if !batch.is_empty() {
             self.engine.write(&batch);
@@ -444,10 +450,10 @@ impl<'s, E: Engine> Writer<'s, E> {
     }
 
     fn take_batch(&mut self) -> Batch {
-        let mut batch = Batch::with_room(2 * self.recent.len() + self.rest.len() + 2);
+        let mut batch = Batch::with_capacity(2 * self.recent.len() + self.deferred.len() + 2);
         let mut add = |family, key, row| match row {
             Some(row) if matches!(family, Family::Cur | Family::Ev) => {
-                large_values::put(&mut batch, family, key, row, self.large_bytes);
+                large_values::put(&mut batch, family, key, row, self.out_of_line_bytes_min);
             }
             Some(row) => batch.put(family, key, row),
             None => batch.delete(family, key),
@@ -455,8 +461,8 @@ impl<'s, E: Engine> Writer<'s, E> {
         for (key, row) in std::mem::take(&mut self.events).into_rows() {
             add(Family::Ev, key, row);
         }
-        for (family, touched) in Family::ALL.into_iter().zip(std::mem::take(&mut self.touched)) {
-            for (key, row) in touched.into_changes() {
+        for (family, overlay) in Family::ALL.into_iter().zip(std::mem::take(&mut self.overlays)) {
+            for (key, row) in overlay.into_changes() {
                 add(family, key, row);
             }
         }
@@ -466,7 +472,7 @@ impl<'s, E: Engine> Writer<'s, E> {
 }
 
 /// Flips one bit in the row's last byte, which belongs to the value.
-fn rotten(row: &Bytes) -> Bytes {
+fn corrupted(row: &Bytes) -> Bytes {
     let mut row = row.to_vec();
     if let Some(last) = row.last_mut() {
         *last ^= 1;

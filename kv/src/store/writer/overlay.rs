@@ -13,13 +13,13 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A row, or `None` if it is absent or deleted.
-pub(crate) type Held = Option<Bytes>;
+pub(crate) type MaybeRow = Option<Bytes>;
 
 #[derive(Debug)]
 struct Slot {
     hash: u64,
     key: Bytes,
-    row: Held,
+    row: MaybeRow,
     is_changed: bool,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct BatchOverlay {
 
 impl BatchOverlay {
     /// Creates an empty overlay with capacity for `rows` rows.
-    pub(crate) fn with_room(rows: usize) -> Self {
+    pub(crate) fn with_capacity(rows: usize) -> Self {
         Self {
             slots: Vec::with_capacity(rows),
             buckets: vec![0; (2 * rows).next_power_of_two()],
@@ -44,13 +44,13 @@ impl BatchOverlay {
     }
 
     /// Returns the row if the batch has read or changed it.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&Held> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&MaybeRow> {
         let position = self.find(xxh3_64(key), key).ok()?;
         Some(&self.slots[position].row)
     }
 
     /// Caches a row that was read, unless the key is already present.
-    pub(crate) fn cache_read(&mut self, key: Bytes, row: Held) {
+    pub(crate) fn cache_read(&mut self, key: Bytes, row: MaybeRow) {
         self.reserve();
         let hash = xxh3_64(&key);
         if let Err(bucket) = self.find(hash, &key) {
@@ -59,7 +59,7 @@ impl BatchOverlay {
     }
 
     /// Changes a row.
-    pub(crate) fn set(&mut self, key: Bytes, row: Held) {
+    pub(crate) fn set(&mut self, key: Bytes, row: MaybeRow) {
         self.reserve();
         let hash = xxh3_64(&key);
         let position = match self.find(hash, &key) {
@@ -76,7 +76,7 @@ impl BatchOverlay {
     }
 
     /// Returns the changed rows in `[from, to)`, in order.
-    pub(crate) fn changes_in(&self, from: &[u8], to: Option<&[u8]>) -> impl Iterator<Item = (&Bytes, &Held)> {
+    pub(crate) fn changes_in(&self, from: &[u8], to: Option<&[u8]>) -> impl Iterator<Item = (&Bytes, &MaybeRow)> {
         let is_empty = to.is_some_and(|to| to <= from);
         let changed = || self.slots.iter().enumerate().filter(|(_, slot)| slot.is_changed);
         let ordered = self
@@ -92,7 +92,7 @@ impl BatchOverlay {
     }
 
     /// Returns all changes in key order, in which the engine inserts them fastest.
-    pub(crate) fn into_changes(self) -> impl Iterator<Item = (Bytes, Held)> {
+    pub(crate) fn into_changes(self) -> impl Iterator<Item = (Bytes, MaybeRow)> {
         let mut changed: Vec<Slot> = self.slots.into_iter().filter(|slot| slot.is_changed).collect();
         let order = order(&changed, |slot| &slot.key);
         order.into_iter().map(move |position| {
@@ -101,7 +101,7 @@ impl BatchOverlay {
         })
     }
 
-    fn add(&mut self, bucket: usize, hash: u64, key: Bytes, row: Held, is_changed: bool) -> usize {
+    fn add(&mut self, bucket: usize, hash: u64, key: Bytes, row: MaybeRow, is_changed: bool) -> usize {
         let slot = Slot {
             hash,
             key,
@@ -193,41 +193,41 @@ mod tests {
 
     #[test]
     fn finds_read_and_changed_rows() {
-        let mut touched = BatchOverlay::default();
-        assert_eq!(touched.get(b"a"), None);
-        touched.cache_read(key(1), Some("old".into()));
-        assert_eq!(touched.get(&key(1)), Some(&Some("old".into())));
+        let mut overlay = BatchOverlay::default();
+        assert_eq!(overlay.get(b"a"), None);
+        overlay.cache_read(key(1), Some("old".into()));
+        assert_eq!(overlay.get(&key(1)), Some(&Some("old".into())));
         for number in (0..1000).rev() {
-            touched.set(key(number), (number % 3 > 0).then(|| key(number)));
+            overlay.set(key(number), (number % 3 > 0).then(|| key(number)));
         }
         assert_eq!(
-            touched.get(&key(1)),
+            overlay.get(&key(1)),
             Some(&Some(key(1))),
             "the change replaces the row that was read"
         );
-        assert_eq!(touched.get(&key(999)), Some(&None));
-        assert_eq!(touched.get(&key(1000)), None);
-        let changes: Vec<_> = touched.into_changes().map(|(key, _)| key).collect();
+        assert_eq!(overlay.get(&key(999)), Some(&None));
+        assert_eq!(overlay.get(&key(1000)), None);
+        let changes: Vec<_> = overlay.into_changes().map(|(key, _)| key).collect();
         assert_eq!(changes, (0..1000).map(key).collect::<Vec<_>>());
     }
 
     #[test]
     fn ordered_index_includes_later_changes() {
-        let mut touched = BatchOverlay::default();
-        touched.cache_read(key(2), Some("unchanged".into()));
-        touched.set(key(3), Some("x".into()));
-        let in_range = |touched: &BatchOverlay, from, to: Option<u32>| {
+        let mut overlay = BatchOverlay::default();
+        overlay.cache_read(key(2), Some("unchanged".into()));
+        overlay.set(key(3), Some("x".into()));
+        let in_range = |overlay: &BatchOverlay, from, to: Option<u32>| {
             let (from, to) = (key(from), to.map(key));
-            let found = touched.changes_in(&from, to.as_deref());
+            let found = overlay.changes_in(&from, to.as_deref());
             found.map(|(key, row)| (key.clone(), row.clone())).collect::<Vec<_>>()
         };
-        assert_eq!(in_range(&touched, 0, None), [(key(3), Some("x".into()))]);
-        touched.set(key(1), None);
-        touched.set(key(3), None);
-        touched.set(key(5), None);
-        assert_eq!(in_range(&touched, 1, Some(5)), [(key(1), None), (key(3), None)]);
-        assert_eq!(in_range(&touched, 5, Some(1)), []);
-        assert_eq!(in_range(&touched, 3, Some(3)), []);
+        assert_eq!(in_range(&overlay, 0, None), [(key(3), Some("x".into()))]);
+        overlay.set(key(1), None);
+        overlay.set(key(3), None);
+        overlay.set(key(5), None);
+        assert_eq!(in_range(&overlay, 1, Some(5)), [(key(1), None), (key(3), None)]);
+        assert_eq!(in_range(&overlay, 5, Some(1)), []);
+        assert_eq!(in_range(&overlay, 3, Some(3)), []);
     }
 
     #[test]

@@ -3,31 +3,31 @@
 use super::Writer;
 use crate::{
     engine::{Engine, Family, Row, Rows},
-    store::writer::overlay::Held,
+    store::writer::overlay::MaybeRow,
 };
 use bytes::Bytes;
 use std::{cmp::Ordering, iter::Peekable, ops::ControlFlow};
 
 impl<E: Engine> Rows for Writer<'_, E> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        let touched = match family {
+        let changed = match family {
             Family::Ev => self.events.get(key),
-            family => self.touched[family as usize].get(key),
+            family => self.overlays[family as usize].get(key),
         };
-        touched.map_or_else(|| self.base.get(family, key), Clone::clone)
+        changed.map_or_else(|| self.base.get(family, key), Clone::clone)
     }
 
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
-        // Of one of the two there are none.
+        // The batch's rows of `ev` are in `events`, and all others in the overlays, so only one source is used.
         let events = (family == Family::Ev).then(|| self.events.in_range(from, to));
-        let touched = (family != Family::Ev).then(|| self.touched[family as usize].changes_in(from, to));
-        let mut over = events
+        let changed = (family != Family::Ev).then(|| self.overlays[family as usize].changes_in(from, to));
+        let mut changes = events
             .into_iter()
             .flatten()
-            .chain(touched.into_iter().flatten())
+            .chain(changed.into_iter().flatten())
             .peekable();
-        let mut under = self.base.scan(family, from, to).peekable();
-        std::iter::from_fn(move || next_row(&mut under, &mut over))
+        let mut stored = self.base.scan(family, from, to).peekable();
+        std::iter::from_fn(move || next_row(&mut stored, &mut changes))
     }
 
     fn measure(
@@ -38,7 +38,7 @@ impl<E: Engine> Rows for Writer<'_, E> {
         see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) {
         // The snapshot can skip out-of-line values, but it does not know this batch's changes.
-        if family != Family::Ev && self.touched[family as usize].changes_in(from, to).next().is_none() {
+        if family != Family::Ev && self.overlays[family as usize].changes_in(from, to).next().is_none() {
             self.base.measure(family, from, to, see);
         } else {
             self.visit(family, from, to, see);
@@ -46,22 +46,22 @@ impl<E: Engine> Rows for Writer<'_, E> {
     }
 }
 
-/// The next row of two sources, of which `over` decides where both have a key.
+/// Returns the next row of the merged sources. A change replaces or deletes the stored row with the same key.
 fn next_row<'a>(
-    under: &mut Peekable<impl Iterator<Item = Row>>,
-    over: &mut Peekable<impl Iterator<Item = (&'a Bytes, &'a Held)>>,
+    stored: &mut Peekable<impl Iterator<Item = Row>>,
+    changes: &mut Peekable<impl Iterator<Item = (&'a Bytes, &'a MaybeRow)>>,
 ) -> Option<Row> {
     loop {
-        let Some((key, row)) = over.peek() else {
-            return under.next();
+        let Some((key, row)) = changes.peek() else {
+            return stored.next();
         };
-        match under.peek().map_or(Ordering::Greater, |(under, _)| under.cmp(key)) {
-            Ordering::Less => return under.next(),
-            Ordering::Equal => drop(under.next()),
+        match stored.peek().map_or(Ordering::Greater, |(stored, _)| stored.cmp(key)) {
+            Ordering::Less => return stored.next(),
+            Ordering::Equal => drop(stored.next()),
             Ordering::Greater => {}
         }
         let row = row.as_ref().map(|row| ((*key).clone(), row.clone()));
-        over.next();
+        changes.next();
         if row.is_some() {
             return row;
         }
