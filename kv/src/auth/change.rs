@@ -252,9 +252,9 @@ impl Auth {
                 key: Bytes::copy_from_slice(key),
                 range_end: Bytes::copy_from_slice(end),
             };
-            match permissions.binary_search_by(|granted| (&granted.key, &granted.range_end).cmp(&(key, end))) {
+            match permissions.binary_search_by(|existing| (&existing.key, &existing.range_end).cmp(&(key, end))) {
                 Ok(same) => permissions[same] = granted,
-                Err(place) => permissions.insert(place, granted),
+                Err(position) => permissions.insert(position, granted),
             }
         })
     }
