@@ -1,6 +1,6 @@
 //! The table of replicated commands and their properties.
 //!
-//! A new command needs a row here, an operation in `node/command.proto` and a match arm in `kv/src/apply.rs`. The
+//! A new command needs a row here, an operation in `node/command.proto` and a match arm in `kv/src/store/apply`. The
 //! properties that apply reads (`subject`, `growth`, `askers`) and the fields of existing commands are part of the data
 //! format. All members must compute the same result, so these change only with a new cluster version.
 

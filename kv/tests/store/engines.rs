@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use kv::{
-    MemoryEngine, RocksEngine, RocksOptions, Verified,
+    MemoryEngine, RocksEngine, RocksOptions, VerifyProgress,
     engine::{Batch, Cached, Engine, Family, FileError, Rows, Snapshot},
 };
 use std::{fs, path::Path, thread, time::Duration};
@@ -250,7 +250,7 @@ fn missing_current_file_is_reported_as_damage() {
 
 /// Runs a full scrub and returns its number of steps.
 fn scrub(engine: &RocksEngine) -> Result<usize, FileError> {
-    let (mut next, mut steps) = (Some(Verified::default()), 0);
+    let (mut next, mut steps) = (Some(VerifyProgress::default()), 0);
     while let Some(from) = next {
         next = engine.verify_checksums(&from)?;
         steps += 1;

@@ -102,8 +102,8 @@ impl Full {
 
 fn options() -> StoreOptions {
     StoreOptions {
-        ring_bytes: 1 << 20,
-        reach_bytes: 1 << 20,
+        event_cache_bytes: 1 << 20,
+        reference_window_bytes: 1 << 20,
         ..StoreOptions::default()
     }
 }

@@ -10,7 +10,7 @@ use kv::{
     LeaseChange, LogEntry, MemoryEngine, PrevKv, Response, RocksEngine, RocksOptions, Store, StoreOptions,
     backup::{Export, Gap, Import, Status},
     bolt::Reader,
-    engine::{Batch, Engine, Family, Void},
+    engine::{Batch, Engine, Family, ObsoleteFiles},
 };
 use model::{Model, header};
 use proptest::{collection::vec, option, prelude::*, sample::select};
@@ -277,8 +277,8 @@ fn assert_reads<E: Engine>(store: &Store<E>, model: &Model, ranges: &[RangeReque
             .collect();
         assert_eq!(view.lease_keys(*lease), attached);
     }
-    assert_eq!(view.hash_kv(0).unwrap(), view.hash_kv_kept());
-    assert!(view.are_rows_sound(|| {}));
+    assert_eq!(view.hash_kv(0).unwrap(), view.hash_kv_maintained());
+    assert!(view.verify_rows(|| {}));
     for request in ranges {
         let wanted = model.range(request);
         assert_eq!(view.range(request), wanted, "{request:?}");
@@ -399,11 +399,11 @@ impl Engine for Recorder {
         self.inner.get_persisted(family, key)
     }
 
-    fn set_aside(&self, family: Family, last: &[u8]) {
-        self.inner.set_aside(family, last);
+    fn prepare_reclaim(&self, family: Family, last: &[u8]) {
+        self.inner.prepare_reclaim(family, last);
     }
 
-    fn reclaim(&self, family: Family, last: &[u8]) -> Void {
+    fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles {
         self.inner.reclaim(family, last)
     }
 
@@ -416,15 +416,20 @@ impl Engine for Recorder {
     }
 }
 
-fn options(ring_bytes: usize, reach_bytes: usize, piece_bytes_max: usize, large_bytes: usize) -> StoreOptions {
+fn options(
+    event_cache_bytes: usize,
+    reference_window_bytes: usize,
+    write_bytes_max: usize,
+    out_of_line_bytes_min: usize,
+) -> StoreOptions {
     StoreOptions {
-        ring_bytes,
-        reach_bytes,
+        event_cache_bytes,
+        reference_window_bytes,
         // Small enough to cause evictions.
-        known_keys: 4,
+        cached_keys: 4,
         growth_max: 2,
-        piece_bytes_max,
-        large_bytes,
+        write_bytes_max,
+        out_of_line_bytes_min,
     }
 }
 
@@ -469,7 +474,7 @@ proptest! {
         let mut outcomes = vec![];
         for chunk in entries.chunks(per_apply) {
             outcomes.extend(store.apply_and_respond(chunk, |_| 0..));
-            prop_assert_eq!(store.view().hash_kv(0).unwrap(), store.view().hash_kv_kept());
+            prop_assert_eq!(store.view().hash_kv(0).unwrap(), store.view().hash_kv_maintained());
         }
         for ((outcome, entry), wanted) in outcomes.iter().zip(&entries).zip(answers) {
             prop_assert_eq!(outcome.index, entry.index);
@@ -531,7 +536,7 @@ proptest! {
             prop_assert_eq!(view.range(request), model.range(request));
             prop_assert_eq!(view.range_encoded(request).map(decoded), model.range(request));
         }
-        prop_assert_eq!(view.hash_kv(0).unwrap(), view.hash_kv_kept());
+        prop_assert_eq!(view.hash_kv(0).unwrap(), view.hash_kv_maintained());
     }
 
     #[test]
@@ -610,7 +615,7 @@ proptest! {
             let place = source.view().place();
             source.apply(std::slice::from_ref(entry));
             // An entry that compacts its own revisions cannot be followed.
-            let Ok(changes) = source.view().changes_behind(&place, usize::MAX) else { break };
+            let Ok(changes) = source.view().changes_after(&place, usize::MAX) else { break };
             let known = sent.len();
             sent.extend(changes);
             // The second request simulates a delayed duplicate.
@@ -626,7 +631,7 @@ proptest! {
             let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
             prop_assert_eq!(theirs.range(&all), ours.range(&all));
             prop_assert_eq!(theirs.leases(), ours.leases());
-            assert!(theirs.are_rows_sound(|| {}));
+            assert!(theirs.verify_rows(|| {}));
         }
     }
 
@@ -652,7 +657,7 @@ proptest! {
         }
         let (view, mut changes) = (store.view(), Vec::new());
         loop {
-            match view.changes_behind(&place, page_bytes) {
+            match view.changes_after(&place, page_bytes) {
                 Ok(page) if page.is_empty() => break,
                 Ok(page) => {
                     place = page.last().unwrap().place.unwrap();
@@ -674,13 +679,13 @@ proptest! {
         for page in changes.chunks(3) {
             made.replay(page, if back == 0 { i64::MAX } else { last }).unwrap();
         }
-        made.found(0, place, members);
+        made.finish_restore(0, place, members);
         let made = start(engine.crash(), options(1000, 1000, 300, large)).view();
         prop_assert_eq!(made.revision(), last);
-        assert!(made.are_rows_sound(|| {}));
+        assert!(made.verify_rows(|| {}));
         let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), revision: last, ..Default::default() };
         prop_assert_eq!(made.range(&all).unwrap().kvs, view.range(&all).unwrap().kvs);
-        prop_assert_eq!(made.changes_behind(&made.place(), 1), Ok(vec![]), "its own archive can begin here");
+        prop_assert_eq!(made.changes_after(&made.place(), 1), Ok(vec![]), "its own archive can begin here");
         if back == 0 {
             prop_assert_eq!(made.leases(), view.leases());
             for lease in view.leases() {
@@ -781,7 +786,7 @@ fn prev_kv_of_a_cached_event_may_need_the_disk() {
         engine,
         StoreOptions {
             // Fits only one event.
-            ring_bytes: 100,
+            event_cache_bytes: 100,
             ..StoreOptions::default()
         },
     );
@@ -936,7 +941,7 @@ fn large_response_is_encoded_in_chunks() {
     let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();
     // Stores some of the values out of line.
     let options = StoreOptions {
-        large_bytes: 1_000,
+        out_of_line_bytes_min: 1_000,
         ..StoreOptions::default()
     };
     let mut store = start(engine, options);

@@ -102,7 +102,7 @@ fn fill(
         drop(engine);
         let mut store = directory.open_store().map_err(StartError::of_state)?;
         let place = replay(&mut store)?;
-        store.found(import.bump_revision, place, |state| members(state, place))
+        store.finish_restore(import.bump_revision, place, |state| members(state, place))
     } else {
         let imported = import.run(&engine, &file, |state| members(state, Place::default()), progress);
         drop(engine);

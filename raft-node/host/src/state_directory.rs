@@ -21,7 +21,7 @@ use std::{
 
 use kv::{
     RocksEngine, RocksOptions, Store, StoreOptions,
-    engine::{FileError, Void},
+    engine::{FileError, ObsoleteFiles},
 };
 use replica::log::EntryId;
 
@@ -51,7 +51,7 @@ impl StateDirectory {
             if name.starts_with(OUTGOING) || name.starts_with(VOID) {
                 remove(&entry.path())?;
             } else if entry.file_type()?.is_dir() {
-                RocksEngine::remove_void(&entry.path())?;
+                RocksEngine::remove_obsolete_files(&entry.path())?;
             }
         }
         Ok(())
@@ -104,7 +104,7 @@ impl StateDirectory {
         let default = StoreOptions::default();
         let options = StoreOptions {
             // Compacted events are kept while later ones may reference them. A small disk keeps fewer.
-            reach_bytes: default.reach_bytes.min(self.options.file_bytes as usize),
+            reference_window_bytes: default.reference_window_bytes.min(self.options.file_bytes as usize),
             growth_max: if self.options.file_bytes < RocksOptions::default().file_bytes {
                 1
             } else {
@@ -189,7 +189,7 @@ impl StateDirectory {
     }
 
     /// Renames an inactive state or a checkpoint for deletion and returns its files. It must have no readers.
-    pub fn give_up(directory: &Path) -> io::Result<Option<Void>> {
+    pub fn give_up(directory: &Path) -> io::Result<Option<ObsoleteFiles>> {
         let root = directory.parent().unwrap_or(Path::new("."));
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
         // The state may be active, if the leader missed our installation and resent the snapshot.
@@ -200,7 +200,7 @@ impl StateDirectory {
         let mut voids = (0..).map(|number| root.join(format!("{VOID}{name}-{number}")));
         let void = voids.find(|void| !void.exists()).expect("the range is unbounded");
         fs::rename(directory, &void)?;
-        Void::directory(&void).map(Some)
+        ObsoleteFiles::directory(&void).map(Some)
     }
 
     /// Removes a directory if it exists.

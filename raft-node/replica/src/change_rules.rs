@@ -1,6 +1,6 @@
 //! Decides whether a membership change is safe now. The leader checks this just before it proposes one. Checks that
 //! depend on reachability and replication progress are here. Checks on the member table itself are in
-//! `kv/src/members.rs`.
+//! `kv/src/store/apply/members.rs`.
 //!
 //! A quorum of the resulting voters must have served clients before, be reachable now, and have been reachable for 5 s.
 //! The 5 s rule is skipped where a member is already missing: when an unreachable member is removed or a learner is

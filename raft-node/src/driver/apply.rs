@@ -342,7 +342,7 @@ impl ApplyThread {
     fn update_owed_bytes(&self) {
         let view = self.store.view();
         let unflushed = (self.unflushed_bytes + self.flushing_bytes) as u64;
-        let owed = owed_bytes(unflushed, view.keys_total(), self.store.unnamed_bytes());
+        let owed = owed_bytes(unflushed, view.keys_total(), self.store.delete_rewrite_bytes());
         self.published.owed_bytes.store(owed, Ordering::Relaxed);
     }
 
@@ -390,14 +390,15 @@ impl ApplyThread {
         let unflushed = self.store.applied().index.saturating_sub(self.flushed);
         let is_log_long =
             unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
-        let has_void = self.store.has_void();
+        let has_obsolete_files = self.store.has_obsolete_files();
         // Deletes free space only when flushed, and are too small to trigger a flush by size.
-        let is_wanted = (unflushed > 0 || has_void) && self.published.is_short_of_space.load(Ordering::Relaxed);
+        let is_wanted =
+            (unflushed > 0 || has_obsolete_files) && self.published.is_short_of_space.load(Ordering::Relaxed);
         let has_many_revisions =
             self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
         // All members apply a compaction at the same time. If they all flushed then, every quorum would be slow.
         let has_paused = self.flushed_at.elapsed() >= self.state_directory.flush_pause();
-        let is_due = is_log_long || is_wanted || (has_paused && (has_many_revisions || has_void));
+        let is_due = is_log_long || is_wanted || (has_paused && (has_many_revisions || has_obsolete_files));
         let is_burst_over =
             self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
         if is_due || is_burst_over {

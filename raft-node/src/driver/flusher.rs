@@ -23,7 +23,7 @@ use std::{
 use host::state_directory::StateDirectory;
 use kv::{
     Applied, Flush, Store,
-    engine::{self, Engine, Void},
+    engine::{self, Engine, ObsoleteFiles},
 };
 use proto::node::Membership;
 use slog::{Logger, warn};
@@ -177,7 +177,7 @@ struct Worker<E> {
     finished: SyncSender<Done>,
     apply: Arc<Inbox<ApplyTask>>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
-    voids: Vec<Void>,
+    voids: Vec<ObsoleteFiles>,
     /// Replaced states, each with the time of its replacement.
     superseded: Vec<(Instant, PathBuf)>,
     /// When to return the memory of a burst to the kernel.
@@ -218,7 +218,7 @@ impl<E: Engine> Worker<E> {
 
     fn make_room_if_short(&mut self) {
         if (self.is_short_of_space)() {
-            self.voids.drain(..).for_each(Void::remove);
+            self.voids.drain(..).for_each(ObsoleteFiles::remove);
         }
     }
 
@@ -344,10 +344,10 @@ mod tests {
             self.inner.get_persisted(family, key)
         }
 
-        fn set_aside(&self, _: Family, _: &[u8]) {}
+        fn prepare_reclaim(&self, _: Family, _: &[u8]) {}
 
-        fn reclaim(&self, _: Family, _: &[u8]) -> Void {
-            Void::new(self.void.clone())
+        fn reclaim(&self, _: Family, _: &[u8]) -> ObsoleteFiles {
+            ObsoleteFiles::new(self.void.clone())
         }
 
         fn checkpoint(&self, _: &Path) -> Result<(), String> {

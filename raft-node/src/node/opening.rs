@@ -171,10 +171,10 @@ pub(super) fn open(
 /// Rejects a state that is marked as corrupt or fails the initial corruption check.
 fn check_state(config: &Config, data_dir: &DataDir, store: &Store<RocksEngine>) -> Result<(), StartError> {
     let view = store.view();
-    if view.is_given_up(data_dir.member.0) {
+    if view.is_marked_corrupt(data_dir.member.0) {
         return Err(StartError::new(Cause::DamagedFile, integrity::given_up()));
     }
-    if config.initial_corrupt_check && !view.are_rows_sound(|| {}) {
+    if config.initial_corrupt_check && !view.verify_rows(|| {}) {
         let text = format!(
             "the state in {} is damaged: its keys are not what was written. {}",
             data_dir.kv.display(),

@@ -25,7 +25,7 @@ use std::{
 
 use host::disks::Disks;
 use kv::{
-    Verified,
+    VerifyProgress,
     engine::{Engine as _, FileError},
 };
 use proto::{
@@ -264,7 +264,7 @@ async fn scrub_files(node: Arc<Node>, log: RocksReader) {
 /// Verifies all files once. The state may be large, so it is read in small steps with long pauses to protect latency.
 async fn scrub(node: &Node, log: RocksReader) -> Result<(), FileError> {
     blocking(move || log.verify_checksums()).await?;
-    let mut next = Some(Verified::default());
+    let mut next = Some(VerifyProgress::default());
     while let Some(from) = next {
         let engine = node.published.engine.load_full();
         let began = Instant::now();

@@ -140,7 +140,7 @@ impl Target {
         };
         match retry(&self.client, async |client| client.follow(&end).await).await {
             // An earlier attempt succeeded, but its response was lost.
-            Err(Error::Server { text, .. }) if text == kv::FOLLOWS_NOBODY.text() => Ok(()),
+            Err(Error::Server { text, .. }) if text == kv::NOT_FOLLOWING.text() => Ok(()),
             result => Ok(result.map(drop)?),
         }
     }

@@ -4,7 +4,7 @@
 use crate::rng::mix;
 use kv::{
     MemoryEngine,
-    engine::{Batch, Engine, Family, Void, memory::MemorySnapshot},
+    engine::{Batch, Engine, Family, ObsoleteFiles, memory::MemorySnapshot},
 };
 use std::{
     path::Path,
@@ -75,11 +75,11 @@ impl Engine for SimEngine {
         self.rows.get_persisted(family, key)
     }
 
-    fn set_aside(&self, family: Family, last: &[u8]) {
-        self.rows.set_aside(family, last);
+    fn prepare_reclaim(&self, family: Family, last: &[u8]) {
+        self.rows.prepare_reclaim(family, last);
     }
 
-    fn reclaim(&self, family: Family, last: &[u8]) -> Void {
+    fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles {
         self.rows.reclaim(family, last)
     }
 

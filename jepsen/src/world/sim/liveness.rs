@@ -172,7 +172,7 @@ impl World {
         let walked = view.hash_kv(0);
         assert_eq!(
             walked,
-            Ok(view.hash_kv_kept()),
+            Ok(view.hash_kv_maintained()),
             "member {index}: the incremental hash differs from a full scan"
         );
         let leases = view.leases();

@@ -144,12 +144,12 @@ impl Swarm {
             engine_flush_every: rng.pick(&[0, 7, 50]),
             // Tiny sizes make rare paths common: events from the disk, writes in several pieces.
             store: StoreOptions {
-                ring_bytes: rng.pick(&[0, 1 << 10, 64 << 10, 64 << 20]),
-                reach_bytes: rng.pick(&[0, 1 << 10, 64 << 20]),
-                known_keys: rng.pick(&[2, 16, 1 << 10]),
+                event_cache_bytes: rng.pick(&[0, 1 << 10, 64 << 10, 64 << 20]),
+                reference_window_bytes: rng.pick(&[0, 1 << 10, 64 << 20]),
+                cached_keys: rng.pick(&[2, 16, 1 << 10]),
                 growth_max: 2,
-                piece_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
-                large_bytes: rng.pick(&[1, 1 << 20]),
+                write_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
+                out_of_line_bytes_min: rng.pick(&[1, 1 << 20]),
             },
             is_patient: false,
             has_guest: false,

@@ -152,7 +152,7 @@ impl<M: Member> Context<M> {
         let principal = self.principal(token_of(metadata))?;
         match rpc.who() {
             Who::Root => view.auth().may_administer(&principal),
-            _ => view.auth().may_ask(&principal),
+            _ => view.auth().check_credentials(&principal),
         }?;
         Ok(principal)
     }

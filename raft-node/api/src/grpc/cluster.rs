@@ -1,6 +1,7 @@
 //! The Cluster service, which lists and changes members. As in etcd, its response headers have revision 0.
 //!
-//! Changes are carried out in `membership`, and validated in `replica/src/change_rules.rs` and `kv/src/members.rs`.
+//! Changes are carried out in `membership`, and validated in `replica/src/change_rules.rs` and
+//! `kv/src/store/apply/members.rs`.
 
 use super::{caller::Caller, header::header, member::Member, membership};
 use host::Url;

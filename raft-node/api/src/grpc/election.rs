@@ -88,7 +88,7 @@ pub(super) async fn answer_observe<M: Member>(request: Request<M>) -> Result<Res
     let (head, message) = request.message().await?;
     let request: LeaderRequest = decoded(message)?;
     let mut call = head.begin().await?;
-    call.caller.principal = call.caller.principal.whatever_password();
+    call.caller.principal = call.caller.principal.for_open_stream();
     let queue = LockQueue::new(&head, &call);
     let started = call.into_stream();
     Ok(ResponseBody::stream(Observer {

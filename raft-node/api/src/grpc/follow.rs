@@ -29,7 +29,7 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
         }),
         Ok(other) => panic!("a Follow command was applied as {other:?}"),
         // Only a cluster created as a follower has the cluster version that this command requires.
-        Err(Error::NotCapable) => Err(::kv::FOLLOWS_NOBODY),
+        Err(Error::NotCapable) => Err(::kv::NOT_FOLLOWING),
         Err(error) => Err(error),
     }
 }

@@ -44,7 +44,7 @@ pub(super) async fn answer_keep_alives<M: Member>(request: Request<M>) -> Result
     Ok(ResponseBody::stream(KeepAlives {
         context: head.context,
         started,
-        principal: caller.principal.whatever_password(),
+        principal: caller.principal.for_open_stream(),
         trace: caller.trace,
         requests,
         ending,

@@ -82,7 +82,7 @@ impl Viewer {
 
     /// Returns whether an existing watch is still authorized.
     pub fn may_continue(&self, range: &KeyRange) -> bool {
-        let principal = self.principal.clone().map(Principal::whatever_password);
+        let principal = self.principal.clone().map(Principal::for_open_stream);
         principal.is_ok_and(|principal| self.auth.may_read(&principal, range).is_ok())
     }
 }

@@ -118,11 +118,11 @@ fn take_one(left: &AtomicU64) -> bool {
 }
 
 impl Fake {
-    pub fn new(limits: Limits, ring_bytes: usize) -> Self {
+    pub fn new(limits: Limits, event_cache_bytes: usize) -> Self {
         let mut store = Store::open(
             MemoryEngine::new(),
             StoreOptions {
-                ring_bytes,
+                event_cache_bytes,
                 ..StoreOptions::default()
             },
         );
@@ -414,13 +414,13 @@ impl Served {
         Self::with(limits(), 64 << 20)
     }
 
-    pub fn with(limits: Limits, ring_bytes: usize) -> Self {
-        Self::behind(limits, ring_bytes, Acceptor::default())
+    pub fn with(limits: Limits, event_cache_bytes: usize) -> Self {
+        Self::behind(limits, event_cache_bytes, Acceptor::default())
     }
 
     /// Serves through `acceptor`. The returned channel is plaintext, which some acceptors refuse.
-    pub fn behind(limits: Limits, ring_bytes: usize, acceptor: Acceptor) -> Self {
-        let fake = Arc::new(Fake::new(limits, ring_bytes));
+    pub fn behind(limits: Limits, event_cache_bytes: usize, acceptor: Acceptor) -> Self {
+        let fake = Arc::new(Fake::new(limits, event_cache_bytes));
         let counters = Arc::new(RpcCounters::default());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -106,7 +106,7 @@ pub fn save_offline(
         last_term: store.applied().term,
         replayed: last_index - flushed,
         beyond_commit: last_index.saturating_sub(committed),
-        is_corrupt: view.is_given_up(source.member.0),
+        is_corrupt: view.is_marked_corrupt(source.member.0),
     })
 }
 

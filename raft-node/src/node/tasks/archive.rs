@@ -112,7 +112,7 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
     }
     while *node.published.leader.borrow() == node.identity.member_id {
         let (view, place) = (node.latest(), line.place().unwrap_or_default());
-        match blocking(move || view.changes_behind(&place, limits::ARCHIVE_PIECE_BYTES)).await {
+        match blocking(move || view.changes_after(&place, limits::ARCHIVE_PIECE_BYTES)).await {
             Ok(entries) if entries.is_empty() => node.archive_progress.is_behind_since(0),
             Ok(entries) => {
                 let first = entries[0].journal.as_ref();

@@ -17,7 +17,7 @@ use std::{
 };
 
 use host::{MemberId, priority};
-use kv::Agreed;
+use kv::IndexedHash;
 use proto::{
     INTEGRITY_FROM,
     etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
@@ -37,7 +37,7 @@ const HASH_VERSION: u64 = 1;
 
 /// Returns this member's state hashes as JSON.
 pub fn page(view: &View) -> String {
-    let hashes = view.agreed_hashes();
+    let hashes = view.recent_state_hashes();
     let hashes: Vec<_> = hashes
         .iter()
         .map(|(index, hash)| json!([index, format!("{hash:x}")]))
@@ -45,7 +45,7 @@ pub fn page(view: &View) -> String {
     json!({"of": HASH_VERSION, "hashes": hashes}).to_string()
 }
 
-fn read_page(body: &str) -> Option<Vec<Agreed>> {
+fn read_page(body: &str) -> Option<Vec<IndexedHash>> {
     let page: Value = serde_json::from_str(body).ok()?;
     if page["of"].as_u64() != Some(HASH_VERSION) {
         return None;
@@ -66,7 +66,7 @@ enum Verdict {
 }
 
 /// Compares the hashes at the log index that the most voters have reported.
-fn compare_hashes(reports: &BTreeMap<u64, Vec<Agreed>>, voters: &BTreeSet<u64>) -> Verdict {
+fn compare_hashes(reports: &BTreeMap<u64, Vec<IndexedHash>>, voters: &BTreeSet<u64>) -> Verdict {
     let mut by_index: BTreeMap<u64, BTreeMap<u64, u64>> = BTreeMap::new();
     for (member, hashes) in reports {
         for (index, hash) in hashes {
@@ -117,7 +117,7 @@ pub async fn compare(node: Arc<Node>) {
         match verdict {
             Verdict::Same => {}
             Verdict::Differ(index, members) => {
-                for member in members.into_iter().filter(|member| !view.is_given_up(*member)) {
+                for member in members.into_iter().filter(|member| !view.is_marked_corrupt(*member)) {
                     error!(node.logger, "the state of a member differs from that of the others"; "index" => index,
                         "member" => %MemberId(member));
                     raise_alarm(&node, member).await;
@@ -135,14 +135,14 @@ pub async fn compare(node: Arc<Node>) {
     }
 }
 
-async fn ask_all(node: &Node) -> BTreeMap<u64, Vec<Agreed>> {
+async fn ask_all(node: &Node) -> BTreeMap<u64, Vec<IndexedHash>> {
     let reports =
         node.ask_others(|other| read_page(&other.page(PAGE)?).ok_or_else(|| "no hashes of this kind".to_owned()));
     let reports = reports
         .await
         .into_iter()
         .filter_map(|(member, reports)| Some((member, reports.ok()?)));
-    let own = (node.identity.member_id, node.latest().agreed_hashes());
+    let own = (node.identity.member_id, node.latest().recent_state_hashes());
     reports.chain([own]).collect()
 }
 
@@ -223,7 +223,7 @@ impl RowReader {
 
 fn read_rows(view: &View) -> bool {
     let mut began = Instant::now();
-    view.are_rows_sound(|| {
+    view.verify_rows(|| {
         // Sleep as long as the step took, to leave disk and CPU time for clients.
         thread::sleep(began.elapsed());
         began = Instant::now();
@@ -232,7 +232,7 @@ fn read_rows(view: &View) -> bool {
 
 /// Resolves when the CORRUPT alarm names this member, and the others continue without it.
 pub async fn is_given_up(node: &Node) {
-    while !node.latest().is_given_up(node.identity.member_id) {
+    while !node.latest().is_marked_corrupt(node.identity.member_id) {
         sleep(limits::ALARM_ASK_EVERY).await;
     }
 }
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn quorum_hash_identifies_corrupt_members() {
-        let compare_hashes = |reports: &[(u64, &[Agreed])], voters: &[u64]| {
+        let compare_hashes = |reports: &[(u64, &[IndexedHash])], voters: &[u64]| {
             let reports = reports.iter().map(|(member, hashes)| (*member, hashes.to_vec()));
             compare_hashes(&reports.collect(), &voters.iter().copied().collect())
         };
@@ -263,14 +263,14 @@ mod tests {
             compare_hashes(&[(1, &[(256, 7), (300, 1)]), (2, &[(256, 7), (310, 2)])], &three),
             Verdict::Same
         );
-        let one_lags: [(u64, &[Agreed]); 3] =
+        let one_lags: [(u64, &[IndexedHash]); 3] =
             [(1, &[(256, 7), (512, 8)]), (2, &[(256, 7), (512, 9)]), (3, &[(256, 7)])];
         assert_eq!(
             compare_hashes(&one_lags, &three),
             Verdict::Same,
             "the index that most voters reported decides"
         );
-        let all: [(u64, &[Agreed]); 4] = [(1, &[(256, 7)]), (2, &[(256, 8)]), (3, &[(256, 7)]), (4, &[(256, 9)])];
+        let all: [(u64, &[IndexedHash]); 4] = [(1, &[(256, 7)]), (2, &[(256, 8)]), (3, &[(256, 7)]), (4, &[(256, 9)])];
         assert_eq!(
             compare_hashes(&all, &three),
             Verdict::Differ(256, vec![2, 4]),
