@@ -21,15 +21,19 @@ use serde_json::json;
 use super::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CHANGE_KEY_BYTES, CLUSTER, FINISHED_COMPACT, KEY,
     LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACT, change_key,
-    sorted::{Change, Sorted, Sorter},
+    external_sort::{Change, Sorted, Sorter},
 };
 use crate::{
     bolt::{Bucket, Content, Writer},
     engine::{Engine, Family, Rows, Snapshot},
-    layout,
-    record::{EventRef, RecordRef, Revision},
-    view::{LeaseRow, View},
-    wire_row::WireRow,
+    format::{
+        layout,
+        record::{EventRef, RecordRef, Revision},
+    },
+    read::{
+        key_value_ref::KeyValueRef,
+        view::{LeaseRow, View},
+    },
 };
 
 /// Maximum number of records in one batched lookup, which is done in key order.
@@ -159,7 +163,7 @@ fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pac
     let (mut read, mut result) = (0, Ok(()));
     view.snapshot.visit_once(Family::Cur, |key, row| {
         let record = RecordRef::read(row);
-        keys.add(CHANGE_KEY_BYTES, WireRow::new(key, &record).body);
+        keys.add(CHANGE_KEY_BYTES, KeyValueRef::new(key, &record).body);
         read += key.len() + row.len();
         result = changes.add(record.modified, false, row.len(), key);
         if read >= LOOKUP_BYTES && result.is_ok() {
@@ -207,7 +211,7 @@ fn write_changes<E: Engine, W: Write>(
         let row =
             row.unwrap_or_else(|| panic!("the second pass over a snapshot did not find the key {:?}", change.key));
         let record = RecordRef::read(&row);
-        bucket.put_with(key, |value| WireRow::new(&change.key, &record).encode_body(value))?;
+        bucket.put_with(key, |value| KeyValueRef::new(&change.key, &record).encode_body(value))?;
         bytes += change.key.len() + row.len();
     }
     Ok(bytes)

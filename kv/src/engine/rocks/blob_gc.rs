@@ -1,0 +1,142 @@
+//! Garbage collection of blob files, which hold the out-of-line values.
+//!
+//! A blob file is deleted with its last live value. To free a partly live file, its live values must be rewritten.
+//! RocksDB can do that in every compaction, however little it frees: 100 deletes in 1 GB of values caused half of them
+//! to be rewritten. Collection is therefore enabled only while the garbage ratio is high, which bounds the write
+//! amplification.
+
+use super::{COMPACTION_FILES_MAX, Family, RocksEngine};
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
+
+/// Maximum number of blob files, oldest first, that one call rewrites. Together with concurrent compactions they must
+/// fit in the disk space reserved for compaction.
+const REWRITE_FILES_MAX: u64 = COMPACTION_FILES_MAX / 2;
+const GC_ENABLED: &str = "enable_blob_garbage_collection";
+const GC_AGE_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
+
+impl RocksEngine {
+    /// Rewrites some blob files if at least `garbage_ratio_min` (0 to 1) of their bytes is garbage. Call it
+    /// periodically from a thread that may block.
+    pub fn rewrite_values(&self, garbage_ratio_min: f64) {
+        let Some(values) = self.db.cf_handle(Family::Val.name()) else {
+            return;
+        };
+        let property = |name: &str| self.db.property_int_value_cf(&values, name).ok().flatten().unwrap_or(0);
+        let gone = property("rocksdb.live-blob-file-garbage-size") as f64;
+        if gone == 0.0 || gone < garbage_ratio_min * property("rocksdb.live-blob-file-size") as f64 {
+            return;
+        }
+        // RocksDB takes the number of files as a fraction of all files, and rounds down.
+        let files = property("rocksdb.num-blob-files").max(1) as f64;
+        let oldest = ((REWRITE_FILES_MAX as f64 + 0.5) / files).min(1.0).to_string();
+        // Setting options writes a file, which fails on a full disk. The next call retries.
+        if self
+            .db
+            .set_options_cf(&values, &[(GC_ENABLED, "true"), (GC_AGE_CUTOFF, &oldest)])
+            .is_ok()
+        {
+            let mut options = CompactOptions::default();
+            options.set_exclusive_manual_compaction(false);
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+            self.db
+                .compact_range_cf_opt(&values, None::<&[u8]>, None::<&[u8]>, &options);
+        }
+        drop(self.db.set_options_cf(&values, &[(GC_ENABLED, "false")]));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        RocksOptions,
+        engine::{Batch, Engine},
+    };
+    use bytes::Bytes;
+    use rocksdb::WaitForCompactOptions;
+    use std::{collections::BTreeSet, fs, path::Path};
+    use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+    const FILES: u8 = 20;
+    const IN_EACH: u8 = 10;
+    const VALUE_BYTES: usize = 10_000;
+
+    /// Returns incompressible bytes.
+    fn noise(file: u8, value: u8) -> Bytes {
+        let word = |word: usize| xxh3_64_with_seed(&[file, value], word as u64).to_le_bytes();
+        (0..VALUE_BYTES / 8).flat_map(word).collect()
+    }
+
+    /// Returns an engine with `FILES` blob files.
+    fn filled(path: &Path) -> RocksEngine {
+        let engine = RocksEngine::open(path, &RocksOptions::default()).expect("a new directory");
+        engine.enable_out_of_line_values();
+        for file in 0..FILES {
+            let mut batch = Batch::default();
+            for value in 0..IN_EACH {
+                batch.put(Family::Val, vec![file, value].into(), noise(file, value));
+            }
+            engine.write(&batch);
+            engine.flush();
+        }
+        engine
+    }
+
+    fn delete(engine: &RocksEngine, are_gone: impl Fn(u8, u8) -> bool) {
+        let mut batch = Batch::default();
+        for (file, value) in (0..FILES).flat_map(|file| (0..IN_EACH).map(move |value| (file, value))) {
+            if are_gone(file, value) {
+                batch.delete(Family::Val, vec![file, value].into());
+            }
+        }
+        engine.write(&batch);
+        engine.flush();
+        settle(engine);
+    }
+
+    fn settle(engine: &RocksEngine) {
+        let waited = engine.db.wait_for_compact(&WaitForCompactOptions::default());
+        waited.expect("the engine is open");
+    }
+
+    fn files(path: &Path) -> BTreeSet<String> {
+        let names = fs::read_dir(path)
+            .expect("the path exists")
+            .map(|file| file.expect("the read succeeds").file_name());
+        let names = names.map(|name| name.to_string_lossy().into_owned());
+        names.filter(|name| name.ends_with(".blob")).collect()
+    }
+
+    #[test]
+    fn little_garbage_causes_no_rewrite() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let engine = filled(directory.path());
+        let before = files(directory.path());
+        assert_eq!(before.len(), usize::from(FILES));
+        delete(&engine, |file, value| file == 3 || value == 0);
+        engine.rewrite_values(0.2);
+        settle(&engine);
+        let after = files(directory.path());
+        assert!(
+            after.is_subset(&before) && after.len() == before.len() - 1,
+            "{before:?}\n{after:?}"
+        );
+    }
+
+    #[test]
+    fn much_garbage_is_reclaimed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let engine = filled(directory.path());
+        let bytes = engine.disk_bytes();
+        // The oldest files have no garbage.
+        delete(&engine, |file, value| file >= FILES / 2 && value % 3 != 0);
+        (0..FILES).for_each(|_| engine.rewrite_values(0.1));
+        let left = engine.disk_bytes();
+        assert!(left < bytes / 10 * 8, "{left} of {bytes}");
+        for (file, value) in (0..FILES).flat_map(|file| (0..IN_EACH).map(move |value| (file, value))) {
+            let found = engine.get(Family::Val, &[file, value]);
+            let is_there = file < FILES / 2 || value % 3 == 0;
+            assert_eq!(found, is_there.then(|| noise(file, value)));
+        }
+    }
+}

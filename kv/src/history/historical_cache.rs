@@ -1,0 +1,271 @@
+//! The historical-read cache. It speeds up repeated reads at one revision, such as the pages of a list.
+//!
+//! | cached | content | avoids |
+//! |---|---|---|
+//! | `RecordLocations` | for keys changed since the revision, the event with their record | following every change |
+//! | `PageRemainder` | the number of keys after a page | counting them again for the next page |
+//!
+//! Entries never go stale, because the first change after a revision stays the first. They are only an optimization: on
+//! a miss, the reader follows the events (`event_chain`).
+
+#![allow(
+    clippy::disallowed_types,
+    reason = "readers share short locks; a range's lock is held during a scan whose result all waiters need. \
+              The hash map is never iterated, so its order does not matter"
+)]
+
+use crate::{
+    engine::{Family, Rows},
+    format::{
+        layout,
+        record::{Before, EventRef, Revision},
+    },
+    history::revision_pointers::RevisionPointers,
+};
+use bytes::Bytes;
+use std::{
+    collections::{HashMap, VecDeque},
+    ops::ControlFlow,
+    sync::{
+        Arc, Mutex, MutexGuard, RwLock,
+        atomic::{AtomicI64, AtomicUsize, Ordering},
+    },
+};
+
+/// Number of events that can be scanned in the time of one lookup, which often reads a whole block for one event.
+pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
+/// Events scanned per step. Keys that change often also change soon, so the first few steps find them.
+pub(crate) const STEP_EVENTS: i64 = 1 << 10;
+/// Maximum cached keys over all ranges, about 30 MB.
+const LOCATIONS_MAX: usize = 1 << 18;
+/// Maximum number of cached ranges, and of cached page counts.
+const ENTRIES_MAX: usize = 64;
+/// Maximum combined length of the bounds of a cached page count.
+const KEY_BYTES_MAX: usize = 4 << 10;
+
+/// The historical-read cache and the previous-revision pointers, which all readers of a store share.
+#[derive(Debug, Default)]
+pub struct HistoricalCache {
+    entries: Mutex<Entries>,
+    /// Previous-revision pointers. Only the writer adds to them.
+    pub(crate) pointers: RevisionPointers,
+}
+
+/// The cache entries, least recently used first.
+#[derive(Debug, Default)]
+struct Entries {
+    locations: VecDeque<Arc<RecordLocations>>,
+    remainders: VecDeque<PageRemainder>,
+}
+
+/// The number of live keys after a page.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct PageRemainder {
+    /// The revision of the count.
+    pub(crate) revision: i64,
+    /// Start of the counted keys. No live key lies between the page's last key and this one.
+    pub(crate) from: Bytes,
+    /// The end of the whole range.
+    pub(crate) to: Option<Bytes>,
+    pub(crate) keys: i64,
+}
+
+impl HistoricalCache {
+    /// Returns the cache entry that covers a range at a revision, and creates it if necessary.
+    pub(crate) fn locations(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Arc<RecordLocations> {
+        let mut entries = self.lock();
+        let existing = entries
+            .locations
+            .iter()
+            .position(|locations| locations.covers(revision, from, to));
+        let locations = existing.and_then(|existing| entries.locations.remove(existing));
+        let locations = locations.unwrap_or_else(|| Arc::new(RecordLocations::new(revision, from, to)));
+        let mut key_count: usize = entries.locations.iter().map(|locations| locations.key_count()).sum();
+        while entries.locations.len() >= ENTRIES_MAX || key_count + locations.key_count() > LOCATIONS_MAX {
+            let Some(oldest) = entries.locations.pop_front() else {
+                break;
+            };
+            key_count -= oldest.key_count();
+        }
+        entries.locations.push_back(locations.clone());
+        locations
+    }
+
+    /// Returns the start and key count of the nearest cached remainder that starts at or after `from` and ends at `to`.
+    pub(crate) fn remainder(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Option<(Bytes, i64)> {
+        let entries = self.lock();
+        let matches = |remainder: &&PageRemainder| {
+            remainder.revision == revision && remainder.to.as_deref() == to && remainder.from >= from
+        };
+        let next = entries
+            .remainders
+            .iter()
+            .filter(matches)
+            .min_by(|a, b| a.from.cmp(&b.from))?;
+        Some((next.from.clone(), next.keys))
+    }
+
+    /// Caches the number of keys after a page.
+    pub(crate) fn cache_remainder(&self, remainder: PageRemainder) {
+        if remainder.from.len() + remainder.to.as_ref().map_or(0, Bytes::len) > KEY_BYTES_MAX {
+            return;
+        }
+        let mut entries = self.lock();
+        entries.remainders.retain(|existing| existing != &remainder);
+        if entries.remainders.len() == ENTRIES_MAX {
+            entries.remainders.pop_front();
+        }
+        entries.remainders.push_back(remainder);
+    }
+
+    /// Drops the entries below a compacted revision.
+    pub(crate) fn compact(&self, revision: i64) {
+        self.pointers.compact(revision);
+        let mut entries = self.lock();
+        entries.locations.retain(|locations| locations.revision >= revision);
+        entries.remainders.retain(|remainder| remainder.revision >= revision);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.entries
+            .lock()
+            .expect("nothing that holds this lock panics: a panic ends the process")
+    }
+}
+
+/// The locations of a range's records at one revision, for keys that have changed since.
+#[derive(Debug)]
+pub(crate) struct RecordLocations {
+    revision: i64,
+    from: Bytes,
+    to: Option<Bytes>,
+    /// For each key, the event that wrote its record if that event is referenced, or else its first later change.
+    by_key: RwLock<HashMap<Bytes, Revision>>,
+    /// The length of `by_key`, readable without the lock.
+    key_count: AtomicUsize,
+    /// The last revision whose events were scanned.
+    read: AtomicI64,
+    /// Cache misses since the last scan step.
+    lookups: AtomicI64,
+}
+
+impl RecordLocations {
+    /// Creates an empty entry.
+    pub(crate) fn new(revision: i64, from: &[u8], to: Option<&[u8]>) -> Self {
+        Self {
+            revision,
+            from: Bytes::copy_from_slice(from),
+            to: to.map(Bytes::copy_from_slice),
+            by_key: RwLock::default(),
+            key_count: AtomicUsize::new(0),
+            read: AtomicI64::new(revision),
+            lookups: AtomicI64::new(0),
+        }
+    }
+
+    /// Returns the event at which to start looking for a key's record, or `None` on a miss. `newest` is the newest
+    /// revision that the reader has seen. Scans more events once the misses have cost as much as a scan step.
+    pub(crate) fn locate<R: Rows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
+        let cached = self.cached(key);
+        if cached.is_some() {
+            return cached;
+        }
+        let unread = newest - self.read.load(Ordering::Relaxed);
+        let lookups = self.lookups.fetch_add(1, Ordering::Relaxed);
+        if unread <= 0 || lookups * EVENTS_PER_LOOKUP < unread.min(STEP_EVENTS) || self.key_count() == LOCATIONS_MAX {
+            return None;
+        }
+        self.scan_step(rows);
+        self.cached(key)
+    }
+
+    fn cached(&self, key: &[u8]) -> Option<Revision> {
+        let by_key = self.by_key.read();
+        let by_key = by_key.expect("nothing that holds this lock panics: a panic ends the process");
+        by_key.get(key).copied()
+    }
+
+    fn scan_step<R: Rows>(&self, rows: &R) {
+        let by_key = self.by_key.write();
+        let mut by_key = by_key.expect("nothing that holds this lock panics: a panic ends the process");
+        let (mut last, mut left) = (self.read.load(Ordering::Relaxed), STEP_EVENTS as usize);
+        rows.measure(Family::Ev, &layout::revision_key(last + 1), None, |at, row| {
+            let at = layout::revision_of(at);
+            // Stop only between revisions, because the next step starts at the next revision.
+            if left == 0 && at.main != last {
+                return ControlFlow::Break(());
+            }
+            last = at.main;
+            left = left.saturating_sub(1);
+            let event = EventRef::read(row);
+            let is_in_range = event.key >= &self.from[..] && self.to.as_ref().is_none_or(|to| event.key < &to[..]);
+            if is_in_range && by_key.len() < LOCATIONS_MAX && !by_key.contains_key(event.key) {
+                let location = match event.before() {
+                    Before::Referenced(then) if then.main <= self.revision => then,
+                    _ => at,
+                };
+                by_key.insert(Bytes::copy_from_slice(event.key), location);
+            }
+            ControlFlow::Continue(())
+        });
+        self.key_count.store(by_key.len(), Ordering::Relaxed);
+        self.read.store(last, Ordering::Relaxed);
+        self.lookups.store(0, Ordering::Relaxed);
+    }
+
+    fn covers(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> bool {
+        let covers_end = match (&self.to, to) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(own), Some(to)) => to <= &own[..],
+        };
+        self.revision == revision && &self.from[..] <= from && covers_end
+    }
+
+    fn key_count(&self) -> usize {
+        self.key_count.load(Ordering::Relaxed)
+    }
+}
+
+/// Rows combined with the historical-read cache.
+pub(crate) struct CachedRows<'a, R> {
+    pub(crate) rows: &'a R,
+    pub(crate) historical_cache: &'a HistoricalCache,
+}
+
+impl<R: Rows> Rows for CachedRows<'_, R> {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        self.rows.get(family, key)
+    }
+
+    fn get_all(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
+        self.rows.get_all(family, keys)
+    }
+
+    fn scan<'a>(
+        &'a self,
+        family: Family,
+        from: &'a [u8],
+        to: Option<&'a [u8]>,
+    ) -> impl Iterator<Item = crate::engine::Row> + 'a {
+        self.rows.scan(family, from, to)
+    }
+
+    fn measure(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) {
+        self.rows.measure(family, from, to, see);
+    }
+
+    fn count(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> usize {
+        self.rows.count(family, from, to)
+    }
+
+    fn historical_cache(&self) -> Option<&HistoricalCache> {
+        Some(self.historical_cache)
+    }
+}

@@ -1,0 +1,69 @@
+//! Reads through a writer: the batch's changes overlay the engine's snapshot.
+
+use super::Writer;
+use crate::{
+    engine::{Engine, Family, Row, Rows},
+    store::writer::overlay::MaybeRow,
+};
+use bytes::Bytes;
+use std::{cmp::Ordering, iter::Peekable, ops::ControlFlow};
+
+impl<E: Engine> Rows for Writer<'_, E> {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        let changed = match family {
+            Family::Ev => self.events.get(key),
+            family => self.overlays[family as usize].get(key),
+        };
+        changed.map_or_else(|| self.base.get(family, key), Clone::clone)
+    }
+
+    fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
+        // The batch's rows of `ev` are in `events`, and all others in the overlays, so only one source is used.
+        let events = (family == Family::Ev).then(|| self.events.in_range(from, to));
+        let changed = (family != Family::Ev).then(|| self.overlays[family as usize].changes_in(from, to));
+        let mut changes = events
+            .into_iter()
+            .flatten()
+            .chain(changed.into_iter().flatten())
+            .peekable();
+        let mut stored = self.base.scan(family, from, to).peekable();
+        std::iter::from_fn(move || next_row(&mut stored, &mut changes))
+    }
+
+    fn measure(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) {
+        // The snapshot can skip out-of-line values, but it does not know this batch's changes.
+        if family != Family::Ev && self.overlays[family as usize].changes_in(from, to).next().is_none() {
+            self.base.measure(family, from, to, see);
+        } else {
+            self.visit(family, from, to, see);
+        }
+    }
+}
+
+/// Returns the next row of the merged sources. A change replaces or deletes the stored row with the same key.
+fn next_row<'a>(
+    stored: &mut Peekable<impl Iterator<Item = Row>>,
+    changes: &mut Peekable<impl Iterator<Item = (&'a Bytes, &'a MaybeRow)>>,
+) -> Option<Row> {
+    loop {
+        let Some((key, row)) = changes.peek() else {
+            return stored.next();
+        };
+        match stored.peek().map_or(Ordering::Greater, |(stored, _)| stored.cmp(key)) {
+            Ordering::Less => return stored.next(),
+            Ordering::Equal => drop(stored.next()),
+            Ordering::Greater => {}
+        }
+        let row = row.as_ref().map(|row| ((*key).clone(), row.clone()));
+        changes.next();
+        if row.is_some() {
+            return row;
+        }
+    }
+}
