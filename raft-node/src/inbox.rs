@@ -3,7 +3,10 @@
 //! The consumer takes everything that was queued while it was busy. Producers never block. Waking a thread costs about
 //! as much as the work itself, so the consumer can say which items need not wake it, and a producer may do a sleeping
 //! consumer's work ([`InlineRunner`]). A full queue returns the item to the caller, which rejects the client's request
-//! or drops the peer's message. Items that bypass the capacity are bounded by their producer.
+//! or drops the peer's message.
+//!
+//! [`Inbox::push`] takes two decisions from the producer: whether the capacity applies ([`Bounded`] or [`Unbounded`]),
+//! and when to wake the consumer ([`Wake`]).
 
 use std::{
     sync::{
@@ -19,7 +22,7 @@ pub struct Inbox<T> {
     items: Mutex<Items<T>>,
     arrived: Condvar,
     /// Held by the sleeping consumer, because two threads may alternate as the consumer.
-    seat: Mutex<()>,
+    sleep_lock: Mutex<()>,
     inline_runner: OnceLock<Weak<dyn InlineRunner>>,
     refused: AtomicU64,
 }
@@ -30,12 +33,69 @@ pub trait InlineRunner: Send + Sync {
     fn run_inline(&self) -> bool;
 }
 
+/// Whether the capacity applies to a push. This is a trait so that only a push that can fail returns a `Result`.
+pub trait Bound {
+    /// Whether a full queue rejects the item.
+    const APPLIES: bool;
+    /// The return type of [`Inbox::push`].
+    type Output<T>;
+
+    /// Converts the result of a push to its return type.
+    fn output<T>(pushed: Result<(), T>) -> Self::Output<T>;
+}
+
+/// A full queue returns the item to the producer.
+pub struct Bounded;
+
+/// The item is added even to a full queue. For items that must not be lost and are bounded by their producer:
+/// completions of the consumer's own requests, or a fixed set of signals.
+pub struct Unbounded;
+
+impl Bound for Bounded {
+    const APPLIES: bool = true;
+    type Output<T> = Result<(), T>;
+
+    fn output<T>(pushed: Result<(), T>) -> Result<(), T> {
+        pushed
+    }
+}
+
+impl Bound for Unbounded {
+    const APPLIES: bool = false;
+    type Output<T> = ();
+
+    fn output<T>(_: Result<(), T>) {}
+}
+
+/// When a push wakes the sleeping consumer. Nothing is woken until the [`Priority`] of a queued item makes it due.
+#[derive(Clone, Copy, Debug)]
+pub enum Wake {
+    /// Wakes the consumer's thread immediately.
+    Now(Priority),
+    /// Calls [`Inbox::announce`] immediately, so the producer's thread may do the consumer's work.
+    Inline(Priority),
+    /// Leaves it to the producer to call [`Inbox::announce`], once after a series of items.
+    Batched(Priority),
+}
+
+/// The condition under which an item is due, given the consumer's [`WakePolicy`].
+#[derive(Clone, Copy, Debug)]
+pub enum Priority {
+    /// Always due.
+    Urgent,
+    /// Due once the total queued weight reaches [`WakePolicy::weight_min`]. For items that the consumer could not act
+    /// on before an event that it already expects.
+    Weight(usize),
+    /// Due unless [`WakePolicy::ignores_quiet`] is set.
+    Quiet,
+}
+
 /// Specifies the items that do not wake the consumer, because it could not act on them yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WakePolicy {
-    /// Total weight of [`Inbox::push_deferrable`] items that wakes the consumer.
+    /// Total weight of [`Priority::Weight`] items that wakes the consumer.
     pub weight_min: usize,
-    /// Whether to sleep through items from [`Inbox::push_quietly`] and [`Inbox::offer_quietly`].
+    /// Whether to sleep through [`Priority::Quiet`] items.
     pub ignores_quiet: bool,
 }
 
@@ -49,12 +109,12 @@ impl WakePolicy {
 
 struct Items<T> {
     waiting: Vec<T>,
-    /// Total weight of the deferrable items.
+    /// Total weight of the [`Priority::Weight`] items.
     weight: usize,
     /// Whether a quiet item is queued.
-    is_quiet: bool,
-    /// Whether an item is queued that is neither quiet nor deferrable.
-    is_urgent: bool,
+    has_quiet: bool,
+    /// Whether an urgent item is queued, or [`Inbox::wake`] was called.
+    has_urgent: bool,
     policy: WakePolicy,
     /// Deadline of the consumer's sleep, unless an item wakes it earlier.
     until: Option<Instant>,
@@ -64,7 +124,7 @@ struct Items<T> {
 
 impl<T> Items<T> {
     fn are_due(&self) -> bool {
-        self.is_urgent || self.weight >= self.policy.weight_min || (self.is_quiet && !self.policy.ignores_quiet)
+        self.has_urgent || self.weight >= self.policy.weight_min || (self.has_quiet && !self.policy.ignores_quiet)
     }
 }
 
@@ -74,8 +134,8 @@ impl<T> Inbox<T> {
         let items = Items {
             waiting: Vec::new(),
             weight: 0,
-            is_quiet: false,
-            is_urgent: false,
+            has_quiet: false,
+            has_urgent: false,
             policy: WakePolicy::NONE,
             until: None,
             asleep: None,
@@ -84,7 +144,7 @@ impl<T> Inbox<T> {
             capacity,
             items: Mutex::new(items),
             arrived: Condvar::new(),
-            seat: Mutex::new(()),
+            sleep_lock: Mutex::new(()),
             inline_runner: OnceLock::new(),
             refused: AtomicU64::new(0),
         }
@@ -111,67 +171,52 @@ impl<T> Inbox<T> {
         self.len() == 0
     }
 
-    /// Adds an item, or returns it if the queue is full.
-    pub fn push(&self, item: T) -> Result<(), T> {
-        self.push_unannounced(item)?;
-        self.announce();
-        Ok(())
-    }
-
-    /// Like [`Self::push`], but does not wake the consumer. Call [`Self::announce`] once after a series of items.
-    pub fn push_unannounced(&self, item: T) -> Result<(), T> {
-        self.push_bounded(item, |items| items.is_urgent = true)
-    }
-
-    /// Like [`Self::push_unannounced`], but the consumer may sleep until the total weight reaches its policy's minimum.
-    /// For items that it could not act on before an event that it already expects.
-    pub fn push_deferrable(&self, item: T, weight: usize) -> Result<(), T> {
-        self.push_bounded(item, |items| items.weight += weight)
+    /// Adds an item. A [`Bounded`] push returns the item if the queue is full, and then wakes nothing.
+    pub fn push<B: Bound>(&self, item: T, _bound: B, wake: Wake) -> B::Output<T> {
+        let mut items = self.lock();
+        if B::APPLIES && items.waiting.len() >= self.capacity {
+            self.refused.fetch_add(1, Ordering::Relaxed);
+            return B::output(Err(item));
+        }
+        items.waiting.push(item);
+        let (Wake::Now(priority) | Wake::Inline(priority) | Wake::Batched(priority)) = wake;
+        match priority {
+            Priority::Urgent => items.has_urgent = true,
+            Priority::Weight(weight) => items.weight += weight,
+            Priority::Quiet => items.has_quiet = true,
+        }
+        match wake {
+            Wake::Now(_) => self.notify_if_due(items),
+            Wake::Inline(_) => {
+                drop(items);
+                self.announce();
+            }
+            Wake::Batched(_) => drop(items),
+        }
+        B::output(Ok(()))
     }
 
     /// Runs the sleeping consumer's work inline, or wakes it, if any queued item is due.
     pub fn announce(&self) {
-        let is_wanted = {
+        let needs_wake = {
             let items = self.lock();
             items.asleep.is_some() && items.are_due()
         };
-        if !is_wanted {
+        if !needs_wake {
             return;
         }
         let runner = self.inline_runner.get().and_then(Weak::upgrade);
         if !runner.is_some_and(|runner| runner.run_inline()) {
             // The thread that is running may have drained the queue before this item arrived.
-            self.wake(self.lock());
+            self.notify_if_due(self.lock());
         }
     }
 
-    /// Wakes the consumer.
-    pub fn call(&self) {
+    /// Wakes the consumer without adding an item.
+    pub fn wake(&self) {
         let mut items = self.lock();
-        items.is_urgent = true;
-        self.wake(items);
-    }
-
-    /// Adds an item even if the queue is full. For items that must not be lost and are bounded by their producer:
-    /// completions of the consumer's own requests, or a fixed set of signals.
-    pub fn push_completion(&self, item: T) {
-        let mut items = self.lock();
-        items.waiting.push(item);
-        items.is_urgent = true;
-        self.wake(items);
-    }
-
-    /// Like [`Self::push_completion`], but does not wake a consumer that ignores quiet items.
-    pub fn push_quietly(&self, item: T) {
-        let mut items = self.lock();
-        items.waiting.push(item);
-        items.is_quiet = true;
-        self.wake(items);
-    }
-
-    /// Like [`Self::push_unannounced`], but does not wake a consumer that ignores quiet items.
-    pub fn offer_quietly(&self, item: T) -> Result<(), T> {
-        self.push_bounded(item, |items| items.is_quiet = true)
+        items.has_urgent = true;
+        self.notify_if_due(items);
     }
 
     /// Waits up to `wait` for an item that is due under `policy`, then moves all queued items into `out`.
@@ -191,13 +236,13 @@ impl<T> Inbox<T> {
             drop(items);
             self.arrived.notify_one();
         } else {
-            self.wake(items);
+            self.notify_if_due(items);
         }
     }
 
     /// Sleeps as [`Self::plan_sleep`] allows.
     pub fn sleep(&self) {
-        let _seat = self.seat.lock().unwrap_or_else(PoisonError::into_inner);
+        let _sleep_lock = self.sleep_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut items = self.lock();
         // An inline run on another thread may have postponed the deadline.
         while let Some(until) = items.until
@@ -217,7 +262,7 @@ impl<T> Inbox<T> {
     /// Moves all queued items into `out`.
     pub fn take(&self, out: &mut Vec<T>) {
         let mut items = self.lock();
-        (items.weight, items.is_quiet, items.is_urgent) = (0, false, false);
+        (items.weight, items.has_quiet, items.has_urgent) = (0, false, false);
         if out.is_empty() {
             std::mem::swap(&mut items.waiting, out);
         } else {
@@ -225,19 +270,8 @@ impl<T> Inbox<T> {
         }
     }
 
-    fn push_bounded(&self, item: T, note: impl FnOnce(&mut Items<T>)) -> Result<(), T> {
-        let mut items = self.lock();
-        if items.waiting.len() >= self.capacity {
-            self.refused.fetch_add(1, Ordering::Relaxed);
-            return Err(item);
-        }
-        items.waiting.push(item);
-        note(&mut items);
-        Ok(())
-    }
-
     /// Wakes the consumer if an item is due. Once per sleep is enough, because it takes all items.
-    fn wake(&self, mut items: MutexGuard<'_, Items<T>>) {
+    fn notify_if_due(&self, mut items: MutexGuard<'_, Items<T>>) {
         let wakes = items.asleep.is_some() && items.are_due();
         if wakes {
             items.asleep = None;
@@ -259,15 +293,19 @@ impl<T> Inbox<T> {
 mod tests {
     use std::sync::Arc;
 
-    use super::*;
+    use super::{
+        Priority::{Quiet, Urgent, Weight},
+        *,
+    };
 
     #[test]
     fn full_queue_rejects_and_drain_takes_all() {
         let inbox = Inbox::new(2);
-        assert_eq!(inbox.push(1), Ok(()));
-        assert_eq!(inbox.push(2), Ok(()));
-        assert_eq!(inbox.push(3), Err(3));
-        inbox.push_completion(4);
+        assert_eq!(inbox.push(1, Bounded, Wake::Inline(Urgent)), Ok(()));
+        assert_eq!(inbox.push(2, Bounded, Wake::Inline(Urgent)), Ok(()));
+        assert_eq!(inbox.push(3, Bounded, Wake::Inline(Urgent)), Err(3));
+        inbox.push(4, Unbounded, Wake::Now(Urgent));
+        assert_eq!(inbox.refused(), 1);
         let mut out = vec![0];
         inbox.drain(&mut out, Duration::ZERO, WakePolicy::NONE);
         assert_eq!(out, [0, 1, 2, 4]);
@@ -289,7 +327,11 @@ mod tests {
             items.policy = policy;
             items.are_due()
         };
-        let defer = |inbox: &Inbox<u8>, weight| inbox.push_deferrable(0, weight).expect("the queue has capacity");
+        let defer = |inbox: &Inbox<u8>, weight| {
+            inbox
+                .push(0, Bounded, Wake::Batched(Weight(weight)))
+                .expect("the queue has capacity")
+        };
         assert!(!is_due(&|_| {}));
         assert!(!is_due(&|inbox| defer(inbox, 2)));
         assert!(is_due(&|inbox| defer(inbox, 3)));
@@ -297,25 +339,27 @@ mod tests {
             defer(inbox, 2);
             defer(inbox, 1);
         }));
-        assert!(!is_due(&|inbox| inbox.push_quietly(0)));
+        assert!(!is_due(&|inbox| inbox.push(0, Unbounded, Wake::Now(Quiet))));
         assert!(!is_due(&|inbox| inbox
-            .offer_quietly(0)
+            .push(0, Bounded, Wake::Batched(Quiet))
             .expect("the queue has capacity")));
-        assert!(is_due(&|inbox| inbox.push_completion(0)));
-        assert!(is_due(&|inbox| inbox.push(0).expect("the queue has capacity")));
+        assert!(is_due(&|inbox| inbox.push(0, Unbounded, Wake::Now(Urgent))));
+        assert!(is_due(&|inbox| inbox
+            .push(0, Bounded, Wake::Inline(Urgent))
+            .expect("the queue has capacity")));
     }
 
     /// An inline runner that, if `is_free`, drains the queue and extends the consumer's sleep.
-    struct Helper {
+    struct Runner {
         inbox: Arc<Inbox<u8>>,
         is_free: bool,
-        took: Mutex<Vec<u8>>,
+        taken: Mutex<Vec<u8>>,
     }
 
-    impl InlineRunner for Helper {
+    impl InlineRunner for Runner {
         fn run_inline(&self) -> bool {
             if self.is_free {
-                self.inbox.take(&mut self.took.lock().unwrap());
+                self.inbox.take(&mut self.taken.lock().unwrap());
                 self.inbox
                     .plan_sleep(Instant::now() + Duration::from_mins(2), WakePolicy::NONE);
             }
@@ -323,14 +367,14 @@ mod tests {
         }
     }
 
-    fn with_helper(is_free: bool) -> (Arc<Inbox<u8>>, Arc<Helper>, std::thread::JoinHandle<Vec<u8>>) {
+    fn sleeping_consumer(is_free: bool) -> (Arc<Inbox<u8>>, Arc<Runner>, std::thread::JoinHandle<Vec<u8>>) {
         let inbox = Arc::new(Inbox::new(9));
-        let helper = Arc::new(Helper {
+        let runner = Arc::new(Runner {
             inbox: inbox.clone(),
             is_free,
-            took: Mutex::default(),
+            taken: Mutex::default(),
         });
-        inbox.set_inline_runner(Arc::downgrade(&helper) as Weak<dyn InlineRunner>);
+        inbox.set_inline_runner(Arc::downgrade(&runner) as Weak<dyn InlineRunner>);
         let sleeper = std::thread::spawn({
             let inbox = inbox.clone();
             move || {
@@ -342,37 +386,54 @@ mod tests {
         while inbox.lock().asleep.is_none() {
             std::thread::yield_now();
         }
-        (inbox, helper, sleeper)
+        (inbox, runner, sleeper)
     }
 
     #[test]
     fn push_runs_inline_without_waking_consumer() {
-        let (inbox, helper, sleeper) = with_helper(true);
-        inbox.push(1).expect("the queue has capacity");
-        inbox.push(2).expect("the queue has capacity");
-        assert_eq!(*helper.took.lock().unwrap(), [1, 2]);
+        let (inbox, runner, sleeper) = sleeping_consumer(true);
+        inbox
+            .push(1, Bounded, Wake::Inline(Urgent))
+            .expect("the queue has capacity");
+        inbox
+            .push(2, Bounded, Wake::Inline(Urgent))
+            .expect("the queue has capacity");
+        assert_eq!(*runner.taken.lock().unwrap(), [1, 2]);
         assert!(inbox.lock().asleep.is_some() && !sleeper.is_finished());
-        // A completion is not run inline, so it wakes the consumer.
-        inbox.push_completion(3);
+        // `Wake::Now` wakes the consumer even though the runner is free.
+        inbox.push(3, Unbounded, Wake::Now(Urgent));
         assert_eq!(sleeper.join().expect("the consumer does not panic"), [3]);
     }
 
     #[test]
     fn consumer_wakes_if_inline_runner_is_unavailable() {
-        let (inbox, helper, sleeper) = with_helper(false);
-        inbox.push(1).expect("the queue has capacity");
+        let (inbox, runner, sleeper) = sleeping_consumer(false);
+        inbox
+            .push(1, Bounded, Wake::Inline(Urgent))
+            .expect("the queue has capacity");
         assert_eq!(sleeper.join().expect("the consumer does not panic"), [1]);
-        assert!(helper.took.lock().unwrap().is_empty());
+        assert!(runner.taken.lock().unwrap().is_empty());
         // The consumer also wakes if the runner has been dropped.
-        let (inbox, helper, sleeper) = with_helper(true);
-        drop(helper);
-        inbox.push(1).expect("the queue has capacity");
+        let (inbox, runner, sleeper) = sleeping_consumer(true);
+        drop(runner);
+        inbox
+            .push(1, Bounded, Wake::Inline(Urgent))
+            .expect("the queue has capacity");
+        assert_eq!(sleeper.join().expect("the consumer does not panic"), [1]);
+    }
+
+    #[test]
+    fn batched_push_does_not_run_inline() {
+        let (inbox, runner, sleeper) = sleeping_consumer(true);
+        inbox.push(1, Unbounded, Wake::Batched(Urgent));
+        assert!(runner.taken.lock().unwrap().is_empty());
+        inbox.wake();
         assert_eq!(sleeper.join().expect("the consumer does not panic"), [1]);
     }
 
     #[test]
     fn earlier_deadline_shortens_current_sleep() {
-        let (inbox, _helper, sleeper) = with_helper(true);
+        let (inbox, _runner, sleeper) = sleeping_consumer(true);
         inbox.plan_sleep(Instant::now() + Duration::from_millis(20), WakePolicy::NONE);
         assert_eq!(sleeper.join().expect("the consumer does not panic"), [0; 0]);
     }
@@ -395,11 +456,13 @@ mod tests {
         while inbox.lock().asleep.is_none() {
             std::thread::yield_now();
         }
-        inbox.push_deferrable(1, 1000).expect("the queue has capacity");
+        inbox
+            .push(1, Bounded, Wake::Batched(Weight(1000)))
+            .expect("the queue has capacity");
         inbox.announce();
-        inbox.push_quietly(2);
+        inbox.push(2, Unbounded, Wake::Now(Quiet));
         assert!(inbox.lock().asleep.is_some());
-        inbox.push_completion(3);
+        inbox.push(3, Unbounded, Wake::Now(Urgent));
         assert_eq!(sleeper.join().expect("the consumer does not panic"), [1, 2, 3]);
     }
 }

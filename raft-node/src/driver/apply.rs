@@ -39,7 +39,11 @@ use super::{
 };
 use crate::{
     allocator,
-    inbox::{Inbox, WakePolicy},
+    inbox::{
+        Inbox,
+        Priority::{Quiet, Urgent},
+        Unbounded, Wake, WakePolicy,
+    },
     limits,
 };
 
@@ -285,7 +289,7 @@ impl ApplyThread {
             lease_changes,
             members: self.new_members(),
         };
-        self.raft.push_quietly(applied);
+        self.raft.push(applied, Unbounded, Wake::Now(Quiet));
         let times = |index, asked| Times {
             index,
             asked,
@@ -371,7 +375,7 @@ impl ApplyThread {
             }
         }
         if let Some(applied) = self.unreported.take(Instant::now()) {
-            self.raft.push_completion(Input::Flushed { applied });
+            self.raft.push(Input::Flushed { applied }, Unbounded, Wake::Now(Urgent));
         }
         if self.flusher.is_busy() {
             return;
@@ -442,11 +446,11 @@ impl ApplyThread {
                     flushed: None,
                     made_at: Some(Instant::now()),
                 };
-                self.raft.push_completion(Input::Flushed { applied: at });
-                self.raft.push_completion(Input::SnapshotMade {
-                    at,
-                    members: Arc::new(members),
-                });
+                self.raft
+                    .push(Input::Flushed { applied: at }, Unbounded, Wake::Now(Urgent));
+                let members = Arc::new(members);
+                self.raft
+                    .push(Input::SnapshotMade { at, members }, Unbounded, Wake::Now(Urgent));
             }
             Err(why) => {
                 warn!(self.logger, "cannot make a checkpoint for members that lag, trying again"; "error" => why);

@@ -31,7 +31,7 @@ use slog::{Logger, warn};
 use super::ApplyTask;
 use crate::{
     allocator,
-    inbox::{Inbox, WakePolicy},
+    inbox::{Bounded, Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
     limits,
 };
 
@@ -140,18 +140,19 @@ impl<E: Engine> Flusher<E> {
     fn begin(&mut self, task: Task<E>) {
         assert!(!self.is_busy, "one flush or checkpoint at a time");
         self.is_busy = true;
-        self.tasks.push_completion(task);
+        self.tasks.push(task, Unbounded, Wake::Now(Urgent));
     }
 
     /// Deletes an obsolete directory in the background.
     pub fn remove(&self, directory: PathBuf) {
         // If the queue is full, the next start deletes the directory.
-        drop(self.tasks.push(Task::Remove(directory)));
+        drop(self.tasks.push(Task::Remove(directory), Bounded, Wake::Now(Urgent)));
     }
 
     /// Closes a replaced state and deletes its directory after a grace period for readers.
     pub fn supersede(&self, engine: E, directory: PathBuf) {
-        self.tasks.push_completion(Task::Supersede(engine, directory));
+        self.tasks
+            .push(Task::Supersede(engine, directory), Unbounded, Wake::Now(Urgent));
     }
 
     /// Waits for the job in progress, if any.
@@ -167,7 +168,7 @@ impl<E: Engine> Flusher<E> {
 
 impl<E> Drop for Flusher<E> {
     fn drop(&mut self) {
-        self.tasks.push_completion(Task::End);
+        self.tasks.push(Task::End, Unbounded, Wake::Now(Urgent));
     }
 }
 
@@ -252,7 +253,7 @@ impl<E: Engine> Worker<E> {
     fn report(&self, done: Done) {
         // The send fails only during shutdown.
         drop(self.finished.send(done));
-        self.apply.call();
+        self.apply.wake();
     }
 
     fn remove(&mut self, directory: &Path) {

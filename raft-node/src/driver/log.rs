@@ -23,7 +23,11 @@ use replica::{
 };
 
 use super::{ApplyTask, Published, RaftInbox, apply::Installed, scheduler::Writer};
-use crate::{allocator, inbox::Inbox, limits};
+use crate::{
+    allocator,
+    inbox::{Inbox, Priority::Urgent, Unbounded, Wake},
+    limits,
+};
 
 /// Maximum time by which MARK lags the fsynced log under load.
 const MARK_EVERY: Duration = Duration::from_millis(100);
@@ -119,7 +123,8 @@ impl<L: Log> LogWriter<L> {
             self.published.note(|work| work.log_bytes += bytes as u64);
         }
         groups.clear();
-        self.raft.push_completion(Input::Persisted { number });
+        self.raft
+            .push(Input::Persisted { number }, Unbounded, Wake::Now(Urgent));
     }
 
     fn install(&mut self, install: Install) {
@@ -130,7 +135,8 @@ impl<L: Log> LogWriter<L> {
         };
         self.log.set_install_intent(Some(intent));
         let (done, switched) = mpsc::sync_channel(1);
-        self.apply.push_completion(ApplyTask::Install(install.at, done));
+        self.apply
+            .push(ApplyTask::Install(install.at, done), Unbounded, Wake::Now(Urgent));
         let Installed { leases, members } = switched
             .recv()
             .expect("the apply thread outlives the log thread and always responds");
@@ -144,11 +150,12 @@ impl<L: Log> LogWriter<L> {
         // it: it publishes them immediately, and then not again for 1 s.
         self.published.installing.store(0, Ordering::Relaxed);
         self.published.installed.fetch_add(1, Ordering::Relaxed);
-        self.raft.push_completion(Input::Installed {
+        let installed = Input::Installed {
             number,
             index: at.index,
             leases,
             members,
-        });
+        };
+        self.raft.push(installed, Unbounded, Wake::Now(Urgent));
     }
 }

@@ -59,7 +59,11 @@ use self::{
     syncs::Syncs,
 };
 use crate::{
-    inbox::{Inbox, InlineRunner},
+    inbox::{
+        Bounded, Inbox, InlineRunner,
+        Priority::{Quiet, Urgent, Weight},
+        Unbounded, Wake,
+    },
     peer::{PeerNet, PeerSink, ReceivedSnapshot},
 };
 
@@ -241,7 +245,7 @@ impl Driver {
         Ok(Self {
             raft: spawn("raft", move || {
                 raft.run_raft();
-                apply_inbox.push_completion(ApplyTask::Stop);
+                apply_inbox.push(ApplyTask::Stop, Unbounded, Wake::Now(Urgent));
             })?,
             log: spawn("log", move || scheduler.run_log())?,
             apply: spawn("apply", move || apply.run())?,
@@ -277,11 +281,12 @@ impl PeerSink for Sink {
         let writes = forwarded_writes(&frame);
         let can_wait = is_heartbeat_answer(&frame);
         let input = Input::Frame { from, frame };
-        drop(match writes {
-            0 if can_wait => self.inbox.offer_quietly(input),
-            0 => self.inbox.push_unannounced(input),
-            writes => self.inbox.push_deferrable(input, writes),
-        });
+        let priority = match writes {
+            0 if can_wait => Quiet,
+            0 => Urgent,
+            writes => Weight(writes),
+        };
+        drop(self.inbox.push(input, Bounded, Wake::Batched(priority)));
     }
 
     fn flush_inbox(&self) {
@@ -291,11 +296,14 @@ impl PeerSink for Sink {
     fn connected(&self, _peer: u64) {}
 
     fn unreachable(&self, member: u64) {
-        drop(self.inbox.push(Input::Unreachable { member }));
+        drop(
+            self.inbox
+                .push(Input::Unreachable { member }, Bounded, Wake::Inline(Urgent)),
+        );
     }
 
     fn gone(&self, member: u64) {
-        drop(self.inbox.push(Input::Gone { member }));
+        drop(self.inbox.push(Input::Gone { member }, Bounded, Wake::Inline(Urgent)));
     }
 
     fn amnesia(&self, reason: String) {
@@ -320,13 +328,13 @@ impl PeerSink for Sink {
             self.published.fatal.send_replace(Some(why));
             return;
         }
-        self.inbox.push_completion(Input::SnapshotArrived {
-            from,
-            message: snapshot.install,
-        });
+        let message = snapshot.install;
+        self.inbox
+            .push(Input::SnapshotArrived { from, message }, Unbounded, Wake::Now(Urgent));
     }
 
     fn snapshot_sent(&self, to: u64, ok: bool) {
-        self.inbox.push_completion(Input::SnapshotSent { to, ok });
+        self.inbox
+            .push(Input::SnapshotSent { to, ok }, Unbounded, Wake::Now(Urgent));
     }
 }

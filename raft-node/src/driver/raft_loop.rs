@@ -22,7 +22,7 @@ use super::{
     scheduler::{EventLoop, LogQueue, Parker},
 };
 use crate::{
-    inbox::{Inbox, WakePolicy},
+    inbox::{Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
     peer::{PeerNet, SnapshotSource},
 };
 
@@ -79,7 +79,7 @@ impl Parker for RaftInbox {
     }
 
     fn call(&self) {
-        Self::call(self);
+        Self::wake(self);
     }
 }
 
@@ -87,8 +87,8 @@ impl<R: LogReader> RaftLoop<R> {
     fn carry_out(&mut self, output: Output<Waiter>) {
         let mut committed = output.committed;
         if !committed.is_empty() && !can_wait(&committed, !output.writes.is_empty()) {
-            let entries = std::mem::take(&mut committed);
-            self.apply.push_completion(ApplyTask::Entries(entries, Instant::now()));
+            let task = ApplyTask::Entries(std::mem::take(&mut committed), Instant::now());
+            self.apply.push(task, Unbounded, Wake::Now(Urgent));
         }
         let sends = !output.frames.is_empty();
         for frame in output.frames {
@@ -98,7 +98,8 @@ impl<R: LogReader> RaftLoop<R> {
             if sent == crate::peer::Sent::Dropped {
                 self.heartbeats_dropped += u64::from(urgent);
                 if let Some(request) = forward {
-                    self.inbox.push_completion(Input::NotForwarded { request });
+                    self.inbox
+                        .push(Input::NotForwarded { request }, Unbounded, Wake::Now(Urgent));
                 }
             }
         }
@@ -109,7 +110,7 @@ impl<R: LogReader> RaftLoop<R> {
         self.apply.announce();
         if !committed.is_empty() {
             let task = ApplyTask::Entries(committed, Instant::now());
-            assert!(self.apply.push_unannounced(task).is_ok(), "this inbox has no bound");
+            self.apply.push(task, Unbounded, Wake::Batched(Urgent));
         }
         for write in output.writes {
             self.log.push(LogTask::Write(write));
@@ -125,11 +126,13 @@ impl<R: LogReader> RaftLoop<R> {
         }
         for checkpoint in output.remove_checkpoints {
             let directory = self.state_directory.outgoing(checkpoint);
-            self.apply.push_completion(ApplyTask::Remove(directory));
+            self.apply
+                .push(ApplyTask::Remove(directory), Unbounded, Wake::Now(Urgent));
         }
         if let Some(checkpoint) = output.make_checkpoint {
             let directory = self.state_directory.outgoing(checkpoint);
-            self.apply.push_completion(ApplyTask::Checkpoint(directory));
+            self.apply
+                .push(ApplyTask::Checkpoint(directory), Unbounded, Wake::Now(Urgent));
         }
         if let Some(install) = output.install {
             self.published.installing.store(1, Ordering::Relaxed);
@@ -144,7 +147,7 @@ impl<R: LogReader> RaftLoop<R> {
         }
         for at in output.discard_snapshots {
             warn!(self.logger, "ignoring stale snapshot"; "index" => at.index);
-            self.apply.push_completion(ApplyTask::Forget(at));
+            self.apply.push(ApplyTask::Forget(at), Unbounded, Wake::Now(Urgent));
         }
     }
 

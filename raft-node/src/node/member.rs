@@ -25,7 +25,10 @@ use tokio::{
 };
 
 use super::{Node, tasks::version};
-use crate::driver::{View, Waiter, has_no_vote};
+use crate::{
+    driver::{View, Waiter, has_no_vote},
+    inbox::{Bounded, Priority::Weight, Wake},
+};
 
 impl Member for Node {
     type Engine = RocksEngine;
@@ -57,7 +60,7 @@ impl Member for Node {
                 waiter,
                 deadline,
             };
-            if self.inbox.push_deferrable(input, 1).is_err() {
+            if self.inbox.push(input, Bounded, Wake::Batched(Weight(1))).is_err() {
                 refused.push(id);
             }
         }

@@ -58,6 +58,11 @@ pub use self::{
 use crate::{
     config::Config,
     driver::{Driver, Outcome, Published, RaftInbox, View, Waiter},
+    inbox::{
+        Bounded,
+        Priority::{Urgent, Weight},
+        Unbounded, Wake,
+    },
     limits,
     peer::PeerNet,
 };
@@ -126,11 +131,12 @@ impl Node {
         let (reply, outcome) = Waiter::new();
         let input = input(reply, self.time(deadline));
         // The runtime wakes the Raft thread when it parks, so a batch of requests costs one wakeup.
-        let pushed = match input {
-            Input::Propose { .. } => self.inbox.push_deferrable(input, 1),
-            Input::Read { .. } | Input::LeaseRenew { .. } => self.inbox.push_unannounced(input),
-            _ => self.inbox.push(input),
+        let wake = match input {
+            Input::Propose { .. } => Wake::Batched(Weight(1)),
+            Input::Read { .. } | Input::LeaseRenew { .. } => Wake::Batched(Urgent),
+            _ => Wake::Inline(Urgent),
         };
+        let pushed = self.inbox.push(input, Bounded, wake);
         pushed.map_err(|_| Error::RequestTooManyRequests)?;
         // No timer is needed: the replica fails the request at its deadline.
         outcome.await.map_err(|_| Error::Stopped)
@@ -213,7 +219,7 @@ impl Running {
         let inbox = Arc::clone(&self.node.inbox);
         self.background.spawn(async move {
             tokio::time::sleep_until(give_up).await;
-            inbox.push_completion(Input::GiveUp);
+            inbox.push(Input::GiveUp, Unbounded, Wake::Now(Urgent));
         });
         let finish = move || {
             self.server.stop((give_up + limits::ANSWER_GRACE).into_std());
