@@ -34,8 +34,10 @@ use slog::{Logger, info, warn};
 
 use super::{
     Outcome, Published, RaftInbox, Slow, Waiter,
-    flusher::{After, Done, Flusher},
+    flush_policy::{self, Backlog, Job, Thresholds},
+    flusher::{Done, ExpectedLoad, Flusher},
     outcomes::Outcomes,
+    unreported_flush::UnreportedFlush,
 };
 use crate::{
     allocator,
@@ -91,34 +93,15 @@ pub struct ApplyThread {
     flushed_revision: i64,
     /// Bytes covered by the flush in progress.
     flushing_bytes: usize,
-    asked_at: Instant,
-    /// Bytes applied since `asked_at`, the last poll of the durable index.
-    unasked_bytes: usize,
+    polled_at: Instant,
+    /// Bytes applied since `polled_at`, the last poll of the durable index.
+    unpolled_bytes: usize,
     applied_at: Instant,
     /// Bytes applied since memory was last released.
     burst_bytes: usize,
     checkpoint: Checkpoint,
     unreported: UnreportedFlush,
     logger: Logger,
-}
-
-/// A flush not yet reported to the Raft thread, which will truncate the log up to it.
-#[derive(Default)]
-struct UnreportedFlush {
-    flushed: Option<EntryId>,
-    /// When the last checkpoint was made.
-    made_at: Option<Instant>,
-}
-
-impl UnreportedFlush {
-    /// Takes the flush, unless a recent checkpoint still needs the log.
-    fn take(&mut self, now: Instant) -> Option<EntryId> {
-        let is_held = |made_at: Instant| now.saturating_duration_since(made_at) < limits::CHECKPOINT_LEAVES_WITHIN;
-        if self.made_at.is_some_and(is_held) {
-            return None;
-        }
-        self.flushed.take()
-    }
 }
 
 /// State of the checkpoint for lagging members.
@@ -142,12 +125,12 @@ impl ApplyThread {
         (tracer, logger): (Tracer, Logger),
     ) -> io::Result<Self> {
         let flushed = store.flushed().index;
-        let asked_at = Instant::now();
+        let polled_at = Instant::now();
         let watched = Arc::clone(&published);
         let is_short_of_space = move || watched.is_short_of_space.load(Ordering::Relaxed);
         Ok(Self {
             members: Arc::clone(store.membership()),
-            flushed_at: asked_at,
+            flushed_at: polled_at,
             flushed_revision: store.view().revision(),
             store,
             state_directory,
@@ -163,9 +146,9 @@ impl ApplyThread {
             flushed,
             unflushed_bytes: 0,
             flushing_bytes: 0,
-            asked_at,
-            unasked_bytes: 0,
-            applied_at: asked_at,
+            polled_at,
+            unpolled_bytes: 0,
+            applied_at: polled_at,
             burst_bytes: 0,
             checkpoint: Checkpoint::Unwanted,
             unreported: UnreportedFlush::default(),
@@ -258,7 +241,7 @@ impl ApplyThread {
         self.published.note(|work| work.add(&applied, took));
         self.unflushed_bytes += bytes;
         self.burst_bytes += bytes;
-        self.unasked_bytes += bytes;
+        self.unpolled_bytes += bytes;
         self.applied_at = Instant::now();
         let (mut lease_changes, mut outcomes) = (Vec::new(), Outcomes::default());
         let (mut proposals, mut traced) = (SlowHistogram::new(), Vec::new());
@@ -374,7 +357,8 @@ impl ApplyThread {
                 Done::Checkpoint(made) => self.checkpoint_made(made),
             }
         }
-        if let Some(applied) = self.unreported.take(Instant::now()) {
+        let now = Instant::now();
+        if let Some(applied) = self.unreported.take(now) {
             self.raft.push(Input::Flushed { applied }, Unbounded, Wake::Now(Urgent));
         }
         if self.flusher.is_busy() {
@@ -382,7 +366,7 @@ impl ApplyThread {
         }
         self.flushing_bytes = 0;
         if let Checkpoint::Wanted(directory, from) = &mut self.checkpoint
-            && Instant::now() >= *from
+            && now >= *from
         {
             let directory = std::mem::take(directory);
             self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
@@ -391,34 +375,44 @@ impl ApplyThread {
             self.checkpoint = Checkpoint::InProgress(directory, Instant::now());
             return;
         }
-        let unflushed = self.store.applied().index.saturating_sub(self.flushed);
-        let is_log_long =
-            unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
-        let has_void = self.store.has_void();
-        // Deletes free space only when flushed, and are too small to trigger a flush by size.
-        let is_wanted = (unflushed > 0 || has_void) && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let has_many_revisions =
-            self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
-        // All members apply a compaction at the same time. If they all flushed then, every quorum would be slow.
-        let has_paused = self.flushed_at.elapsed() >= self.state_directory.flush_pause();
-        let is_due = is_log_long || is_wanted || (has_paused && (has_many_revisions || has_void));
-        let is_burst_over =
-            self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
-        if is_due || is_burst_over {
-            self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
-            let after = if is_burst_over {
-                self.burst_bytes = 0;
-                After::Silence
-            } else {
-                After::Writes
-            };
-            self.flusher.flush(&mut self.store, after);
-            self.flushing_since = Some(Instant::now());
-        } else if unflushed > 0
-            && (self.asked_at.elapsed() >= limits::FLUSHED_ASK_EVERY || self.unasked_bytes >= limits::FLUSHED_ASK_BYTES)
-        {
-            (self.asked_at, self.unasked_bytes) = (Instant::now(), 0);
-            self.flusher.look(&self.store);
+        match flush_policy::next_job(&self.backlog(now), &self.thresholds()) {
+            Some(Job::Flush(load)) => {
+                self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
+                if load == ExpectedLoad::Idle {
+                    self.burst_bytes = 0;
+                }
+                self.flusher.flush(&mut self.store, load);
+                self.flushing_since = Some(Instant::now());
+            }
+            Some(Job::PollDurable) => {
+                (self.polled_at, self.unpolled_bytes) = (now, 0);
+                self.flusher.poll_durable(&self.store);
+            }
+            None => {}
+        }
+    }
+
+    fn backlog(&self, now: Instant) -> Backlog {
+        Backlog {
+            entries: self.store.applied().index.saturating_sub(self.flushed),
+            bytes: self.unflushed_bytes,
+            revisions: self.store.view().revision() - self.flushed_revision,
+            since_flush: now - self.flushed_at,
+            has_obsolete_files: self.store.has_void(),
+            is_short_of_space: self.published.is_short_of_space.load(Ordering::Relaxed),
+            burst_bytes: self.burst_bytes,
+            since_apply: now - self.applied_at,
+            unpolled_bytes: self.unpolled_bytes,
+            since_poll: now - self.polled_at,
+        }
+    }
+
+    fn thresholds(&self) -> Thresholds {
+        Thresholds {
+            entries: self.snapshot_count,
+            bytes: self.state_directory.flush_bytes(),
+            revisions: self.store.buffered_revisions(),
+            pause: self.state_directory.flush_pause(),
         }
     }
 
@@ -492,28 +486,5 @@ fn id_of(applied: Applied) -> EntryId {
     EntryId {
         index: applied.index,
         term: applied.term,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn flush_report_is_delayed_after_a_checkpoint() {
-        let made_at = Instant::now();
-        let later = EntryId { index: 9, term: 1 };
-        let mut unreported = UnreportedFlush {
-            flushed: Some(later),
-            made_at: Some(made_at),
-        };
-        assert_eq!(unreported.take(made_at), None);
-        let left = made_at + limits::CHECKPOINT_LEAVES_WITHIN;
-        assert_eq!((unreported.take(left), unreported.take(left)), (Some(later), None));
-        unreported = UnreportedFlush {
-            flushed: Some(later),
-            made_at: None,
-        };
-        assert_eq!(unreported.take(made_at), Some(later));
     }
 }

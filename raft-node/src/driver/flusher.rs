@@ -7,7 +7,7 @@
 //! A flush writes megabytes and needs several fsyncs. Committed writes must not wait for it: on a stalled disk that
 //! would take seconds, even after the cluster has elected another leader.
 //!
-//! `apply` decides when to flush.
+//! `flush_policy.rs` decides when to flush.
 
 use std::{
     io,
@@ -37,11 +37,11 @@ use crate::{
 
 /// The load expected after a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum After {
+pub enum ExpectedLoad {
     /// More writes, which will reuse the freed memory.
     Writes,
     /// No writes, so the freed memory is released.
-    Silence,
+    Idle,
 }
 
 /// Pause between deletion steps of 1 MiB. Deletion still outpaces event writes, and a step takes 10% of the pause.
@@ -56,7 +56,7 @@ const IDLE: Duration = Duration::from_hours(1);
 enum Task<E> {
     /// Read the durable index. RocksDB also flushes automatically.
     ReadDurable(E),
-    Flush(Flush<E>, E, After),
+    Flush(Flush<E>, E, ExpectedLoad),
     /// Flush, and make a checkpoint in this directory.
     Checkpoint(Flush<E>, E, PathBuf),
     Remove(PathBuf),
@@ -123,13 +123,13 @@ impl<E: Engine> Flusher<E> {
     }
 
     /// Starts reading the durable index. No job may be in progress.
-    pub fn look(&mut self, store: &Store<E>) {
+    pub fn poll_durable(&mut self, store: &Store<E>) {
         self.begin(Task::ReadDurable(store.engine().clone()));
     }
 
     /// Starts flushing at least everything applied so far. No job may be in progress.
-    pub fn flush(&mut self, store: &mut Store<E>, after: After) {
-        self.begin(Task::Flush(store.begin_flush(), store.engine().clone(), after));
+    pub fn flush(&mut self, store: &mut Store<E>, load: ExpectedLoad) {
+        self.begin(Task::Flush(store.begin_flush(), store.engine().clone(), load));
     }
 
     /// Starts a checkpoint of at least everything applied so far. No job may be in progress.
@@ -195,7 +195,7 @@ impl<E: Engine> Worker<E> {
                 self.make_room_if_short();
                 match task {
                     Task::ReadDurable(engine) => self.report(Done::Flushed(engine::flushed(&engine))),
-                    Task::Flush(flush, engine, after) => self.flush(flush, &engine, after),
+                    Task::Flush(flush, engine, load) => self.flush(flush, &engine, load),
                     Task::Checkpoint(flush, engine, directory) => self.checkpoint(flush, &engine, &directory),
                     Task::Remove(directory) => self.remove(&directory),
                     Task::Supersede(engine, directory) => {
@@ -233,9 +233,9 @@ impl<E: Engine> Worker<E> {
         self.gives_back_at.map_or(IDLE, until).min(pause)
     }
 
-    fn flush(&mut self, flush: Flush<E>, engine: &E, after: After) {
+    fn flush(&mut self, flush: Flush<E>, engine: &E, load: ExpectedLoad) {
         self.voids.push(flush.run());
-        if after == After::Silence {
+        if load == ExpectedLoad::Idle {
             self.gives_back_at = Some(Instant::now() + GIVE_BACK_AFTER);
         }
         self.report(Done::Flushed(engine::flushed(engine)));
@@ -392,7 +392,7 @@ mod tests {
         let mut flusher = flusher();
         let hangs = engine.flush.lock().unwrap();
         store.apply(&[entry(1)]);
-        flusher.flush(&mut store, After::Silence);
+        flusher.flush(&mut store, ExpectedLoad::Idle);
         store.apply(&[entry(2)]);
         assert_eq!((store.applied().index, store.flushed().index), (2, 0));
         assert!(flusher.take_done().is_none() && flusher.is_busy());
@@ -458,10 +458,10 @@ mod tests {
         };
         store.apply(&[command(4, Op::Compact(compaction))]);
         let mut flusher = flusher();
-        flusher.flush(&mut store, After::Writes);
+        flusher.flush(&mut store, ExpectedLoad::Writes);
         flusher.wait();
         store.apply(&[entry(5)]);
-        flusher.flush(&mut store, After::Writes);
+        flusher.flush(&mut store, ExpectedLoad::Writes);
         assert_eq!(flusher.wait(), Some(Done::Flushed(Applied { index: 5, term: 1 })));
         let began = Instant::now();
         while files.iter().any(|file| file.exists()) {

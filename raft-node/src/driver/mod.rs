@@ -12,12 +12,14 @@
 //! the driver only executes them.
 
 mod apply;
+mod flush_policy;
 mod flusher;
 mod log;
 mod outcomes;
 mod raft_loop;
 mod scheduler;
 mod syncs;
+mod unreported_flush;
 
 use std::{
     io,

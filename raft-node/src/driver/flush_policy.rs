@@ -1,0 +1,134 @@
+//! Decides when the state is flushed. The decision is a pure function; `apply` supplies its inputs and executes it.
+
+use std::time::Duration;
+
+use super::flusher::ExpectedLoad;
+use crate::limits;
+
+/// The next job for the idle flush thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Job {
+    Flush(ExpectedLoad),
+    /// Read the durable index, which RocksDB's automatic flushes also advance.
+    PollDurable,
+}
+
+/// The apply thread's measurements.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Backlog {
+    /// Entries applied after the durable index.
+    pub entries: u64,
+    /// Bytes applied since the last flush started.
+    pub bytes: usize,
+    /// Revisions and time since the durable index was last seen to advance.
+    pub revisions: i64,
+    pub since_flush: Duration,
+    /// Whether a compaction has left files that a flush would make deletable.
+    pub has_obsolete_files: bool,
+    pub is_short_of_space: bool,
+    /// Bytes applied since memory was last released.
+    pub burst_bytes: usize,
+    pub since_apply: Duration,
+    /// Bytes applied and time since the last [`Job::PollDurable`].
+    pub unpolled_bytes: usize,
+    pub since_poll: Duration,
+}
+
+/// The thresholds that depend on the configuration or on the size of the state.
+#[derive(Clone, Copy, Debug)]
+pub struct Thresholds {
+    pub entries: u64,
+    pub bytes: usize,
+    pub revisions: i64,
+    /// Minimum time since the last flush before revisions or obsolete files trigger another.
+    pub pause: Duration,
+}
+
+/// Returns the job that is due, if any.
+pub fn next_job(backlog: &Backlog, thresholds: &Thresholds) -> Option<Job> {
+    let is_burst_over = backlog.burst_bytes >= limits::SETTLE_BYTES && backlog.since_apply >= limits::SETTLE_AFTER;
+    if is_burst_over {
+        return Some(Job::Flush(ExpectedLoad::Idle));
+    }
+    let is_log_long = backlog.entries >= thresholds.entries || backlog.bytes >= thresholds.bytes;
+    // Deletes free space only when flushed, and are too small to trigger a flush by size.
+    let frees_space = backlog.is_short_of_space && (backlog.entries > 0 || backlog.has_obsolete_files);
+    // All members apply a compaction at the same time. If they all flushed then, every quorum would be slow.
+    let has_paused = backlog.since_flush >= thresholds.pause;
+    let has_many_revisions = backlog.revisions >= thresholds.revisions;
+    if is_log_long || frees_space || (has_paused && (has_many_revisions || backlog.has_obsolete_files)) {
+        return Some(Job::Flush(ExpectedLoad::Writes));
+    }
+    let is_poll_due =
+        backlog.since_poll >= limits::FLUSHED_ASK_EVERY || backlog.unpolled_bytes >= limits::FLUSHED_ASK_BYTES;
+    (backlog.entries > 0 && is_poll_due).then_some(Job::PollDurable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::{FLUSHED_ASK_BYTES, FLUSHED_ASK_EVERY, SETTLE_AFTER, SETTLE_BYTES};
+
+    const PAUSE: Duration = Duration::from_secs(5);
+    const THRESHOLDS: Thresholds = Thresholds {
+        entries: 100,
+        bytes: 2_000,
+        revisions: 30,
+        pause: PAUSE,
+    };
+    const FLUSH: Option<Job> = Some(Job::Flush(ExpectedLoad::Writes));
+    const RELEASE: Option<Job> = Some(Job::Flush(ExpectedLoad::Idle));
+    const POLL: Option<Job> = Some(Job::PollDurable);
+
+    fn just_under(threshold: Duration) -> Duration {
+        threshold.saturating_sub(Duration::from_nanos(1))
+    }
+
+    /// Builds a table of (description, backlog, expected job). Fields that a case does not name are zero.
+    macro_rules! cases {
+        ($({ $($field:ident: $value:expr),* } => $job:expr,)*) => {
+            [$((stringify!($($field: $value),*), Backlog { $($field: $value,)* ..Backlog::default() }, $job)),*]
+        };
+    }
+
+    #[test]
+    fn each_trigger_fires_at_its_threshold() {
+        let cases = cases! {
+            { since_flush: PAUSE, since_apply: SETTLE_AFTER, since_poll: FLUSHED_ASK_EVERY } => None,
+
+            { entries: 99 } => None,
+            { entries: 100 } => FLUSH,
+
+            { bytes: 1_999 } => None,
+            { bytes: 2_000 } => FLUSH,
+
+            { is_short_of_space: true } => None,
+            { is_short_of_space: true, entries: 1 } => FLUSH,
+            { is_short_of_space: true, has_obsolete_files: true } => FLUSH,
+
+            { revisions: 29, since_flush: PAUSE } => None,
+            { revisions: 30, since_flush: just_under(PAUSE) } => None,
+            { revisions: 30, since_flush: PAUSE } => FLUSH,
+
+            { has_obsolete_files: true, since_flush: just_under(PAUSE) } => None,
+            { has_obsolete_files: true, since_flush: PAUSE } => FLUSH,
+
+            { burst_bytes: SETTLE_BYTES - 1, since_apply: SETTLE_AFTER } => None,
+            { burst_bytes: SETTLE_BYTES, since_apply: just_under(SETTLE_AFTER) } => None,
+            { burst_bytes: SETTLE_BYTES, since_apply: SETTLE_AFTER } => RELEASE,
+
+            { entries: 1, since_poll: just_under(FLUSHED_ASK_EVERY) } => None,
+            { entries: 1, since_poll: FLUSHED_ASK_EVERY } => POLL,
+            { entries: 1, unpolled_bytes: FLUSHED_ASK_BYTES - 1 } => None,
+            { entries: 1, unpolled_bytes: FLUSHED_ASK_BYTES } => POLL,
+            { entries: 0, unpolled_bytes: FLUSHED_ASK_BYTES } => None,
+
+            // The end of a burst takes precedence over other flushes, and a flush over a poll.
+            { entries: 100, burst_bytes: SETTLE_BYTES, since_apply: SETTLE_AFTER } => RELEASE,
+            { entries: 100, since_poll: FLUSHED_ASK_EVERY } => FLUSH,
+        };
+        for (case, backlog, expected) in cases {
+            assert_eq!(next_job(&backlog, &THRESHOLDS), expected, "{case}");
+        }
+    }
+}
