@@ -19,6 +19,7 @@ use super::{
     Pages,
     frame::{self, FrameError},
     handshake::DialTarget,
+    timeouts::Timeouts,
 };
 use crate::limits;
 
@@ -34,9 +35,16 @@ pub struct Page {
     pub body: String,
 }
 
-/// Sends a `GET` to the member at a peer URL. Blocks, with short timeouts.
-pub fn ask(url: &str, path: &str, tls: Option<&Arc<Tls>>) -> Result<Page, String> {
-    ask_within(url, path, tls, (limits::PEER_DIAL, host::limits::PEER_HANDSHAKE))
+/// Sends a `GET` to the member at a peer URL. Blocks, with the timeouts of other peer connections, which grow with
+/// `election_timeout`.
+pub fn ask(url: &str, path: &str, tls: Option<&Arc<Tls>>, election_timeout: Duration) -> Result<Page, String> {
+    ask_within(url, path, tls, request_timeouts(election_timeout))
+}
+
+/// Returns the timeouts for connecting and for each read or write.
+fn request_timeouts(election: Duration) -> (Duration, Duration) {
+    let timeouts = Timeouts { election };
+    (timeouts.connect(), timeouts.handshake())
 }
 
 /// Like [`ask`], with the given timeouts for connecting and for each read or write.
@@ -132,4 +140,42 @@ fn reply(cluster_id: u64, page: Option<String>) -> String {
         "HTTP/1.1 {status}\r\n{CLUSTER_ID}: {cluster_id:x}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\
          Connection: close\r\n\r\n{body}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead as _, BufReader},
+        net::TcpListener,
+        thread,
+    };
+
+    use host::limits::PEER_HANDSHAKE;
+
+    use super::*;
+
+    #[test]
+    fn timeouts_grow_with_election_timeout_from_their_minimums() {
+        let ms = Duration::from_millis;
+        assert_eq!(request_timeouts(ms(50)), (ms(1_500), ms(2_000)));
+        assert_eq!(request_timeouts(ms(1_000)), (ms(1_500), ms(2_000)));
+        assert_eq!(request_timeouts(ms(5_000)), (ms(5_000), ms(10_000)));
+    }
+
+    #[test]
+    fn slow_response_is_accepted_with_long_election_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let server = thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            // Read the whole request, or closing the socket would reset the connection.
+            let mut lines = BufReader::new(&stream).lines();
+            while !lines.next().unwrap().unwrap().is_empty() {}
+            thread::sleep(PEER_HANDSHAKE + Duration::from_millis(500));
+            stream.write_all(reply(7, Some("{}".to_owned())).as_bytes()).unwrap();
+        });
+        let page = ask(&url, "/version", None, Duration::from_secs(30)).unwrap();
+        assert_eq!((page.cluster_id, page.body.as_str()), (7, "{}"));
+        server.join().unwrap();
+    }
 }
