@@ -330,7 +330,7 @@ mod tests {
         let defer = |inbox: &Inbox<u8>, weight| {
             inbox
                 .push(0, Bounded, Wake::Batched(Weight(weight)))
-                .expect("the queue has capacity")
+                .expect("the queue has capacity");
         };
         assert!(!is_due(&|_| {}));
         assert!(!is_due(&|inbox| defer(inbox, 2)));

@@ -166,7 +166,7 @@ impl ApplyThread {
             for task in tasks.drain(..) {
                 if let ApplyTask::Entries(entries, since) = task {
                     self.published
-                        .time(|timings| timings.queue_wait.observe(since.elapsed()));
+                        .record_timings(|timings| timings.queue_wait.observe(since.elapsed()));
                     committed_at = committed_at.min(since);
                     batch.extend(entries);
                     continue;
@@ -237,7 +237,7 @@ impl ApplyThread {
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);
         let took = began.elapsed();
-        self.note(took, entries.len());
+        self.record_apply(took, entries.len());
         self.published.note(|work| work.add(&applied, took));
         self.unflushed_bytes += bytes;
         self.burst_bytes += bytes;
@@ -249,8 +249,8 @@ impl ApplyThread {
         let mut oldest: Option<(Instant, u64)> = None;
         for (outcome, waiters) in applied.into_iter().zip(waiters) {
             for (position, trace) in outcome.traces {
-                let asked = waiters.iter().find(|(offset, _)| *offset == position);
-                traced.push((trace, outcome.index, asked.map(|(_, waiter)| waiter.since)));
+                let waiter = waiters.iter().find(|(offset, _)| *offset == position);
+                traced.push((trace, outcome.index, waiter.map(|(_, waiter)| waiter.since)));
             }
             let mut results: Vec<_> = outcome.results.into_iter().map(Some).collect();
             for (offset, waiter) in waiters {
@@ -265,7 +265,8 @@ impl ApplyThread {
             lease_changes.extend(outcome.lease_changes);
         }
         outcomes.send();
-        self.published.time(|timings| timings.proposal.merge(&proposals));
+        self.published
+            .record_timings(|timings| timings.proposal.merge(&proposals));
         let index = self.store.applied().index;
         let applied = Input::Applied {
             index,
@@ -273,25 +274,25 @@ impl ApplyThread {
             members: self.new_members(),
         };
         self.raft.push(applied, Unbounded, Wake::Now(Quiet));
-        let times = |index, asked| Times {
+        let times = |index, submitted| Times {
             index,
-            asked,
-            synced: self.published.syncs.of(index),
+            asked: submitted,
+            synced: self.published.fsync_times.of(index),
             committed: committed_at,
             applying: began,
             applied: self.applied_at,
             answered: Instant::now(),
         };
-        for (trace, index, asked) in traced {
-            self.tracer.tell(&trace, &times(index, asked));
+        for (trace, index, submitted) in traced {
+            self.tracer.tell(&trace, &times(index, submitted));
         }
         if let Some((since, index)) = oldest.filter(|(since, _)| since.elapsed() >= self.slow.request) {
-            self.warn_of_slow(&times(index, Some(since)), since);
+            self.log_slow_request(&times(index, Some(since)), since);
         }
     }
 
     /// Logs a slow request's latency by phase, with the phase names of its trace.
-    fn warn_of_slow(&self, times: &Times, since: Instant) {
+    fn log_slow_request(&self, times: &Times, since: Instant) {
         let mut took = BTreeMap::new();
         for (phase, from, to) in times.phases() {
             took.insert(phase, (to - from).as_millis() as u64);
@@ -314,8 +315,8 @@ impl ApplyThread {
         Some(Arc::clone(members))
     }
 
-    fn note(&self, took: Duration, entries: usize) {
-        self.published.time(|timings| {
+    fn record_apply(&self, took: Duration, entries: usize) {
+        self.published.record_timings(|timings| {
             timings.apply.observe(took);
             timings.backend_commit.observe(took);
         });

@@ -47,9 +47,9 @@ pub enum ExpectedLoad {
 /// Pause between deletion steps of 1 MiB. Deletion still outpaces event writes, and a step takes 10% of the pause.
 const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 /// Interval between checks whether a superseded state can be deleted.
-const SUPERSEDED_ASK_EVERY: Duration = Duration::from_secs(1);
+const SUPERSEDED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before memory is released. RocksDB reports a flush as done before its own thread frees the memtables.
-const GIVE_BACK_AFTER: Duration = Duration::from_secs(1);
+const RELEASE_MEMORY_AFTER: Duration = Duration::from_secs(1);
 /// Sleep time when idle. A new task ends the sleep.
 const IDLE: Duration = Duration::from_hours(1);
 
@@ -62,7 +62,7 @@ enum Task<E> {
     Remove(PathBuf),
     /// Close a replaced state, unless a reader still holds it. Closing takes as long as a flush.
     Supersede(E, PathBuf),
-    End,
+    Stop,
 }
 
 /// The result of a job of the flush thread.
@@ -96,9 +96,9 @@ impl<E: Engine> Flusher<E> {
             finished,
             apply,
             is_short_of_space: Box::new(is_short_of_space),
-            voids: Vec::new(),
+            obsolete_files: Vec::new(),
             superseded: Vec::new(),
-            gives_back_at: None,
+            release_memory_at: None,
             logger,
         };
         let thread = thread::Builder::new().name("flush".to_owned());
@@ -168,7 +168,7 @@ impl<E: Engine> Flusher<E> {
 
 impl<E> Drop for Flusher<E> {
     fn drop(&mut self) {
-        self.tasks.push(Task::End, Unbounded, Wake::Now(Urgent));
+        self.tasks.push(Task::Stop, Unbounded, Wake::Now(Urgent));
     }
 }
 
@@ -178,11 +178,11 @@ struct Worker<E> {
     finished: SyncSender<Done>,
     apply: Arc<Inbox<ApplyTask>>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
-    voids: Vec<Void>,
+    obsolete_files: Vec<Void>,
     /// Replaced states, each with the time of its replacement.
     superseded: Vec<(Instant, PathBuf)>,
     /// When to return the memory of a burst to the kernel.
-    gives_back_at: Option<Instant>,
+    release_memory_at: Option<Instant>,
     logger: Logger,
 }
 
@@ -192,7 +192,7 @@ impl<E: Engine> Worker<E> {
         loop {
             self.tasks.drain(&mut tasks, self.pause(), WakePolicy::NONE);
             for task in tasks.drain(..) {
-                self.make_room_if_short();
+                self.free_space_if_low();
                 match task {
                     Task::ReadDurable(engine) => self.report(Done::Flushed(engine::flushed(&engine))),
                     Task::Flush(flush, engine, load) => self.flush(flush, &engine, load),
@@ -202,47 +202,47 @@ impl<E: Engine> Worker<E> {
                         drop(engine);
                         self.superseded.push((Instant::now(), directory));
                     }
-                    Task::End => return,
+                    Task::Stop => return,
                 }
             }
-            if self.gives_back_at.take_if(|at| *at <= Instant::now()).is_some() {
+            if self.release_memory_at.take_if(|at| *at <= Instant::now()).is_some() {
                 allocator::give_back_freed_memory();
             }
-            self.forget_superseded();
-            self.make_room_if_short();
-            self.voids.retain(|void| !void.is_empty());
-            if let Some(void) = self.voids.last_mut() {
-                void.step();
+            self.remove_superseded();
+            self.free_space_if_low();
+            self.obsolete_files.retain(|obsolete| !obsolete.is_empty());
+            if let Some(obsolete) = self.obsolete_files.last_mut() {
+                obsolete.step();
             }
         }
     }
 
-    fn make_room_if_short(&mut self) {
+    fn free_space_if_low(&mut self) {
         if (self.is_short_of_space)() {
-            self.voids.drain(..).for_each(Void::remove);
+            self.obsolete_files.drain(..).for_each(Void::remove);
         }
     }
 
     fn pause(&self) -> Duration {
-        let pause = match (self.voids.is_empty(), self.superseded.is_empty()) {
+        let pause = match (self.obsolete_files.is_empty(), self.superseded.is_empty()) {
             (false, _) => REMOVE_PAUSE,
-            (true, false) => SUPERSEDED_ASK_EVERY,
+            (true, false) => SUPERSEDED_CHECK_INTERVAL,
             (true, true) => IDLE,
         };
         let until = |at: Instant| at.saturating_duration_since(Instant::now());
-        self.gives_back_at.map_or(IDLE, until).min(pause)
+        self.release_memory_at.map_or(IDLE, until).min(pause)
     }
 
     fn flush(&mut self, flush: Flush<E>, engine: &E, load: ExpectedLoad) {
-        self.voids.push(flush.run());
+        self.obsolete_files.push(flush.run());
         if load == ExpectedLoad::Idle {
-            self.gives_back_at = Some(Instant::now() + GIVE_BACK_AFTER);
+            self.release_memory_at = Some(Instant::now() + RELEASE_MEMORY_AFTER);
         }
         self.report(Done::Flushed(engine::flushed(engine)));
     }
 
     fn checkpoint(&mut self, flush: Flush<E>, engine: &E, directory: &Path) {
-        self.voids.push(flush.run());
+        self.obsolete_files.push(flush.run());
         // A failed checkpoint may have left files behind.
         let made = StateDirectory::remove(directory)
             .map_err(|error| format!("{}: {error}", directory.display()))
@@ -258,7 +258,7 @@ impl<E: Engine> Worker<E> {
 
     fn remove(&mut self, directory: &Path) {
         match StateDirectory::give_up(directory) {
-            Ok(Some(void)) => self.voids.push(void),
+            Ok(Some(obsolete)) => self.obsolete_files.push(obsolete),
             Ok(None) => {}
             Err(error) => {
                 warn!(self.logger, "cannot remove an obsolete directory"; "path" => %directory.display(),
@@ -267,10 +267,10 @@ impl<E: Engine> Worker<E> {
         }
     }
 
-    fn forget_superseded(&mut self) {
-        let is_over = |(since, _): &mut (Instant, PathBuf)| since.elapsed() >= limits::SUPERSEDED_KEPT;
-        let over: Vec<_> = self.superseded.extract_if(.., is_over).collect();
-        for (_, directory) in over {
+    fn remove_superseded(&mut self) {
+        let is_expired = |(since, _): &mut (Instant, PathBuf)| since.elapsed() >= limits::SUPERSEDED_KEPT;
+        let expired: Vec<_> = self.superseded.extract_if(.., is_expired).collect();
+        for (_, directory) in expired {
             self.remove(&directory);
         }
     }
@@ -299,12 +299,12 @@ mod tests {
         flush: Arc<Mutex<()>>,
         checkpoint: Arc<Mutex<()>>,
         copied: Arc<Mutex<Option<MemoryEngine>>>,
-        void: Vec<PathBuf>,
+        obsolete: Vec<PathBuf>,
     }
 
-    fn store(void: Vec<PathBuf>) -> (Store<Gated>, Gated) {
+    fn store(obsolete: Vec<PathBuf>) -> (Store<Gated>, Gated) {
         let engine = Gated {
-            void,
+            obsolete,
             ..Gated::default()
         };
         let mut store = Store::open(engine.clone(), StoreOptions::default());
@@ -348,7 +348,7 @@ mod tests {
         fn set_aside(&self, _: Family, _: &[u8]) {}
 
         fn reclaim(&self, _: Family, _: &[u8]) -> Void {
-            Void::new(self.void.clone())
+            Void::new(self.obsolete.clone())
         }
 
         fn checkpoint(&self, _: &Path) -> Result<(), String> {

@@ -54,7 +54,7 @@ pub struct LogWriter<L: Log> {
 }
 
 impl<L: Log> Writer for LogWriter<L> {
-    fn carry_out(&mut self, tasks: Vec<LogTask>) -> bool {
+    fn execute(&mut self, tasks: Vec<LogTask>) -> bool {
         let mut groups: Vec<LogWrite> = Vec::new();
         let mut number = 0;
         for task in tasks {
@@ -110,10 +110,11 @@ impl<L: Log> LogWriter<L> {
             allocator::keep_for_writes();
             let began = Instant::now();
             self.log.write(groups);
-            self.published.time(|timings| timings.log_sync.observe(began.elapsed()));
+            self.published
+                .record_timings(|timings| timings.log_sync.observe(began.elapsed()));
             let entries = groups.iter().flat_map(|group| &group.entries);
             if let Some(last) = entries.map(|entry| entry.index).max() {
-                self.published.syncs.add(last, began);
+                self.published.fsync_times.add(last, began);
             }
             self.is_marked = false;
             self.written_at = Instant::now();
@@ -141,9 +142,9 @@ impl<L: Log> LogWriter<L> {
             .recv()
             .expect("the apply thread outlives the log thread and always responds");
         let (number, at) = (install.number, install.at);
-        let (hard_state, behind) = install.log();
+        let (hard_state, following) = install.log();
         self.log.reset(at, &hard_state);
-        if let Some(write) = behind {
+        if let Some(write) = following {
             self.log.write(&[write]);
         }
         // These counters live outside `Status` because only the Raft thread stores that. Update them before notifying

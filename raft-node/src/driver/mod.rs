@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   grpc, peers --Input--> [raft] --LogTask----> [log]   --Persisted--> [raft]
-//!                          turn() --ApplyTask--> [apply] --Applied----> [raft]
+//!                      run_once() --ApplyTask--> [apply] --Applied----> [raft]
 //!                            |                      |
 //!                            +--frames--> peers     +--View, wake-ups, outcomes--> grpc
 //! ```
@@ -14,11 +14,11 @@
 mod apply;
 mod flush_policy;
 mod flusher;
+mod fsync_times;
 mod log;
 mod outcomes;
 mod raft_loop;
 mod scheduler;
-mod syncs;
 mod unreported_flush;
 
 use std::{
@@ -54,11 +54,11 @@ pub use self::{
 };
 use self::{
     apply::ApplyThread,
+    fsync_times::FsyncTimes,
     log::LogWriter,
     outcomes::Outcomes,
     raft_loop::RaftLoop,
     scheduler::{LogQueue, Scheduler},
-    syncs::Syncs,
 };
 use crate::{
     inbox::{
@@ -95,7 +95,7 @@ pub struct Published {
     pub has_no_vote: AtomicBool,
     timings: Mutex<Timings>,
     work: Mutex<Work>,
-    syncs: Syncs,
+    fsync_times: FsyncTimes,
     flushed: AtomicU64,
     log_bytes: AtomicU64,
     installing: AtomicU64,
@@ -123,7 +123,7 @@ impl Published {
             has_no_vote: AtomicBool::new(has_no_vote),
             timings: Mutex::default(),
             work: Mutex::default(),
-            syncs: Syncs::default(),
+            fsync_times: FsyncTimes::default(),
             flushed: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
             installing: AtomicU64::new(0),
@@ -148,7 +148,7 @@ impl Published {
         note(&mut self.work.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn time(&self, observe: impl FnOnce(&mut Timings)) {
+    fn record_timings(&self, observe: impl FnOnce(&mut Timings)) {
         observe(&mut self.timings.lock().unwrap_or_else(PoisonError::into_inner));
     }
 }

@@ -1,4 +1,4 @@
-//! One iteration ("turn") of the Raft event loop: feeds the inputs to the replica's `step` and executes its output.
+//! One iteration of the Raft event loop: feeds the inputs to the replica's `step` and executes its output.
 //!
 //! `scheduler.rs` decides which thread runs the loop.
 
@@ -50,7 +50,7 @@ pub struct RaftLoop<R: LogReader> {
 
 impl<R: LogReader> EventLoop for RaftLoop<R> {
     /// Runs one iteration. Returns false when the member is stopping.
-    fn turn(&mut self) -> bool {
+    fn run_once(&mut self) -> bool {
         if *self.stopping.borrow() {
             return false;
         }
@@ -59,7 +59,7 @@ impl<R: LogReader> EventLoop for RaftLoop<R> {
         self.replica.set_short_of_space(is_short_of_space);
         self.replica.set_wall_clock(unix_ms() as u64);
         let output = self.replica.step(self.clock.elapsed(), self.inputs.drain(..));
-        self.carry_out(output);
+        self.execute(output);
         self.publish();
         // Send after publishing: a rejection names the leader, which this iteration may have changed.
         self.outcomes.send();
@@ -78,13 +78,13 @@ impl Parker for RaftInbox {
         Self::sleep(self);
     }
 
-    fn call(&self) {
+    fn wake(&self) {
         Self::wake(self);
     }
 }
 
 impl<R: LogReader> RaftLoop<R> {
-    fn carry_out(&mut self, output: Output<Waiter>) {
+    fn execute(&mut self, output: Output<Waiter>) {
         let mut committed = output.committed;
         if !committed.is_empty() && !can_wait(&committed, !output.writes.is_empty()) {
             let task = ApplyTask::Entries(std::mem::take(&mut committed), Instant::now());
@@ -171,18 +171,18 @@ impl<R: LogReader> RaftLoop<R> {
 
     fn publish(&mut self) {
         let raft = self.replica.status();
-        self.end_if_lost(raft);
+        self.exit_if_entry_lost(raft);
         if raft.departures != self.last.departures
             && let Some(why) = raft.departure
         {
             info!(self.logger, "this member leads no more"; "why" => why.text(), "term" => raft.term);
         }
-        let led = (raft.leader, raft.term, raft.role, raft.serving);
-        let was = (self.last.leader, self.last.term, self.last.role, self.last.serving);
+        let leadership = (raft.leader, raft.term, raft.role, raft.serving);
+        let previous = (self.last.leader, self.last.term, self.last.role, self.last.serving);
         // Other threads' counters may be up to 1 s stale, and Raft's own fields one tick. Role changes are not delayed.
         let now = self.clock.elapsed();
         let age = now.saturating_sub(self.published_at);
-        if led == was && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
+        if leadership == previous && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
             return;
         }
         self.published_at = now;
@@ -197,7 +197,7 @@ impl<R: LogReader> RaftLoop<R> {
         set_if_new(&self.published.serving, self.last.serving);
     }
 
-    fn end_if_lost(&self, raft: &RaftStatus) {
+    fn exit_if_entry_lost(&self, raft: &RaftStatus) {
         if let Some(entry) = raft.lost
             && self.published.fatal.borrow().is_none()
         {

@@ -1,13 +1,13 @@
 //! Decides which thread runs the event loop and which writes the log. The Raft and log threads can each do both.
 //!
-//! Waking a thread costs as much as one event-loop iteration (a "turn"), so the Raft thread writes its own entries. The
+//! Waking a thread costs as much as one event-loop iteration, so the Raft thread writes its own entries. The
 //! log thread does slow work that must run between writes: truncation, snapshot installation and MARK. When an fsync
 //! takes longer than [`STUCK_AFTER`], the log thread runs the event loop until it completes, so that consensus never
 //! waits for a disk. Log tasks from those iterations stay queued for the next writer.
 //!
 //! ```text
-//!   raft thread   turn -> write, sync -> turn -> write, sync ......................... -> turn
-//!   log thread    MARK ....... truncate ............... turn -> turn -> turn (it hangs) -> MARK
+//!   raft thread   iterate -> write, fsync -> iterate -> write, fsync (stalls) ....... -> iterate
+//!   log thread    MARK ....... truncate ..................... iterate -> iterate -> iterate -> MARK
 //! ```
 //!
 //! For the same reason, a thread that has input for the sleeping Raft thread runs the iteration itself
@@ -43,7 +43,7 @@ const IDLE_SLEEP: Duration = Duration::from_secs(1);
 /// The Raft event loop.
 pub trait EventLoop {
     /// Runs one iteration and puts its log tasks in the [`LogQueue`]. Returns false when the loop has ended.
-    fn turn(&mut self) -> bool;
+    fn run_once(&mut self) -> bool;
 }
 
 /// Parks the event loop's thread between iterations.
@@ -52,13 +52,13 @@ pub trait Parker: Send + Sync {
     fn sleep(&self);
 
     /// Wakes the thread that is in `sleep`.
-    fn call(&self);
+    fn wake(&self);
 }
 
 /// An executor of log tasks.
 pub trait Writer {
     /// Executes all tasks. Returns false after [`LogTask::Stop`].
-    fn carry_out(&mut self, tasks: Vec<LogTask>) -> bool;
+    fn execute(&mut self, tasks: Vec<LogTask>) -> bool;
 
     /// Writes MARK if it is due. Returns whether MARK is up to date.
     fn mark_if_due(&mut self) -> bool;
@@ -87,7 +87,7 @@ impl LogQueue {
         std::mem::take(&mut *lock(&self.tasks))
     }
 
-    fn call_log_thread(&self) {
+    fn wake_log_thread(&self) {
         if let Some(thread) = self.log_thread.get() {
             thread.unpark();
         }
@@ -99,7 +99,7 @@ pub struct Scheduler<W, T> {
     queue: Arc<LogQueue>,
     parker: Arc<dyn Parker>,
     writer: Mutex<W>,
-    turns: Mutex<T>,
+    event_loop: Mutex<T>,
     clock: Instant,
     /// Start of the Raft thread's current write, in microseconds since `clock`, or 0 if it is not writing.
     writing_since: AtomicU64,
@@ -110,12 +110,12 @@ pub struct Scheduler<W, T> {
 }
 
 impl<W: Writer, T: EventLoop> Scheduler<W, T> {
-    pub fn new(queue: Arc<LogQueue>, parker: Arc<dyn Parker>, writer: W, turns: T) -> Self {
+    pub fn new(queue: Arc<LogQueue>, parker: Arc<dyn Parker>, writer: W, event_loop: T) -> Self {
         Self {
             queue,
             parker,
             writer: Mutex::new(writer),
-            turns: Mutex::new(turns),
+            event_loop: Mutex::new(event_loop),
             clock: Instant::now(),
             writing_since: AtomicU64::new(0),
             is_slow: AtomicBool::new(false),
@@ -126,14 +126,14 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
     /// Runs the Raft thread: iterations of the event loop and their log writes.
     pub fn run_raft(&self) {
         priority::go_first();
-        while lock(&self.turns).turn() {
+        while lock(&self.event_loop).run_once() {
             self.write_queued();
             self.parker.sleep();
             // Iterations that ran inline on other threads may have queued tasks.
             self.write_queued();
         }
         self.queue.push(LogTask::Stop);
-        self.queue.call_log_thread();
+        self.queue.wake_log_thread();
     }
 
     /// Writes the queued entries, or wakes the log thread if that should write them.
@@ -144,19 +144,19 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
                 if tasks.is_empty() {
                     return;
                 }
-                let is_plain = tasks.iter().all(|task| matches!(task, LogTask::Write(_)));
-                let is_ours = |_: &_| is_plain && !self.is_slow.load(Ordering::Relaxed);
-                let Some(writer) = self.writer.try_lock().ok().filter(is_ours) else {
-                    return self.queue.call_log_thread();
+                let are_all_writes = tasks.iter().all(|task| matches!(task, LogTask::Write(_)));
+                let writes_here = |_: &_| are_all_writes && !self.is_slow.load(Ordering::Relaxed);
+                let Some(writer) = self.writer.try_lock().ok().filter(writes_here) else {
+                    return self.queue.wake_log_thread();
                 };
                 writer
             };
             self.writing_since.store(self.now() | 1, Ordering::SeqCst);
             if !self.is_watched.load(Ordering::SeqCst) {
-                self.queue.call_log_thread();
+                self.queue.wake_log_thread();
             }
             // The log thread may queue more tasks during this write. The next pass takes them.
-            self.carry_out(&mut writer);
+            self.execute(&mut writer);
             self.writing_since.store(0, Ordering::Relaxed);
         }
     }
@@ -170,7 +170,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
             self.is_watched.store(is_watching, Ordering::SeqCst);
             is_watching |= self.writing_since.load(Ordering::SeqCst) != 0;
             thread::park_timeout(if is_watching { STUCK_AFTER } else { IDLE_SLEEP });
-            while self.is_stuck() && lock(&self.turns).turn() {
+            while self.is_stuck() && lock(&self.event_loop).run_once() {
                 self.parker.sleep();
             }
             is_watching = true;
@@ -178,22 +178,22 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
                 // The Raft thread is writing. It wakes this thread if it leaves any tasks.
                 continue;
             };
-            if !self.carry_out(&mut writer) {
+            if !self.execute(&mut writer) {
                 return;
             }
             is_watching = !writer.mark_if_due();
         }
     }
 
-    fn carry_out(&self, writer: &mut W) -> bool {
+    fn execute(&self, writer: &mut W) -> bool {
         let tasks = self.queue.take();
         if tasks.is_empty() {
             return true;
         }
         let began = Instant::now();
-        let goes_on = writer.carry_out(tasks);
+        let is_running = writer.execute(tasks);
         self.is_slow.store(began.elapsed() >= SLOW, Ordering::Relaxed);
-        goes_on
+        is_running
     }
 
     fn is_stuck(&self) -> bool {
@@ -208,13 +208,13 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
 impl<W: Send, T: EventLoop + Send> InlineRunner for Scheduler<W, T> {
     fn run_inline(&self) -> bool {
-        let Ok(mut turns) = self.turns.try_lock() else {
+        let Ok(mut event_loop) = self.event_loop.try_lock() else {
             return false;
         };
-        let goes_on = turns.turn();
-        drop(turns);
-        if !goes_on || self.queue.len() > 0 {
-            self.parker.call();
+        let is_running = event_loop.run_once();
+        drop(event_loop);
+        if !is_running || self.queue.len() > 0 {
+            self.parker.wake();
         }
         true
     }
@@ -255,17 +255,17 @@ mod tests {
         thread::current().name().unwrap().to_owned()
     }
 
-    /// Never sleeps, because `Scripted::turn` itself blocks on the script.
+    /// Never sleeps, because `Scripted::run_once` itself blocks on the script.
     struct NoParker;
 
     impl Parker for NoParker {
         fn sleep(&self) {}
 
-        fn call(&self) {}
+        fn wake(&self) {}
     }
 
     impl EventLoop for Scripted {
-        fn turn(&mut self) -> bool {
+        fn run_once(&mut self) -> bool {
             let tasks = match self.script.recv_timeout(STUCK_AFTER) {
                 Ok(tasks) => tasks,
                 Err(RecvTimeoutError::Timeout) => return true,
@@ -286,18 +286,18 @@ mod tests {
     }
 
     impl Writer for Gated {
-        fn carry_out(&mut self, tasks: Vec<LogTask>) -> bool {
+        fn execute(&mut self, tasks: Vec<LogTask>) -> bool {
             let numbers = tasks.iter().filter_map(|task| match task {
                 LogTask::Write(write) => Some(write.number),
                 _ => None,
             });
             let numbers: Vec<u64> = numbers.collect();
-            let goes_on = !tasks.iter().any(|task| matches!(task, LogTask::Stop));
+            let is_running = !tasks.iter().any(|task| matches!(task, LogTask::Stop));
             if !numbers.is_empty() {
                 self.written.send((thread_name(), numbers)).unwrap();
                 self.gate.recv().unwrap();
             }
-            goes_on
+            is_running
         }
 
         fn mark_if_due(&mut self) -> bool {
@@ -316,15 +316,15 @@ mod tests {
     impl Harness {
         fn new() -> Self {
             let queue = Arc::new(LogQueue::default());
-            let ((script, turns), (taken, takes)) = (channel(), channel());
+            let ((script, steps), (taken, takes)) = (channel(), channel());
             let ((written, writes), (gate, gates)) = (channel(), channel());
             let writer = Gated { written, gate: gates };
-            let turns = Scripted {
-                script: turns,
+            let event_loop = Scripted {
+                script: steps,
                 queue: queue.clone(),
                 taken,
             };
-            let scheduler = Arc::new(Scheduler::new(queue, Arc::new(NoParker), writer, turns));
+            let scheduler = Arc::new(Scheduler::new(queue, Arc::new(NoParker), writer, event_loop));
             let named = |name: &str| thread::Builder::new().name(name.to_owned());
             let raft = scheduler.clone();
             let threads = vec![
@@ -340,7 +340,7 @@ mod tests {
             }
         }
 
-        fn turn(&self, tasks: Vec<LogTask>) -> String {
+        fn run_once(&self, tasks: Vec<LogTask>) -> String {
             self.script.as_ref().unwrap().send(tasks).unwrap();
             self.taken.recv_timeout(Duration::from_secs(10)).unwrap()
         }
@@ -360,14 +360,14 @@ mod tests {
     #[test]
     fn log_thread_runs_event_loop_during_stalled_write() {
         let harness = Harness::new();
-        assert_eq!(harness.turn(vec![write(1)]), "raft");
+        assert_eq!(harness.run_once(vec![write(1)]), "raft");
         let (first, numbers) = harness.written();
         assert_eq!(numbers, [1]);
         // The log thread may have held the writer for MARK. In that case it did the stalled write itself.
         let other = if first == "raft" { "log" } else { "raft" };
-        assert_eq!(harness.turn(vec![]), other);
-        assert_eq!(harness.turn(vec![write(2)]), other);
-        assert_eq!(harness.turn(vec![write(3)]), other);
+        assert_eq!(harness.run_once(vec![]), other);
+        assert_eq!(harness.run_once(vec![write(2)]), other);
+        assert_eq!(harness.run_once(vec![write(3)]), other);
         assert!(harness.written.try_recv().is_err(), "concurrent writes");
         harness.gate.send(()).unwrap();
         let mut rest = Vec::new();
@@ -376,20 +376,20 @@ mod tests {
             harness.gate.send(()).unwrap();
         }
         assert_eq!(rest, [2, 3], "writes are out of order");
-        while harness.turn(vec![]) != "raft" {}
+        while harness.run_once(vec![]) != "raft" {}
         harness.end();
     }
 
     #[test]
     fn log_thread_writes_after_slow_write() {
         let harness = Harness::new();
-        harness.turn(vec![write(1)]);
+        harness.run_once(vec![write(1)]);
         harness.written();
         thread::sleep(SLOW);
         harness.gate.send(()).unwrap();
-        harness.turn(vec![]);
+        harness.run_once(vec![]);
         harness.gate.send(()).unwrap();
-        harness.turn(vec![write(2)]);
+        harness.run_once(vec![write(2)]);
         assert_eq!(harness.written(), ("log".to_owned(), vec![2]));
         harness.end();
     }
@@ -398,46 +398,51 @@ mod tests {
     fn truncation_runs_on_log_thread() {
         let harness = Harness::new();
         harness.gate.send(()).unwrap();
-        harness.turn(vec![LogTask::Truncate(EntryId::default()), write(1)]);
+        harness.run_once(vec![LogTask::Truncate(EntryId::default()), write(1)]);
         assert_eq!(harness.written(), ("log".to_owned(), vec![1]));
         harness.end();
     }
 
     /// An event loop that queues one write per iteration.
-    struct OneWritePerTurn(Arc<LogQueue>);
+    struct OneWritePerIteration(Arc<LogQueue>);
 
-    impl EventLoop for OneWritePerTurn {
-        fn turn(&mut self) -> bool {
+    impl EventLoop for OneWritePerIteration {
+        fn run_once(&mut self) -> bool {
             self.0.push(write(1));
             true
         }
     }
 
     #[derive(Default)]
-    struct Calls(AtomicU64);
+    struct WakeCount(AtomicU64);
 
-    impl Parker for Calls {
+    impl Parker for WakeCount {
         fn sleep(&self) {}
 
-        fn call(&self) {
+        fn wake(&self) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     #[test]
     fn inline_iteration_leaves_writes_to_raft_thread() {
-        let (queue, calls) = (Arc::new(LogQueue::default()), Arc::new(Calls::default()));
+        let (queue, wakes) = (Arc::new(LogQueue::default()), Arc::new(WakeCount::default()));
         let (written, writes) = channel();
         let writer = Gated {
             written,
             gate: channel().1,
         };
-        let scheduler = Scheduler::new(queue.clone(), calls.clone(), writer, OneWritePerTurn(queue.clone()));
+        let scheduler = Scheduler::new(
+            queue.clone(),
+            wakes.clone(),
+            writer,
+            OneWritePerIteration(queue.clone()),
+        );
         assert!(scheduler.run_inline());
-        assert_eq!((queue.len(), calls.0.load(Ordering::Relaxed)), (1, 1));
+        assert_eq!((queue.len(), wakes.0.load(Ordering::Relaxed)), (1, 1));
         assert!(writes.try_recv().is_err(), "an inline iteration wrote the log");
-        let turn = lock(&scheduler.turns);
+        let running = lock(&scheduler.event_loop);
         assert!(!scheduler.run_inline(), "another thread is running the event loop");
-        drop(turn);
+        drop(running);
     }
 }

@@ -68,7 +68,7 @@ impl Member for Node {
     }
 
     async fn read_index(&self, deadline: Instant) -> Result<Arc<View>, Error> {
-        self.question(deadline, |waiter, deadline| Input::Read { waiter, deadline })
+        self.query(deadline, |waiter, deadline| Input::Read { waiter, deadline })
             .await?;
         self.introduced(deadline).await?;
         Ok(self.latest())
@@ -85,9 +85,9 @@ impl Member for Node {
         let permit = Arc::clone(&self.blocking_permits).try_acquire_owned();
         let run = permit.map(|permit| {
             self.blocking.spawn_blocking(move || {
-                let answer = read();
+                let result = read();
                 drop(permit);
-                answer
+                result
             })
         });
         async move {
@@ -104,13 +104,13 @@ impl Member for Node {
         let lookups = self.lookups.clone();
         async move {
             let permit = permit.map_err(|_| Error::RequestTooManyRequests)?;
-            let (answer, answered) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             lookups.add(move || {
                 // The receiver is gone if the request was canceled.
-                drop(answer.send(read()));
+                drop(sender.send(read()));
                 drop(permit);
             });
-            answered.await.map_err(|_| Error::Stopped)
+            receiver.await.map_err(|_| Error::Stopped)
         }
     }
 
@@ -164,18 +164,18 @@ impl Member for Node {
     }
 
     async fn lease_renew(&self, ids: Vec<i64>, deadline: Instant) -> Result<Vec<i64>, Error> {
-        let ask = |waiter, deadline| Input::LeaseRenew { ids, waiter, deadline };
-        self.question(deadline, ask).await.map(seconds)
+        let input = |waiter, deadline| Input::LeaseRenew { ids, waiter, deadline };
+        self.query(deadline, input).await.map(seconds)
     }
 
     async fn lease_remaining(&self, id: i64, deadline: Instant) -> Result<i64, Error> {
-        let ask = |waiter, deadline| Input::LeaseRemaining { id, waiter, deadline };
-        self.question(deadline, ask).await.map(|answer| seconds(answer)[0])
+        let input = |waiter, deadline| Input::LeaseRemaining { id, waiter, deadline };
+        self.query(deadline, input).await.map(|answer| seconds(answer)[0])
     }
 
     async fn move_leader(&self, target: u64, deadline: Instant) -> Result<(), Error> {
         let target = Some(target);
-        self.question(deadline, |waiter, deadline| Input::MoveLeader {
+        self.query(deadline, |waiter, deadline| Input::MoveLeader {
             target,
             waiter,
             deadline,
@@ -207,8 +207,8 @@ impl Member for Node {
         self.everyone().await
     }
 
-    async fn usage_of_others(&self, looker: u64, order: Order) -> Vec<TopResponse> {
-        self.ask_for_usage(looker, order).await
+    async fn usage_of_others(&self, subscriber: u64, order: Order) -> Vec<TopResponse> {
+        self.ask_for_usage(subscriber, order).await
     }
 
     fn flush_inbox(&self) {
@@ -219,6 +219,6 @@ impl Member for Node {
 fn seconds(answer: Answer) -> Vec<i64> {
     match answer {
         Answer::Leases(seconds) => seconds,
-        other => unreachable!("a lease question is answered with seconds, not with {other:?}"),
+        other => unreachable!("a lease query returns seconds, not {other:?}"),
     }
 }

@@ -120,7 +120,7 @@ impl Node {
         deadline.into_std().saturating_duration_since(self.clock)
     }
 
-    async fn ask(
+    async fn request(
         &self,
         deadline: tokio::time::Instant,
         input: impl FnOnce(Waiter, Time) -> Input<Waiter>,
@@ -142,15 +142,15 @@ impl Node {
         outcome.await.map_err(|_| Error::Stopped)
     }
 
-    async fn question(
+    async fn query(
         &self,
         deadline: tokio::time::Instant,
         input: impl FnOnce(Waiter, Time) -> Input<Waiter>,
     ) -> Result<Answer, Error> {
-        match self.ask(deadline, input).await? {
+        match self.request(deadline, input).await? {
             Outcome::Answered(Answer::Failed(error)) => Err(error),
             Outcome::Answered(answer) => Ok(answer),
-            Outcome::Written(_) => unreachable!("a question is never applied"),
+            Outcome::Written(_) => unreachable!("a query is never applied"),
         }
     }
 
@@ -160,7 +160,7 @@ impl Node {
             waiter,
             deadline,
         };
-        self.ask(deadline, propose).await?.written()
+        self.request(deadline, propose).await?.written()
     }
 
     /// Waits until the member list has this member's name and client URLs.
@@ -190,8 +190,8 @@ impl Running {
     pub async fn ending(&self) -> Ending {
         let published = &self.node.published;
         tokio::select! {
-            reason = told(&published.fatal) => Ending::Broken(reason),
-            reason = told(&published.removed) => Ending::Removed(reason),
+            reason = wait_for_reason(&published.fatal) => Ending::Broken(reason),
+            reason = wait_for_reason(&published.removed) => Ending::Removed(reason),
             () = self.node.removal_grace_elapsed() => Ending::Removed("its own state says so".to_owned()),
             () = self.node.dismissed() => Ending::Dismissed,
             () = integrity::is_given_up(&self.node) => Ending::GivenUp(integrity::given_up()),
@@ -213,7 +213,7 @@ impl Running {
     async fn end(self, logger: &Logger, leaves: bool) {
         info!(logger, "stopping: no new connections are taken");
         let give_up = tokio::time::Instant::now() + limits::STOP_DRAIN;
-        let is_former_leader = self.node.hand_over(logger).await;
+        let is_former_leader = self.node.transfer_leadership(logger).await;
         let late_forwards = Instant::now() + limits::LATE_FORWARDS;
         self.node.stopping.send_replace(true);
         let inbox = Arc::clone(&self.node.inbox);
@@ -245,7 +245,7 @@ impl Running {
 }
 
 /// Resolves once `reason` is set.
-async fn told(reason: &watch::Sender<Option<String>>) -> String {
+async fn wait_for_reason(reason: &watch::Sender<Option<String>>) -> String {
     let mut reason = reason.subscribe();
     match reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
         Ok(Some(reason)) => reason,
@@ -256,13 +256,13 @@ async fn told(reason: &watch::Sender<Option<String>>) -> String {
 
 impl Node {
     /// Transfers leadership, and returns whether this member was the leader. Requests are served meanwhile.
-    async fn hand_over(&self, logger: &Logger) -> bool {
+    async fn transfer_leadership(&self, logger: &Logger) -> bool {
         let status = self.published.status.load_full();
         if !status.is_leader() || status.raft.voters.len() < 2 {
             return false;
         }
         let deadline = tokio::time::Instant::now() + replica::limits::HAND_OVER_MAX;
-        let moved = self.question(deadline, |waiter, deadline| Input::MoveLeader {
+        let moved = self.query(deadline, |waiter, deadline| Input::MoveLeader {
             target: None,
             waiter,
             deadline,
@@ -290,17 +290,19 @@ impl Certificates {
         let handshakes = Handshakes::start()
             .map_err(|error| StartError::new(Cause::Unusable, format!("cannot use threads: {error}")))?;
         let handshakes = Arc::new(handshakes);
-        for (flag, urls, terms) in [
+        for (flag, urls, settings) in [
             ("listen-client-urls", &config.listen_client_urls, &config.client_tls),
             ("listen-peer-urls", &config.listen_peer_urls, &config.peer_tls),
         ] {
-            let asks = terms.as_ref().is_some_and(|terms| terms.authorities.is_some());
-            if asks && urls.iter().any(|listen| !listen.url.is_tls()) {
+            let requires_certificate = settings.as_ref().is_some_and(|settings| settings.authorities.is_some());
+            if requires_certificate && urls.iter().any(|listen| !listen.url.is_tls()) {
                 warn!(logger, "nobody is asked for a certificate at http:// URLs"; "flag" => flag);
             }
         }
-        let read = |terms: &Option<TlsSettings>| {
-            let tls = terms.clone().map(|terms| Tls::start(terms, &handshakes, logger));
+        let read = |settings: &Option<TlsSettings>| {
+            let tls = settings
+                .clone()
+                .map(|settings| Tls::start(settings, &handshakes, logger));
             tls.transpose()
         };
         Ok(Self {

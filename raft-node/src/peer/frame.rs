@@ -22,7 +22,7 @@ pub const HEADER_BYTES: usize = 8;
 /// Minimum growth of the read buffer, so that one system call reads many small frames.
 const READ_BYTES: usize = 64 << 10;
 /// Free buffer space below which the buffer grows before a read.
-const READ_ROOM_BYTES: usize = 8 << 10;
+const READ_SPARE_BYTES: usize = 8 << 10;
 
 /// Why no frame could be read.
 #[derive(Debug)]
@@ -114,7 +114,7 @@ pub async fn read<M: Message + Default>(
 /// Reads more bytes into `buffer` and returns their number.
 pub async fn fill(stream: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut) -> Result<usize, FrameError> {
     // Retained entries pin the whole buffer that they are slices of, so fill it before allocating another.
-    if buffer.capacity() - buffer.len() < READ_ROOM_BYTES {
+    if buffer.capacity() - buffer.len() < READ_SPARE_BYTES {
         // Grow by doubling, so that an announced length alone allocates nothing.
         buffer.reserve(READ_BYTES.max(buffer.len()));
     }
@@ -138,7 +138,7 @@ pub async fn read_one<M: Message + Default>(
     let (length, checksum) = header(&head, bytes_max)?.expect("a whole header was read");
     let mut body = Vec::new();
     stream.take(length as u64).read_to_end(&mut body).await?;
-    whole(body, length, checksum)
+    decode_complete(body, length, checksum)
 }
 
 /// Blocking version of [`read_one`], for the snapshot threads.
@@ -148,7 +148,7 @@ pub fn read_blocking<M: Message + Default>(stream: &mut impl Read, bytes_max: us
     let (length, checksum) = header(&head, bytes_max)?.expect("a whole header was read");
     let mut body = Vec::new();
     stream.take(length as u64).read_to_end(&mut body)?;
-    whole(body, length, checksum)
+    decode_complete(body, length, checksum)
 }
 
 fn header(buffer: &[u8], bytes_max: usize) -> Result<Option<(usize, u32)>, FrameError> {
@@ -162,7 +162,7 @@ fn header(buffer: &[u8], bytes_max: usize) -> Result<Option<(usize, u32)>, Frame
     Ok(Some((length, head.get_u32())))
 }
 
-fn whole<M: Message + Default>(body: Vec<u8>, length: usize, checksum: u32) -> Result<M, FrameError> {
+fn decode_complete<M: Message + Default>(body: Vec<u8>, length: usize, checksum: u32) -> Result<M, FrameError> {
     if body.len() < length {
         return Err(FrameError::Io(io::ErrorKind::UnexpectedEof.into()));
     }

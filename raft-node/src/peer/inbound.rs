@@ -1,7 +1,7 @@
 //! Inbound peer connections: accepts them, runs the handshake and reads their frames.
 //!
 //! ```text
-//!   accept -> greet (bounded in number and time) -> "GET " -> pages, answered and closed
+//!   accept -> greet (bounded in number and time) -> "GET " -> http: one response, then closed
 //!                                               -> "DIPP" Hello -> refused and closed
 //!                                                               -> URGENT, BULK: a reader, until the stream ends
 //!                                                               -> SNAPSHOT: snapshot_receiver
@@ -37,9 +37,9 @@ use tokio::{
 use super::{
     Local,
     frame::{self, FrameError},
-    handshake,
+    handshake, http,
     link::{Accepted, Link},
-    pages, snapshot_receiver,
+    snapshot_receiver,
 };
 use crate::limits;
 
@@ -170,7 +170,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
     let mut first = [0; handshake::MAGIC.len()];
     match stream.read_exact(&mut first).await {
         Ok(_) if first == *b"GET " => {
-            return pages::answer(local.cluster_id, &local.pages, stream)
+            return http::respond(local.cluster_id, &local.pages, stream)
                 .await
                 .map(|()| None);
         }
@@ -186,9 +186,9 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
         Ok(_) => (Refusal::Accepted, ""),
         Err((refusal, reason)) => (*refusal, reason.as_str()),
     };
-    let mut answer = BytesMut::new();
-    frame::put(&mut answer, &handshake::welcome(local, refusal, reason));
-    stream.write_all(&answer).await?;
+    let mut response = BytesMut::new();
+    frame::put(&mut response, &handshake::welcome(local, refusal, reason));
+    stream.write_all(&response).await?;
     stream.flush().await?;
     match validated {
         Ok((link, lane)) => {
@@ -258,16 +258,16 @@ async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), Fra
 }
 
 async fn pong(stream: &mut Stream, micros: u64, stall: Duration) -> Result<(), FrameError> {
-    let mut answer = BytesMut::new();
+    let mut response = BytesMut::new();
     frame::put(
-        &mut answer,
+        &mut response,
         &PeerFrame {
             body: Some(Body::Pong(micros)),
         },
     );
     let refused = || io::Error::new(io::ErrorKind::TimedOut, "the peer does not read pongs");
     let written = async {
-        stream.write_all(&answer).await?;
+        stream.write_all(&response).await?;
         stream.flush().await
     };
     timeout(stall, written).await.map_err(|_| refused())??;

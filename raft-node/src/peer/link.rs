@@ -109,7 +109,7 @@ pub(super) struct Link {
     connected_at: Mutex<Option<Instant>>,
     /// The newest cluster version that the peer supports, or 0 before the first handshake.
     version: AtomicU32,
-    tallies: Mutex<PeerCounts>,
+    counts: Mutex<PeerCounts>,
     // Counted per frame, so outside the lock.
     sent_bytes: AtomicU64,
     received_bytes: AtomicU64,
@@ -131,7 +131,7 @@ impl Link {
             accepted: AtomicU32::new(0),
             connected_at: Mutex::default(),
             version: AtomicU32::new(0),
-            tallies: Mutex::default(),
+            counts: Mutex::default(),
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             drops: AtomicU64::new(0),
@@ -274,7 +274,7 @@ impl Link {
     }
 
     pub fn count(&self, change: impl FnOnce(&mut PeerCounts)) {
-        change(&mut self.tallies.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     pub fn count_sent(&self, bytes: usize) {
@@ -286,14 +286,14 @@ impl Link {
     }
 
     pub fn counts(&self) -> PeerCounts {
-        let tallies = self.tallies.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         PeerCounts {
             sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
             received_bytes: self.received_bytes.load(Ordering::Relaxed),
             drops: self.drops.load(Ordering::Relaxed),
             queued_bytes: (self.urgent.bytes() + self.bulk.bytes()) as u64,
             connected: self.is_connected(),
-            ..tallies
+            ..counts
         }
     }
 }

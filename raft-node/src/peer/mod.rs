@@ -37,10 +37,10 @@ use crate::limits;
 
 pub mod frame;
 mod handshake;
+mod http;
 mod inbound;
 mod link;
 mod outbound;
-mod pages;
 mod progress;
 mod provisional;
 mod snapshot;
@@ -48,8 +48,8 @@ mod snapshot_receiver;
 mod timeouts;
 
 pub use handshake::{Incarnations, OtherIncarnation, PROTOCOL_VERSION};
+pub use http::{Page, ask, ask_within};
 pub use link::{PeerCounts, RTT_BUCKETS, RoundTrips, Sent};
-pub use pages::{Page, ask, ask_within};
 pub use proto::node::Lane;
 pub use snapshot::{ReceivedSnapshot, SnapshotSource};
 

@@ -204,25 +204,25 @@ fn receive_blocking(
             Ok(directory) => {
                 link.count(|counts| counts.snapshot_receives.observe(began.elapsed()));
                 // Hand over before sending the verdict, after which the sender may remove its checkpoint.
-                hand_over(local, link, offer, directory);
+                deliver(local, link, offer, directory);
                 (Verdict::Received, String::new())
             }
             Err(reason) => (Verdict::Again, reason),
         },
-        Err(answer) => answer,
+        Err(response) => response,
     };
-    let answer = SnapshotVerdict {
+    let response = SnapshotVerdict {
         verdict: verdict.into(),
         reason: reason.clone(),
     };
-    let answered = write_frame(link, &mut *stream, Body::Verdict(answer));
+    let sent = write_frame(link, &mut *stream, Body::Verdict(response));
     match verdict {
-        Verdict::Received => answered.map_err(|error| error.to_string()),
+        Verdict::Received => sent.map_err(|error| error.to_string()),
         Verdict::Again | Verdict::Refused => Err(reason),
     }
 }
 
-fn hand_over(local: &Local, link: &Link, offer: SnapshotOffer, directory: PathBuf) {
+fn deliver(local: &Local, link: &Link, offer: SnapshotOffer, directory: PathBuf) {
     local.snapshot_receiver.transfer_slot().received = Some(offer.snapshot_id);
     link.count(|counts| counts.snapshots_received += 1);
     info!(local.logger, "received a snapshot"; "peer" => format!("{:x}", link.id), "index" => offer.index);

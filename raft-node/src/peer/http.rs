@@ -57,8 +57,8 @@ pub fn ask_within(
     let DialTarget { authority, tls } = DialTarget::of(url, tls)?;
     let mut addresses = authority.to_socket_addrs().map_err(|error| error.to_string())?;
     let address = addresses.next().ok_or("its name has no address")?;
-    let mut answer = String::new();
-    let asked = StdTcpStream::connect_timeout(&address, connect_timeout).and_then(|stream| {
+    let mut response = String::new();
+    let result = StdTcpStream::connect_timeout(&address, connect_timeout).and_then(|stream| {
         stream.set_read_timeout(Some(io_timeout))?;
         stream.set_write_timeout(Some(io_timeout))?;
         let mut stream: Box<dyn Duplex> = match tls {
@@ -69,17 +69,17 @@ pub fn ask_within(
             stream,
             "GET {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\n\r\n"
         )?;
-        stream.take(limits::PEER_PAGE_BYTES_MAX).read_to_string(&mut answer)
+        stream.take(limits::PEER_PAGE_BYTES_MAX).read_to_string(&mut response)
     });
-    asked.map_err(|error| match error.kind() {
+    result.map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "timed out".to_owned(),
         _ => error.to_string(),
     })?;
-    read_page(&answer).ok_or_else(|| "the server is not a member of a dipper cluster".to_owned())
+    read_page(&response).ok_or_else(|| "the server is not a member of a dipper cluster".to_owned())
 }
 
-fn read_page(answer: &str) -> Option<Page> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn read_page(response: &str) -> Option<Page> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let mut lines = head.lines();
     lines.next()?.contains(" 200 ").then_some(())?;
     let id = lines.find_map(|line| {
@@ -93,7 +93,7 @@ fn read_page(answer: &str) -> Option<Page> {
 }
 
 /// Serves a request whose first bytes, `GET `, have already been read.
-pub(super) async fn answer(cluster_id: u64, pages: &Pages, mut stream: Stream) -> Result<(), FrameError> {
+pub(super) async fn respond(cluster_id: u64, pages: &Pages, mut stream: Stream) -> Result<(), FrameError> {
     let mut request = BytesMut::new();
     while !request.windows(4).any(|window| window == b"\r\n\r\n") {
         if request.len() > limits::PEER_HTTP_BYTES_MAX {

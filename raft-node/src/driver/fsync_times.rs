@@ -10,23 +10,23 @@ use std::{
 const KEPT_MAX: usize = 1024;
 
 #[derive(Default)]
-pub struct Syncs(Mutex<VecDeque<Sync>>);
+pub struct FsyncTimes(Mutex<VecDeque<Fsync>>);
 
-struct Sync {
+struct Fsync {
     last_index: u64,
     began: Instant,
     ended: Instant,
 }
 
-impl Syncs {
+impl FsyncTimes {
     /// Records a write that has just completed, with entries up to `last_index`.
     pub fn add(&self, last_index: u64, began: Instant) {
-        let mut syncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if syncs.len() == KEPT_MAX {
-            syncs.pop_front();
+        let mut fsyncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if fsyncs.len() == KEPT_MAX {
+            fsyncs.pop_front();
         }
         let ended = Instant::now();
-        syncs.push_back(Sync {
+        fsyncs.push_back(Fsync {
             last_index,
             began,
             ended,
@@ -35,10 +35,10 @@ impl Syncs {
 
     /// Returns the start and end of the write that contained an entry.
     pub fn of(&self, index: u64) -> Option<(Instant, Instant)> {
-        let syncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let fsyncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // If older writes were evicted, the entry may precede the oldest one kept.
-        let at = syncs.iter().position(|sync| sync.last_index >= index)?;
-        let is_known = at > 0 || syncs.len() < KEPT_MAX;
-        is_known.then(|| (syncs[at].began, syncs[at].ended))
+        let at = fsyncs.iter().position(|sync| sync.last_index >= index)?;
+        let is_known = at > 0 || fsyncs.len() < KEPT_MAX;
+        is_known.then(|| (fsyncs[at].began, fsyncs[at].ended))
     }
 }
