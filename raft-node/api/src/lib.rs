@@ -21,5 +21,6 @@ pub mod status;
 pub mod tls;
 pub mod tracing;
 pub mod usage;
+pub mod wake;
 pub mod watchers;
 pub mod work;

@@ -5,6 +5,7 @@ use std::{
     io,
     sync::Arc,
     thread::{self, ScopedJoinHandle},
+    time::Duration,
 };
 
 use api::tls::Tls;
@@ -17,14 +18,15 @@ use crate::peer::ask;
 pub struct Other<'a> {
     member: &'a Member,
     tls: Option<&'a Arc<Tls>>,
+    election_timeout: Duration,
 }
 
 impl Other<'_> {
-    /// Fetches `path` from the first peer URL that responds. Blocks, with a short timeout.
+    /// Fetches `path` from the first peer URL that responds. Blocks, with the peer timeouts.
     pub fn page(&self, path: &str) -> Result<String, String> {
         let mut why = "it has no peer URLs".to_owned();
         for url in &self.member.peer_urls {
-            match ask(url, path, self.tls) {
+            match ask(url, path, self.tls, self.election_timeout) {
                 Ok(page) => return Ok(page.body),
                 Err(error) => why = error,
             }
@@ -42,7 +44,8 @@ impl Node {
         let (own, tls) = (self.identity.member_id, self.certificates.peers.clone());
         let mut others = self.latest().membership().members.clone();
         others.retain(|member| member.id != own);
-        let ask = move || ask_all(&others, tls.as_ref(), &question);
+        let election_timeout = self.limits.election_timeout;
+        let ask = move || ask_all(&others, tls.as_ref(), election_timeout, &question);
         self.blocking.spawn_blocking(ask).await.unwrap_or_default()
     }
 }
@@ -50,15 +53,18 @@ impl Node {
 fn ask_all<T: Send>(
     others: &[Member],
     tls: Option<&Arc<Tls>>,
+    election_timeout: Duration,
     question: &(impl Fn(&Other<'_>) -> Result<T, String> + Sync),
 ) -> BTreeMap<u64, Result<T, String>> {
     thread::scope(|scope| {
         let begin = |member| {
             let asking = thread::Builder::new().name("ask".to_owned());
-            (
+            let other = Other {
                 member,
-                asking.spawn_scoped(scope, move || question(&Other { member, tls })),
-            )
+                tls,
+                election_timeout,
+            };
+            (member, asking.spawn_scoped(scope, move || question(&other)))
         };
         let asked: Vec<(&Member, _)> = others.iter().map(begin).collect();
         let answer = |(member, asking): (&Member, io::Result<ScopedJoinHandle<'_, _>>)| {
