@@ -34,12 +34,18 @@ use slog::{Logger, info, warn};
 
 use super::{
     Outcome, Published, RaftInbox, Slow, Waiter,
-    flusher::{After, Done, Flusher},
+    flush_policy::{self, Backlog, Job, Thresholds},
+    flusher::{Done, ExpectedLoad, Flusher},
     outcomes::Outcomes,
+    unreported_flush::UnreportedFlush,
 };
 use crate::{
     allocator,
-    inbox::{Inbox, WakePolicy},
+    inbox::{
+        Inbox,
+        Priority::{Quiet, Urgent},
+        Unbounded, Wake, WakePolicy,
+    },
     limits,
 };
 
@@ -87,34 +93,15 @@ pub struct ApplyThread {
     flushed_revision: i64,
     /// Bytes covered by the flush in progress.
     flushing_bytes: usize,
-    asked_at: Instant,
-    /// Bytes applied since `asked_at`, the last poll of the durable index.
-    unasked_bytes: usize,
+    polled_at: Instant,
+    /// Bytes applied since `polled_at`, the last poll of the durable index.
+    unpolled_bytes: usize,
     applied_at: Instant,
     /// Bytes applied since memory was last released.
     burst_bytes: usize,
     checkpoint: Checkpoint,
     unreported: UnreportedFlush,
     logger: Logger,
-}
-
-/// A flush not yet reported to the Raft thread, which will truncate the log up to it.
-#[derive(Default)]
-struct UnreportedFlush {
-    flushed: Option<EntryId>,
-    /// When the last checkpoint was made.
-    made_at: Option<Instant>,
-}
-
-impl UnreportedFlush {
-    /// Takes the flush, unless a recent checkpoint still needs the log.
-    fn take(&mut self, now: Instant) -> Option<EntryId> {
-        let is_held = |made_at: Instant| now.saturating_duration_since(made_at) < limits::CHECKPOINT_LEAVES_WITHIN;
-        if self.made_at.is_some_and(is_held) {
-            return None;
-        }
-        self.flushed.take()
-    }
 }
 
 /// State of the checkpoint for lagging members.
@@ -138,12 +125,12 @@ impl ApplyThread {
         (tracer, logger): (Tracer, Logger),
     ) -> io::Result<Self> {
         let flushed = store.flushed().index;
-        let asked_at = Instant::now();
+        let polled_at = Instant::now();
         let watched = Arc::clone(&published);
         let is_short_of_space = move || watched.is_short_of_space.load(Ordering::Relaxed);
         Ok(Self {
             members: Arc::clone(store.membership()),
-            flushed_at: asked_at,
+            flushed_at: polled_at,
             flushed_revision: store.view().revision(),
             store,
             state_directory,
@@ -159,9 +146,9 @@ impl ApplyThread {
             flushed,
             unflushed_bytes: 0,
             flushing_bytes: 0,
-            asked_at,
-            unasked_bytes: 0,
-            applied_at: asked_at,
+            polled_at,
+            unpolled_bytes: 0,
+            applied_at: polled_at,
             burst_bytes: 0,
             checkpoint: Checkpoint::Unwanted,
             unreported: UnreportedFlush::default(),
@@ -179,7 +166,7 @@ impl ApplyThread {
             for task in tasks.drain(..) {
                 if let ApplyTask::Entries(entries, since) = task {
                     self.published
-                        .time(|timings| timings.queue_wait.observe(since.elapsed()));
+                        .record_timings(|timings| timings.queue_wait.observe(since.elapsed()));
                     committed_at = committed_at.min(since);
                     batch.extend(entries);
                     continue;
@@ -250,11 +237,11 @@ impl ApplyThread {
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);
         let took = began.elapsed();
-        self.note(took, entries.len());
+        self.record_apply(took, entries.len());
         self.published.note(|work| work.add(&applied, took));
         self.unflushed_bytes += bytes;
         self.burst_bytes += bytes;
-        self.unasked_bytes += bytes;
+        self.unpolled_bytes += bytes;
         self.applied_at = Instant::now();
         let (mut lease_changes, mut outcomes) = (Vec::new(), Outcomes::default());
         let (mut proposals, mut traced) = (SlowHistogram::new(), Vec::new());
@@ -262,8 +249,8 @@ impl ApplyThread {
         let mut oldest: Option<(Instant, u64)> = None;
         for (outcome, waiters) in applied.into_iter().zip(waiters) {
             for (position, trace) in outcome.traces {
-                let asked = waiters.iter().find(|(offset, _)| *offset == position);
-                traced.push((trace, outcome.index, asked.map(|(_, waiter)| waiter.since)));
+                let waiter = waiters.iter().find(|(offset, _)| *offset == position);
+                traced.push((trace, outcome.index, waiter.map(|(_, waiter)| waiter.since)));
             }
             let mut results: Vec<_> = outcome.results.into_iter().map(Some).collect();
             for (offset, waiter) in waiters {
@@ -278,33 +265,34 @@ impl ApplyThread {
             lease_changes.extend(outcome.lease_changes);
         }
         outcomes.send();
-        self.published.time(|timings| timings.proposal.merge(&proposals));
+        self.published
+            .record_timings(|timings| timings.proposal.merge(&proposals));
         let index = self.store.applied().index;
         let applied = Input::Applied {
             index,
             lease_changes,
             members: self.new_members(),
         };
-        self.raft.push_quietly(applied);
-        let times = |index, asked| Times {
+        self.raft.push(applied, Unbounded, Wake::Now(Quiet));
+        let times = |index, submitted| Times {
             index,
-            asked,
-            synced: self.published.syncs.of(index),
+            asked: submitted,
+            synced: self.published.fsync_times.of(index),
             committed: committed_at,
             applying: began,
             applied: self.applied_at,
             answered: Instant::now(),
         };
-        for (trace, index, asked) in traced {
-            self.tracer.tell(&trace, &times(index, asked));
+        for (trace, index, submitted) in traced {
+            self.tracer.tell(&trace, &times(index, submitted));
         }
         if let Some((since, index)) = oldest.filter(|(since, _)| since.elapsed() >= self.slow.request) {
-            self.warn_of_slow(&times(index, Some(since)), since);
+            self.log_slow_request(&times(index, Some(since)), since);
         }
     }
 
     /// Logs a slow request's latency by phase, with the phase names of its trace.
-    fn warn_of_slow(&self, times: &Times, since: Instant) {
+    fn log_slow_request(&self, times: &Times, since: Instant) {
         let mut took = BTreeMap::new();
         for (phase, from, to) in times.phases() {
             took.insert(phase, (to - from).as_millis() as u64);
@@ -327,8 +315,8 @@ impl ApplyThread {
         Some(Arc::clone(members))
     }
 
-    fn note(&self, took: Duration, entries: usize) {
-        self.published.time(|timings| {
+    fn record_apply(&self, took: Duration, entries: usize) {
+        self.published.record_timings(|timings| {
             timings.apply.observe(took);
             timings.backend_commit.observe(took);
         });
@@ -370,15 +358,16 @@ impl ApplyThread {
                 Done::Checkpoint(made) => self.checkpoint_made(made),
             }
         }
-        if let Some(applied) = self.unreported.take(Instant::now()) {
-            self.raft.push_completion(Input::Flushed { applied });
+        let now = Instant::now();
+        if let Some(applied) = self.unreported.take(now) {
+            self.raft.push(Input::Flushed { applied }, Unbounded, Wake::Now(Urgent));
         }
         if self.flusher.is_busy() {
             return;
         }
         self.flushing_bytes = 0;
         if let Checkpoint::Wanted(directory, from) = &mut self.checkpoint
-            && Instant::now() >= *from
+            && now >= *from
         {
             let directory = std::mem::take(directory);
             self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
@@ -387,35 +376,44 @@ impl ApplyThread {
             self.checkpoint = Checkpoint::InProgress(directory, Instant::now());
             return;
         }
-        let unflushed = self.store.applied().index.saturating_sub(self.flushed);
-        let is_log_long =
-            unflushed >= self.snapshot_count || self.unflushed_bytes >= self.state_directory.flush_bytes();
-        let has_obsolete_files = self.store.has_obsolete_files();
-        // Deletes free space only when flushed, and are too small to trigger a flush by size.
-        let is_wanted =
-            (unflushed > 0 || has_obsolete_files) && self.published.is_short_of_space.load(Ordering::Relaxed);
-        let has_many_revisions =
-            self.store.view().revision() - self.flushed_revision >= self.store.buffered_revisions();
-        // All members apply a compaction at the same time. If they all flushed then, every quorum would be slow.
-        let has_paused = self.flushed_at.elapsed() >= self.state_directory.flush_pause();
-        let is_due = is_log_long || is_wanted || (has_paused && (has_many_revisions || has_obsolete_files));
-        let is_burst_over =
-            self.burst_bytes >= limits::SETTLE_BYTES && self.applied_at.elapsed() >= limits::SETTLE_AFTER;
-        if is_due || is_burst_over {
-            self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
-            let after = if is_burst_over {
-                self.burst_bytes = 0;
-                After::Silence
-            } else {
-                After::Writes
-            };
-            self.flusher.flush(&mut self.store, after);
-            self.flushing_since = Some(Instant::now());
-        } else if unflushed > 0
-            && (self.asked_at.elapsed() >= limits::FLUSHED_ASK_EVERY || self.unasked_bytes >= limits::FLUSHED_ASK_BYTES)
-        {
-            (self.asked_at, self.unasked_bytes) = (Instant::now(), 0);
-            self.flusher.look(&self.store);
+        match flush_policy::next_job(&self.backlog(now), &self.thresholds()) {
+            Some(Job::Flush(load)) => {
+                self.flushing_bytes = std::mem::take(&mut self.unflushed_bytes);
+                if load == ExpectedLoad::Idle {
+                    self.burst_bytes = 0;
+                }
+                self.flusher.flush(&mut self.store, load);
+                self.flushing_since = Some(Instant::now());
+            }
+            Some(Job::PollDurable) => {
+                (self.polled_at, self.unpolled_bytes) = (now, 0);
+                self.flusher.poll_durable(&self.store);
+            }
+            None => {}
+        }
+    }
+
+    fn backlog(&self, now: Instant) -> Backlog {
+        Backlog {
+            entries: self.store.applied().index.saturating_sub(self.flushed),
+            bytes: self.unflushed_bytes,
+            revisions: self.store.view().revision() - self.flushed_revision,
+            since_flush: now - self.flushed_at,
+            has_obsolete_files: self.store.has_obsolete_files(),
+            is_short_of_space: self.published.is_short_of_space.load(Ordering::Relaxed),
+            burst_bytes: self.burst_bytes,
+            since_apply: now - self.applied_at,
+            unpolled_bytes: self.unpolled_bytes,
+            since_poll: now - self.polled_at,
+        }
+    }
+
+    fn thresholds(&self) -> Thresholds {
+        Thresholds {
+            entries: self.snapshot_count,
+            bytes: self.state_directory.flush_bytes(),
+            revisions: self.store.buffered_revisions(),
+            pause: self.state_directory.flush_pause(),
         }
     }
 
@@ -443,11 +441,11 @@ impl ApplyThread {
                     flushed: None,
                     made_at: Some(Instant::now()),
                 };
-                self.raft.push_completion(Input::Flushed { applied: at });
-                self.raft.push_completion(Input::SnapshotMade {
-                    at,
-                    members: Arc::new(members),
-                });
+                self.raft
+                    .push(Input::Flushed { applied: at }, Unbounded, Wake::Now(Urgent));
+                let members = Arc::new(members);
+                self.raft
+                    .push(Input::SnapshotMade { at, members }, Unbounded, Wake::Now(Urgent));
             }
             Err(why) => {
                 warn!(self.logger, "cannot make a checkpoint for members that lag, trying again"; "error" => why);
@@ -489,28 +487,5 @@ fn id_of(applied: Applied) -> EntryId {
     EntryId {
         index: applied.index,
         term: applied.term,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn flush_report_is_delayed_after_a_checkpoint() {
-        let made_at = Instant::now();
-        let later = EntryId { index: 9, term: 1 };
-        let mut unreported = UnreportedFlush {
-            flushed: Some(later),
-            made_at: Some(made_at),
-        };
-        assert_eq!(unreported.take(made_at), None);
-        let left = made_at + limits::CHECKPOINT_LEAVES_WITHIN;
-        assert_eq!((unreported.take(left), unreported.take(left)), (Some(later), None));
-        unreported = UnreportedFlush {
-            flushed: Some(later),
-            made_at: None,
-        };
-        assert_eq!(unreported.take(made_at), Some(later));
     }
 }

@@ -7,7 +7,7 @@
 //! A flush writes megabytes and needs several fsyncs. Committed writes must not wait for it: on a stalled disk that
 //! would take seconds, even after the cluster has elected another leader.
 //!
-//! `apply` decides when to flush.
+//! `flush_policy.rs` decides when to flush.
 
 use std::{
     io,
@@ -23,7 +23,9 @@ use std::{
 use host::state_directory::StateDirectory;
 use kv::{
     Applied, Flush, Store,
-    engine::{self, Engine, ObsoleteFiles},
+    engine::{
+        Engine, ObsoleteFiles, {self},
+    },
 };
 use proto::node::Membership;
 use slog::{Logger, warn};
@@ -31,38 +33,38 @@ use slog::{Logger, warn};
 use super::ApplyTask;
 use crate::{
     allocator,
-    inbox::{Inbox, WakePolicy},
+    inbox::{Bounded, Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
     limits,
 };
 
 /// The load expected after a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum After {
+pub enum ExpectedLoad {
     /// More writes, which will reuse the freed memory.
     Writes,
     /// No writes, so the freed memory is released.
-    Silence,
+    Idle,
 }
 
 /// Pause between deletion steps of 1 MiB. Deletion still outpaces event writes, and a step takes 10% of the pause.
 const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 /// Interval between checks whether a superseded state can be deleted.
-const SUPERSEDED_ASK_EVERY: Duration = Duration::from_secs(1);
+const SUPERSEDED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before memory is released. RocksDB reports a flush as done before its own thread frees the memtables.
-const GIVE_BACK_AFTER: Duration = Duration::from_secs(1);
+const RELEASE_MEMORY_AFTER: Duration = Duration::from_secs(1);
 /// Sleep time when idle. A new task ends the sleep.
 const IDLE: Duration = Duration::from_hours(1);
 
 enum Task<E> {
     /// Read the durable index. RocksDB also flushes automatically.
     ReadDurable(E),
-    Flush(Flush<E>, E, After),
+    Flush(Flush<E>, E, ExpectedLoad),
     /// Flush, and make a checkpoint in this directory.
     Checkpoint(Flush<E>, E, PathBuf),
     Remove(PathBuf),
     /// Close a replaced state, unless a reader still holds it. Closing takes as long as a flush.
     Supersede(E, PathBuf),
-    End,
+    Stop,
 }
 
 /// The result of a job of the flush thread.
@@ -96,9 +98,9 @@ impl<E: Engine> Flusher<E> {
             finished,
             apply,
             is_short_of_space: Box::new(is_short_of_space),
-            voids: Vec::new(),
+            obsolete_files: Vec::new(),
             superseded: Vec::new(),
-            gives_back_at: None,
+            release_memory_at: None,
             logger,
         };
         let thread = thread::Builder::new().name("flush".to_owned());
@@ -123,13 +125,13 @@ impl<E: Engine> Flusher<E> {
     }
 
     /// Starts reading the durable index. No job may be in progress.
-    pub fn look(&mut self, store: &Store<E>) {
+    pub fn poll_durable(&mut self, store: &Store<E>) {
         self.begin(Task::ReadDurable(store.engine().clone()));
     }
 
     /// Starts flushing at least everything applied so far. No job may be in progress.
-    pub fn flush(&mut self, store: &mut Store<E>, after: After) {
-        self.begin(Task::Flush(store.begin_flush(), store.engine().clone(), after));
+    pub fn flush(&mut self, store: &mut Store<E>, load: ExpectedLoad) {
+        self.begin(Task::Flush(store.begin_flush(), store.engine().clone(), load));
     }
 
     /// Starts a checkpoint of at least everything applied so far. No job may be in progress.
@@ -140,18 +142,19 @@ impl<E: Engine> Flusher<E> {
     fn begin(&mut self, task: Task<E>) {
         assert!(!self.is_busy, "one flush or checkpoint at a time");
         self.is_busy = true;
-        self.tasks.push_completion(task);
+        self.tasks.push(task, Unbounded, Wake::Now(Urgent));
     }
 
     /// Deletes an obsolete directory in the background.
     pub fn remove(&self, directory: PathBuf) {
         // If the queue is full, the next start deletes the directory.
-        drop(self.tasks.push(Task::Remove(directory)));
+        drop(self.tasks.push(Task::Remove(directory), Bounded, Wake::Now(Urgent)));
     }
 
     /// Closes a replaced state and deletes its directory after a grace period for readers.
     pub fn supersede(&self, engine: E, directory: PathBuf) {
-        self.tasks.push_completion(Task::Supersede(engine, directory));
+        self.tasks
+            .push(Task::Supersede(engine, directory), Unbounded, Wake::Now(Urgent));
     }
 
     /// Waits for the job in progress, if any.
@@ -167,7 +170,7 @@ impl<E: Engine> Flusher<E> {
 
 impl<E> Drop for Flusher<E> {
     fn drop(&mut self) {
-        self.tasks.push_completion(Task::End);
+        self.tasks.push(Task::Stop, Unbounded, Wake::Now(Urgent));
     }
 }
 
@@ -177,11 +180,11 @@ struct Worker<E> {
     finished: SyncSender<Done>,
     apply: Arc<Inbox<ApplyTask>>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
-    voids: Vec<ObsoleteFiles>,
+    obsolete_files: Vec<ObsoleteFiles>,
     /// Replaced states, each with the time of its replacement.
     superseded: Vec<(Instant, PathBuf)>,
     /// When to return the memory of a burst to the kernel.
-    gives_back_at: Option<Instant>,
+    release_memory_at: Option<Instant>,
     logger: Logger,
 }
 
@@ -191,57 +194,57 @@ impl<E: Engine> Worker<E> {
         loop {
             self.tasks.drain(&mut tasks, self.pause(), WakePolicy::NONE);
             for task in tasks.drain(..) {
-                self.make_room_if_short();
+                self.free_space_if_low();
                 match task {
                     Task::ReadDurable(engine) => self.report(Done::Flushed(engine::flushed(&engine))),
-                    Task::Flush(flush, engine, after) => self.flush(flush, &engine, after),
+                    Task::Flush(flush, engine, load) => self.flush(flush, &engine, load),
                     Task::Checkpoint(flush, engine, directory) => self.checkpoint(flush, &engine, &directory),
                     Task::Remove(directory) => self.remove(&directory),
                     Task::Supersede(engine, directory) => {
                         drop(engine);
                         self.superseded.push((Instant::now(), directory));
                     }
-                    Task::End => return,
+                    Task::Stop => return,
                 }
             }
-            if self.gives_back_at.take_if(|at| *at <= Instant::now()).is_some() {
+            if self.release_memory_at.take_if(|at| *at <= Instant::now()).is_some() {
                 allocator::give_back_freed_memory();
             }
-            self.forget_superseded();
-            self.make_room_if_short();
-            self.voids.retain(|void| !void.is_empty());
-            if let Some(void) = self.voids.last_mut() {
-                void.step();
+            self.remove_superseded();
+            self.free_space_if_low();
+            self.obsolete_files.retain(|obsolete| !obsolete.is_empty());
+            if let Some(obsolete) = self.obsolete_files.last_mut() {
+                obsolete.step();
             }
         }
     }
 
-    fn make_room_if_short(&mut self) {
+    fn free_space_if_low(&mut self) {
         if (self.is_short_of_space)() {
-            self.voids.drain(..).for_each(ObsoleteFiles::remove);
+            self.obsolete_files.drain(..).for_each(ObsoleteFiles::remove);
         }
     }
 
     fn pause(&self) -> Duration {
-        let pause = match (self.voids.is_empty(), self.superseded.is_empty()) {
+        let pause = match (self.obsolete_files.is_empty(), self.superseded.is_empty()) {
             (false, _) => REMOVE_PAUSE,
-            (true, false) => SUPERSEDED_ASK_EVERY,
+            (true, false) => SUPERSEDED_CHECK_INTERVAL,
             (true, true) => IDLE,
         };
         let until = |at: Instant| at.saturating_duration_since(Instant::now());
-        self.gives_back_at.map_or(IDLE, until).min(pause)
+        self.release_memory_at.map_or(IDLE, until).min(pause)
     }
 
-    fn flush(&mut self, flush: Flush<E>, engine: &E, after: After) {
-        self.voids.push(flush.run());
-        if after == After::Silence {
-            self.gives_back_at = Some(Instant::now() + GIVE_BACK_AFTER);
+    fn flush(&mut self, flush: Flush<E>, engine: &E, load: ExpectedLoad) {
+        self.obsolete_files.push(flush.run());
+        if load == ExpectedLoad::Idle {
+            self.release_memory_at = Some(Instant::now() + RELEASE_MEMORY_AFTER);
         }
         self.report(Done::Flushed(engine::flushed(engine)));
     }
 
     fn checkpoint(&mut self, flush: Flush<E>, engine: &E, directory: &Path) {
-        self.voids.push(flush.run());
+        self.obsolete_files.push(flush.run());
         // A failed checkpoint may have left files behind.
         let made = StateDirectory::remove(directory)
             .map_err(|error| format!("{}: {error}", directory.display()))
@@ -252,12 +255,12 @@ impl<E: Engine> Worker<E> {
     fn report(&self, done: Done) {
         // The send fails only during shutdown.
         drop(self.finished.send(done));
-        self.apply.call();
+        self.apply.wake();
     }
 
     fn remove(&mut self, directory: &Path) {
         match StateDirectory::give_up(directory) {
-            Ok(Some(void)) => self.voids.push(void),
+            Ok(Some(obsolete)) => self.obsolete_files.push(obsolete),
             Ok(None) => {}
             Err(error) => {
                 warn!(self.logger, "cannot remove an obsolete directory"; "path" => %directory.display(),
@@ -266,10 +269,10 @@ impl<E: Engine> Worker<E> {
         }
     }
 
-    fn forget_superseded(&mut self) {
-        let is_over = |(since, _): &mut (Instant, PathBuf)| since.elapsed() >= limits::SUPERSEDED_KEPT;
-        let over: Vec<_> = self.superseded.extract_if(.., is_over).collect();
-        for (_, directory) in over {
+    fn remove_superseded(&mut self) {
+        let is_expired = |(since, _): &mut (Instant, PathBuf)| since.elapsed() >= limits::SUPERSEDED_KEPT;
+        let expired: Vec<_> = self.superseded.extract_if(.., is_expired).collect();
+        for (_, directory) in expired {
             self.remove(&directory);
         }
     }
@@ -298,12 +301,12 @@ mod tests {
         flush: Arc<Mutex<()>>,
         checkpoint: Arc<Mutex<()>>,
         copied: Arc<Mutex<Option<MemoryEngine>>>,
-        void: Vec<PathBuf>,
+        obsolete: Vec<PathBuf>,
     }
 
-    fn store(void: Vec<PathBuf>) -> (Store<Gated>, Gated) {
+    fn store(obsolete: Vec<PathBuf>) -> (Store<Gated>, Gated) {
         let engine = Gated {
-            void,
+            obsolete,
             ..Gated::default()
         };
         let mut store = Store::open(engine.clone(), StoreOptions::default());
@@ -347,7 +350,7 @@ mod tests {
         fn prepare_reclaim(&self, _: Family, _: &[u8]) {}
 
         fn reclaim(&self, _: Family, _: &[u8]) -> ObsoleteFiles {
-            ObsoleteFiles::new(self.void.clone())
+            ObsoleteFiles::new(self.obsolete.clone())
         }
 
         fn checkpoint(&self, _: &Path) -> Result<(), String> {
@@ -391,7 +394,7 @@ mod tests {
         let mut flusher = flusher();
         let hangs = engine.flush.lock().unwrap();
         store.apply(&[entry(1)]);
-        flusher.flush(&mut store, After::Silence);
+        flusher.flush(&mut store, ExpectedLoad::Idle);
         store.apply(&[entry(2)]);
         assert_eq!((store.applied().index, store.flushed().index), (2, 0));
         assert!(flusher.take_done().is_none() && flusher.is_busy());
@@ -457,10 +460,10 @@ mod tests {
         };
         store.apply(&[command(4, Op::Compact(compaction))]);
         let mut flusher = flusher();
-        flusher.flush(&mut store, After::Writes);
+        flusher.flush(&mut store, ExpectedLoad::Writes);
         flusher.wait();
         store.apply(&[entry(5)]);
-        flusher.flush(&mut store, After::Writes);
+        flusher.flush(&mut store, ExpectedLoad::Writes);
         assert_eq!(flusher.wait(), Some(Done::Flushed(Applied { index: 5, term: 1 })));
         let began = Instant::now();
         while files.iter().any(|file| file.exists()) {

@@ -23,7 +23,11 @@ use replica::{
 };
 
 use super::{ApplyTask, Published, RaftInbox, apply::Installed, scheduler::Writer};
-use crate::{allocator, inbox::Inbox, limits};
+use crate::{
+    allocator,
+    inbox::{Inbox, Priority::Urgent, Unbounded, Wake},
+    limits,
+};
 
 /// Maximum time by which MARK lags the fsynced log under load.
 const MARK_EVERY: Duration = Duration::from_millis(100);
@@ -50,7 +54,7 @@ pub struct LogWriter<L: Log> {
 }
 
 impl<L: Log> Writer for LogWriter<L> {
-    fn carry_out(&mut self, tasks: Vec<LogTask>) -> bool {
+    fn execute(&mut self, tasks: Vec<LogTask>) -> bool {
         let mut groups: Vec<LogWrite> = Vec::new();
         let mut number = 0;
         for task in tasks {
@@ -106,10 +110,11 @@ impl<L: Log> LogWriter<L> {
             allocator::keep_for_writes();
             let began = Instant::now();
             self.log.write(groups);
-            self.published.time(|timings| timings.log_sync.observe(began.elapsed()));
+            self.published
+                .record_timings(|timings| timings.log_sync.observe(began.elapsed()));
             let entries = groups.iter().flat_map(|group| &group.entries);
             if let Some(last) = entries.map(|entry| entry.index).max() {
-                self.published.syncs.add(last, began);
+                self.published.fsync_times.add(last, began);
             }
             self.is_marked = false;
             self.written_at = Instant::now();
@@ -119,7 +124,8 @@ impl<L: Log> LogWriter<L> {
             self.published.note(|work| work.log_bytes += bytes as u64);
         }
         groups.clear();
-        self.raft.push_completion(Input::Persisted { number });
+        self.raft
+            .push(Input::Persisted { number }, Unbounded, Wake::Now(Urgent));
     }
 
     fn install(&mut self, install: Install) {
@@ -130,25 +136,27 @@ impl<L: Log> LogWriter<L> {
         };
         self.log.set_install_intent(Some(intent));
         let (done, switched) = mpsc::sync_channel(1);
-        self.apply.push_completion(ApplyTask::Install(install.at, done));
+        self.apply
+            .push(ApplyTask::Install(install.at, done), Unbounded, Wake::Now(Urgent));
         let Installed { leases, members } = switched
             .recv()
             .expect("the apply thread outlives the log thread and always responds");
         let (number, at) = (install.number, install.at);
-        let (hard_state, behind) = install.log();
+        let (hard_state, following) = install.log();
         self.log.reset(at, &hard_state);
-        if let Some(write) = behind {
+        if let Some(write) = following {
             self.log.write(&[write]);
         }
         // These counters live outside `Status` because only the Raft thread stores that. Update them before notifying
         // it: it publishes them immediately, and then not again for 1 s.
         self.published.installing.store(0, Ordering::Relaxed);
         self.published.installed.fetch_add(1, Ordering::Relaxed);
-        self.raft.push_completion(Input::Installed {
+        let installed = Input::Installed {
             number,
             index: at.index,
             leases,
             members,
-        });
+        };
+        self.raft.push(installed, Unbounded, Wake::Now(Urgent));
     }
 }

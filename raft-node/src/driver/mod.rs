@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   grpc, peers --Input--> [raft] --LogTask----> [log]   --Persisted--> [raft]
-//!                          turn() --ApplyTask--> [apply] --Applied----> [raft]
+//!                      run_once() --ApplyTask--> [apply] --Applied----> [raft]
 //!                            |                      |
 //!                            +--frames--> peers     +--View, wake-ups, outcomes--> grpc
 //! ```
@@ -12,12 +12,14 @@
 //! the driver only executes them.
 
 mod apply;
+mod flush_policy;
 mod flusher;
+mod fsync_times;
 mod log;
 mod outcomes;
 mod raft_loop;
 mod scheduler;
-mod syncs;
+mod unreported_flush;
 
 use std::{
     io,
@@ -52,14 +54,18 @@ pub use self::{
 };
 use self::{
     apply::ApplyThread,
+    fsync_times::FsyncTimes,
     log::LogWriter,
     outcomes::Outcomes,
     raft_loop::RaftLoop,
     scheduler::{LogQueue, Scheduler},
-    syncs::Syncs,
 };
 use crate::{
-    inbox::{Inbox, InlineRunner},
+    inbox::{
+        Bounded, Inbox, InlineRunner,
+        Priority::{Quiet, Urgent, Weight},
+        Unbounded, Wake,
+    },
     peer::{PeerNet, PeerSink, ReceivedSnapshot},
 };
 
@@ -89,7 +95,7 @@ pub struct Published {
     pub has_no_vote: AtomicBool,
     timings: Mutex<Timings>,
     work: Mutex<Work>,
-    syncs: Syncs,
+    fsync_times: FsyncTimes,
     flushed: AtomicU64,
     log_bytes: AtomicU64,
     installing: AtomicU64,
@@ -117,7 +123,7 @@ impl Published {
             has_no_vote: AtomicBool::new(has_no_vote),
             timings: Mutex::default(),
             work: Mutex::default(),
-            syncs: Syncs::default(),
+            fsync_times: FsyncTimes::default(),
             flushed: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
             installing: AtomicU64::new(0),
@@ -142,7 +148,7 @@ impl Published {
         note(&mut self.work.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    fn time(&self, observe: impl FnOnce(&mut Timings)) {
+    fn record_timings(&self, observe: impl FnOnce(&mut Timings)) {
         observe(&mut self.timings.lock().unwrap_or_else(PoisonError::into_inner));
     }
 }
@@ -241,7 +247,7 @@ impl Driver {
         Ok(Self {
             raft: spawn("raft", move || {
                 raft.run_raft();
-                apply_inbox.push_completion(ApplyTask::Stop);
+                apply_inbox.push(ApplyTask::Stop, Unbounded, Wake::Now(Urgent));
             })?,
             log: spawn("log", move || scheduler.run_log())?,
             apply: spawn("apply", move || apply.run())?,
@@ -277,11 +283,12 @@ impl PeerSink for Sink {
         let writes = forwarded_writes(&frame);
         let can_wait = is_heartbeat_answer(&frame);
         let input = Input::Frame { from, frame };
-        drop(match writes {
-            0 if can_wait => self.inbox.offer_quietly(input),
-            0 => self.inbox.push_unannounced(input),
-            writes => self.inbox.push_deferrable(input, writes),
-        });
+        let priority = match writes {
+            0 if can_wait => Quiet,
+            0 => Urgent,
+            writes => Weight(writes),
+        };
+        drop(self.inbox.push(input, Bounded, Wake::Batched(priority)));
     }
 
     fn flush_inbox(&self) {
@@ -291,11 +298,14 @@ impl PeerSink for Sink {
     fn connected(&self, _peer: u64) {}
 
     fn unreachable(&self, member: u64) {
-        drop(self.inbox.push(Input::Unreachable { member }));
+        drop(
+            self.inbox
+                .push(Input::Unreachable { member }, Bounded, Wake::Inline(Urgent)),
+        );
     }
 
     fn gone(&self, member: u64) {
-        drop(self.inbox.push(Input::Gone { member }));
+        drop(self.inbox.push(Input::Gone { member }, Bounded, Wake::Inline(Urgent)));
     }
 
     fn amnesia(&self, reason: String) {
@@ -320,13 +330,13 @@ impl PeerSink for Sink {
             self.published.fatal.send_replace(Some(why));
             return;
         }
-        self.inbox.push_completion(Input::SnapshotArrived {
-            from,
-            message: snapshot.install,
-        });
+        let message = snapshot.install;
+        self.inbox
+            .push(Input::SnapshotArrived { from, message }, Unbounded, Wake::Now(Urgent));
     }
 
     fn snapshot_sent(&self, to: u64, ok: bool) {
-        self.inbox.push_completion(Input::SnapshotSent { to, ok });
+        self.inbox
+            .push(Input::SnapshotSent { to, ok }, Unbounded, Wake::Now(Urgent));
     }
 }

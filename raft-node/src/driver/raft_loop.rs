@@ -1,4 +1,4 @@
-//! One iteration ("turn") of the Raft event loop: feeds the inputs to the replica's `step` and executes its output.
+//! One iteration of the Raft event loop: feeds the inputs to the replica's `step` and executes its output.
 //!
 //! `scheduler.rs` decides which thread runs the loop.
 
@@ -22,7 +22,7 @@ use super::{
     scheduler::{EventLoop, LogQueue, Parker},
 };
 use crate::{
-    inbox::{Inbox, WakePolicy},
+    inbox::{Inbox, Priority::Urgent, Unbounded, Wake, WakePolicy},
     peer::{PeerNet, SnapshotSource},
 };
 
@@ -50,7 +50,7 @@ pub struct RaftLoop<R: LogReader> {
 
 impl<R: LogReader> EventLoop for RaftLoop<R> {
     /// Runs one iteration. Returns false when the member is stopping.
-    fn turn(&mut self) -> bool {
+    fn run_once(&mut self) -> bool {
         if *self.stopping.borrow() {
             return false;
         }
@@ -59,7 +59,7 @@ impl<R: LogReader> EventLoop for RaftLoop<R> {
         self.replica.set_short_of_space(is_short_of_space);
         self.replica.set_wall_clock(unix_ms() as u64);
         let output = self.replica.step(self.clock.elapsed(), self.inputs.drain(..));
-        self.carry_out(output);
+        self.execute(output);
         self.publish();
         // Send after publishing: a rejection names the leader, which this iteration may have changed.
         self.outcomes.send();
@@ -78,17 +78,17 @@ impl Parker for RaftInbox {
         Self::sleep(self);
     }
 
-    fn call(&self) {
-        Self::call(self);
+    fn wake(&self) {
+        Self::wake(self);
     }
 }
 
 impl<R: LogReader> RaftLoop<R> {
-    fn carry_out(&mut self, output: Output<Waiter>) {
+    fn execute(&mut self, output: Output<Waiter>) {
         let mut committed = output.committed;
         if !committed.is_empty() && !can_wait(&committed, !output.writes.is_empty()) {
-            let entries = std::mem::take(&mut committed);
-            self.apply.push_completion(ApplyTask::Entries(entries, Instant::now()));
+            let task = ApplyTask::Entries(std::mem::take(&mut committed), Instant::now());
+            self.apply.push(task, Unbounded, Wake::Now(Urgent));
         }
         let sends = !output.frames.is_empty();
         for frame in output.frames {
@@ -98,7 +98,8 @@ impl<R: LogReader> RaftLoop<R> {
             if sent == crate::peer::Sent::Dropped {
                 self.heartbeats_dropped += u64::from(urgent);
                 if let Some(request) = forward {
-                    self.inbox.push_completion(Input::NotForwarded { request });
+                    self.inbox
+                        .push(Input::NotForwarded { request }, Unbounded, Wake::Now(Urgent));
                 }
             }
         }
@@ -109,7 +110,7 @@ impl<R: LogReader> RaftLoop<R> {
         self.apply.announce();
         if !committed.is_empty() {
             let task = ApplyTask::Entries(committed, Instant::now());
-            assert!(self.apply.push_unannounced(task).is_ok(), "this inbox has no bound");
+            self.apply.push(task, Unbounded, Wake::Batched(Urgent));
         }
         for write in output.writes {
             self.log.push(LogTask::Write(write));
@@ -125,11 +126,13 @@ impl<R: LogReader> RaftLoop<R> {
         }
         for checkpoint in output.remove_checkpoints {
             let directory = self.state_directory.outgoing(checkpoint);
-            self.apply.push_completion(ApplyTask::Remove(directory));
+            self.apply
+                .push(ApplyTask::Remove(directory), Unbounded, Wake::Now(Urgent));
         }
         if let Some(checkpoint) = output.make_checkpoint {
             let directory = self.state_directory.outgoing(checkpoint);
-            self.apply.push_completion(ApplyTask::Checkpoint(directory));
+            self.apply
+                .push(ApplyTask::Checkpoint(directory), Unbounded, Wake::Now(Urgent));
         }
         if let Some(install) = output.install {
             self.published.installing.store(1, Ordering::Relaxed);
@@ -144,7 +147,7 @@ impl<R: LogReader> RaftLoop<R> {
         }
         for at in output.discard_snapshots {
             warn!(self.logger, "ignoring stale snapshot"; "index" => at.index);
-            self.apply.push_completion(ApplyTask::Forget(at));
+            self.apply.push(ApplyTask::Forget(at), Unbounded, Wake::Now(Urgent));
         }
     }
 
@@ -168,18 +171,18 @@ impl<R: LogReader> RaftLoop<R> {
 
     fn publish(&mut self) {
         let raft = self.replica.status();
-        self.end_if_lost(raft);
+        self.exit_if_entry_lost(raft);
         if raft.departures != self.last.departures
             && let Some(why) = raft.departure
         {
             info!(self.logger, "this member leads no more"; "why" => why.text(), "term" => raft.term);
         }
-        let led = (raft.leader, raft.term, raft.role, raft.serving);
-        let was = (self.last.leader, self.last.term, self.last.role, self.last.serving);
+        let leadership = (raft.leader, raft.term, raft.role, raft.serving);
+        let previous = (self.last.leader, self.last.term, self.last.role, self.last.serving);
         // Other threads' counters may be up to 1 s stale, and Raft's own fields one tick. Role changes are not delayed.
         let now = self.clock.elapsed();
         let age = now.saturating_sub(self.published_at);
-        if led == was && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
+        if leadership == previous && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
             return;
         }
         self.published_at = now;
@@ -194,7 +197,7 @@ impl<R: LogReader> RaftLoop<R> {
         set_if_new(&self.published.serving, self.last.serving);
     }
 
-    fn end_if_lost(&self, raft: &RaftStatus) {
+    fn exit_if_entry_lost(&self, raft: &RaftStatus) {
         if let Some(entry) = raft.lost
             && self.published.fatal.borrow().is_none()
         {

@@ -19,6 +19,7 @@ use super::{
     Pages,
     frame::{self, FrameError},
     handshake::DialTarget,
+    timeouts::Timeouts,
 };
 use crate::limits;
 
@@ -34,9 +35,16 @@ pub struct Page {
     pub body: String,
 }
 
-/// Sends a `GET` to the member at a peer URL. Blocks, with short timeouts.
-pub fn ask(url: &str, path: &str, tls: Option<&Arc<Tls>>) -> Result<Page, String> {
-    ask_within(url, path, tls, (limits::PEER_DIAL, host::limits::PEER_HANDSHAKE))
+/// Sends a `GET` to the member at a peer URL. Blocks, with the timeouts of other peer connections, which grow with
+/// `election_timeout`.
+pub fn ask(url: &str, path: &str, tls: Option<&Arc<Tls>>, election_timeout: Duration) -> Result<Page, String> {
+    ask_within(url, path, tls, request_timeouts(election_timeout))
+}
+
+/// Returns the timeouts for connecting and for each read or write.
+fn request_timeouts(election: Duration) -> (Duration, Duration) {
+    let timeouts = Timeouts { election };
+    (timeouts.connect(), timeouts.handshake())
 }
 
 /// Like [`ask`], with the given timeouts for connecting and for each read or write.
@@ -49,8 +57,8 @@ pub fn ask_within(
     let DialTarget { authority, tls } = DialTarget::of(url, tls)?;
     let mut addresses = authority.to_socket_addrs().map_err(|error| error.to_string())?;
     let address = addresses.next().ok_or("its name has no address")?;
-    let mut answer = String::new();
-    let asked = StdTcpStream::connect_timeout(&address, connect_timeout).and_then(|stream| {
+    let mut response = String::new();
+    let result = StdTcpStream::connect_timeout(&address, connect_timeout).and_then(|stream| {
         stream.set_read_timeout(Some(io_timeout))?;
         stream.set_write_timeout(Some(io_timeout))?;
         let mut stream: Box<dyn Duplex> = match tls {
@@ -61,17 +69,17 @@ pub fn ask_within(
             stream,
             "GET {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\n\r\n"
         )?;
-        stream.take(limits::PEER_PAGE_BYTES_MAX).read_to_string(&mut answer)
+        stream.take(limits::PEER_PAGE_BYTES_MAX).read_to_string(&mut response)
     });
-    asked.map_err(|error| match error.kind() {
+    result.map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "timed out".to_owned(),
         _ => error.to_string(),
     })?;
-    read_page(&answer).ok_or_else(|| "the server is not a member of a dipper cluster".to_owned())
+    read_page(&response).ok_or_else(|| "the server is not a member of a dipper cluster".to_owned())
 }
 
-fn read_page(answer: &str) -> Option<Page> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn read_page(response: &str) -> Option<Page> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let mut lines = head.lines();
     lines.next()?.contains(" 200 ").then_some(())?;
     let id = lines.find_map(|line| {
@@ -85,7 +93,7 @@ fn read_page(answer: &str) -> Option<Page> {
 }
 
 /// Serves a request whose first bytes, `GET `, have already been read.
-pub(super) async fn answer(cluster_id: u64, pages: &Pages, mut stream: Stream) -> Result<(), FrameError> {
+pub(super) async fn respond(cluster_id: u64, pages: &Pages, mut stream: Stream) -> Result<(), FrameError> {
     let mut request = BytesMut::new();
     while !request.windows(4).any(|window| window == b"\r\n\r\n") {
         if request.len() > limits::PEER_HTTP_BYTES_MAX {
@@ -132,4 +140,42 @@ fn reply(cluster_id: u64, page: Option<String>) -> String {
         "HTTP/1.1 {status}\r\n{CLUSTER_ID}: {cluster_id:x}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\
          Connection: close\r\n\r\n{body}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead as _, BufReader},
+        net::TcpListener,
+        thread,
+    };
+
+    use host::limits::PEER_HANDSHAKE;
+
+    use super::*;
+
+    #[test]
+    fn timeouts_grow_with_election_timeout_from_their_minimums() {
+        let ms = Duration::from_millis;
+        assert_eq!(request_timeouts(ms(50)), (ms(1_500), ms(2_000)));
+        assert_eq!(request_timeouts(ms(1_000)), (ms(1_500), ms(2_000)));
+        assert_eq!(request_timeouts(ms(5_000)), (ms(5_000), ms(10_000)));
+    }
+
+    #[test]
+    fn slow_response_is_accepted_with_long_election_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let server = thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            // Read the whole request, or closing the socket would reset the connection.
+            let mut lines = BufReader::new(&stream).lines();
+            while !lines.next().unwrap().unwrap().is_empty() {}
+            thread::sleep(PEER_HANDSHAKE + Duration::from_millis(500));
+            stream.write_all(reply(7, Some("{}".to_owned())).as_bytes()).unwrap();
+        });
+        let page = ask(&url, "/version", None, Duration::from_secs(30)).unwrap();
+        assert_eq!((page.cluster_id, page.body.as_str()), (7, "{}"));
+        server.join().unwrap();
+    }
 }
