@@ -3,7 +3,11 @@
 use std::{
     fs, io,
     net::{SocketAddr, TcpListener},
-    os::unix::net::{UnixListener, UnixStream},
+    os::unix::{
+        fs::FileTypeExt as _,
+        net::{UnixListener, UnixStream},
+    },
+    path::Path,
     sync::Arc,
 };
 
@@ -73,8 +77,7 @@ pub fn sockets(sockets: &[ListenSocket], tls: Option<&Arc<Tls>>) -> Result<Vec<L
             continue;
         }
         let path = &socket.path;
-        let is_stale = UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-        if is_stale {
+        if is_stale_socket(path) {
             // If the removal fails, `bind` reports the error.
             drop(fs::remove_file(path));
         }
@@ -89,6 +92,13 @@ pub fn sockets(sockets: &[ListenSocket], tls: Option<&Arc<Tls>>) -> Result<Vec<L
         ));
     }
     Ok(bound.into_iter().map(|(_, listener)| listener).collect())
+}
+
+/// Returns whether `path` is a socket without a listener. Connecting to a regular file is refused too, so the file type
+/// must be checked.
+fn is_stale_socket(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
+        && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Returns the error that [`bind`] would return, without accepting connections.
@@ -121,4 +131,37 @@ fn socket(address: SocketAddr, ports: Ports) -> io::Result<OwnedFd> {
     }
     net::bind(&socket, &address)?;
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listen_on(path: &Path) -> Result<Vec<Listener<UnixListener>>, StartError> {
+        let (urls, _) = host::url::split_sockets(&format!("unix://{}", path.display()), true);
+        sockets(&urls, None)
+    }
+
+    #[test]
+    fn regular_file_at_socket_path_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        fs::write(&path, "data").unwrap();
+        let cause = listen_on(&path).err().map(|error| error.cause());
+        assert_eq!(cause, Some(host::Cause::Listen));
+        assert_eq!(fs::read_to_string(&path).unwrap(), "data");
+    }
+
+    #[test]
+    fn stale_socket_is_replaced_but_live_socket_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        // Bound but never listening, so connections are refused as they are after a crash.
+        let stale = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
+        net::bind(&stale, &net::SocketAddrUnix::new(&path).unwrap()).unwrap();
+
+        let _live = listen_on(&path).unwrap();
+        assert!(listen_on(&path).is_err());
+        UnixStream::connect(&path).unwrap();
+    }
 }
