@@ -20,7 +20,7 @@ use host::{
 use serde_json::Value;
 use slog::{Logger, info, warn};
 
-use super::Node;
+use super::{Node, others::fan_out};
 use crate::{
     config::{Config, are_same_places, resolve},
     limits,
@@ -139,38 +139,21 @@ pub(super) fn request_members(
     urls: &[String],
     tls: Option<&Arc<Tls>>,
 ) -> mpsc::IntoIter<(String, Result<Page, String>)> {
-    // One slot per request, so no send blocks.
-    let (results, received) = mpsc::sync_channel(urls.len());
-    for url in urls {
-        let request = {
-            let (url, tls, results) = (url.clone(), tls.cloned(), results.clone());
-            move || {
-                let timeouts = (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT);
-                let page = ask_within(&url, "/members", tls.as_ref(), timeouts);
-                drop(results.send((url, page)));
-            }
-        };
-        // Without a thread the request runs here: skipping it would report a live peer as unreachable.
-        if thread::Builder::new()
-            .name("ask".to_owned())
-            .spawn(request.clone())
-            .is_err()
-        {
-            request();
-        }
-    }
-    received.into_iter()
+    let (tls, timeouts) = (tls.cloned(), (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT));
+    fan_out(urls.to_vec(), move |url| {
+        ask_within(url, "/members", tls.as_ref(), timeouts)
+    })
 }
 
 /// Requests this member's identity from its peers. Retries, because the network may be down briefly on either side.
 pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<Cluster, StartError> {
-    let places = JoinUrls::of(config, tls);
-    if places.others.is_empty() {
-        let text = "cannot join the cluster: --initial-cluster names nobody but this member. Give it all members, as \
-                    'dipperctl member add' and 'member replace' print them";
+    let urls = JoinUrls::of(config, tls);
+    if urls.others.is_empty() {
+        let text = "cannot join the cluster: --initial-cluster lists only this member. List all members, as printed by \
+         'dipperctl member add' or 'member replace'";
         return Err(StartError::new(Cause::Joining, text));
     }
-    places.ask_with_retries(logger).map_err(NotFound::into_refusal)
+    urls.ask_with_retries(logger).map_err(NotFound::into_refusal)
 }
 
 /// Like [`find`], but returns `None` if no peer responds.
@@ -179,11 +162,11 @@ pub(super) fn find_if_reachable(
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<Option<Cluster>, StartError> {
-    let places = JoinUrls::of(config, tls);
-    if places.others.is_empty() {
+    let urls = JoinUrls::of(config, tls);
+    if urls.others.is_empty() {
         return Ok(None);
     }
-    match places.ask_with_retries(logger) {
+    match urls.ask_with_retries(logger) {
         Ok(cluster) => Ok(Some(cluster)),
         Err(failure) if failure.is_unlisted => Err(failure.into_refusal()),
         Err(_) => Ok(None),
@@ -191,7 +174,7 @@ pub(super) fn find_if_reachable(
 }
 
 fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<Cluster, String> {
-    let mut members = listed(&page.body).ok_or("its list of members cannot be read")?;
+    let mut members = listed(&page.body).ok_or("its member list is malformed")?;
     // A replacement, which is a learner that has not started, may have the URLs of the member that it replaces. Trying
     // it first also avoids resolving the other members' host names.
     members.sort_by_key(|member| (member.is_started, !member.is_learner));
@@ -246,10 +229,10 @@ fn listed(body: &str) -> Option<Vec<Listed>> {
 
 /// Polls the peers for the member list and connects to its members, until the first snapshot arrives. Membership may
 /// change in the meantime.
-pub async fn follow(node: Arc<Node>, places: JoinUrls) {
+pub async fn follow(node: Arc<Node>, urls: JoinUrls) {
     while node.published.members.borrow().members.is_empty() {
         tokio::time::sleep(limits::JOIN_ASK_EVERY).await;
-        let asked = places.clone();
+        let asked = urls.clone();
         let answer = tokio::task::spawn_blocking(move || asked.ask()).await;
         // The first snapshot may have come meanwhile.
         if let Ok(Ok(cluster)) = answer

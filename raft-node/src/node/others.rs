@@ -2,9 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    io,
-    sync::Arc,
-    thread::{self, ScopedJoinHandle},
+    sync::{Arc, mpsc},
+    thread,
 };
 
 use api::tls::Tls;
@@ -34,38 +33,46 @@ impl Other<'_> {
 }
 
 impl Node {
-    /// Runs `question` for all peers concurrently, so that one that hangs does not delay the other requests.
+    /// Runs `request` for all peers concurrently, so that one that hangs does not delay the other requests.
     pub async fn ask_others<T: Send + 'static>(
         &self,
-        question: impl Fn(&Other<'_>) -> Result<T, String> + Send + Sync + 'static,
+        request: impl Fn(&Other<'_>) -> Result<T, String> + Send + Sync + 'static,
     ) -> BTreeMap<u64, Result<T, String>> {
         let (own, tls) = (self.identity.member_id, self.certificates.peers.clone());
         let mut others = self.latest().membership().members.clone();
         others.retain(|member| member.id != own);
-        let ask = move || ask_all(&others, tls.as_ref(), &question);
-        self.blocking.spawn_blocking(ask).await.unwrap_or_default()
+        let to_member = move |member: &Member| {
+            let tls = tls.as_ref();
+            request(&Other { member, tls })
+        };
+        let collect = move || {
+            let responses = fan_out(others, to_member);
+            responses.map(|(member, response)| (member.id, response)).collect()
+        };
+        self.blocking.spawn_blocking(collect).await.unwrap_or_default()
     }
 }
 
-fn ask_all<T: Send>(
-    others: &[Member],
-    tls: Option<&Arc<Tls>>,
-    question: &(impl Fn(&Other<'_>) -> Result<T, String> + Sync),
-) -> BTreeMap<u64, Result<T, String>> {
-    thread::scope(|scope| {
-        let begin = |member| {
-            let asking = thread::Builder::new().name("ask".to_owned());
-            (
-                member,
-                asking.spawn_scoped(scope, move || question(&Other { member, tls })),
-            )
+/// Runs `request` for each target on its own thread, and yields the results as they arrive. Requests that the caller
+/// does not wait for keep running until they return.
+pub(super) fn fan_out<Target: Clone + Send + 'static, T: Send + 'static>(
+    targets: Vec<Target>,
+    request: impl Fn(&Target) -> T + Send + Sync + 'static,
+) -> mpsc::IntoIter<(Target, T)> {
+    // One slot per request, so no send blocks.
+    let (results, received) = mpsc::sync_channel(targets.len());
+    let request = Arc::new(request);
+    for target in targets {
+        let (request, results) = (Arc::clone(&request), results.clone());
+        let run = move || {
+            let result = request(&target);
+            drop(results.send((target, result)));
         };
-        let asked: Vec<(&Member, _)> = others.iter().map(begin).collect();
-        let answer = |(member, asking): (&Member, io::Result<ScopedJoinHandle<'_, _>>)| {
-            let told = asking.map_err(|error| format!("cannot ask it: {error}"));
-            let told = told.and_then(|asking| asking.join().unwrap_or_else(|_| Err("cannot ask it".to_owned())));
-            (member.id, told)
-        };
-        asked.into_iter().map(answer).collect()
-    })
+        // Without a thread the request runs here: skipping it would report a live peer as unreachable.
+        let thread = thread::Builder::new().name("ask".to_owned());
+        if thread.spawn(run.clone()).is_err() {
+            run();
+        }
+    }
+    received.into_iter()
 }

@@ -17,6 +17,9 @@ pub const PAGE: &str = "/token-clocks/";
 const EXCHANGE_EVERY: Duration = Duration::from_secs(10);
 
 /// Exchanges clocks at startup, after every membership change, and periodically while authentication is enabled.
+///
+/// The first two run even while authentication is disabled. A token can be used immediately after it is enabled, and a
+/// member that did not know the issuer's clock yet would check the token against its wall clock, which may be skewed.
 pub async fn exchange(node: Arc<Node>) {
     let mut members = node.published.members.subscribe();
     loop {
