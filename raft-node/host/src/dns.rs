@@ -5,6 +5,10 @@
 //! a first start with `--discovery-srv`, and names only when a member connects with a certificate that has a host name,
 //! so nothing is cached. The system resolves host addresses. The results are used elsewhere
 //! (`config::discovery`, `tls::address`).
+//!
+//! `hickory-resolver` 0.26 does not stagger queries: it sends them in batches that share one deadline. Queried one at a
+//! time, a silent first server holds up the next, and queried together, a fallback server's empty response or refusal
+//! ends the lookup before a slower first server has responded.
 
 use std::{
     collections::VecDeque,
@@ -91,7 +95,7 @@ impl NameServers {
         let began = Instant::now();
         let mut unsent = self.schedule();
         let mut pending: VecDeque<(usize, Query)> = VecDeque::new();
-        let mut outcome = Err(io::Error::other("there is no name server"));
+        let mut outcome = Err(io::Error::other("no name server is configured"));
         let failure = |server: usize, error: io::Error| {
             io::Error::new(error.kind(), format!("name server {}: {error}", self.0[server]))
         };
@@ -185,7 +189,7 @@ struct Query {
 impl Query {
     fn send(server: SocketAddr, name: &str, kind: TYPE) -> io::Result<Self> {
         let mut id = [0; 2];
-        getrandom::fill(&mut id).expect("the system has a source of randomness once it runs programs");
+        getrandom::fill(&mut id).expect("the OS provides random bytes");
         let id = u16::from_ne_bytes(id);
         let question = question(id, name, kind).map_err(io::Error::other)?;
         let any: IpAddr = if server.is_ipv4() {
