@@ -48,7 +48,7 @@ pub fn start_log(to: &LogTo) -> Result<(Logger, LogLines), StartError> {
             LogOutput::Stdout => Box::new(io::stdout()),
             LogOutput::File(path) => {
                 let file = LogFile::open(path, to.rotation.clone());
-                Box::new(file.map_err(|error| StartError::unusable(path, "opening it for the log", &error))?)
+                Box::new(file.map_err(|error| StartError::unusable(path, "opening it for logging", &error))?)
             }
         });
     }

@@ -105,7 +105,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
     check_open_files(raise_open_files()?)?;
     for directory in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
         for oddity in oddities(directory) {
-            warn!(logger, "a directory is not as recommended"; "directory" => %directory.display(), "why" => oddity);
+            warn!(logger, "a directory has unsafe permissions or unrelated files"; "directory" => %directory.display(), "why" => oddity);
         }
     }
     let mut config = config.clone();
@@ -164,13 +164,12 @@ async fn serve_until_stopped(
         }
         Some(Ending::Removed(says)) => {
             let removed = StartError::removed(running.member(), &says);
-            info!(&logger, "this member ends"; "reason" => %removed);
+            info!(&logger, "this member is exiting"; "reason" => %removed);
             (ExitCode::SUCCESS, removed.to_string(), true)
         }
-        Some(Ending::Broken(reason)) => {
-            error!(&logger, "this member cannot go on"; "error" => &reason);
-            let is_rejected = reason.contains(Cause::Amnesia.phrase());
-            (ExitCode::FAILURE, reason, is_rejected)
+        Some(Ending::Broken(fatal)) => {
+            error!(&logger, "stopping after a fatal error"; "error" => &fatal.text);
+            (ExitCode::FAILURE, fatal.text, fatal.cause == Some(Cause::Amnesia))
         }
     };
     eprintln!("dipper: {reason}");
@@ -200,7 +199,7 @@ async fn leave(running: node::Running, mut supervisor: Supervisor, mut stops: St
     tokio::select! {
         left = left => {
             left.expect("a panic in any task aborts the process");
-            eprintln!("dipper: {}", StartError::removed(member, "it was dismissed, and has left"));
+            eprintln!("dipper: {}", StartError::removed(member, "it drained its clients and left"));
         }
         () = stops.next() => info!(logger, "received a stop signal before this member was removed"),
         never = supervisor.wait_for_leave() => match never {},
@@ -218,11 +217,11 @@ async fn stop(running: node::Running, mut stops: StopSignals, logger: Logger) ->
         }
         () = tokio::time::sleep(crate::limits::STOP_MAX) => {
             // Exiting is safe whatever hangs, because acknowledged writes are already on disk.
-            error!(logger, "not stopped in time: stopping at once");
+            error!(logger, "graceful shutdown timed out: exiting immediately");
             ExitCode::FAILURE
         }
         () = stops.next() => {
-            info!(logger, "told to stop a second time: stopping at once");
+            info!(logger, "received a second stop signal: exiting immediately");
             ExitCode::FAILURE
         }
     }

@@ -28,7 +28,7 @@ impl Discovery {
         for (service, scheme) in [(format!("{service}-ssl"), "https"), (service.to_owned(), "http")] {
             let name = self.name(&service);
             match ask(&name) {
-                Ok(records) if records.is_empty() => without.push(format!("{name} has none")),
+                Ok(records) if records.is_empty() => without.push(format!("{name} has no SRV records")),
                 Ok(records) => {
                     for Srv { target, port } in records {
                         let url = Url::parse(&format!("{scheme}://{target}:{port}"), &name);

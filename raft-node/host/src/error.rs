@@ -36,7 +36,7 @@ macro_rules! causes {
 causes! {
     // Command-line syntax.
     UnknownArgument "unexpected argument",
-    UnknownFlag "is no flag of dipper",
+    UnknownFlag "is not a dipper flag",
     MissingValue "flag needs an argument",
     BadValue "invalid value",
     ConfigFile "configuration file",
@@ -61,12 +61,12 @@ causes! {
     HeartbeatTooShort "is shorter than one tick",
     OutOfBounds "is out of bounds",
     // Directories.
-    WalDirOverlaps "must be a directory apart from --data-dir",
+    WalDirOverlaps "must be separate from --data-dir",
     Joining "cannot join the cluster",
     Removed "was removed from the cluster",
-    MajorityLives "the majority is not gone",
+    MajorityLives "a quorum is still reachable",
     InUse "is in use by another process",
-    Foreign "is not a data directory of dipper",
+    Foreign "is not a dipper data directory",
     Newer "written by a newer dipper",
     OtherMember "belongs to another member",
     WalDirMoved "keeps its log elsewhere",
@@ -157,8 +157,8 @@ impl StartError {
         Self::new(
             Cause::DamagedLog,
             format!(
-                "the log is damaged: {file}: {found}. This member cannot vouch for what it acknowledged; keep a copy of \
-                 the directory, then replace the member"
+                "the log is damaged: {file}: {found}. Acknowledged writes may be missing on this member; keep a copy \
+                 of the directory, then replace the member"
             ),
         )
     }
@@ -168,9 +168,9 @@ impl StartError {
         Self::new(
             Cause::Amnesia,
             format!(
-                "member {member} was in this cluster before with another data directory (says {told_by}); it may have \
-                 voted and acknowledged writes that it no longer has. Bring the old directory back (--data-dir, \
-                 --wal-dir), or replace the member under a new identity"
+                "member {member} was in this cluster before with another data directory (reported by {told_by}); it \
+                 may have voted and acknowledged writes that it no longer has. Restore the original directory \
+                 (--data-dir, --wal-dir), or replace the member under a new identity"
             ),
         )
     }
@@ -181,8 +181,8 @@ impl StartError {
         Self::new(
             Cause::OtherMember,
             format!(
-                "data directory {} belongs to another member: it is that of {own}, the flags are those of {other} in the \
-                 same cluster. Look at --data-dir, --name and --initial-cluster",
+                "data directory {} belongs to another member: it holds member {own}, but the flags identify member \
+                 {other} of the same cluster. Check --data-dir, --name and --initial-cluster",
                 dir.display()
             ),
         )
@@ -193,8 +193,8 @@ impl StartError {
         Self::new(
             Cause::MajorityLives,
             format!(
-                "--force-new-cluster is for when the majority is gone for good, and the majority is not gone: {} would form \
-                 one with this member. Start it without the flag; a member that is lost is replaced (dipperctl member replace)",
+                "--force-new-cluster is only for permanent quorum loss, but a quorum is still reachable: this member \
+                 and {}. Start without the flag, and replace lost members with 'dipperctl member replace'",
                 answering.join(", ")
             ),
         )
@@ -205,8 +205,8 @@ impl StartError {
         Self::new(
             Cause::Removed,
             format!(
-                "member {member} was removed from the cluster ({says}). Its data directory is of no use any more; a member \
-                 that comes in its place needs an empty one"
+                "member {member} was removed from the cluster ({says}). Its data directory can be deleted; a \
+                 replacement member needs an empty one"
             ),
         )
     }
@@ -224,3 +224,26 @@ impl fmt::Display for StartError {
 }
 
 impl std::error::Error for StartError {}
+
+/// An error that stops a running member.
+#[derive(Clone, Debug)]
+pub struct FatalError {
+    /// Set if this is a startup error that was detected only after the member began to run.
+    pub cause: Option<Cause>,
+    pub text: String,
+}
+
+impl From<StartError> for FatalError {
+    fn from(error: StartError) -> Self {
+        Self {
+            cause: Some(error.cause),
+            text: error.text,
+        }
+    }
+}
+
+impl From<String> for FatalError {
+    fn from(text: String) -> Self {
+        Self { cause: None, text }
+    }
+}

@@ -19,7 +19,7 @@ impl MemberId {
     /// Returns the ID for a member added to a running cluster. etcd hashes the current time, which is equivalent.
     pub fn random() -> Self {
         let mut bytes = [0; 8];
-        getrandom::fill(&mut bytes).expect("the system has a source of randomness once it runs programs");
+        getrandom::fill(&mut bytes).expect("the OS provides random bytes");
         // 0 means "no member".
         Self(u64::from_le_bytes(bytes).max(1))
     }

@@ -26,7 +26,7 @@ pub mod url;
 
 pub use self::{
     discovery::Discovery,
-    error::{Cause, StartError},
+    error::{Cause, FatalError, StartError},
     ids::{ClusterId, MemberId},
     initial_cluster::InitialMember,
     restoring::{NewMember, restore},

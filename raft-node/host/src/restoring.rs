@@ -70,7 +70,7 @@ fn fill(
     check_room(&places.kv, snapshot.bytes())?;
     let file = snapshot.open().map_err(snapshot_error)?;
     let disks = Disks::find(&places.kv, &places.raft)
-        .map_err(|error| StartError::refused(&FileError::refused(&places.kv, "looking at its disk", &error)))?;
+        .map_err(|error| StartError::refused(&FileError::refused(&places.kv, "checking its disk", &error)))?;
     let (state_disk, log_disk) = disks.shares();
     drop(RocksLog::open_sized(&places.raft, log_disk.file_bytes).map_err(StartError::of_log)?);
     let ids: Vec<MemberId> = member.members.iter().map(|member| member.id).collect();
@@ -120,7 +120,8 @@ fn check_room(directory: &Path, snapshot_bytes: u64) -> Result<(), StartError> {
     match free_bytes(directory) {
         Some(free) if free < needed => {
             let text = format!(
-                "cannot use {}: a snapshot of {snapshot_bytes} bytes needs {needed} on its disk, and {free} are free",
+                "cannot use {}: restoring a snapshot of {snapshot_bytes} bytes needs {needed} bytes on its disk, and \
+                 {free} are free",
                 directory.display()
             );
             Err(StartError::new(Cause::Unusable, text))

@@ -156,9 +156,7 @@ impl StateDirectory {
             fs::rename(files, &place)?;
             sync_directory(&self.root)
         })();
-        moved.map_err(|error: io::Error| {
-            format!("cannot keep the snapshot that arrived as {}: {error}", place.display())
-        })
+        moved.map_err(|error: io::Error| format!("cannot store the received snapshot as {}: {error}", place.display()))
     }
 
     /// Activates and opens the state whose last entry is `at`. Also returns the name of the previous state, whose files
@@ -221,7 +219,7 @@ impl StateDirectory {
             return Err(damaged(format!("its checksum does not match {line:?}")));
         }
         if !root.join(name).is_dir() {
-            return Err(damaged(format!("it names {name}, which is not there")));
+            return Err(damaged(format!("it names {name}, which does not exist")));
         }
         Ok(name.to_owned())
     }
@@ -234,7 +232,7 @@ impl StateDirectory {
         for entry in fs::read_dir(root)? {
             let name = entry?.file_name();
             if name.to_string_lossy().starts_with("state-") {
-                let why = format!("its file {ACTIVE} is missing, but {} is there", name.display());
+                let why = format!("its file {ACTIVE} is missing, but {} exists", name.display());
                 return Err(io::Error::other(why));
             }
         }

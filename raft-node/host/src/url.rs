@@ -165,7 +165,7 @@ pub fn parse_advertised(text: &str, origin: &str) -> Result<Vec<Url>, StartError
 pub fn parse_peers(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     let urls = parse_advertised(text, origin)?;
     if let Some(url) = urls.iter().find(|url| url.port() == 0) {
-        let text = format!("port 0 cannot be advertised: {url} in {origin}; others need the real port");
+        let text = format!("port 0 cannot be advertised: {url} in {origin}; peers need the real port");
         return Err(StartError::new(Cause::PortZero, text));
     }
     Ok(urls)

@@ -48,8 +48,8 @@ pub fn replay<R: LogReader, E: Engine>(
     let applied = store.applied().index;
     if !(found.truncated.index..=found.last.index).contains(&applied) {
         return Err(FileError::Damaged(format!(
-            "the state has applied entry {applied}, the log holds {} to {}: files of different times. Bring back those \
-             that belong together, or replace the member",
+            "the state has applied entry {applied}, the log holds {} to {}: their files are from different points in \
+             time. Restore a matching set, or replace the member",
             found.truncated.index + 1,
             found.last.index
         )));

@@ -212,7 +212,7 @@ impl<R: LogReader> Storage for LogView<R> {
         }
         assert!(
             high <= self.last.index + 1,
-            "entries up to {high} are asked for, the last is {}",
+            "entries up to {high} were requested, but the last is {}",
             self.last.index
         );
         let bytes_max = max_size.into().unwrap_or(u64::MAX);

@@ -36,8 +36,8 @@ pub fn not_empty<T>(value: &Value, urls: Vec<T>) -> Result<Vec<T>, StartError> {
 
 /// Returns the error for `--listen-client-urls` without `--advertise-client-urls`, which etcd also rejects.
 pub fn advertise_missing() -> StartError {
-    let text = "--advertise-client-urls is required when --listen-client-urls is set explicitly: clients are told these \
-                URLs, and dipper cannot guess which of its addresses they can reach";
+    let text = "--advertise-client-urls is required when --listen-client-urls is set explicitly: these URLs are advertised to \
+     clients, and dipper cannot guess which of its addresses they can reach";
     StartError::new(Cause::AdvertiseMissing, text)
 }
 

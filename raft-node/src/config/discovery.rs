@@ -57,7 +57,7 @@ impl Config {
             match own.iter().find(is_own) {
                 Some((advertised, _)) if advertised.is_tls() != url.is_tls() => {
                     return Err(refused(format!(
-                        "they have {url}, and --initial-advertise-peer-urls has {advertised}"
+                        "the records list {url}, but --initial-advertise-peer-urls has {advertised}"
                     )));
                 }
                 Some(_) => match members.iter_mut().find(|(name, _)| *name == self.name) {
@@ -72,7 +72,7 @@ impl Config {
             let found: Vec<&str> = members.iter().flat_map(|(_, urls)| urls).map(Url::as_str).collect();
             let found = found.join(", ");
             return Err(refused(format!(
-                "they have {found}, and none is that of --initial-advertise-peer-urls"
+                "the records list {found}, and none matches --initial-advertise-peer-urls"
             )));
         }
         self.initial_cluster = initial_cluster::with_ids(members, &self.name, &self.initial_cluster_token)?;
@@ -158,11 +158,12 @@ mod tests {
             ),
             (
                 "--discovery-srv=example.com --initial-advertise-peer-urls=http://10.0.0.1:2",
-                "they have http://a.example.com:1, http://b.example.com:2, and none is that of --initial-advertise-peer-urls",
+                "the records list http://a.example.com:1, http://b.example.com:2, and none matches \
+                 --initial-advertise-peer-urls",
             ),
             (
                 "--discovery-srv=example.com --initial-advertise-peer-urls=https://10.0.0.1:1",
-                "they have http://a.example.com:1, and --initial-advertise-peer-urls has https://10.0.0.1:1",
+                "the records list http://a.example.com:1, but --initial-advertise-peer-urls has https://10.0.0.1:1",
             ),
         ] {
             let refused = discover(flags).unwrap_err();

@@ -127,7 +127,7 @@ impl<'a> Reader<'a> {
             let key = match event {
                 Event::MappingEnd => return Ok(Node::Map(entries)),
                 Event::Scalar(key, ScalarStyle::Plain, ..) if key == "<<" => {
-                    let why = "maps are not merged with <<: write its keys here".to_owned();
+                    let why = "merge keys (<<) are not supported: write the keys out".to_owned();
                     return Err(SyntaxError { line, why });
                 }
                 Event::Scalar(key, ..) if key.starts_with('\u{a0}') => {
@@ -136,7 +136,7 @@ impl<'a> Reader<'a> {
                 }
                 Event::Scalar(key, ..) => key.into_owned(),
                 _ => {
-                    let why = "a key is a word, and neither a list nor a map nor an alias".to_owned();
+                    let why = "a key must be a string, not a list, map or alias".to_owned();
                     return Err(SyntaxError { line, why });
                 }
             };
@@ -162,7 +162,7 @@ fn explained(text: &str, broken: SyntaxError) -> SyntaxError {
         }
     }
     if broken.why.starts_with("simple key expect") {
-        let why = "a key without ': ' behind it, here or in the line before".to_owned();
+        let why = "missing ': ' after a key, on this line or the previous one".to_owned();
         return SyntaxError { why, ..broken };
     }
     broken
@@ -214,10 +214,10 @@ mod tests {
             ("a: 1\n\tb: 2\n", 2, "begins with a tab"),
             ("a:\n  b: 1\n\u{a0} c: 2\n", 3, "begins with a no-break space"),
             ("a: 1\nb: 'x\n", 2, "quote"),
-            ("a: 1\nb 2\nc: 3\n", 3, "a key without ': '"),
+            ("a: 1\nb 2\nc: 3\n", 3, "missing ': ' after a key"),
             ("a: &x [*x]\n", 1, "inside its own anchor"),
-            ("a: &x {b: 1}\nc:\n  <<: *x\n", 3, "not merged"),
-            ("[x]: 1\n", 1, "a key is a word"),
+            ("a: &x {b: 1}\nc:\n  <<: *x\n", 3, "merge keys"),
+            ("[x]: 1\n", 1, "a key must be a string"),
             (&"[".repeat(100), 1, "deep"),
         ] {
             let broken = read(text).unwrap_err();

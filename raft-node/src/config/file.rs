@@ -84,7 +84,7 @@ pub fn read(path: &Path) -> Result<FromFile, StartError> {
     };
     match &*whole.node {
         Node::Map(entries) => reader.top(entries)?,
-        _ => return Err(refused("it has no 'flag: value' in it".to_owned())),
+        _ => return Err(refused("it contains no 'flag: value' entries".to_owned())),
     }
     reader.advertise_as_etcd();
     Ok(reader.given)
@@ -142,9 +142,9 @@ impl Reader<'_> {
             Node::List(parts) if flag.kind() == Kind::List => self.list(key, parts)?,
             Node::List(_) | Node::Map(_) => {
                 let needed = match flag.kind() {
-                    Kind::List => "a list, or text with commas is needed",
+                    Kind::List => "a list or a comma-separated string is needed",
                     Kind::Switch => "true or false is needed",
-                    Kind::Time => "a time is needed, as 10s or in nanoseconds",
+                    Kind::Time => "a duration is needed, such as 10s or a number of nanoseconds",
                     Kind::Text => "one value is needed",
                 };
                 return Err(self.wrong(key, part, needed));

@@ -62,7 +62,7 @@ impl Values {
             return Ok(interval);
         }
         let origin = &self.get(name).origin;
-        let text = format!("{origin}[{interval:?}] is out of bounds: {min:?} is the least");
+        let text = format!("{origin}[{interval:?}] is out of bounds: the minimum is {min:?}");
         Err(StartError::new(Cause::OutOfBounds, text))
     }
 

@@ -147,14 +147,16 @@ fn command() -> Command {
         arg.aliases(flag.older.iter().copied())
     });
     Command::new("dipper")
-        .about("A member of a Dipper cluster. Every flag can also be set as ETCD_<FLAG>, for instance ETCD_DATA_DIR.")
-        .after_help("The other flags of etcd 3.4 to 3.7 are accepted where they change no result.")
+        .about(
+            "Run a member of a Dipper cluster. Every flag can also be set as ETCD_<FLAG>, for instance ETCD_DATA_DIR.",
+        )
+        .after_help("The other flags of etcd 3.4 to 3.7 are accepted if ignoring them is safe.")
         .args(args)
         .arg(
             Arg::new("check")
                 .long("check")
                 .action(ArgAction::SetTrue)
-                .help("Report the errors that a start would hit, change nothing, and exit"),
+                .help("Run the startup checks without changing anything, and exit"),
         )
         .arg(
             Arg::new("version")
@@ -206,8 +208,8 @@ fn usage(error: &clap::Error) -> StartError {
         let names: Vec<String> = FLAGS.iter().map(|flag| format!("--{}", flag.name)).collect();
         let meant = meant(&arg, names.iter().map(String::as_str));
         let text = match &*meant {
-            "" => format!("{arg} is no flag of dipper. See 'dipper --help'."),
-            meant => format!("{arg} is no flag of dipper{meant}"),
+            "" => format!("{arg} is not a dipper flag. See 'dipper --help'."),
+            meant => format!("{arg} is not a dipper flag{meant}"),
         };
         return StartError::new(Cause::UnknownFlag, text);
     }

@@ -25,18 +25,18 @@ macro_rules! gates {
     };
 }
 
-const LEASES: &str = "a new leader gives every lease its whole time again";
+const LEASES: &str = "a new leader resets every lease to its full TTL";
 
 const GATES: &[Gate] = gates! {
-    "CompactHashCheck" Alpha "members compare their states all the time, compacted or not";
-    "FastLeaseKeepAlive" Beta "there is one way to renew a lease, and it is fast";
+    "CompactHashCheck" Alpha "members compare state hashes continuously, independent of compaction";
+    "FastLeaseKeepAlive" Beta "lease renewals always take the fast path";
     "InitialCorruptCheck" Alpha "";
     "LeaseCheckpoint" Alpha LEASES;
     "LeaseCheckpointPersist" Alpha LEASES;
-    "PriorityRequest" Alpha "requests are taken in their order";
-    "SetMemberLocalAddr" Alpha "the system chooses the address from which a member connects to others";
+    "PriorityRequest" Alpha "requests are processed in arrival order";
+    "SetMemberLocalAddr" Alpha "the OS chooses the source address of peer connections";
     "StopGRPCServiceOnDefrag" Alpha "there is nothing to defragment";
-    "TxnModeWriteWithSharedBuffer" Beta "transactions are applied one after the other";
+    "TxnModeWriteWithSharedBuffer" Beta "transactions are applied sequentially";
 };
 
 /// The gate settings, in the order given.

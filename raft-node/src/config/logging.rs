@@ -115,7 +115,7 @@ fn outputs(text: &str) -> Result<Vec<LogOutput>, String> {
 fn rotation(text: &str) -> Result<Rotation, String> {
     let object = match serde_json::from_str(text) {
         Ok(Json::Object(object)) => object,
-        Ok(_) => return Err("an object of JSON is needed".to_owned()),
+        Ok(_) => return Err("a JSON object is needed".to_owned()),
         Err(error) => return Err(format!("improperly formatted log rotation config: {error}")),
     };
     let field = |name: &str| {
@@ -180,7 +180,7 @@ mod tests {
         );
         for (text, why) in [
             ("{", "improperly formatted"),
-            ("7", "an object"),
+            ("7", "a JSON object"),
             (r#"{"maxsize": -1}"#, "maxsize: a whole number"),
             (r#"{"compress": 1}"#, "compress: true or false"),
         ] {

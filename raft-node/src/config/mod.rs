@@ -394,7 +394,10 @@ fn backups(values: &Values) -> Result<Option<Schedule>, StartError> {
     let interval = values.interval("backup-interval", BACKUP_INTERVAL_MIN)?;
     if directory.as_os_str().is_empty() {
         let given = values.get("backup-interval");
-        return Err(checks::bad_value(given, "--backup-dir must say where backups go"));
+        return Err(checks::bad_value(
+            given,
+            "--backup-dir is required for scheduled backups",
+        ));
     }
     Ok(Some(Schedule {
         interval,

@@ -28,7 +28,7 @@ fn jwt(options: &str) -> Result<Signing, String> {
                 let known = SignMethod::ALL.iter().find(|known| known.name() == value);
                 let known = known.ok_or_else(|| {
                     let all: Vec<_> = SignMethod::ALL.iter().map(|known| known.name()).collect();
-                    format!("sign-method {value} is not served: {} are", all.join(", "))
+                    format!("sign-method {value} is not supported: use one of {}", all.join(", "))
                 })?;
                 method.replace(*known).is_none()
             }
@@ -37,7 +37,7 @@ fn jwt(options: &str) -> Result<Signing, String> {
             "ttl" => ttl.replace(duration(value)?).is_none(),
             _ => {
                 return Err(format!(
-                    "there is no option {name}: sign-method, pub-key, priv-key and ttl are"
+                    "unknown option {name}: the options are sign-method, pub-key, priv-key and ttl"
                 ));
             }
         };
@@ -72,11 +72,11 @@ mod tests {
             ("", "is needed"),
             ("simple,ttl=1m", "is needed"),
             ("jwt", "needs a sign-method"),
-            ("jwt,sign-method=none", "not served"),
+            ("jwt,sign-method=none", "not supported"),
             ("jwt,sign-method=ES256,sign-method=ES384", "twice"),
             ("jwt,sign-method=ES256,ttl", "no value"),
             ("jwt,sign-method=ES256,ttl=soon", "duration"),
-            ("jwt,sign-method=ES256,key=a", "no option key"),
+            ("jwt,sign-method=ES256,key=a", "unknown option key"),
         ] {
             let refused = signing(text).unwrap_err();
             assert!(refused.contains(why), "{text}: {refused}");

@@ -105,13 +105,13 @@ macro_rules! flags {
     };
 }
 
-const NO_DISCOVERY: &str = "the members of a new cluster are those of --initial-cluster";
+const NO_DISCOVERY: &str = "a new cluster takes its members from --initial-cluster";
 const NO_V2: &str = "etcd's v2 API is not served";
 const NO_BBOLT: &str = "there is no bbolt file";
 const NO_DEFRAGMENTATION: &str = "there is nothing to defragment";
-const COMPARED: &str = "members compare their states all the time, compacted or not";
-const LEASES: &str = "a new leader gives every lease its whole time again";
-const COMPACTION: &str = "a compaction removes whole ranges of history at once";
+const COMPARED: &str = "members compare state hashes continuously, independent of compaction";
+const LEASES: &str = "a new leader resets every lease to its full TTL";
+const COMPACTION: &str = "a compaction removes whole ranges of history in one step";
 const PEER_TIMEOUTS: &str = "connections between members have fixed timeouts";
 
 /// Every flag, in the order of the help text.
@@ -222,7 +222,7 @@ pub const FLAGS: &[Flag] = flags! {
 
     Nothing "client-cert-file" "" "a member opens no connections to clients";
     Nothing "client-key-file" "" "a member opens no connections to clients";
-    Nothing "unsafe-no-fsync" "false" "every acknowledged write is synced to disk first, whatever is asked for";
+    Nothing "unsafe-no-fsync" "false" "every write is fsynced before it is acknowledged";
 
     Refused "discovery" "" NO_DISCOVERY;
     Refused "discovery-token" "" NO_DISCOVERY;
@@ -251,20 +251,20 @@ pub const FLAGS: &[Flag] = flags! {
     Nothing "proxy-read-timeout" "0" NO_V2;
     Nothing "v2-deprecation" "write-only" NO_V2;
 
-    Nothing "pre-vote" "true" "a member always asks the others for their votes before it stands for election";
+    Nothing "pre-vote" "true" "pre-vote is always enabled";
     Nothing "initial-election-tick-advance" "true" "the first election takes no longer than any other";
     Nothing "downgrade-check-time" older "experimental-downgrade-check-time" "5s"
-        "there is no older version to go back to";
+        "downgrades are not supported";
     Nothing "raft-read-timeout" "5s" PEER_TIMEOUTS;
     Nothing "raft-write-timeout" "5s" PEER_TIMEOUTS;
 
     Nothing "grpc-keepalive-min-time" "5s" "clients may ping as often as they like";
     Nothing "socket-reuse-address" "false" "an address in TIME_WAIT can always be bound";
 
-    Nothing "max-wals" "5" "the log is truncated by itself";
-    Nothing "max-snapshots" "5" "snapshots are removed by themselves";
-    Nothing "backend-batch-limit" "0" "writes that wait together are committed together";
-    Nothing "backend-batch-interval" "0s" "writes that wait together are committed together";
+    Nothing "max-wals" "5" "the log is truncated automatically";
+    Nothing "max-snapshots" "5" "snapshots are removed automatically";
+    Nothing "backend-batch-limit" "0" "concurrent writes are batched automatically";
+    Nothing "backend-batch-interval" "0s" "concurrent writes are batched automatically";
     Nothing "backend-bbolt-freelist-type" older "experimental-backend-bbolt-freelist-type" "map" NO_BBOLT;
     Nothing "bootstrap-defrag-threshold-megabytes" older "experimental-bootstrap-defrag-threshold-megabytes" "0"
         NO_DEFRAGMENTATION;
@@ -272,7 +272,7 @@ pub const FLAGS: &[Flag] = flags! {
     Nothing "compaction-batch-limit" older "experimental-compaction-batch-limit" "1000" COMPACTION;
     Nothing "compaction-sleep-interval" older "experimental-compaction-sleep-interval" "10ms" COMPACTION;
     Nothing "memory-mlock" older "experimental-memory-mlock" "false" "memory is bounded, and never locked";
-    Nothing "experimental-txn-mode-write-with-shared-buffer" "true" "transactions are applied one after the other";
+    Nothing "experimental-txn-mode-write-with-shared-buffer" "true" "transactions are applied sequentially";
     Nothing "experimental-enable-lease-checkpoint" "false" LEASES;
     Nothing "experimental-enable-lease-checkpoint-persist" "false" LEASES;
 
@@ -280,5 +280,5 @@ pub const FLAGS: &[Flag] = flags! {
     Nothing "experimental-compact-hash-check-enabled" "false" COMPARED;
 
     Nothing "enable-pprof" "false" "there are no profiles in Go's format";
-    Nothing "log-package-levels" "" "the level is that of --log-level";
+    Nothing "log-package-levels" "" "--log-level applies to all modules";
 };

@@ -19,7 +19,7 @@ pub fn read(path: &Path) -> Result<String, String> {
     read.map_err(|error: io::Error| error.to_string())?;
     if bytes.len() as u64 > CONFIG_FILE_BYTES_MAX {
         return Err(format!(
-            "it is longer than {CONFIG_FILE_BYTES_MAX} bytes, so it is another file"
+            "it is longer than {CONFIG_FILE_BYTES_MAX} bytes, too large for a configuration file"
         ));
     }
     decode(&bytes)
@@ -41,7 +41,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
 fn utf8(bytes: &[u8]) -> Result<String, String> {
     let text = str::from_utf8(bytes).map_err(|error| {
         let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-        format!("line {line} has a letter that is neither UTF-8 nor UTF-16: save the file as UTF-8")
+        format!("line {line} has a character that is neither UTF-8 nor UTF-16: save the file as UTF-8")
     })?;
     Ok(text.to_owned())
 }
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn invalid_encoding_is_reported() {
         for (bytes, why) in [
-            (&b"name: a\ndata-dir: b\xe4r\n"[..], "line 2 has a letter"),
+            (&b"name: a\ndata-dir: b\xe4r\n"[..], "line 2 has a character"),
             (b"\xff\xfea", "begins as UTF-16"),
             (b"\xff\xfe\x00\xd8a\x00", "begins as UTF-16"),
         ] {

@@ -64,7 +64,7 @@ pub fn terms(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartEr
         return Err(bad(&format!("--{auth} needs --{ca}: a CA must verify them")));
     }
     if side == Side::Peers && !is_given && authorities.is_some() {
-        let why = "no CA signs the certificates that --peer-auto-tls makes";
+        let why = "the certificates that --peer-auto-tls generates are self-signed";
         return Err(bad(&format!("--{ca} needs --peer-cert-file: {why}")));
     }
     Ok(Some(TlsSettings {
@@ -177,7 +177,7 @@ fn suites(values: &Values) -> Result<Vec<String>, StartError> {
         let served = proto::tls::provider().cipher_suites;
         let served = served.iter().filter_map(|suite| suite.suite().as_str());
         let served: Vec<_> = served.filter(|name| !name.starts_with("TLS13")).collect();
-        Err(format!("{refused}; served are {}", served.join(", ")))
+        Err(format!("{refused}; the supported suites are {}", served.join(", ")))
     };
     values.read("cipher-suites", read)
 }

@@ -18,7 +18,7 @@ pub fn whole(text: &str) -> Result<u64, String> {
 /// Reads a number of bytes that may be negative.
 pub fn signed(text: &str) -> Result<i64, String> {
     text.parse()
-        .map_err(|_| "a whole number is needed, negative or not".to_owned())
+        .map_err(|_| "a positive or negative integer is needed".to_owned())
 }
 
 /// Reads a boolean.

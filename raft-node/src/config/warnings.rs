@@ -43,16 +43,16 @@ impl LogNote {
                 logger, "unrecognized environment variable"; "environment-variable" => format!("{name}={value}"),
             ),
             LogNote::NoEffect { origin, why } => slog::info!(
-                logger, "accepted a flag of etcd that has no effect"; "flag" => origin, "why" => why,
+                logger, "accepted an etcd flag that has no effect"; "flag" => origin, "why" => why,
             ),
             LogNote::Replaced { origin, given, used } => slog::warn!(
-                logger, "replaced a number that is out of bounds, as etcd does"; "flag" => origin, "given" => given,
+                logger, "replaced an out-of-range value, as etcd does"; "flag" => origin, "given" => given,
                 "used" => used,
             ),
             LogNote::ConfigFile { path, ignored } => {
-                slog::info!(logger, "loaded the configuration file: flags and variables beside it do not count"; "path" => path);
+                slog::info!(logger, "loaded the configuration file: flags and environment variables are ignored"; "path" => path);
                 if !ignored.is_empty() {
-                    slog::warn!(logger, "ignored beside the configuration file"; "given" => ignored.join(", "));
+                    slog::warn!(logger, "ignored because a configuration file is used"; "given" => ignored.join(", "));
                 }
             }
             LogNote::UnknownKey { key, place, near } => slog::warn!(
@@ -60,11 +60,12 @@ impl LogNote {
                 "did-you-mean" => near,
             ),
             LogNote::Advertised { urls } => slog::warn!(
-                logger, "the configuration file has listen-client-urls and no advertise-client-urls: clients are told the default";
+                logger, "the configuration file has listen-client-urls and no advertise-client-urls: advertising the \
+                     default URL";
                 "advertise-client-urls" => urls,
             ),
             LogNote::NoPort { url } => slog::warn!(
-                logger, "clients are told port 0: those that ask for the members cannot reach this one";
+                logger, "advertising client port 0: clients that use the member list cannot reach this member";
                 "advertise-client-urls" => url,
             ),
         }

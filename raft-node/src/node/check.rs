@@ -19,10 +19,10 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     let is_first_start = matches!(directories, Ok(None));
     let directories = directories.map(|found| match found {
         Some((member, cluster)) => format!(
-            "{} is that of member {member} in cluster {cluster}",
+            "{} belongs to member {member} in cluster {cluster}",
             config.data_dir.display()
         ),
-        None => format!("{} is free for a new member", config.data_dir.display()),
+        None => format!("{} is available for a new member", config.data_dir.display()),
     });
     let mut findings = vec![
         ("configuration", Ok(format!("member {}", config.name))),
@@ -56,7 +56,7 @@ fn certificates(config: &Config, logger: &Logger) -> Result<String, StartError> 
     Ok(if sides.is_empty() {
         "none are needed".to_owned()
     } else {
-        format!("good for {}", sides.join(" and "))
+        format!("valid for {}", sides.join(" and "))
     })
 }
 

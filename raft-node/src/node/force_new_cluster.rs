@@ -31,7 +31,7 @@ pub fn is_due(
     if data_dir.was_forced() {
         warn!(
             logger,
-            "--force-new-cluster was carried out in an earlier start, and counts no more: remove the flag"
+            "--force-new-cluster was applied at an earlier start and is now ignored: remove the flag"
         );
         return Ok(false);
     }
@@ -56,8 +56,8 @@ pub fn go_on(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger
         .collect();
     let (applied, revision) = (store.applied(), store.view().revision());
     let said = format!(
-        "going on alone, as --force-new-cluster asks: this member has everything up to revision {revision} (entry {}, term \
-         {}). Whatever the others acknowledged behind that is lost. Removed: {}",
+        "forcing a one-member cluster (--force-new-cluster): this member has all writes up to revision {revision} \
+         (entry {}, term {}). Any later writes that other members acknowledged are lost. Removed: {}",
         applied.index,
         applied.term,
         others.join(", ")

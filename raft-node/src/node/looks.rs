@@ -78,7 +78,7 @@ impl Node {
         told.insert(self.identity.member_id, own);
         let described = |member: Member| {
             let told = told.remove(&member.id);
-            let told = told.unwrap_or_else(|| Err("this member stops".to_owned()));
+            let told = told.unwrap_or_else(|| Err("this member is shutting down".to_owned()));
             doctor::Member {
                 id: member.id,
                 has_started: !member.name.is_empty(),
@@ -135,7 +135,7 @@ fn sample_peer(other: &Other<'_>) -> Result<Told, String> {
     match other.page(PAGE) {
         Ok(page) => read(&page, sent),
         Err(_) if other.page(VERSION).is_ok() => {
-            Err("it runs an earlier release, which does not tell other members".to_owned())
+            Err("it runs an earlier release, which does not report its status to peers".to_owned())
         }
         Err(why) => Err(why),
     }
@@ -143,5 +143,5 @@ fn sample_peer(other: &Other<'_>) -> Result<Told, String> {
 
 fn read(page: &str, sent_ms: i64) -> Result<Told, String> {
     Told::read(page, sent_ms, unix_ms())
-        .ok_or_else(|| "it runs another release, whose answer is not understood".to_owned())
+        .ok_or_else(|| "it runs a different release, and its response cannot be parsed".to_owned())
 }

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use host::FatalError;
 use proto::{
     Error,
     node::{Command, Member, Membership, Reconfigure, command::Op, reconfigure::Change},
@@ -21,7 +22,7 @@ const DRAIN_POLL_EVERY: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub enum Ending {
     /// A fatal error occurred.
-    Broken(String),
+    Broken(FatalError),
     /// The member was removed. The text names the source of that information.
     Removed(String),
     /// The member must drain and leave the cluster.

@@ -124,7 +124,7 @@ pub(super) fn open(
     }
     let cut = log.recovered().torn_tail_cut;
     if cut > 0 {
-        warn!(logger, "cut a torn tail behind MARK: it was never acknowledged"; "bytes" => cut);
+        warn!(logger, "discarded a torn write at the end of the log: it was never acknowledged"; "bytes" => cut);
     }
     let (before, began) = (store.applied().index, Instant::now());
     data_dir.format.keep_up_with(store.membership().version);
@@ -176,7 +176,7 @@ fn check_state(config: &Config, data_dir: &DataDir, store: &Store<RocksEngine>) 
     }
     if config.initial_corrupt_check && !view.are_rows_sound(|| {}) {
         let text = format!(
-            "the state in {} is damaged: its keys are not what was written. {}",
+            "the state in {} is damaged: its keys differ from what was written. {}",
             data_dir.kv.display(),
             integrity::REMEDY
         );
@@ -227,7 +227,7 @@ fn check_flags(config: &Config, dir: &DataDir, known: &Membership, logger: &Logg
     if flags != dir.member && known.members.iter().any(|member| member.id == flags.0) {
         return Err(StartError::other_member(&dir.root, dir.member, flags));
     }
-    info!(logger, "the flags of the initial cluster count for a first start only"; "flags" => "--initial-*");
+    info!(logger, "the initial cluster flags apply only to the first start"; "flags" => "--initial-*");
     Ok(())
 }
 
@@ -239,7 +239,7 @@ fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
 /// Removes obsolete files before the databases are opened, which may need the space.
 fn make_room(data_dir: &DataDir) -> Result<Disks, StartError> {
     let refused =
-        |error: io::Error| StartError::refused(&FileError::refused(&data_dir.kv, "making room in it", &error));
+        |error: io::Error| StartError::refused(&FileError::refused(&data_dir.kv, "freeing space in it", &error));
     StateDirectory::remove_leftovers(&data_dir.kv).map_err(refused)?;
     let disks = Disks::find(&data_dir.kv, &data_dir.raft).map_err(refused)?;
     if disks.is_short() {

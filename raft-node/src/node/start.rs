@@ -103,7 +103,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     let said = if data_dir.is_new {
         "starting for the first time"
     } else {
-        "starting again: flags about the initial cluster are ignored"
+        "restarting: the initial cluster flags are ignored"
     };
     info!(logger, "{}", said; "member" => %data_dir.member, "cluster" => %data_dir.cluster);
     let opened = open(config, storage, joined, peers, logger)?;

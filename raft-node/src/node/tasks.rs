@@ -119,7 +119,7 @@ async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<
     if node.latest().auth().is_enabled() && !node.certificates.peers.as_ref().is_some_and(|tls| tls.knows_others()) {
         warn!(
             node.logger,
-            "users count for clients only: whoever reaches the peer port can do everything"
+            "authentication covers only clients: anyone who can reach the peer port has full access"
         );
     }
     loop {
@@ -184,9 +184,9 @@ async fn keep_alarm(node: Arc<Node>) {
             continue;
         }
         let (action, news) = if is_full {
-            (AlarmAction::Activate, "out of space: growing writes are refused")
+            (AlarmAction::Activate, "out of space: rejecting writes that add data")
         } else {
-            (AlarmAction::Deactivate, "space is back")
+            (AlarmAction::Deactivate, "space is available again")
         };
         warn!(node.logger, "{news}"; "live_bytes" => view.live_bytes(), "disk_full" => *node.disk_full.borrow());
         let request = AlarmRequest {
@@ -246,15 +246,16 @@ async fn scrub_files(node: Arc<Node>, log: RocksReader) {
         match scrub(&node, log.clone()).await {
             Ok(()) => {}
             Err(FileError::Damaged(damage)) => {
-                error!(node.logger, "a file is damaged: this member stops"; "damage" => &damage);
-                node.published.fatal.send_replace(Some(format!(
+                error!(node.logger, "a file is damaged: stopping this member"; "damage" => &damage);
+                let text = format!(
                     "a file is damaged: {damage}. Keep a copy of the directory and replace the member; the others are not \
                      affected"
-                )));
+                );
+                node.published.fatal.send_replace(Some(text.into()));
                 return;
             }
             Err(refused) => {
-                warn!(node.logger, "cannot read a file to check it"; "error" => %refused, "remedy" => refused.remedy());
+                warn!(node.logger, "cannot read a file to verify its checksums"; "error" => %refused, "remedy" => refused.remedy());
             }
         }
         sleep(limits::SCRUB_EVERY).await;

@@ -71,7 +71,7 @@ impl Supervisor {
             .filter(|name| !name.is_empty())
             .and_then(|name| {
                 let failed = |error| {
-                    warn!(logger, "cannot notify the service manager: NOTIFY_SOCKET is of no use";
+                    warn!(logger, "cannot notify the service manager: NOTIFY_SOCKET is unusable";
                     "socket" => %name.display(), "error" => %error);
                 };
                 open(&name).map_err(failed).ok()
@@ -105,7 +105,7 @@ impl Supervisor {
                         return;
                     }
                     let now = runs(&own);
-                    self.report_starting(now.is_none() || now != before, "Reads its files");
+                    self.report_starting(now.is_none() || now != before, "Reading data files");
                     before = now;
                 }
             };
@@ -146,7 +146,7 @@ impl Supervisor {
                 }
                 () = next(&mut pings) => match work.missing(member, standstill) {
                     None => self.notify("WATCHDOG=1"),
-                    Some(thread) => error!(self.logger, "this member hangs: its watchdog hears nothing"; "thread" => thread),
+                    Some(thread) => error!(self.logger, "a thread is hung: not pinging the systemd watchdog"; "thread" => thread),
                 },
             }
         }
@@ -154,14 +154,14 @@ impl Supervisor {
 
     /// Reports that the process is stopping.
     pub fn stopping(&mut self) {
-        self.notify("STOPPING=1\nSTATUS=Stops");
+        self.notify("STOPPING=1\nSTATUS=Stopping");
     }
 
     /// Reports that the member is leaving permanently and must not be restarted. Like etcd, this sends READY first,
     /// because systemd treats an exit before READY as a failure whatever the exit code.
     pub fn leaving(&mut self) {
         self.notify("READY=1");
-        self.notify("STOPPING=1\nSTATUS=Was removed from the cluster");
+        self.notify("STOPPING=1\nSTATUS=Removed from the cluster");
     }
 
     /// Keeps extending the timeout while polled, to give the member time to leave the cluster.
@@ -169,7 +169,7 @@ impl Supervisor {
         let mut reports = interval(START_REPORTED_EVERY);
         loop {
             reports.tick().await;
-            self.extend("Leaves the cluster");
+            self.extend("Leaving the cluster");
         }
     }
 
@@ -191,7 +191,7 @@ impl Supervisor {
     /// Reports the status of a serving member. READY is repeated each time in case it was lost.
     fn report_status(&mut self, status: &Status) {
         if status.raft.serving {
-            self.notify(&format!("READY=1\nSTATUS=Serves clients, {}", status_text(status)));
+            self.notify(&format!("READY=1\nSTATUS=Serving clients, {}", status_text(status)));
         }
     }
 
@@ -212,7 +212,7 @@ fn open(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
     let address = match name.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         [b'/', ..] => SocketAddr::from_pathname(name)?,
-        _ => return Err(io::Error::other("neither an absolute path nor @ and a name")),
+        _ => return Err(io::Error::other("neither an absolute path nor an abstract @name")),
     };
     let socket = UnixDatagram::unbound()?;
     socket.set_write_timeout(Some(SEND_MAX))?;
@@ -224,24 +224,24 @@ fn describe_progress(before: &Progress, now: &Progress) -> String {
     if now.received_bytes != before.received_bytes {
         let broken_off = match now.broken_off {
             0 => String::new(),
-            times => format!(" (broken off {times} times: see the log)"),
+            times => format!(" (interrupted {times} times: see the log)"),
         };
         format!(
-            "Receives the state, {} MB so far{broken_off}",
+            "Receiving a snapshot, {} MB so far{broken_off}",
             now.received_bytes / 1_000_000
         )
     } else if now.applied_index != before.applied_index {
-        format!("Catches up, has applied entry {}", now.applied_index)
+        format!("Catching up, applied entry {}", now.applied_index)
     } else {
-        "Waits for a majority of the members".to_owned()
+        "Waiting for a quorum".to_owned()
     }
 }
 
 fn status_text(status: &Status) -> String {
     match status.raft.leader {
-        0 => "has no leader".to_owned(),
-        leader if leader == status.member_id => "leads".to_owned(),
-        leader => format!("follows {leader:x}"),
+        0 => "no leader".to_owned(),
+        leader if leader == status.member_id => "leader".to_owned(),
+        leader => format!("follower of {leader:x}"),
     }
 }
 
@@ -331,12 +331,12 @@ mod tests {
 
         supervisor.attend(|| thread::sleep(long));
         heard();
-        assert_eq!(heard(), "STATUS=Reads its files");
+        assert_eq!(heard(), "STATUS=Reading data files");
         let until = Instant::now() + long;
         let worked = supervisor.attend(|| (0..u64::MAX).find(|_| Instant::now() > until));
         assert!(worked.is_some());
         heard();
-        assert_eq!(heard(), "EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Reads its files");
+        assert_eq!(heard(), "EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Reading data files");
         supervisor.attend(|| {});
         assert_eq!(heard(), "", "a short start sends no notification");
     }

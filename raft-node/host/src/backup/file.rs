@@ -54,8 +54,8 @@ impl SnapshotFile {
         if !self.has_checksum {
             // Starts with etcd's error text, which scripts match.
             return Err(FileError::Damaged(format!(
-                "snapshot missing hash but --skip-hash-check=false: {} was cut off, or is a copy of a database that etcd had in \
-                 use",
+                "snapshot missing hash but --skip-hash-check=false: {} is truncated, or was copied from a running \
+                 etcd's database",
                 self.path.display()
             )));
         }
@@ -77,7 +77,7 @@ impl SnapshotFile {
             return Ok(());
         }
         Err(FileError::Damaged(format!(
-            "expected sha256 {}, got {}: {} is not as it was saved",
+            "expected sha256 {}, got {}: {} has changed since it was saved",
             hex(&expected),
             hex(found.as_ref()),
             self.path.display()

@@ -140,7 +140,9 @@ impl Backups {
             .run(deadline, move |directory| save(latest, directory, &path, admit))
             .await;
         let saved = saved.map_err(|error| error.to_string())?;
-        saved.await.unwrap_or_else(|_| Err("the member stops".to_owned()))
+        saved
+            .await
+            .unwrap_or_else(|_| Err("the member is shutting down".to_owned()))
     }
 }
 
@@ -199,12 +201,12 @@ fn save<E: Engine>(
     admit(head)?;
     let file = write(export, NewFile::create(path).map_err(failed)?).map_err(failed)?;
     file.sync().map_err(failed)?;
-    let unreadable = |error: FileError| format!("what was written cannot be read: {error}");
+    let unreadable = |error: FileError| format!("cannot read the snapshot back: {error}");
     let written = SnapshotFile::find(file.part()).map_err(unreadable)?;
     written.verify(|_| {}).map_err(unreadable)?;
     let found = written.open().and_then(|file| live_rows(&file)).map_err(unreadable)?;
     if found != keys {
-        return Err(format!("{} has {found} keys of {keys}", path.display()));
+        return Err(format!("{} has {found} keys, expected {keys}", path.display()));
     }
     file.keep().map_err(failed)?;
     Ok(head)

@@ -269,7 +269,7 @@ struct Scratch(PathBuf);
 
 impl Scratch {
     fn create(snapshot: &Path) -> Result<Self, StartError> {
-        let suffix = getrandom::u32().expect("the system has a source of randomness once it runs programs");
+        let suffix = getrandom::u32().expect("the OS provides random bytes");
         let mut path = snapshot.as_os_str().to_owned();
         path.push(format!(".tmp-{suffix:08x}"));
         let path = PathBuf::from(path);

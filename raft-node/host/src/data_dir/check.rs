@@ -41,7 +41,7 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
 
 /// Checks that this user can write to the directory, or to its nearest existing ancestor.
 fn check_access(directory: &Path) -> Result<(), StartError> {
-    let refused = |at: &Path, error: io::Error| Err(StartError::unusable(at, "writing in it", &error));
+    let refused = |at: &Path, error: io::Error| Err(StartError::unusable(at, "writing to it", &error));
     for level in directory.ancestors() {
         let level = if level.as_os_str().is_empty() {
             Path::new(".")

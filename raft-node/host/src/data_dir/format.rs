@@ -57,7 +57,7 @@ impl Incarnation {
     /// Generates a random incarnation.
     pub fn random() -> Self {
         let mut bytes = [0; 16];
-        getrandom::fill(&mut bytes).expect("the system has a source of randomness once it runs programs");
+        getrandom::fill(&mut bytes).expect("the OS provides random bytes");
         Self(bytes)
     }
 
@@ -214,10 +214,7 @@ fn check_version(path: &Path, text: &str) -> Result<u64, StartError> {
         _ => None,
     };
     match version {
-        None | Some(0) => Err(small_file::damaged(
-            path,
-            "its first two lines are not those of a FORMAT",
-        )),
+        None | Some(0) => Err(small_file::damaged(path, "its first two lines are not a FORMAT header")),
         Some(version) if version > FORMAT_VERSION => {
             let path = path.display();
             let text = format!(

@@ -210,8 +210,8 @@ impl<'a> Places<'a> {
         }
         if !self.raft.is_dir() {
             let text = format!(
-                "data directory {} has lost {}: what this member acknowledged was there. Bring it back, or replace the \
-                 member",
+                "data directory {} has lost {}: it held the writes that this member acknowledged. Restore it, or \
+                 replace the member",
                 self.data_dir.display(),
                 self.raft.display()
             );
@@ -258,8 +258,8 @@ impl<'a> Places<'a> {
 
     fn check_log_place(&self, found: &Format) -> Result<(), StartError> {
         let why = match (found.log, self.wal_dir) {
-            (LogPlace::WalDir, None) => "it was made with --wal-dir, which is not given now",
-            (LogPlace::DataDir, Some(_)) => "it was made without --wal-dir, which is given now",
+            (LogPlace::WalDir, None) => "it was created with --wal-dir, which is not set now",
+            (LogPlace::DataDir, Some(_)) => "it was created without --wal-dir, which is set now",
             _ => return Ok(()),
         };
         let text = format!(
@@ -305,8 +305,8 @@ impl<'a> Places<'a> {
         }
         let (wal_dir, data_dir) = (wal_dir.display(), self.data_dir.display());
         let text = format!(
-            "--wal-dir {wal_dir} holds the log of a member whose data directory is gone: --data-dir {data_dir} is new. \
-             Give its old data directory, or another --wal-dir"
+            "--wal-dir {wal_dir} holds the log of a member whose data directory is gone: --data-dir {data_dir} is \
+             new. Use the original data directory, or another --wal-dir"
         );
         Err(StartError::new(Cause::WalDirOrphan, text))
     }
@@ -325,7 +325,7 @@ pub fn check_names(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartE
 fn overlapping(data_dir: &Path, wal_dir: &Path) -> StartError {
     let (data_dir, wal_dir) = (data_dir.display(), wal_dir.display());
     let text =
-        format!("--wal-dir {wal_dir} must be a directory apart from --data-dir {data_dir}, not within or around it");
+        format!("--wal-dir {wal_dir} must be separate from --data-dir {data_dir}; neither may contain the other");
     StartError::new(Cause::WalDirOverlaps, text)
 }
 

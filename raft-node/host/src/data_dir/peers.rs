@@ -42,7 +42,7 @@ impl KnownPeers {
     pub fn open(path: &Path) -> Result<Self, StartError> {
         let Some(text) = small_file::read(path)? else {
             let dir = path.parent().unwrap_or(path).display();
-            let text = format!("data directory {dir} has lost PEERS; bring it back from a copy, or replace the member");
+            let text = format!("data directory {dir} has lost PEERS; restore it from a copy, or replace the member");
             return Err(StartError::new(Cause::MissingPart, text));
         };
         let body = small_file::verified(path, &text)?;

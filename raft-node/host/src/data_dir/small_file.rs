@@ -69,8 +69,8 @@ pub fn verified<'a>(path: &Path, text: &'a str) -> Result<&'a str, StartError> {
 pub fn damaged(path: &Path, what: &str) -> StartError {
     let path = path.display();
     let text = format!(
-        "{path} is damaged: {what}. This member cannot tell who it is; bring the file back from a copy, or replace the \
-         member"
+        "{path} is damaged: {what}. This member cannot verify its identity; restore the file from a copy, or replace \
+         the member"
     );
     StartError::new(Cause::DamagedFile, text)
 }

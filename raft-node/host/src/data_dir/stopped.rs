@@ -34,7 +34,7 @@ impl StoppedDir {
         }
         let Some(format) = Format::read(&data_dir.join("FORMAT"))?.filter(|format| format.begun) else {
             let text = format!(
-                "{} is not a data directory of dipper, or no member has started in it. Check --data-dir",
+                "{} is not a dipper data directory, or no member has started in it. Check --data-dir",
                 data_dir.display()
             );
             return Err(StartError::new(Cause::Foreign, text));

@@ -53,7 +53,7 @@ pub fn make_directory(dir: &Path) -> Result<(), StartError> {
             .mode(0o700)
             .create(dir)
             .map_err(|error| StartError::unusable(dir, "making it", &error)),
-        Err(error) => Err(StartError::unusable(dir, "looking at it", &error)),
+        Err(error) => Err(StartError::unusable(dir, "reading its metadata", &error)),
     }
 }
 
@@ -79,7 +79,7 @@ pub fn check_free(dir: &Path) -> Result<(), StartError> {
         let is_foreign = FOREIGN.contains(&&*name) || name.ends_with(FOREIGN_SUFFIX);
         if is_foreign || (OWN_DIRECTORIES.contains(&&*name) && !is_empty(&dir.join(&name))?) {
             let text = format!(
-                "{} is not a data directory of dipper: it has no FORMAT, but {name:?} in it. Give an empty or a new \
+                "{} is not a dipper data directory: it has no FORMAT file, but contains {name:?}. Use an empty or new \
                  directory (--data-dir, --wal-dir)",
                 dir.display()
             );
@@ -96,7 +96,7 @@ pub fn oddities(dir: &Path) -> Vec<String> {
     let mode = metadata.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
         found.push(format!(
-            "others may use it: its mode is {mode:04o}, 0700 is recommended"
+            "other users can access it: its mode is {mode:04o}, 0700 is recommended"
         ));
     }
     let strange: Vec<String> = names(dir).unwrap_or_default();
@@ -106,10 +106,7 @@ pub fn oddities(dir: &Path) -> Vec<String> {
         .filter(|name| !OWN.contains(name))
         .collect();
     if !strange.is_empty() {
-        found.push(format!(
-            "it has files in it that are not a member's: {}",
-            strange.join(", ")
-        ));
+        found.push(format!("it contains unrelated files: {}", strange.join(", ")));
     }
     found
 }

@@ -133,7 +133,7 @@ impl Disk {
         let path = self.directory.join(RESERVE);
         self.has_reserve = !self.has_reserve;
         if !self.has_reserve {
-            warn!(logger, "the disk is full: giving up the reserve file"; "path" => %path.display());
+            warn!(logger, "the disk is full: releasing the reserve file"; "path" => %path.display());
             drop(fs::remove_file(path));
             return;
         }

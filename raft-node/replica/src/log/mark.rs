@@ -138,7 +138,7 @@ impl MarkFile {
             .chunks_exact(SLOT_BYTES)
             .filter_map(Mark::decode)
             .max_by_key(|(sequence, _)| *sequence);
-        let (sequence, written) = newest.ok_or_else(|| damaged("it has no slot with a right checksum".to_owned()))?;
+        let (sequence, written) = newest.ok_or_else(|| damaged("it has no slot with a valid checksum".to_owned()))?;
         Ok(Some(MarkFile {
             file,
             path,
@@ -150,7 +150,7 @@ impl MarkFile {
     /// Opens a log's MARK, or creates it in an empty directory. MARK is always a log's first file, so if only other
     /// files exist, it has been lost.
     pub fn open_or_create(directory: &Path) -> Result<MarkFile, FileError> {
-        let refused = |error: std::io::Error| FileError::refused(directory, "making or listing it", &error);
+        let refused = |error: std::io::Error| FileError::refused(directory, "creating or listing it", &error);
         if !directory.try_exists().map_err(refused)? {
             std::fs::create_dir_all(directory).map_err(refused)?;
             let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -164,7 +164,10 @@ impl MarkFile {
         for file in std::fs::read_dir(directory).map_err(refused)? {
             let name = file.map_err(refused)?.file_name();
             if name != MARK_FILE_NEW {
-                let what = format!("{MARK_FILE} is missing beside {}", name.display());
+                let what = format!(
+                    "{MARK_FILE} is missing, although the directory contains {}",
+                    name.display()
+                );
                 return Err(FileError::Damaged(what));
             }
         }
@@ -212,7 +215,7 @@ impl MarkFile {
             .and_then(|()| self.file.sync_data());
         if let Err(error) = result {
             panic!(
-                "cannot write and sync {}: {error}; stopping, since a sync is never retried",
+                "cannot write and fsync {}: {error}; stopping, because a failed fsync is never retried",
                 self.path.display()
             );
         }

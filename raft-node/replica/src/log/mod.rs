@@ -190,7 +190,7 @@ impl<'a> MergedWrite<'a> {
         let last = intent.map_or(last, |intent| intent.index.max(last));
         assert!(
             new.commit <= last,
-            "commit {} is behind the last entry {last}",
+            "commit {} is past the last entry {last}",
             new.commit
         );
     }

@@ -98,7 +98,7 @@ fn walk(
             }
             Err(why) if judged.last.id.index < mark.entry.index => {
                 return Err(FileError::Damaged(format!(
-                    "entry {index}, which MARK says was synced, is broken: {why}"
+                    "entry {index}, which MARK says was synced, is corrupt: {why}"
                 )));
             }
             Err(_) => judged.torn_rows = 1,
@@ -123,13 +123,13 @@ pub(super) fn damage_text(directory: &Path, what: &str, complaints: &[String]) -
     let complaints = if complaints.is_empty() {
         String::new()
     } else {
-        format!(" RocksDB said: {complaints}.")
+        format!(" RocksDB reported: {complaints}.")
     };
     format!(
         "{}: {what}.{complaints} A member with a damaged log must not vote, since it may have forgotten what it \
-         acknowledged. If the disk is sound again: remove this member from the cluster, delete its data directory, and \
-         add it again as a new member; the other members are not affected and hold all its data. The only member of a \
-         cluster is restored from a backup.",
+         acknowledged. Once the disk is healthy, remove this member from the cluster, delete its data directory, and \
+         add it again as a new member; the other members are not affected and hold all its data. Restore a \
+         single-member cluster from a backup.",
         directory.display()
     )
 }

@@ -323,7 +323,7 @@ impl RocksReader {
         for row in self.rows(0, None) {
             let (index, row) = row?;
             let decoded = decode_entry(index, &row, before);
-            let broken = |error: String| FileError::Damaged(format!("entry {index} is broken: {error}"));
+            let broken = |error: String| FileError::Damaged(format!("entry {index} is corrupt: {error}"));
             before = Some(decoded.map_err(broken)?.1);
         }
         Ok(())
@@ -356,7 +356,7 @@ impl RocksReader {
     }
 
     fn notes(&self) -> Result<Notes, FileError> {
-        let broken = |what: &str, error: &str| FileError::Damaged(format!("the {what} is broken: {error}"));
+        let broken = |what: &str, error: &str| FileError::Damaged(format!("the {what} is corrupt: {error}"));
         let mut notes = Notes::default();
         if let Some(row) = self.note(HARD_STATE_KEY)? {
             notes.hard_state = decode_hard_state(&row).map_err(|error| broken("HardState", &error))?;
@@ -393,7 +393,10 @@ impl RocksReader {
     fn synced(&self, written: Result<(), rocksdb::Error>) {
         if let Err(error) = written {
             let directory = self.directory.display();
-            panic!("{directory}: cannot write and sync the Raft log: {error}; stopping, since a sync is never retried");
+            panic!(
+                "{directory}: cannot write and fsync the Raft log: {error}; stopping, because a failed fsync is never \
+                 retried"
+            );
         }
     }
 

@@ -80,7 +80,7 @@ pub fn decode_entry(index: u64, row: &[u8], before: Option<Link>) -> Result<(Ent
     let body = checked(&entry_key(index), row)?;
     let (chain, encoded) = body
         .split_at_checked(ENTRY_HEAD_BYTES - CRC_BYTES)
-        .ok_or("the row is too short")?;
+        .ok_or("the record is too short")?;
     let chain = u64::from_le_bytes(chain.try_into().expect("8 bytes were split off"));
     let mut entry = Entry::default();
     entry
@@ -91,7 +91,7 @@ pub fn decode_entry(index: u64, row: &[u8], before: Option<Link>) -> Result<(Ent
         term: entry.term,
     };
     if id.index != index {
-        return Err(format!("the row holds entry {}", id.index));
+        return Err(format!("the record holds entry {}", id.index));
     }
     if let Some(before) = before {
         if id.index != before.id.index + 1 || id.term < before.id.term {
@@ -134,7 +134,7 @@ pub fn decode_truncated(row: &[u8]) -> Result<Link, String> {
             id: EntryId { index, term },
             chain,
         }),
-        _ => Err("the row is too short".into()),
+        _ => Err("the record is too short".into()),
     }
 }
 
@@ -147,7 +147,7 @@ pub fn encode_install_intent(intent: &InstallIntent) -> Vec<u8> {
 pub fn decode_install_intent(row: &[u8]) -> Result<InstallIntent, String> {
     let payload = checked(INSTALL_INTENT_KEY, row)?;
     let (Some(index), Some(term)) = (number(payload, 0), number(payload, 1)) else {
-        return Err("the row is too short".into());
+        return Err("the record is too short".into());
     };
     let directory = String::from_utf8(payload[16..].to_vec()).map_err(|_| "its directory is not UTF-8")?;
     Ok(InstallIntent { index, term, directory })
@@ -167,7 +167,7 @@ fn sealed(key: &[u8], payload: &[u8]) -> Vec<u8> {
 }
 
 fn checked<'a>(key: &[u8], row: &'a [u8]) -> Result<&'a [u8], String> {
-    let (stored, payload) = row.split_at_checked(CRC_BYTES).ok_or("the row is too short")?;
+    let (stored, payload) = row.split_at_checked(CRC_BYTES).ok_or("the record is too short")?;
     let stored = u32::from_le_bytes(stored.try_into().expect("4 bytes were split off"));
     let expected = crc(key, payload);
     if stored == expected {

@@ -128,7 +128,7 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
                 }
             }
             Err(Gap) => {
-                warn!(node.logger, "history was compacted before the archive had it: there is a gap after a revision";
+                warn!(node.logger, "history was compacted before it was archived: there is a gap in the archive";
                     "revision" => place.revision);
                 begin_anew(node, &mut line, &mut snapshots);
             }
@@ -210,7 +210,7 @@ async fn save(node: Arc<Node>, archive: Archive, number: u64, retention: Option<
         }
     }
     upload.finish().await.map_err(|error| error.to_string())?;
-    info!(node.logger, "wrote a snapshot to the archive and read it again"; "revision" => place.revision, "bytes" => bytes);
+    info!(node.logger, "wrote a snapshot to the archive and verified it"; "revision" => place.revision, "bytes" => bytes);
     if let Some(age) = retention {
         let forgotten = archive.forget(cluster, now_ms(), age).await;
         forgotten.map_err(|error| error.to_string())?;

@@ -71,7 +71,7 @@ pub async fn write(node: Arc<Node>, schedule: Schedule) {
     }
     let files = BackupFiles::new(schedule.directory.clone(), node.identity.member_id);
     let newest = on_disk(&files, BackupFiles::prepare).await.unwrap_or_else(|error| {
-        warn!(node.logger, "cannot look for earlier backups"; "directory" => %schedule.directory.display(),
+        warn!(node.logger, "cannot list earlier backups"; "directory" => %schedule.directory.display(),
             "error" => %error);
         None
     });
@@ -85,7 +85,7 @@ pub async fn write(node: Arc<Node>, schedule: Schedule) {
         match back_up(&node, path.clone()).await {
             Ok(Head { revision, bytes, .. }) => {
                 node.backup_history.note_good(Duration::ZERO);
-                info!(node.logger, "wrote a backup and read it again"; "path" => %path.display(), "revision" => revision,
+                info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
                     "bytes" => bytes);
                 let keep = schedule.keep;
                 if let Err(error) = on_disk(&files, move |files| files.add_and_prune(&path, keep)).await {
@@ -113,8 +113,8 @@ async fn back_up(node: &Node, path: PathBuf) -> Result<Head, String> {
             .and_then(|directory| room_beside(directory, &state));
         match room {
             Some(room) if room < head.bytes => Err(format!(
-                "no room: it takes {} bytes, and {room} can be used. Use another disk (--backup-dir), or keep fewer \
-                 (--backup-keep)",
+                "not enough space: the backup needs {} bytes, and {room} are available. Use another disk \
+                 (--backup-dir), or keep fewer (--backup-keep)",
                 head.bytes
             )),
             _ => Ok(()),

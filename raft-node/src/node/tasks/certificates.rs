@@ -25,7 +25,7 @@ pub async fn watch(node: Arc<Node>) {
             for tls in node.certificates.iter() {
                 let left = tls.ends() - seconds_since_1970();
                 if left < api::limits::CERTIFICATE_ENDS_SOON {
-                    warn!(node.logger, "a certificate ends soon: replace its files, which are read again by themselves";
+                    warn!(node.logger, "a certificate expires soon: replace its files, which are reloaded automatically";
                         "side" => tls.side().name(), "hours_left" => left / 3600);
                     warned_at = Some(Instant::now());
                 }

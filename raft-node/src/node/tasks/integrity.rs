@@ -128,7 +128,7 @@ pub async fn compare(node: Arc<Node>) {
                 warn!(node.logger, "the states of members differ, and no majority agrees"; "index" => index);
             }
             Verdict::Unclear(index) => {
-                error!(node.logger, "the states of members differ, and no majority agrees: all stop"; "index" => index);
+                error!(node.logger, "the states of members differ, and no majority agrees: stopping all members"; "index" => index);
                 raise_alarm(&node, 0).await;
             }
         }
@@ -136,8 +136,8 @@ pub async fn compare(node: Arc<Node>) {
 }
 
 async fn ask_all(node: &Node) -> BTreeMap<u64, Vec<Agreed>> {
-    let reports =
-        node.ask_others(|other| read_page(&other.page(PAGE)?).ok_or_else(|| "no hashes of this kind".to_owned()));
+    let reports = node
+        .ask_others(|other| read_page(&other.page(PAGE)?).ok_or_else(|| "no hashes in a supported format".to_owned()));
     let reports = reports
         .await
         .into_iter()
@@ -153,7 +153,7 @@ async fn raise_alarm(node: &Node, member: u64) {
         alarm: AlarmType::Corrupt as i32,
     };
     if let Err(error) = node.propose_own(Command::from(Op::Alarm(alarm))).await {
-        warn!(node.logger, "cannot raise the alarm CORRUPT yet"; "error" => %error);
+        warn!(node.logger, "cannot raise the CORRUPT alarm yet"; "error" => %error);
     }
 }
 
@@ -175,8 +175,8 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
         if !reader.are_sound(node.latest()).await && !reader.are_sound(node.latest()).await {
             error!(
                 node.logger,
-                "the keys of this member are not what was written: its disk or its memory has changed them, or \
-                dipper has a fault"
+                "the keys of this member differ from what was written: the cause is its disk, its memory or a bug in \
+                 dipper"
             );
             while !node.latest().is_stopped() {
                 raise_alarm(&node, node.identity.member_id).await;
@@ -239,12 +239,11 @@ pub async fn is_given_up(node: &Node) {
 
 /// Returns the error with which a corrupt member exits and refuses to restart.
 pub fn given_up() -> String {
-    format!("the state of this member is damaged (alarm CORRUPT): the others go on without it. {REMEDY}")
+    format!("the state of this member is damaged (alarm CORRUPT): the other members continue without it. {REMEDY}")
 }
 
 /// The advice to the operator of a corrupt member.
-pub const REMEDY: &str =
-    "Keep a copy of the directory if you want to know why, check memory and disk, and replace the member";
+pub const REMEDY: &str = "Keep a copy of the directory for diagnosis, check memory and disk, and replace the member";
 
 #[cfg(test)]
 mod tests {

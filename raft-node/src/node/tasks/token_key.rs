@@ -27,8 +27,8 @@ pub async fn make(node: Arc<Node>) {
             .propose_own(Command::from(Op::ChangeAuth(ChangeAuth { change })))
             .await
         {
-            Ok(_) => info!(node.logger, "the restored cluster has a key for tokens"),
-            Err(error) => warn!(node.logger, "cannot make a key for tokens now"; "error" => %error),
+            Ok(_) => info!(node.logger, "created a token signing key for the restored cluster"),
+            Err(error) => warn!(node.logger, "cannot create a token signing key yet"; "error" => %error),
         }
     }
 }

@@ -54,7 +54,7 @@ pub async fn raise_without(node: &Node, gone: u64) -> Result<(), Error> {
         && can_others_run(node, version, |other| other.id == gone);
     if is_due {
         propose(node, version).await?;
-        info!(node.logger, "the cluster's version is raised without a member that is to be removed";
+        info!(node.logger, "raising the cluster version without waiting for a member that is being removed";
             "cluster_version" => version, "member" => format!("{gone:x}"));
     }
     Ok(())
