@@ -70,7 +70,7 @@ pub fn keep_for_writes() {
 
 /// Returns all retained memory of all threads to the kernel. This takes a few milliseconds and makes the next
 /// allocations slower, so call it only after a burst.
-pub fn give_back_freed_memory() {
+pub fn release_freed_memory() {
     let anchors = {
         let mut anchors = ANCHORS.lock().unwrap_or_else(PoisonError::into_inner);
         keep_at_heap_ends(GROWTH_BYTES);
@@ -147,7 +147,7 @@ mod tests {
             };
             let freed = thread::spawn(fill_and_free).join().unwrap();
             assert!(is_resident(freed), "burst {burst} was not kept");
-            give_back_freed_memory();
+            release_freed_memory();
             assert!(!is_resident(freed), "burst {burst} was not given back");
         }
     }

@@ -13,9 +13,9 @@ pub const SETTLE_BYTES: usize = 4 << 20;
 pub const SETTLE_LOG_AFTER: Duration = Duration::from_secs(1);
 pub const SETTLE_AFTER: Duration = Duration::from_secs(4);
 /// Interval between polls of the state's durable index.
-pub const FLUSHED_ASK_EVERY: Duration = Duration::from_secs(1);
+pub const FLUSHED_POLL_EVERY: Duration = Duration::from_secs(1);
 /// Applied bytes that trigger an earlier poll, so that the log truncates obsolete entries before it flushes them.
-pub const FLUSHED_ASK_BYTES: usize = 8 << 20;
+pub const FLUSHED_POLL_BYTES: usize = 8 << 20;
 /// Delay before a failed checkpoint is retried. A full disk needs a moment to free space.
 pub const CHECKPOINT_RETRY: Duration = Duration::from_secs(1);
 /// Time within which sending a new checkpoint starts. Raft requests it with the next heartbeats.
@@ -26,7 +26,7 @@ pub const REMOVALS_WAITING_MAX: usize = 64;
 pub const SUPERSEDED_KEPT: Duration = Duration::from_mins(1);
 
 /// Time allowed for a response to get from the Raft thread to its connection during a stop.
-pub const ANSWER_GRACE: Duration = Duration::from_millis(500);
+pub const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 /// Maximum duration of a graceful stop, even if something hangs.
 pub const STOP_MAX: Duration = Duration::from_secs(5);
 /// Part of [`STOP_MAX`] in which requests may finish. Later ones fail. The rest is for fsyncs and flushes.
@@ -55,15 +55,15 @@ pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 /// large write long before small ones.
 pub const QUOTA_ALARM_MIN: Duration = Duration::from_secs(10);
 /// Garbage ratio at which blob files are rewritten. At this ratio, 2 bytes are written for each byte freed.
-pub const VALUES_GONE_MIN: f64 = 1.0 / 3.0;
+pub const BLOB_GARBAGE_RATIO_MIN: f64 = 1.0 / 3.0;
 /// The ratio on a full disk, where nothing else is written and operators are waiting for space.
-pub const VALUES_GONE_MIN_WHEN_FULL: f64 = 0.05;
+pub const BLOB_GARBAGE_RATIO_MIN_WHEN_FULL: f64 = 0.05;
 /// Interval between free-space checks while there is plenty of space.
-pub const SPACE_ASK_EVERY: Duration = Duration::from_millis(500);
+pub const SPACE_POLL_EVERY: Duration = Duration::from_millis(500);
 /// The interval when space is low. A check takes about 1 us.
-pub const SPACE_ASK_EVERY_MIN: Duration = Duration::from_millis(20);
+pub const SPACE_POLL_EVERY_MIN: Duration = Duration::from_millis(20);
 /// How long a disk must be full before a member writes to free space. Whatever filled it has usually finished by then.
-pub const ROOM_IS_MADE_AFTER: Duration = Duration::from_millis(200);
+pub const RECLAIM_SPACE_AFTER: Duration = Duration::from_millis(200);
 /// Upper bound on how fast a disk can fill: 2 GB/s.
 pub const DISK_BYTES_PER_MS_MAX: u64 = 2_000_000;
 /// Number of steps in which startup preallocates a recyclable WAL file of the size of a log memtable. Small steps keep
@@ -78,20 +78,20 @@ pub const SCRUB_AFTER: Duration = Duration::from_secs(30);
 /// Interval between scrubs, and so the longest that a flipped bit in a cold block goes unnoticed.
 pub const SCRUB_EVERY: Duration = Duration::from_hours(6);
 /// Ratio of a scrub's sleep time to its read time. This gives about 100 GB in 30 minutes at 10% of one core.
-pub const SCRUB_RESTS: u32 = 9;
+pub const SCRUB_SLEEP_RATIO: u32 = 9;
 /// Delay before a failed backup is retried.
 pub const BACKUP_RETRY: Duration = Duration::from_mins(1);
 
 /// Interval at which the leader compares the members' states, with one small request to each.
 pub const STATES_COMPARED_EVERY: Duration = Duration::from_secs(10);
 /// Comparisons without a majority result before all members stop. An absent member has this long to return.
-pub const STATES_UNCLEAR_MAX: u32 = 3;
+pub const INCONCLUSIVE_COMPARISONS_MAX: u32 = 3;
 /// Shortest time between two checks of all keys.
-pub const ROWS_CHECKED_EVERY_MIN: Duration = Duration::from_secs(20);
+pub const KEY_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(20);
 /// The default interval between full checks is this many times the duration of one.
-pub const ROWS_CHECK_RESTS: u32 = 50;
+pub const KEY_CHECK_SLEEP_RATIO: u32 = 50;
 /// Interval at which a member checks for a CORRUPT alarm.
-pub const ALARM_ASK_EVERY: Duration = Duration::from_millis(200);
+pub const ALARM_POLL_EVERY: Duration = Duration::from_millis(200);
 
 // Configuration and data directory.
 /// Maximum election timeout, as in etcd. With a longer one, a leaderless cluster looks dead to every client.
@@ -109,16 +109,16 @@ pub const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
 /// Maximum value of `--max-learners`.
 pub const LEARNERS_MAX: u64 = 32;
 /// Time after which a removed member exits even if no peer has confirmed its removal.
-pub const REMOVAL_TOLD_WITHIN: Duration = Duration::from_secs(10);
+pub const REMOVAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member that removes itself on request waits for its other clients to disconnect. Together with the
 /// leadership transfer it leaves half of [`STOP_DRAIN`] for the commit.
 pub const LEAVE_DRAIN_MAX: Duration = Duration::from_millis(500);
 /// Maximum lag, in entries, at which a learner replaces a voter.
 pub const REPLACEMENT_LAG_MAX: u64 = 1000;
 /// How long a joining member keeps trying to reach the cluster.
-pub const JOIN_ASK_MAX: Duration = Duration::from_secs(30);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between those attempts.
-pub const JOIN_ASK_EVERY: Duration = Duration::from_secs(1);
+pub const JOIN_RETRY_EVERY: Duration = Duration::from_secs(1);
 
 /// Minimum value of `--backup-interval`. Below it a member would do little else.
 pub const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -136,7 +136,7 @@ pub const PEER_DIAL: Duration = Duration::from_millis(1_500);
 pub const PEER_LOOKUP_MAX: Duration = Duration::from_mins(1);
 /// Immediate redials after a stream ends, to detect that the peer's process has exited. The kernel closes its listener
 /// after its streams, so the first dial is often accepted and reset, and only the second is refused.
-pub const PEER_DIALS_AT_ONCE: u32 = 2;
+pub const PEER_IMMEDIATE_DIALS: u32 = 2;
 /// Backoff after the first failed dial. It prevents a busy loop when the peer refuses connections.
 pub const PEER_REDIAL_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff between dials, so that a returning member is reached within one election timeout.
@@ -150,21 +150,21 @@ pub const PEER_HELLO_BYTES_MAX: usize = 128 << 10;
 /// Maximum total length of the URLs in a Hello, so that earlier releases can read it.
 pub const PEER_ANNOUNCED_URL_BYTES_MAX: usize = 2 << 10;
 /// Maximum number of connections in the handshake. Beyond it the oldest is closed.
-pub const PEER_GREETINGS_MAX: usize = 256;
+pub const PEER_HANDSHAKES_MAX: usize = 256;
 /// Maximum size of an HTTP request on the peer port, including headers.
 pub const PEER_HTTP_BYTES_MAX: usize = 8 << 10;
 /// How long a sample of the members' status is reused, regardless of the number of subscribers.
-pub const LOOKS_EVERY: Duration = Duration::from_secs(2);
+pub const STATUS_SAMPLE_EVERY: Duration = Duration::from_secs(2);
 /// Number of status samples kept for comparison. They cover 10 s.
-pub const LOOKS_MAX: usize = 6;
+pub const STATUS_SAMPLES_MAX: usize = 6;
 /// Maximum age of a sample that is used for comparison.
-pub const LOOKS_BACK_MAX: Duration = Duration::from_secs(30);
+pub const STATUS_SAMPLE_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time between the first two samples when there is no history.
-pub const FIRST_LOOK_LASTS: Duration = Duration::from_secs(1);
+pub const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of remote subscribers to this member's usage. Each costs up to a few megabytes.
-pub const LOOKERS_MAX: usize = 16;
+pub const USAGE_SUBSCRIBERS_MAX: usize = 16;
 /// Time without a request after which a remote usage subscription expires.
-pub const LOOKER_SILENCE: Duration = Duration::from_secs(5);
+pub const USAGE_SUBSCRIBER_IDLE_MAX: Duration = Duration::from_secs(5);
 /// Maximum size of an HTTP response from a peer, which may list all members.
 pub const PEER_PAGE_BYTES_MAX: u64 = 1 << 20;
 /// Ping interval on the urgent lane: frequent enough to measure round trips, and well below the silence timeout.
@@ -184,13 +184,13 @@ pub const PEER_SILENCE: Duration = Duration::from_secs(10);
 /// Maximum size of one write to a peer, plus at most one frame. This bounds the buffer, not the batch.
 pub const PEER_WRITE_BYTES: usize = 1 << 20;
 /// Maximum bytes that the Raft thread writes to a peer directly. Encoding and checksumming more would delay its work.
-pub const PEER_WRITE_AT_ONCE_BYTES: usize = 64 << 10;
+pub const PEER_DIRECT_WRITE_BYTES: usize = 64 << 10;
 /// How long a stop waits for queued frames to be sent. They include the leadership transfer.
 pub const PEER_FLUSH: Duration = Duration::from_millis(200);
 /// How long a stop waits for the threads that read or write a snapshot's files.
 pub const PEER_STOP: Duration = Duration::from_secs(2);
 /// Maximum number of snapshot transfers queued for the peer thread. It exceeds any cluster's size.
-pub const PEER_ORDERS_MAX: usize = 64;
+pub const PEER_SNAPSHOT_TASKS_MAX: usize = 64;
 /// Size of a snapshot chunk: large enough for efficient disk I/O, small enough to hold two copies in memory.
 pub const SNAPSHOT_PART_BYTES: usize = 256 << 10;
 /// Maximum frame size on the snapshot lane. The largest frame is an offer of `SNAPSHOT_FILES_MAX` names.
@@ -208,7 +208,7 @@ pub const CERTIFICATES_EVERY: Duration = Duration::from_secs(1);
 /// documented 5 s.
 pub const ARCHIVE_EVERY: Duration = Duration::from_secs(2);
 /// Target size of an archive object. Remaining changes go into the next object immediately.
-pub const ARCHIVE_PIECE_BYTES: usize = 8 << 20;
+pub const ARCHIVE_OBJECT_BYTES: usize = 8 << 20;
 /// Delay after a failed archive operation. The storage client has already retried for minutes.
 pub const ARCHIVE_RETRY: Duration = Duration::from_secs(5);
 /// Minimum bytes of archived changes that trigger a new snapshot, however small the last snapshot was.

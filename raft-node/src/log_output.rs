@@ -22,7 +22,7 @@ use host::StartError;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 use self::file::LogFile;
-use crate::config::{LogFormat, LogOutput, LogTo};
+use crate::config::{LogConfig, LogFormat, LogOutput};
 use crate::limits::LOG_LINES_QUEUED_MAX;
 
 /// A handle to the log output: its level, its count of dropped lines, and flushing before exit.
@@ -40,7 +40,7 @@ enum ToWriter {
 }
 
 /// Starts the writer thread and returns the root logger.
-pub fn start_log(to: &LogTo) -> Result<(Logger, LogLines), StartError> {
+pub fn start_log(to: &LogConfig) -> Result<(Logger, LogLines), StartError> {
     let mut outputs: Vec<Box<dyn Write + Send>> = Vec::new();
     for output in &to.outputs {
         outputs.push(match output {

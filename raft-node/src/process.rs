@@ -8,7 +8,7 @@ use std::{process::ExitCode, time::Duration};
 
 use host::{
     Cause, StartError,
-    data_dir::{UnusedDir, holds_member, oddities},
+    data_dir::{UnusedDir, directory_warnings, holds_member},
     dns::NameServers,
     open_files::{check_open_files, raise_open_files},
 };
@@ -19,7 +19,7 @@ use crate::{
     allocator,
     config::{Config, LogFormat, LogNote, Parsed, look_up},
     log_output::{start_log, start_log_to},
-    node::{self, Ending},
+    node::{self, ExitReason},
 };
 
 /// Runs `dipper`. Must be called before any thread is spawned.
@@ -104,7 +104,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         "name" => &config.name, "data_dir" => %config.data_dir.display());
     check_open_files(raise_open_files()?)?;
     for directory in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
-        for oddity in oddities(directory) {
+        for oddity in directory_warnings(directory) {
             warn!(logger, "a directory has unsafe permissions or unrelated files"; "directory" => %directory.display(), "why" => oddity);
         }
     }
@@ -112,13 +112,13 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
     // As in etcd, these run only at the first start, because addresses may change later.
     if !holds_member(&config.data_dir) {
         config.discover(|name| NameServers::of_system().srv(name), |host| look_up(host, logger))?;
-        config.check_places(|host| look_up(host, logger))?;
+        config.check_advertised_urls(|host| look_up(host, logger))?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| StartError::unusable("main".as_ref(), "starting its runtime", &error))?;
-    let mut prepared = supervisor.attend(|| node::prepare(&mut config, logger))?;
+    let mut prepared = supervisor.extend_timeout_during(|| node::prepare(&mut config, logger))?;
     let unused = prepared.unused.take();
     // Until now a signal exits immediately. From here on the member may be the leader and must transfer leadership
     // first.
@@ -150,24 +150,24 @@ async fn serve_until_stopped(
         never = supervisor.follow(&running, config.election_timeout) => match never {},
     };
     match ending {
-        Some(Ending::Dismissed | Ending::Removed(_)) => supervisor.leaving(),
+        Some(ExitReason::Dismissed | ExitReason::Removed(_)) => supervisor.leaving(),
         _ => supervisor.stopping(),
     }
     let (code, reason, is_rejected) = match ending {
         None => return stop(running, stops, logger).await,
-        Some(Ending::Dismissed) => return leave(running, supervisor, stops, logger).await,
-        Some(Ending::GivenUp(reason)) => {
+        Some(ExitReason::Dismissed) => return leave(running, supervisor, stops, logger).await,
+        Some(ExitReason::Corrupt(reason)) => {
             // Stop gracefully, so that clients move to other members without a failed request.
             stop(running, stops, logger).await;
             eprintln!("dipper: {reason}");
             return ExitCode::FAILURE;
         }
-        Some(Ending::Removed(says)) => {
+        Some(ExitReason::Removed(says)) => {
             let removed = StartError::removed(running.member(), &says);
             info!(&logger, "this member is exiting"; "reason" => %removed);
             (ExitCode::SUCCESS, removed.to_string(), true)
         }
-        Some(Ending::Broken(fatal)) => {
+        Some(ExitReason::Fatal(fatal)) => {
             error!(&logger, "stopping after a fatal error"; "error" => &fatal.text);
             (ExitCode::FAILURE, fatal.text, fatal.cause == Some(Cause::Amnesia))
         }

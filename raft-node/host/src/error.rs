@@ -64,7 +64,7 @@ causes! {
     WalDirOverlaps "must be separate from --data-dir",
     Joining "cannot join the cluster",
     Removed "was removed from the cluster",
-    MajorityLives "a quorum is still reachable",
+    QuorumReachable "a quorum is still reachable",
     InUse "is in use by another process",
     Foreign "is not a dipper data directory",
     Newer "written by a newer dipper",
@@ -189,9 +189,9 @@ impl StartError {
     }
 
     /// Returns the error for `--force-new-cluster` while a quorum is still reachable.
-    pub fn majority_lives(answering: &[String]) -> Self {
+    pub fn quorum_reachable(answering: &[String]) -> Self {
         Self::new(
-            Cause::MajorityLives,
+            Cause::QuorumReachable,
             format!(
                 "--force-new-cluster is only for permanent quorum loss, but a quorum is still reachable: this member \
                  and {}. Start without the flag, and replace lost members with 'dipperctl member replace'",

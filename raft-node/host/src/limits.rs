@@ -6,9 +6,9 @@ use std::time::Duration;
 pub const BACKUPS_MAX: usize = 2;
 /// Size of a snapshot message: large enough to be efficient, small enough not to delay other requests on the
 /// connection.
-pub const BACKUP_PIECE_BYTES: usize = 64 << 10;
+pub const BACKUP_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of snapshot messages queued for a client.
-pub const BACKUP_PIECES_WAITING_MAX: usize = 16;
+pub const BACKUP_CHUNKS_QUEUED_MAX: usize = 16;
 /// Time after which a backup is aborted if its client reads nothing.
 pub const BACKUP_TAKEN_WITHIN: Duration = Duration::from_mins(5);
 /// Maximum time that an automatic backup waits for client backups to finish.
@@ -33,10 +33,10 @@ pub const STARTUP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub const CONNECTIONS_MAX: usize = 16_384;
 /// Throttles a password-hashing thread to about 10% of a contended core: it sleeps this many times as long as it
 /// delayed other threads.
-pub const PASSWORDS_REST: u32 = 10;
+pub const PASSWORD_SLEEP_RATIO: u32 = 10;
 /// Sleep debt below which that thread is not throttled. This allows a burst of 20 logins (1 s of CPU) on a busy
 /// machine.
-pub const PASSWORDS_REST_OWED_MAX: Duration = Duration::from_secs(10);
+pub const PASSWORD_SLEEP_DEBT_MAX: Duration = Duration::from_secs(10);
 
 /// The block cache gets 1/N of the usable memory. It holds only blocks that were read, plus the filters and indexes of
 /// the latest keys.

@@ -10,7 +10,7 @@ use std::{
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::oneshot;
 
-use crate::limits::{PASSWORDS_REST, PASSWORDS_REST_OWED_MAX};
+use crate::limits::{PASSWORD_SLEEP_DEBT_MAX, PASSWORD_SLEEP_RATIO};
 
 /// Lowers the calling thread's priority. Under contention it gets about 10% of a normal thread's CPU, so it still
 /// finishes.
@@ -19,7 +19,7 @@ fn lower_priority() {
 }
 
 /// Runs `work` on a new low-priority thread.
-pub fn run_behind<T: Send + 'static>(
+pub fn run_low_priority<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<oneshot::Receiver<T>> {
@@ -34,7 +34,7 @@ pub fn run_behind<T: Send + 'static>(
 }
 
 /// Raises the calling thread's priority. Has no effect without `CAP_SYS_NICE`.
-pub fn go_first() {
+pub fn raise_priority() {
     let _ = rustix::process::setpriority_process(None, -10);
 }
 
@@ -46,12 +46,12 @@ pub fn go_first() {
 ///   busy machine    work work .......... work ..........
 /// ```
 /// A thread at the lowest priority would starve instead on a machine that is never idle.
-pub struct Pace {
+pub struct Throttle {
     /// Time at which the thread's sleep debt is paid off.
     even_at: Instant,
 }
 
-impl Default for Pace {
+impl Default for Throttle {
     fn default() -> Self {
         Self {
             even_at: Instant::now(),
@@ -59,7 +59,7 @@ impl Default for Pace {
     }
 }
 
-impl Pace {
+impl Throttle {
     /// Runs `work`, then sleeps if the thread is over its budget.
     pub fn keep(&mut self, work: impl FnOnce()) {
         let (began, ran_before) = (Instant::now(), ran());
@@ -72,8 +72,8 @@ impl Pace {
     fn rest(&mut self, now: Instant, took: Duration, ran: Duration) -> Duration {
         // A thread that never waited for a core has not delayed other threads.
         let taken = ran.min(took.saturating_sub(ran));
-        self.even_at = self.even_at.max(now) + taken * PASSWORDS_REST;
-        (self.even_at - now).saturating_sub(PASSWORDS_REST_OWED_MAX)
+        self.even_at = self.even_at.max(now) + taken * PASSWORD_SLEEP_RATIO;
+        (self.even_at - now).saturating_sub(PASSWORD_SLEEP_DEBT_MAX)
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn throttles_only_under_sustained_contention() {
-        let (mut pace, began) = (Pace::default(), Instant::now());
+        let (mut pace, began) = (Throttle::default(), Instant::now());
         let (login, waited) = (Duration::from_millis(50), Duration::from_millis(150));
         let mut now = began;
         for _ in 0..1000 {

@@ -14,12 +14,12 @@ use proto::{
     CLUSTER_VERSION, FOLLOWS_FROM,
     node::{Membership, Place},
 };
-use replica::{founding, log::rocks::RocksLog};
+use replica::{initial_membership, log::rocks::RocksLog};
 
 use crate::{
     Cause, ClusterId, InitialMember, MemberId, StartError,
     backup::SnapshotFile,
-    data_dir::{Newcomer, Restoring},
+    data_dir::{NewIdentity, Restoring},
     disks::{Disks, free_bytes},
     state_directory::{self, StateDirectory},
 };
@@ -49,7 +49,7 @@ pub fn restore(
     progress: impl FnMut(usize),
 ) -> Result<Imported, StartError> {
     let restoring = Restoring::begin(member.data_dir, member.wal_dir)?;
-    let (raft, kv) = (restoring.places.raft.clone(), restoring.places.kv.clone());
+    let (raft, kv) = (restoring.paths.raft.clone(), restoring.paths.kv.clone());
     let restored = fill(member, restoring, snapshot, (import, replay), progress);
     if restored.is_err() {
         for directory in [raft, kv] {
@@ -66,18 +66,18 @@ fn fill(
     (import, replay): (Import, Option<Replay<'_>>),
     progress: impl FnMut(usize),
 ) -> Result<Imported, StartError> {
-    let places = &restoring.places;
-    check_room(&places.kv, snapshot.bytes())?;
+    let paths = &restoring.paths;
+    check_free_space(&paths.kv, snapshot.bytes())?;
     let file = snapshot.open().map_err(snapshot_error)?;
-    let disks = Disks::find(&places.kv, &places.raft)
-        .map_err(|error| StartError::refused(&FileError::refused(&places.kv, "checking its disk", &error)))?;
+    let disks = Disks::find(&paths.kv, &paths.raft)
+        .map_err(|error| StartError::refused(&FileError::refused(&paths.kv, "checking its disk", &error)))?;
     let (state_disk, log_disk) = disks.shares();
-    drop(RocksLog::open_sized(&places.raft, log_disk.file_bytes).map_err(StartError::of_log)?);
+    drop(RocksLog::open_sized(&paths.raft, log_disk.file_bytes).map_err(StartError::of_log)?);
     let ids: Vec<MemberId> = member.members.iter().map(|member| member.id).collect();
     let own = member.members.iter().find(|listed| listed.name == member.name);
     let own = own.expect("the initial cluster has this member").id;
     let options = state_directory::options(own, &ids, state_disk);
-    let directory = StateDirectory::open(&places.kv, options, None).map_err(StartError::of_state)?;
+    let directory = StateDirectory::open(&paths.kv, options, None).map_err(StartError::of_state)?;
     let engine: RocksEngine = directory.open_store().map_err(StartError::of_state)?.engine().clone();
     let version = if member.follows { FOLLOWS_FROM } else { CLUSTER_VERSION };
     let mut cluster = ClusterId(0);
@@ -88,7 +88,7 @@ fn fill(
         Membership {
             version,
             follows: member.follows,
-            ..founding(cluster.0, member.members.iter().map(InitialMember::entry).collect())
+            ..initial_membership(cluster.0, member.members.iter().map(InitialMember::entry).collect())
         }
     };
     let imported = if let Some(replay) = replay {
@@ -110,12 +110,12 @@ fn fill(
     };
     // Open the state as a start would and flush it, so that the first start has no recovery work.
     directory.open_store().map_err(StartError::of_state)?.flush();
-    restoring.finish(Newcomer { cluster, member: own }, version)?;
+    restoring.finish(NewIdentity { cluster, member: own }, version)?;
     Ok(imported)
 }
 
 /// Checks free space. The state is about as large as the snapshot, and larger during compactions.
-fn check_room(directory: &Path, snapshot_bytes: u64) -> Result<(), StartError> {
+fn check_free_space(directory: &Path, snapshot_bytes: u64) -> Result<(), StartError> {
     let needed = snapshot_bytes + snapshot_bytes / 4;
     match free_bytes(directory) {
         Some(free) if free < needed => {

@@ -58,7 +58,7 @@ impl StateDirectory {
     }
 
     /// Removes partially received snapshots. They could be resumed, but the leader can also send them again.
-    pub fn remove_arrivals(root: &Path) -> io::Result<()> {
+    pub fn remove_partial_snapshots(root: &Path) -> io::Result<()> {
         remove(&root.join(INCOMING))
     }
 
@@ -145,7 +145,7 @@ impl StateDirectory {
     }
 
     /// Moves a verified snapshot to its state directory without activating it.
-    pub fn take_in(&self, files: &Path, at: EntryId) -> Result<(), String> {
+    pub fn store_received(&self, files: &Path, at: EntryId) -> Result<(), String> {
         let place = self.root.join(Self::name_of(at));
         let moved = (|| {
             if Self::active(&self.root)? == Self::name_of(at) {

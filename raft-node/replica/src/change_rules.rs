@@ -81,9 +81,9 @@ impl<W, R: LogReader> Replica<W, R> {
         if !self.checks_members || is_unknown_member || voters.is_empty() {
             return Verdict::Ready;
         }
-        let led_for = self.members.led_for(now);
+        let leader_duration = self.members.leader_duration(now);
         let refused = |error| {
-            if led_for < self.members.silence_max {
+            if leader_duration < self.members.silence_max {
                 Verdict::Later
             } else {
                 Verdict::Refused(error)
@@ -110,7 +110,7 @@ impl<W, R: LogReader> Replica<W, R> {
         };
         // A voter that has been reachable since this member was elected may have been reachable before, too. That does
         // not hold in the first 5 s after this member started.
-        let since_it_leads = led_for.saturating_sub(self.members.silence_max);
+        let since_it_leads = leader_duration.saturating_sub(self.members.silence_max);
         let long = if now < limits::MEMBER_STABLE_FOR {
             limits::MEMBER_STABLE_FOR
         } else {
@@ -131,7 +131,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if id == self.id {
             Some(limits::MEMBER_STABLE_FOR)
         } else {
-            self.members.heard_for(id, now)
+            self.members.contact_duration(id, now)
         }
     }
 

@@ -24,7 +24,7 @@ impl ReplicaConfig {
             // Under load followers learn the commit index from the next append; see announce_commit.
             skip_bcast_commit: true,
             max_uncommitted_size: limits::UNCOMMITTED_BYTES_MAX,
-            max_committed_size_per_ready: limits::COMMITTED_BYTES_PER_TURN_MAX,
+            max_committed_size_per_ready: limits::COMMITTED_BYTES_PER_READY_MAX,
             ..Config::default()
         }
     }

@@ -15,7 +15,7 @@ use super::{
 use crate::{limits, log::LogReader};
 
 /// State about past leaders and leadership transfers in progress.
-pub(super) struct Leaders<W> {
+pub(super) struct LeadershipState<W> {
     pub(super) last: u64,
     /// The most recent known leader and its term.
     pub(super) last_elected: (u64, u64),
@@ -40,7 +40,7 @@ pub(super) struct Leaders<W> {
     pub(super) moves: Vec<(u64, W, Time)>,
 }
 
-impl<W> Default for Leaders<W> {
+impl<W> Default for LeadershipState<W> {
     fn default() -> Self {
         Self {
             last: 0,
@@ -76,7 +76,7 @@ impl<W, R: LogReader> Replica<W, R> {
         } else {
             self.leaders.heard_at
         };
-        self.pending.doubt(leader, doubted_since);
+        self.pending.mark_in_doubt(leader, doubted_since);
         self.status.reads_asked_again += self.reads.ask_again() as u64;
         if self.leaders.last == self.id {
             self.note_departure();
@@ -121,7 +121,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     pub(super) fn expire_leases(&mut self) {
         if kv::mutants::is("stale-leader-revokes") && !self.leads() && self.leader() != 0 {
-            self.revoke_though_deposed();
+            self.revoke_as_follower();
         }
         // Wait until all entries of earlier terms are applied, because one of them may revoke a lease. If this cluster
         // follows another one, the source cluster expires the leases.
@@ -131,7 +131,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if self.expiry_pause_ticks > 0 {
             return;
         }
-        let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_TURN_MAX);
+        let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_ENTRY_MAX);
         if ids.is_empty() {
             return;
         }
@@ -147,8 +147,8 @@ impl<W, R: LogReader> Replica<W, R> {
 
     /// Injected bug: expires leases on a follower, whose clock has seen no renewals, and bypasses the command's term
     /// check.
-    fn revoke_though_deposed(&mut self) {
-        let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_TURN_MAX);
+    fn revoke_as_follower(&mut self) {
+        let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_ENTRY_MAX);
         if ids.is_empty() {
             return;
         }
@@ -211,11 +211,11 @@ impl<W, R: LogReader> Replica<W, R> {
 
     /// Transfers leadership if this leader's disk hangs, and steps down if no follower takes over in time. The leader
     /// stays if the followers commit nothing either: their disks hang too, so a vote would take as long as a write.
-    pub(super) fn watch_disk(&mut self) {
+    pub(super) fn check_disk_stall(&mut self) {
         self.abandon_if_hung();
         let since = self.disk.unpersisted.front().map(|(_, since, _)| *since);
         let hangs = since.is_some_and(|since| self.now.saturating_sub(since) >= self.timing.scaled(limits::SLOW_SYNC));
-        if !hangs || !self.leads() || !self.is_overtaken() {
+        if !hangs || !self.leads() || !self.are_followers_ahead() {
             self.leaders.handed_over_at = None;
             return;
         }
@@ -233,7 +233,7 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 
     /// Returns whether the followers commit entries that this member has not persisted, so their disks are faster.
-    fn is_overtaken(&self) -> bool {
+    fn are_followers_ahead(&self) -> bool {
         self.raw.raft.raft_log.committed > self.raw.raft.raft_log.persisted
     }
 

@@ -52,9 +52,9 @@ use raft::eraftpb::{HardState, MessageType};
 
 pub use admission::{joined_later, member_ids};
 pub use election::mix;
-pub use members::founding;
+pub use members::initial_membership;
 pub use proposals::Idle;
-pub use recovery::{behind_installation, recover, replay};
+pub use recovery::{log_start_after_install, recover, replay};
 pub use renewals::LEASE_UNDECIDED;
 pub use replica::{Replica, ReplicaConfig};
 pub use succession::Departure;
@@ -180,7 +180,7 @@ pub fn forwarded_writes(frame: &PeerFrame) -> usize {
 }
 
 /// Returns whether a frame is a heartbeat response, which can be deferred to the next tick unless a read waits for it.
-pub fn is_heartbeat_answer(frame: &PeerFrame) -> bool {
+pub fn is_heartbeat_response_frame(frame: &PeerFrame) -> bool {
     // The type is a raft message's first field.
     let answer = [8, MessageType::MsgHeartbeatResponse as u8];
     matches!(&frame.body, Some(Body::Raft(message)) if message.starts_with(&answer))

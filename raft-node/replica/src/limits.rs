@@ -17,9 +17,9 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 256;
 /// Maximum uncommitted bytes on a leader. Further proposals wait.
 pub const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum bytes proposed in one step, which keeps steps short.
-pub const PROPOSED_BYTES_PER_TURN_MAX: usize = 4 << 20;
+pub const PROPOSED_BYTES_PER_STEP_MAX: usize = 4 << 20;
 /// Maximum bytes that one `Ready` passes to the apply thread.
-pub const COMMITTED_BYTES_PER_TURN_MAX: u64 = 16 << 20;
+pub const COMMITTED_BYTES_PER_READY_MAX: u64 = 16 << 20;
 /// Maximum committed but unapplied bytes. Above it a member drops appends.
 pub const UNAPPLIED_BYTES_MAX: usize = 256 << 20;
 /// Size of the in-memory cache of recent entries, used for followers and for the apply thread.
@@ -54,13 +54,13 @@ pub const FORWARD_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum batches that a leader writes concurrently. The next batch accumulates during the fsync.
 pub const WRITES_IN_FLIGHT_MAX: usize = 1;
 /// Batch size at which the per-entry cost is amortized well enough not to wait for more writes.
-pub const GATHER_WRITES: usize = 96;
+pub const BATCH_TARGET_WRITES: usize = 96;
 /// Recent batch size from which a leader delays batches. With fewer clients, a delay would only add latency.
-pub const GATHER_FROM_WRITES: usize = 8;
+pub const BATCH_DELAY_FROM_WRITES: usize = 8;
 /// A delayed batch closes when no write has arrived for this long.
-pub const GATHER_GAP: Duration = Duration::from_millis(1);
+pub const BATCH_IDLE_GAP: Duration = Duration::from_millis(1);
 /// Maximum batching delay, measured from the previous batch. It is below the scheduling delay of a busy machine.
-pub const GATHER_MAX: Duration = Duration::from_millis(3);
+pub const BATCH_DELAY_MAX: Duration = Duration::from_millis(3);
 /// If batches come at least this often, a batch's commit index is sent with the next batch, but at most this long after
 /// the batch closed. Followers are staler by that much, which is less than a loaded machine adds anyway.
 pub const COMMIT_ANNOUNCE_DELAY_MAX: Duration = Duration::from_millis(3);
@@ -85,7 +85,7 @@ pub const COMMIT_PERSISTED_AFTER: Duration = Duration::from_millis(200);
 /// within a round trip. A silent one never does, and the clients are blocked meanwhile. Scaled.
 pub const FORMER_LEADER_SILENCE: Duration = Duration::from_millis(400);
 /// Time for the last responses of a resigning leader to arrive. It has already responded to all it received. Scaled.
-pub const RESIGNED_ANSWERS_WITHIN: Duration = Duration::from_millis(100);
+pub const RESIGNED_RESPONSES_WITHIN: Duration = Duration::from_millis(100);
 /// How long a member may be without a leader (or half an election timeout, if longer) before it fails sent writes as
 /// indeterminate and fails reads. The other members have held an election by then, so this member must be partitioned
 /// from them. Clients fail over within 1 s.
@@ -97,7 +97,7 @@ pub const CAMPAIGN_SPACING: Duration = Duration::from_millis(30);
 /// Container CPU limits routinely throttle a process for up to 100 ms of each 100 ms period.
 pub const STALL_THRESHOLD: Duration = Duration::from_millis(100);
 /// Maximum number of leases that one entry expires.
-pub const LEASES_EXPIRED_PER_TURN_MAX: usize = 1_000;
+pub const LEASES_EXPIRED_PER_ENTRY_MAX: usize = 1_000;
 
 /// The leader considers a member reachable if it sent a message within this time: several heartbeats plus a pause.
 /// Scaled.

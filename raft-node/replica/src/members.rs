@@ -42,7 +42,7 @@ pub(super) struct Members {
     is_news: bool,
     /// When this member became leader. `heard` covers the time since then.
     led_since: Time,
-    heard: BTreeMap<u64, Heard>,
+    heard: BTreeMap<u64, Contact>,
     /// How long a peer may be silent and still count as reachable.
     pub silence_max: Time,
     /// Changes that peers have forwarded.
@@ -51,7 +51,7 @@ pub(super) struct Members {
 
 /// The contact history of one member.
 #[derive(Clone, Copy)]
-struct Heard {
+struct Contact {
     /// Start of the current period without a long silence.
     since: Time,
     last: Time,
@@ -106,8 +106,8 @@ impl Members {
         self.heard.clear();
     }
 
-    pub fn heard_of(&mut self, id: u64, now: Time) {
-        let heard = self.heard.entry(id).or_insert(Heard { since: now, last: now });
+    pub fn record_contact(&mut self, id: u64, now: Time) {
+        let heard = self.heard.entry(id).or_insert(Contact { since: now, last: now });
         if now.saturating_sub(heard.last) >= self.silence_max {
             heard.since = now;
         }
@@ -128,13 +128,13 @@ impl Members {
     }
 
     /// Returns how long a member has been continuously reachable, or `None` if it is unreachable.
-    pub fn heard_for(&self, id: u64, now: Time) -> Option<Time> {
+    pub fn contact_duration(&self, id: u64, now: Time) -> Option<Time> {
         let heard = self.heard.get(&id)?;
         (now.saturating_sub(heard.last) < self.silence_max).then(|| now.saturating_sub(heard.since))
     }
 
     /// Returns how long this member has been leader.
-    pub fn led_for(&self, now: Time) -> Time {
+    pub fn leader_duration(&self, now: Time) -> Time {
         now.saturating_sub(self.led_since)
     }
 
@@ -153,7 +153,7 @@ impl Members {
 }
 
 /// Returns the initial member table of a new cluster.
-pub fn founding(cluster_id: u64, members: Vec<Member>) -> Membership {
+pub fn initial_membership(cluster_id: u64, members: Vec<Member>) -> Membership {
     let conf_state = conf_state(&members);
     Membership {
         cluster_id,

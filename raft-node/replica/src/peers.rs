@@ -21,7 +21,7 @@ use super::{
     members::{changes_raft, reconfigures},
     pending::Waiting,
     proposals::FromPeer,
-    reads::{Question, Read, ReadOrigin},
+    reads::{Read, ReadKind, ReadOrigin},
     replica::Replica,
     snapshot::encode,
     timing::request_timeout,
@@ -40,7 +40,7 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         if self.leads() {
-            self.members.heard_of(from, now);
+            self.members.record_contact(from, now);
         } else if from == self.leaders.last {
             self.leaders.heard_at = now;
         }
@@ -107,9 +107,9 @@ impl<W, R: LogReader> Replica<W, R> {
                 }
                 return;
             }
-            Some(RequestBody::ReadIndex(_)) => Question::Index,
-            Some(RequestBody::LeaseRenew(renew)) => Question::Renew(renew.ids),
-            Some(RequestBody::LeaseRemaining(remaining)) => Question::Remaining(remaining.id),
+            Some(RequestBody::ReadIndex(_)) => ReadKind::Index,
+            Some(RequestBody::LeaseRenew(renew)) => ReadKind::Renew(renew.ids),
+            Some(RequestBody::LeaseRemaining(remaining)) => ReadKind::Remaining(remaining.id),
             None => return,
         };
         self.extend_on_arrival(&question);
@@ -298,9 +298,9 @@ impl<W, R: LogReader> Replica<W, R> {
         let (mut index, mut renew) = (Vec::new(), Vec::new());
         for read in std::mem::take(&mut self.reads.waiting) {
             match &read.question {
-                Question::Index => index.push(read),
-                Question::Renew(_) => renew.push(read),
-                Question::Remaining(id) => {
+                ReadKind::Index => index.push(read),
+                ReadKind::Renew(_) => renew.push(read),
+                ReadKind::Remaining(id) => {
                     let body = RequestBody::LeaseRemaining(LeaseRemaining { id: *id });
                     self.ask(now, leader, body, vec![read]);
                 }
@@ -311,7 +311,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
         if !renew.is_empty() {
             let ids = renew.iter().flat_map(|read| match &read.question {
-                Question::Renew(ids) => ids.clone(),
+                ReadKind::Renew(ids) => ids.clone(),
                 _ => Vec::new(),
             });
             let body = RequestBody::LeaseRenew(LeaseRenew {
@@ -344,7 +344,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Handles a quorum's confirmation that this member was still leader after the round began.
     pub(super) fn round_confirmed(&mut self, context: &[u8], index: u64) {
         let mut reads = self.reads.end_round(context);
-        for read in reads.extract_if(.., |read| read.question == Question::Index && is_peer(read)) {
+        for read in reads.extract_if(.., |read| read.question == ReadKind::Index && is_peer(read)) {
             if let ReadOrigin::Peer { member, request, .. } = read.origin {
                 self.reply_to(member, request, ReplyBody::ReadIndex(index), Lane::Urgent);
             }
@@ -362,7 +362,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Responds to a read whose read index has been applied.
     pub(super) fn answer_read(&mut self, read: Read<W>) {
         match read.question {
-            Question::Index => match read.origin {
+            ReadKind::Index => match read.origin {
                 ReadOrigin::Local(waiter) => self.answers.push((waiter, Answer::Read)),
                 ReadOrigin::Boot => self.status.serving = true,
                 ReadOrigin::Peer { .. } => {}
@@ -371,11 +371,11 @@ impl<W, R: LogReader> Replica<W, R> {
                 self.reads.put_back(vec![read]);
                 self.refuse_peers();
             }
-            Question::Remaining(id) => {
+            ReadKind::Remaining(id) => {
                 let seconds = vec![self.lessor.remaining(id, self.now())];
                 self.answer_lease(read.origin, seconds);
             }
-            Question::Renew(_) => self.renew(self.raw.raft.raft_log.applied, read),
+            ReadKind::Renew(_) => self.renew(self.raw.raft.raft_log.applied, read),
         }
     }
 

@@ -213,7 +213,7 @@ impl<W> Pending<W> {
     }
 
     /// Marks requests to members other than `leader` as in doubt. A former leader still responds if it is alive.
-    pub fn doubt(&mut self, leader: u64, now: Time) {
+    pub fn mark_in_doubt(&mut self, leader: u64, now: Time) {
         for forwarded in self.forwarded.values_mut().filter(|forwarded| forwarded.to != leader) {
             forwarded.doubted_at.get_or_insert(now);
         }
@@ -221,7 +221,7 @@ impl<W> Pending<W> {
 
     /// Fails the requests that have been in doubt since `before` or earlier. Requests whose origins are recorded in a
     /// term before `term` keep waiting, because the committed entries will reveal their outcome.
-    pub fn expire_doubted(&mut self, before: Time, term: u64) -> Vec<Failed<W>> {
+    pub fn expire_in_doubt(&mut self, before: Time, term: u64) -> Vec<Failed<W>> {
         let is_resolved_by_log = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
         self.take_forwarded(
             |forwarded| forwarded.doubted_at.is_some_and(|at| at <= before) && !is_resolved_by_log(forwarded),

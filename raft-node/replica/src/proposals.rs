@@ -7,8 +7,8 @@
 //!
 //! ```text
 //!   close now      recent batches were small (no more writes are expected), or the batch has 3/4 of the
-//!                  largest recent size, counting at most GATHER_WRITES
-//!   else wait      until it has, or no write arrived for GATHER_GAP, or GATHER_MAX after the previous batch
+//!                  largest recent size, counting at most BATCH_TARGET_WRITES
+//!   else wait      until it has, or no write arrived for BATCH_IDLE_GAP, or BATCH_DELAY_MAX after the previous batch
 //! ```
 //!
 //! The largest recent batch estimates the number of clients: each waits for its response, so no more writes can arrive.
@@ -75,7 +75,7 @@ pub struct BatchDelay {
 }
 
 impl BatchDelay {
-    fn saw(&mut self, now: Time, writes: usize) {
+    fn record_arrival(&mut self, now: Time, writes: usize) {
         if writes != self.seen {
             (self.seen, self.grew_at) = (writes, now);
         }
@@ -92,8 +92,8 @@ impl BatchDelay {
     /// every client wait for the slowest.
     fn wanted(&self) -> usize {
         match self.cuts.iter().fold(0, |most, writes| most.max(*writes)) {
-            most if most < limits::GATHER_FROM_WRITES => 0,
-            most => most.min(limits::GATHER_WRITES) * 3 / 4,
+            most if most < limits::BATCH_DELAY_FROM_WRITES => 0,
+            most => most.min(limits::BATCH_TARGET_WRITES) * 3 / 4,
         }
     }
 
@@ -111,7 +111,7 @@ impl BatchDelay {
         if self.seen >= wanted {
             return Time::ZERO;
         }
-        (self.grew_at + limits::GATHER_GAP).min(self.closed_at + limits::GATHER_MAX)
+        (self.grew_at + limits::BATCH_IDLE_GAP).min(self.closed_at + limits::BATCH_DELAY_MAX)
     }
 }
 
@@ -143,13 +143,13 @@ impl<W, R: LogReader> Replica<W, R> {
         if self.is_writing() {
             return rest(Time::MAX, usize::MAX);
         }
-        let until = self.gathering.until();
-        if self.gathering.seen > 0 && until > self.now {
-            return rest(until, self.gathering.wanted() - self.gathering.seen);
+        let until = self.batch_delay.until();
+        if self.batch_delay.seen > 0 && until > self.now {
+            return rest(until, self.batch_delay.wanted() - self.batch_delay.seen);
         }
         // Include the deadline even before the commit, because shortening the sleep later would cost a wake-up.
         let has_news = self.announced_commit < self.raw.raft.raft_log.last_index();
-        let announce_by = Some(self.gathering.announce_by()).filter(|until| has_news && *until > self.now);
+        let announce_by = Some(self.batch_delay.announce_by()).filter(|until| has_news && *until > self.now);
         rest(announce_by.unwrap_or(Time::MAX), 1)
     }
 
@@ -187,7 +187,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Returns whether writes are waiting out the batching delay.
     pub(super) fn is_delaying_batch(&self) -> bool {
         let is_free = self.leads() && self.raw.raft.lead_transferee.is_none() && !self.is_writing();
-        is_free && self.gathering.seen > 0 && self.gathering.until() > self.now
+        is_free && self.batch_delay.seen > 0 && self.batch_delay.until() > self.now
     }
 
     /// Closes and proposes a batch if one is due.
@@ -197,12 +197,13 @@ impl<W, R: LogReader> Replica<W, R> {
         }
         let is_awaited = !self.from_peers.is_empty();
         let forwarded: usize = self.from_peers.iter().map(|theirs| theirs.commands.len()).sum();
-        self.gathering.saw(self.now, forwarded + self.pending.waiting());
-        if self.gathering.seen == 0 || self.gathering.until() > self.now {
+        self.batch_delay
+            .record_arrival(self.now, forwarded + self.pending.waiting());
+        if self.batch_delay.seen == 0 || self.batch_delay.until() > self.now {
             return;
         }
         let (mut bytes, mut writes) = (0, 0);
-        while bytes < limits::PROPOSED_BYTES_PER_TURN_MAX {
+        while bytes < limits::PROPOSED_BYTES_PER_STEP_MAX {
             let (commands, parts) = self.take_batch();
             if commands.is_empty() {
                 break;
@@ -217,7 +218,7 @@ impl<W, R: LogReader> Replica<W, R> {
                 break;
             }
         }
-        self.gathering.cut(self.now, writes, is_awaited);
+        self.batch_delay.cut(self.now, writes, is_awaited);
     }
 
     /// Returns whether every member can apply `command`. Logged commands are always applied, and an unknown one would
@@ -325,59 +326,59 @@ mod tests {
     use std::time::Duration;
 
     const NOW: Time = Duration::from_secs(5);
-    const LARGE: usize = limits::GATHER_FROM_WRITES;
+    const LARGE: usize = limits::BATCH_DELAY_FROM_WRITES;
 
     fn after(cuts: &[usize]) -> BatchDelay {
-        let mut gathering = BatchDelay::default();
+        let mut batch_delay = BatchDelay::default();
         for writes in cuts {
-            gathering.cut(NOW, *writes, false);
+            batch_delay.cut(NOW, *writes, false);
         }
-        gathering
+        batch_delay
     }
 
     #[test]
     fn no_batching_delay_after_small_batches() {
-        let mut gathering = after(&[LARGE - 1]);
-        gathering.saw(NOW, 1);
-        assert!(gathering.until() <= NOW);
-        let mut gathering = after(&[[LARGE].as_slice(), &[1; RECENT_BATCHES]].concat());
-        gathering.saw(NOW, 1);
+        let mut batch_delay = after(&[LARGE - 1]);
+        batch_delay.record_arrival(NOW, 1);
+        assert!(batch_delay.until() <= NOW);
+        let mut batch_delay = after(&[[LARGE].as_slice(), &[1; RECENT_BATCHES]].concat());
+        batch_delay.record_arrival(NOW, 1);
         assert!(
-            gathering.until() <= NOW,
+            batch_delay.until() <= NOW,
             "a large batch is forgotten after {RECENT_BATCHES} small ones"
         );
     }
 
     #[test]
     fn batch_waits_for_recent_size_while_writes_arrive() {
-        let mut gathering = after(&[LARGE, 1, 1]);
-        gathering.saw(NOW, 1);
-        assert_eq!(gathering.until(), NOW + limits::GATHER_GAP);
-        let later = NOW + limits::GATHER_GAP / 2;
-        gathering.saw(later, 1);
-        assert_eq!(gathering.until(), NOW + limits::GATHER_GAP, "no write arrived");
-        gathering.saw(later, 2);
-        assert_eq!(gathering.until(), later + limits::GATHER_GAP);
-        gathering.saw(later, LARGE);
-        assert!(gathering.until() <= later, "all expected writes arrived");
+        let mut batch_delay = after(&[LARGE, 1, 1]);
+        batch_delay.record_arrival(NOW, 1);
+        assert_eq!(batch_delay.until(), NOW + limits::BATCH_IDLE_GAP);
+        let later = NOW + limits::BATCH_IDLE_GAP / 2;
+        batch_delay.record_arrival(later, 1);
+        assert_eq!(batch_delay.until(), NOW + limits::BATCH_IDLE_GAP, "no write arrived");
+        batch_delay.record_arrival(later, 2);
+        assert_eq!(batch_delay.until(), later + limits::BATCH_IDLE_GAP);
+        batch_delay.record_arrival(later, LARGE);
+        assert!(batch_delay.until() <= later, "all expected writes arrived");
     }
 
     #[test]
     fn full_or_overdue_batch_closes() {
-        let mut gathering = after(&[10 * limits::GATHER_WRITES]);
-        gathering.saw(NOW, limits::GATHER_WRITES);
-        assert!(gathering.until() <= NOW);
-        gathering.saw(NOW + limits::GATHER_MAX, 1);
-        assert!(gathering.until() <= NOW + limits::GATHER_MAX);
+        let mut batch_delay = after(&[10 * limits::BATCH_TARGET_WRITES]);
+        batch_delay.record_arrival(NOW, limits::BATCH_TARGET_WRITES);
+        assert!(batch_delay.until() <= NOW);
+        batch_delay.record_arrival(NOW + limits::BATCH_DELAY_MAX, 1);
+        assert!(batch_delay.until() <= NOW + limits::BATCH_DELAY_MAX);
     }
 
     #[test]
     fn commit_is_piggybacked_only_on_frequent_local_batches() {
         let soon = limits::COMMIT_ANNOUNCE_DELAY_MAX / 2;
         let announce_by = |interval: Time, is_awaited| {
-            let mut gathering = after(&[1]);
-            gathering.cut(NOW + interval, 1, is_awaited);
-            gathering.announce_by()
+            let mut batch_delay = after(&[1]);
+            batch_delay.cut(NOW + interval, 1, is_awaited);
+            batch_delay.announce_by()
         };
         assert_eq!(announce_by(soon, false), NOW + soon + limits::COMMIT_ANNOUNCE_DELAY_MAX);
         assert_eq!(announce_by(soon, true), Time::ZERO, "a client of a follower waits");

@@ -26,13 +26,13 @@ use crate::limits;
 
 /// The kind of a read: a read index, a lease renewal or a remaining TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum ReadKind {
     Index,
     Renew(Vec<i64>),
     Remaining(i64),
 }
 
-impl Question {
+impl ReadKind {
     /// Returns the number of leases in the request, which is also the number of values in the response.
     pub fn leases(&self) -> usize {
         match self {
@@ -58,7 +58,7 @@ pub enum ReadOrigin<W> {
 
 /// A read or lease request that has no response yet.
 pub struct Read<W> {
-    pub question: Question,
+    pub question: ReadKind,
     pub origin: ReadOrigin<W>,
     /// When it arrived.
     pub since: Time,
@@ -99,7 +99,7 @@ impl<W> Reads<W> {
     /// Returns the reads of a member that starts: only its own, after which it serves.
     pub fn at_boot() -> Self {
         let boot = Read {
-            question: Question::Index,
+            question: ReadKind::Index,
             origin: ReadOrigin::Boot,
             since: Time::ZERO,
             deadline: Time::MAX,
@@ -126,10 +126,10 @@ impl<W> Reads<W> {
     }
 
     /// Returns whether a new `question` must be refused.
-    pub fn is_full_for(&self, question: &Question) -> bool {
+    pub fn is_full_for(&self, question: &ReadKind) -> bool {
         let reserved = match question {
-            Question::Renew(_) => 0,
-            Question::Index | Question::Remaining(_) => limits::READS_RESERVED_FOR_RENEWALS,
+            ReadKind::Renew(_) => 0,
+            ReadKind::Index | ReadKind::Remaining(_) => limits::READS_RESERVED_FOR_RENEWALS,
         };
         self.open() + reserved >= limits::READS_WAITING_MAX
     }
@@ -186,7 +186,7 @@ impl<W> Reads<W> {
 
     /// Moves the confirmed renewals that arrived up to `arrived_by` to `undecided`, where they do not wait for apply.
     pub fn take_renewals_from_apply(&mut self, arrived_by: Time) {
-        let is_due = |read: &mut Read<W>| matches!(read.question, Question::Renew(_)) && read.since <= arrived_by;
+        let is_due = |read: &mut Read<W>| matches!(read.question, ReadKind::Renew(_)) && read.since <= arrived_by;
         for (index, reads) in &mut self.confirmed {
             self.undecided
                 .extend(reads.extract_if(.., is_due).map(|read| (*index, read)));
@@ -224,7 +224,7 @@ impl<W> Reads<W> {
         );
         again.extend(std::mem::take(&mut self.undecided).into_iter().map(|(_, read)| read));
         for reads in self.confirmed.values_mut() {
-            again.extend(reads.extract_if(.., |read| read.question != Question::Index));
+            again.extend(reads.extract_if(.., |read| read.question != ReadKind::Index));
         }
         self.put_back(again)
     }

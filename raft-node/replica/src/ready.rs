@@ -140,7 +140,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.send(std::mem::take(&mut messages));
         }
         self.raw.advance_append_async(ready);
-        self.hand_out(committed, output);
+        self.queue_for_apply(committed, output);
         if must_sync || !self.disk.unpersisted.is_empty() {
             self.disk.unpersisted.push_back((number, self.now, messages));
             match installed {
@@ -188,7 +188,7 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn announce_commit(&mut self, output: &mut Output<W>) {
         let committed = self.raw.raft.raft_log.committed;
         let is_news = committed != self.announced_commit && committed == self.raw.raft.raft_log.last_index();
-        if !self.leads() || !is_news || self.is_delaying_batch() || self.gathering.announce_by() > self.now {
+        if !self.leads() || !is_news || self.is_delaying_batch() || self.batch_delay.announce_by() > self.now {
             return;
         }
         self.announced_commit = committed;
@@ -199,7 +199,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    pub(super) fn hand_out(&mut self, entries: Vec<Entry>, output: &mut Output<W>) {
+    pub(super) fn queue_for_apply(&mut self, entries: Vec<Entry>, output: &mut Output<W>) {
         for entry in entries {
             assert_eq!(
                 entry.index,

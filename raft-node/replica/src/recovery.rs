@@ -15,7 +15,7 @@ use crate::{
 
 /// Returns the new start of the log and its hard state if a crash interrupted a snapshot installation. The state is
 /// switched first, and the log must follow.
-pub fn behind_installation(found: &Recovered) -> Option<(EntryId, HardState)> {
+pub fn log_start_after_install(found: &Recovered) -> Option<(EntryId, HardState)> {
     let intent = found.install_intent.as_ref()?;
     let at = EntryId {
         index: intent.index,
@@ -57,7 +57,7 @@ pub fn replay<R: LogReader, E: Engine>(
     let commit = found.hard_state.commit;
     let mut next = applied + 1;
     while next <= commit {
-        let entries = reader.entries(next, commit + 1, limits::COMMITTED_BYTES_PER_TURN_MAX);
+        let entries = reader.entries(next, commit + 1, limits::COMMITTED_BYTES_PER_READY_MAX);
         next += entries.len() as u64;
         let entries: Vec<LogEntry> = entries.into_iter().map(to_apply).collect();
         for batch in entries.chunk_by(|a, b| !a.changes_members && !b.changes_members) {

@@ -19,7 +19,7 @@ use proto::node::{CommandBatch, command::Op};
 use super::{
     Time,
     lessor::Renewal,
-    reads::{Question, Read, ReadOrigin},
+    reads::{Read, ReadKind, ReadOrigin},
     replica::Replica,
 };
 use crate::{limits, log::LogReader};
@@ -60,8 +60,8 @@ impl UnappliedLeases {
 
 impl<W, R: LogReader> Replica<W, R> {
     /// Extends the leases of a renewal that has just arrived, so that they cannot expire while it waits.
-    pub(super) fn extend_on_arrival(&mut self, question: &Question) {
-        if let Question::Renew(ids) = question
+    pub(super) fn extend_on_arrival(&mut self, question: &ReadKind) {
+        if let ReadKind::Renew(ids) = question
             && self.leads()
             && !kv::mutants::is("renewals-wait-for-apply")
         {
@@ -73,7 +73,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     /// Responds to a confirmed renewal, or queues it again while one of its leases is undecided.
     pub(super) fn renew(&mut self, index: u64, read: Read<W>) {
-        let Question::Renew(ids) = &read.question else { return };
+        let ReadKind::Renew(ids) = &read.question else { return };
         let applied = self.raw.raft.raft_log.applied;
         let renew = |id: &i64| match self.lessor.renew(*id, self.now) {
             _ if self.unapplied_leases.may_change(*id, applied, index) => LEASE_UNDECIDED,

@@ -17,12 +17,12 @@ use super::{
     Answer, Input, Outgoing, Output, RaftStatus, Role, Time,
     checkpoints::Checkpoints,
     election::Stagger,
-    leadership::Leaders,
+    leadership::LeadershipState,
     lessor::Lessor,
     members::{Members, conf_state},
     pending::{Failed, Pending, Waiting},
     proposals::{BatchDelay, FromPeer},
-    reads::{Question, Read, ReadOrigin, Reads},
+    reads::{Read, ReadKind, ReadOrigin, Reads},
     ready::{OnDisk, Unapplied},
     renewals::UnappliedLeases,
     snapshot::Snapshots,
@@ -73,7 +73,7 @@ pub struct Replica<W, R: LogReader> {
     pub(super) frames: Vec<Outgoing>,
     /// Forwarded writes that wait to be batched.
     pub(super) from_peers: VecDeque<FromPeer>,
-    pub(super) gathering: BatchDelay,
+    pub(super) batch_delay: BatchDelay,
     pub(super) answers: Vec<(W, Answer)>,
     pub(super) status: RaftStatus,
     next_request: u64,
@@ -85,7 +85,7 @@ pub struct Replica<W, R: LogReader> {
     pub(super) wall_clock_ms: u64,
     pub(super) disk: OnDisk,
     pub(super) announced_commit: u64,
-    pub(super) leaders: Leaders<W>,
+    pub(super) leaders: LeadershipState<W>,
     /// Whether the response to the last heartbeat was skipped.
     pub(super) skipped_heartbeat_reply: bool,
     pub(super) now: Time,
@@ -115,10 +115,10 @@ impl<W, R: LogReader> Replica<W, R> {
         let leases: Vec<(i64, i64)> = leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
         lessor.replace(&leases, Time::ZERO);
         let is_alone = conf_state(&members.table.members).voters == [config.id];
-        let leaders = Leaders {
+        let leaders = LeadershipState {
             vacancy: is_alone.then(|| Vacancy::new(raw.raft.term, Time::ZERO, 0, 1, timing)),
             last_elected: (0, raw.raft.term),
-            ..Leaders::default()
+            ..LeadershipState::default()
         };
         Self {
             id: config.id,
@@ -136,7 +136,7 @@ impl<W, R: LogReader> Replica<W, R> {
             unapplied: Unapplied::behind(applied),
             frames: Vec::new(),
             from_peers: VecDeque::new(),
-            gathering: BatchDelay::default(),
+            batch_delay: BatchDelay::default(),
             answers: Vec::new(),
             status: RaftStatus::default(),
             next_request: config.seed,
@@ -184,9 +184,9 @@ impl<W, R: LogReader> Replica<W, R> {
                 waiter,
                 deadline,
             } => self.propose(command, waiter, deadline),
-            Input::Read { waiter, deadline } => self.read(Question::Index, waiter, deadline),
-            Input::LeaseRenew { ids, waiter, deadline } => self.read(Question::Renew(ids), waiter, deadline),
-            Input::LeaseRemaining { id, waiter, deadline } => self.read(Question::Remaining(id), waiter, deadline),
+            Input::Read { waiter, deadline } => self.read(ReadKind::Index, waiter, deadline),
+            Input::LeaseRenew { ids, waiter, deadline } => self.read(ReadKind::Renew(ids), waiter, deadline),
+            Input::LeaseRemaining { id, waiter, deadline } => self.read(ReadKind::Remaining(id), waiter, deadline),
             Input::MoveLeader {
                 target,
                 waiter,
@@ -356,7 +356,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.check_majority();
         }
         self.campaign_if_due();
-        self.watch_disk();
+        self.check_disk_stall();
         self.expire(self.now);
         self.abandon_if_leaderless();
         self.resend_reads();
@@ -367,7 +367,7 @@ impl<W, R: LogReader> Replica<W, R> {
             let before = self
                 .now
                 .saturating_sub(self.timing.scaled(limits::FORMER_LEADER_SILENCE));
-            let failed = self.pending.expire_doubted(before, self.raw.raft.term);
+            let failed = self.pending.expire_in_doubt(before, self.raw.raft.term);
             self.fail(failed);
         }
     }
@@ -409,7 +409,7 @@ impl<W, R: LogReader> Replica<W, R> {
         });
     }
 
-    fn read(&mut self, question: Question, waiter: W, deadline: Time) {
+    fn read(&mut self, question: ReadKind, waiter: W, deadline: Time) {
         self.extend_on_arrival(&question);
         if self.reads.is_full_for(&question) {
             self.answers

@@ -82,7 +82,7 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leaders.resigned = (from, term);
         if from == self.leader() && term == self.raw.raft.term && !self.leads() {
             // It has responded to every request that it received, and will never receive the rest.
-            let silence = limits::FORMER_LEADER_SILENCE.saturating_sub(limits::RESIGNED_ANSWERS_WITHIN);
+            let silence = limits::FORMER_LEADER_SILENCE.saturating_sub(limits::RESIGNED_RESPONSES_WITHIN);
             let silence = self.timing.scaled(silence);
             self.leaders.heard_at = self.now.saturating_sub(silence);
             self.leader_is_lost();

@@ -47,7 +47,7 @@ fn founders() -> Membership {
     };
     Membership {
         version: proto::CLUSTER_VERSION,
-        ..founding(7, IDS.map(member).into())
+        ..initial_membership(7, IDS.map(member).into())
     }
 }
 
@@ -807,16 +807,16 @@ fn only_heartbeat_responses_are_classified_as_such() {
             body: Some(Body::Raft(bytes)),
         }
     };
-    assert!(is_heartbeat_answer(&frame(MessageType::MsgHeartbeatResponse)));
+    assert!(is_heartbeat_response_frame(&frame(MessageType::MsgHeartbeatResponse)));
     for other in [
         MessageType::MsgHeartbeat,
         MessageType::MsgAppendResponse,
         MessageType::MsgHup,
         MessageType::MsgReadIndexResp,
     ] {
-        assert!(!is_heartbeat_answer(&frame(other)), "{other:?}");
+        assert!(!is_heartbeat_response_frame(&frame(other)), "{other:?}");
     }
-    assert!(!is_heartbeat_answer(&PeerFrame {
+    assert!(!is_heartbeat_response_frame(&PeerFrame {
         body: Some(Body::Ping(9))
     }));
 }

@@ -23,7 +23,7 @@ pub fn check_advertised(
     own: &[Url],
     resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>,
 ) -> Result<(), StartError> {
-    let why = match are_same_places(listed, own, resolve) {
+    let why = match are_same_addresses(listed, own, resolve) {
         Ok(true) => return Ok(()),
         Ok(false) => String::new(),
         Err(why) => format!(" ({why})"),
@@ -36,7 +36,7 @@ pub fn check_advertised(
 }
 
 /// Returns whether two lists of URLs refer to the same addresses. Fails if a host name cannot be resolved.
-pub fn are_same_places(
+pub fn are_same_addresses(
     some: &[Url],
     others: &[Url],
     resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>,

@@ -68,7 +68,7 @@ const SECTIONS: &[Section] = &[
 /// The flag values and log notes from a configuration file.
 #[derive(Debug, Default)]
 pub struct FromFile {
-    pub values: flags::Given,
+    pub values: flags::FlagMap,
     pub notes: Vec<LogNote>,
 }
 

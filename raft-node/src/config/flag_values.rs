@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use host::{Cause, ListenSocket, ListenUrl, StartError, Url, url};
 
-use super::{Effect, FLAGS, checks, flags::Value, nearest::meant, values};
+use super::{Effect, FLAGS, checks, flags::Value, nearest::suggestion, values};
 
 /// Flags that also accept Unix sockets.
 const FOR_CLIENTS: [&str; 2] = ["listen-client-urls", "listen-client-http-urls"];
@@ -101,5 +101,5 @@ fn one_of(given: &str, words: &[&str]) -> String {
         [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),
         _ => words.concat(),
     };
-    format!("{needed} is needed{}", meant(given, words.iter().copied()))
+    format!("{needed} is needed{}", suggestion(given, words.iter().copied()))
 }

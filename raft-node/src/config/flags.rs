@@ -11,7 +11,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use host::{Cause, StartError};
 
 use super::table::{Effect, FLAGS, Flag};
-use super::{LogNote, checks, file, nearest::meant, values};
+use super::{LogNote, checks, file, nearest::suggestion, values};
 
 /// A flag's text and where it came from.
 #[derive(Clone, Debug)]
@@ -24,12 +24,12 @@ pub struct Value {
 }
 
 /// Values by flag name.
-pub type Given = BTreeMap<&'static str, Value>;
+pub type FlagMap = BTreeMap<&'static str, Value>;
 
 /// The action that the command line requests.
 pub enum ParsedArgs {
-    Run { values: Given, notes: Vec<LogNote> },
-    Check { values: Given, notes: Vec<LogNote> },
+    Run { values: FlagMap, notes: Vec<LogNote> },
+    Check { values: FlagMap, notes: Vec<LogNote> },
     Help(String),
     Version,
 }
@@ -77,7 +77,7 @@ pub fn read(
     Ok(ParsedArgs::Run { values: given, notes })
 }
 
-fn on_command_line(matches: &ArgMatches) -> Given {
+fn on_command_line(matches: &ArgMatches) -> FlagMap {
     let given = FLAGS.iter().filter_map(|flag| {
         let texts: Vec<&str> = matches.get_many::<String>(flag.name)?.map(String::as_str).collect();
         let text = texts.join(",");
@@ -89,7 +89,7 @@ fn on_command_line(matches: &ArgMatches) -> Given {
 }
 
 /// Returns the path of the configuration file, if one is set.
-fn config_file(given: &Given, env: &[(String, String)]) -> Option<String> {
+fn config_file(given: &FlagMap, env: &[(String, String)]) -> Option<String> {
     let flag = given.get("config-file").map(|value| &value.text);
     let variable = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
     let mut named = flag.into_iter().chain(variable.map(|(_, path)| path));
@@ -97,7 +97,7 @@ fn config_file(given: &Given, env: &[(String, String)]) -> Option<String> {
 }
 
 /// Returns the flags and variables that are ignored because there is a configuration file.
-fn ignored(given: &Given, env: &[(String, String)]) -> Vec<String> {
+fn ignored(given: &FlagMap, env: &[(String, String)]) -> Vec<String> {
     let flags = given.values().map(|value| &value.origin);
     let set = env.iter().filter(|(_, text)| !text.is_empty());
     let all = flags.chain(set.map(|(name, _)| name));
@@ -206,10 +206,10 @@ fn usage(error: &clap::Error) -> StartError {
     }
     if error.kind() == ErrorKind::UnknownArgument && arg.starts_with('-') {
         let names: Vec<String> = FLAGS.iter().map(|flag| format!("--{}", flag.name)).collect();
-        let meant = meant(&arg, names.iter().map(String::as_str));
-        let text = match &*meant {
+        let suggestion = suggestion(&arg, names.iter().map(String::as_str));
+        let text = match &*suggestion {
             "" => format!("{arg} is not a dipper flag. See 'dipper --help'."),
-            meant => format!("{arg} is not a dipper flag{meant}"),
+            suggestion => format!("{arg} is not a dipper flag{suggestion}"),
         };
         return StartError::new(Cause::UnknownFlag, text);
     }
@@ -217,7 +217,7 @@ fn usage(error: &clap::Error) -> StartError {
     StartError::new(Cause::UnknownArgument, text)
 }
 
-fn add_variables(given: &mut Given, env: Vec<(String, String)>) -> Result<Vec<LogNote>, StartError> {
+fn add_variables(given: &mut FlagMap, env: Vec<(String, String)>) -> Result<Vec<LogNote>, StartError> {
     let names: BTreeMap<String, &'static str> = FLAGS
         .iter()
         .flat_map(|flag| flag.names().map(|name| (variable(name), flag.name)))

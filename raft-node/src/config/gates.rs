@@ -3,7 +3,7 @@
 //! Only `InitialCorruptCheck` has an effect. The others are listed so that a name that etcd rejects is also rejected
 //! here.
 
-use super::{LogNote, nearest::meant, values::switch};
+use super::{LogNote, nearest::suggestion, values::switch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -53,7 +53,7 @@ pub fn read(text: &str) -> Result<Gates, String> {
         let name = name.trim();
         let known = GATES.iter().map(|gate| gate.name).chain(["AllAlpha", "AllBeta"]);
         if !known.clone().any(|known| known == name) {
-            return Err(format!("unrecognized feature gate: {name}{}", meant(name, known)));
+            return Err(format!("unrecognized feature gate: {name}{}", suggestion(name, known)));
         }
         let is_on = switch(value.trim()).map_err(|why| format!("{name}: {why}"))?;
         said.push((name.to_owned(), is_on));

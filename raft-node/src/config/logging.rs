@@ -8,7 +8,7 @@ use host::StartError;
 use serde_json::Value as Json;
 use slog::Level;
 
-use super::{checks::bad_value, flag_values::Values, nearest::meant, values::switch};
+use super::{checks::bad_value, flag_values::Values, nearest::suggestion, values::switch};
 
 /// A destination of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Rotation {
 
 /// The logging configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogTo {
+pub struct LogConfig {
     pub level: Level,
     pub format: LogFormat,
     pub outputs: Vec<LogOutput>,
@@ -62,7 +62,7 @@ const LEVELS: &[(&str, Level)] = &[
 ];
 
 /// Parses the logging flags.
-pub fn log_to(values: &Values) -> Result<LogTo, StartError> {
+pub fn log_to(values: &Values) -> Result<LogConfig, StartError> {
     let level = values.choose("log-level", LEVELS)?;
     let is_debug = values.read("debug", switch)? && !values.get("log-level").given;
     let outputs = values.read("log-outputs", outputs)?;
@@ -76,7 +76,7 @@ pub fn log_to(values: &Values) -> Result<LogTo, StartError> {
     } else {
         None
     };
-    Ok(LogTo {
+    Ok(LogConfig {
         level: if is_debug { Level::Debug } else { level },
         format: values.choose(
             "log-format",
@@ -98,7 +98,7 @@ fn outputs(text: &str) -> Result<Vec<LogOutput>, String> {
             // A misspelled keyword must not be taken for a file name.
             word => {
                 let needed = "default, stderr, stdout or the path of a file, with a / or a . in it, is needed";
-                return Err(format!("{needed}{}", meant(word, ["default", "stderr", "stdout"])));
+                return Err(format!("{needed}{}", suggestion(word, ["default", "stderr", "stdout"])));
             }
         };
         if !outputs.contains(&output) {

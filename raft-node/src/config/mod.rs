@@ -1,7 +1,7 @@
 //! A member's configuration, parsed once from etcd's flags and `ETCD_*` variables, or from a configuration file.
 //!
 //! `Config::parse` opens only the configuration file, resolves no names and prints nothing. Checks that need DNS are in
-//! [`Config::check_places`], and checks of the directories are in `data_dir`.
+//! [`Config::check_advertised_urls`], and checks of the directories are in `data_dir`.
 
 mod advertised;
 mod checks;
@@ -43,10 +43,10 @@ use host::{
     initial_cluster,
 };
 
-pub use self::advertised::{are_same_places, look_up, resolve};
+pub use self::advertised::{are_same_addresses, look_up, resolve};
 use self::flag_values::Values;
 use self::flags::ParsedArgs;
-pub use self::logging::{LogFormat, LogOutput, LogTo, Rotation};
+pub use self::logging::{LogConfig, LogFormat, LogOutput, Rotation};
 pub use self::table::{Effect, FLAGS, Flag};
 pub use self::values::Retention;
 pub use self::warnings::LogNote;
@@ -145,7 +145,7 @@ pub struct Config {
     pub slow: Slow,
     /// `None` disables tracing.
     pub tracing: Option<tracing::Settings>,
-    pub log: LogTo,
+    pub log: LogConfig,
 }
 
 /// The action that the command line requests.
@@ -181,7 +181,10 @@ impl Config {
         }
     }
 
-    fn with_notes(mut values: flags::Given, mut notes: Vec<LogNote>) -> Result<(Box<Self>, Vec<LogNote>), StartError> {
+    fn with_notes(
+        mut values: flags::FlagMap,
+        mut notes: Vec<LogNote>,
+    ) -> Result<(Box<Self>, Vec<LogNote>), StartError> {
         notes.extend(replaced::replace(&mut values));
         let values = Values(values);
         let config = Box::new(Self::from_values(&values)?);
@@ -214,7 +217,7 @@ impl Config {
 
     /// Fails if `--initial-cluster` lists this member at other addresses than it advertises. `resolve` looks up a host
     /// name, and is called only if the URLs differ as text.
-    pub fn check_places(&self, resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<(), StartError> {
+    pub fn check_advertised_urls(&self, resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<(), StartError> {
         advertised::check_advertised(
             &self.name,
             &self.own().peer_urls,
@@ -280,8 +283,8 @@ impl Config {
                 || values.read("feature-gates", gates::read)?.is_on("InitialCorruptCheck"),
             backups: backups(values)?,
             archive: archive(values)?,
-            client_tls: tls::terms(values, Side::Clients)?,
-            peer_tls: tls::terms(values, Side::Peers)?,
+            client_tls: tls::settings(values, Side::Clients)?,
+            peer_tls: tls::settings(values, Side::Peers)?,
             auth_token: values.read("auth-token", signing::signing)?,
             auth_token_ttl: Duration::from_secs(values.bounded("auth-token-ttl", 1, u64::from(u32::MAX))?),
             bcrypt_cost: values.bounded("bcrypt-cost", 4, 31)? as u32,

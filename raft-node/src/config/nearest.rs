@@ -24,7 +24,7 @@ pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
 }
 
 /// Returns `; did you mean ...?` for the end of an error message, or an empty string.
-pub fn meant<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+pub fn suggestion<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     nearest(word, known).map_or_else(String::new, |near| format!("; did you mean {near}?"))
 }
 
@@ -49,7 +49,7 @@ mod tests {
         ] {
             assert_eq!(nearest(word, known), near, "{word}");
         }
-        assert_eq!(meant("nam", known), "; did you mean name?");
-        assert_eq!(meant("", known), "");
+        assert_eq!(suggestion("nam", known), "; did you mean name?");
+        assert_eq!(suggestion("", known), "");
     }
 }

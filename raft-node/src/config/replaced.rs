@@ -5,7 +5,7 @@
 
 use super::{
     LogNote,
-    flags::{Given, Value},
+    flags::{FlagMap, Value},
     table::FLAGS,
     values,
 };
@@ -24,7 +24,7 @@ const BOUNDS: &[(&str, u64, u64)] = &[
 ];
 
 /// Replaces out-of-range values and returns a log note for each.
-pub fn replace(values: &mut Given) -> Vec<LogNote> {
+pub fn replace(values: &mut FlagMap) -> Vec<LogNote> {
     let mut notes = Vec::new();
     for (name, least, most) in BOUNDS {
         let Some(value) = values.get_mut(name) else { continue };

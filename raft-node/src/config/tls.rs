@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Returns the TLS settings of one side, or `None` if it has no certificate.
-pub fn terms(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartError> {
+pub fn settings(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartError> {
     let flag = |client: &'static str, peer: &'static str| match side {
         Side::Clients => client,
         Side::Peers => peer,

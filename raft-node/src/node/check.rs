@@ -40,7 +40,7 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
 fn initial_cluster(config: &Config) -> Result<String, StartError> {
     let mut config = config.clone();
     config.discover(|name| NameServers::of_system().srv(name), resolve)?;
-    config.check_places(resolve)?;
+    config.check_advertised_urls(resolve)?;
     let names: Vec<&str> = config
         .initial_cluster
         .iter()

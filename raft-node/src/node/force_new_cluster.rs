@@ -25,7 +25,7 @@ pub fn is_due(
     (tls, logger): (Option<&Arc<Tls>>, &Logger),
 ) -> Result<bool, StartError> {
     if !config.force_new_cluster || data_dir.is_new {
-        data_dir.note_forced(false)?;
+        data_dir.record_forced(false)?;
         return Ok(false);
     }
     if data_dir.was_forced() {
@@ -35,7 +35,7 @@ pub fn is_due(
         );
         return Ok(false);
     }
-    check_majority_is_gone(known, data_dir.member, tls)?;
+    check_quorum_is_lost(known, data_dir.member, tls)?;
     Ok(true)
 }
 
@@ -47,7 +47,7 @@ pub fn all_committed(found: &Recovered) -> Recovered {
 }
 
 /// Makes this member the only one, and reports what may be lost.
-pub fn go_on(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger) -> Result<(), StartError> {
+pub fn force(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger) -> Result<(), StartError> {
     let known = Arc::clone(store.membership());
     let others = known.members.iter().map(|member| MemberId(member.id));
     let others: Vec<String> = others
@@ -65,10 +65,10 @@ pub fn go_on(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger
     eprintln!("dipper: {said}");
     warn!(logger, "{}", said);
     store.keep_only(data_dir.member.0);
-    data_dir.note_forced(true)
+    data_dir.record_forced(true)
 }
 
-fn check_majority_is_gone(known: &Membership, own: MemberId, tls: Option<&Arc<Tls>>) -> Result<(), StartError> {
+fn check_quorum_is_lost(known: &Membership, own: MemberId, tls: Option<&Arc<Tls>>) -> Result<(), StartError> {
     let others = || known.voters().filter(|voter| voter.id != own.0);
     let urls: Vec<String> = others().flat_map(|voter| voter.peer_urls.clone()).collect();
     let live: Vec<String> = request_members(&urls, tls)
@@ -79,7 +79,7 @@ fn check_majority_is_gone(known: &Membership, own: MemberId, tls: Option<&Arc<Tl
         .filter_map(|voter| voter.peer_urls.iter().find(|url| live.contains(url)).cloned())
         .collect();
     if !answering.is_empty() && answering.len() + 1 > known.voters().count() / 2 {
-        return Err(StartError::majority_lives(&answering));
+        return Err(StartError::quorum_reachable(&answering));
     }
     Ok(())
 }

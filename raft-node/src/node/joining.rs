@@ -14,7 +14,7 @@ use std::{
 use api::tls::Tls;
 use host::{
     Cause, ClusterId, MemberId, StartError, Url,
-    data_dir::{DataDir, Newcomer},
+    data_dir::{DataDir, NewIdentity},
     limits::STARTUP_REQUEST_TIMEOUT,
 };
 use serde_json::Value;
@@ -22,7 +22,7 @@ use slog::{Logger, info, warn};
 
 use super::{Node, others::fan_out};
 use crate::{
-    config::{Config, are_same_places, resolve},
+    config::{Config, are_same_addresses, resolve},
     limits,
     peer::{Page, PeerUrls, ask_within},
 };
@@ -39,8 +39,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn newcomer(&self) -> Newcomer {
-        Newcomer {
+    pub(super) fn newcomer(&self) -> NewIdentity {
+        NewIdentity {
             cluster: self.id,
             member: self.own,
         }
@@ -103,7 +103,7 @@ impl JoinUrls {
         Err(NotFound { why, is_unlisted })
     }
 
-    /// Repeats [`Self::ask`] for [`limits::JOIN_ASK_MAX`]. A request in flight is never cut short.
+    /// Repeats [`Self::ask`] for [`limits::JOIN_TIMEOUT`]. A request in flight is never cut short.
     fn ask_with_retries(&self, logger: &Logger) -> Result<Cluster, NotFound> {
         let began = Instant::now();
         loop {
@@ -112,12 +112,12 @@ impl JoinUrls {
                     info!(logger, "joining a cluster"; "cluster" => %cluster.id, "member" => %cluster.own);
                     return Ok(cluster);
                 }
-                Err(failure) if began.elapsed() + limits::JOIN_ASK_EVERY >= limits::JOIN_ASK_MAX => {
+                Err(failure) if began.elapsed() + limits::JOIN_RETRY_EVERY >= limits::JOIN_TIMEOUT => {
                     return Err(failure);
                 }
                 Err(failure) => warn!(logger, "cannot join the cluster yet"; "error" => failure.why),
             }
-            thread::sleep(limits::JOIN_ASK_EVERY);
+            thread::sleep(limits::JOIN_RETRY_EVERY);
         }
     }
 }
@@ -185,7 +185,7 @@ fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAdd
             .iter()
             .map(|url| Url::parse(url, "the list of members"));
         let is_same = match urls.collect::<Result<Vec<_>, _>>() {
-            Ok(urls) => are_same_places(&urls, own, &resolve),
+            Ok(urls) => are_same_addresses(&urls, own, &resolve),
             Err(error) => Err(error.to_string()),
         };
         is_same.unwrap_or_else(|why| {
@@ -231,7 +231,7 @@ fn listed(body: &str) -> Option<Vec<Listed>> {
 /// change in the meantime.
 pub async fn follow(node: Arc<Node>, urls: JoinUrls) {
     while node.published.members.borrow().members.is_empty() {
-        tokio::time::sleep(limits::JOIN_ASK_EVERY).await;
+        tokio::time::sleep(limits::JOIN_RETRY_EVERY).await;
         let asked = urls.clone();
         let answer = tokio::task::spawn_blocking(move || asked.ask()).await;
         // The first snapshot may have come meanwhile.

@@ -20,15 +20,15 @@ const DRAIN_POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// The reason why a member exits without being signaled.
 #[derive(Debug)]
-pub enum Ending {
+pub enum ExitReason {
     /// A fatal error occurred.
-    Broken(FatalError),
+    Fatal(FatalError),
     /// The member was removed. The text names the source of that information.
     Removed(String),
     /// The member must drain and leave the cluster.
     Dismissed,
     /// The member's state is corrupt, and the others continue without it.
-    GivenUp(String),
+    Corrupt(String),
 }
 
 impl Node {
@@ -44,7 +44,7 @@ impl Node {
         if members.wait_for(is_removed).await.is_err() {
             std::future::pending::<()>().await;
         }
-        sleep(limits::REMOVAL_TOLD_WITHIN).await;
+        sleep(limits::REMOVAL_CONFIRM_TIMEOUT).await;
     }
 
     /// Resolves when this member is marked as draining and must leave the cluster.
@@ -63,7 +63,7 @@ impl Node {
             sleep(LEAVE_EVERY).await;
         }
         let mut removed = self.published.removed.subscribe();
-        drop(timeout(limits::REMOVAL_TOLD_WITHIN, removed.wait_for(Option::is_some)).await);
+        drop(timeout(limits::REMOVAL_CONFIRM_TIMEOUT, removed.wait_for(Option::is_some)).await);
         info!(self.logger, "left the cluster");
     }
 

@@ -189,7 +189,7 @@ pub fn peer_page(path: &str, view: &View, node: Option<Arc<Node>>) -> Option<Str
     match path {
         page if page.starts_with(usage::PAGE) => usage::page(&*node?, view, page),
         page if page.starts_with(token_clocks::PAGE) => token_clocks::page(&*node?, page),
-        looks::PAGE => node.map(|node| node.look_page()),
+        status_samples::PAGE => node.map(|node| node.status_page()),
         "/version" => Some(
             json!({"etcdserver": proto::ETCD_VERSION, "etcdcluster": proto::ETCD_CLUSTER_VERSION,
                 "storage": proto::ETCD_CLUSTER_VERSION})

@@ -17,9 +17,9 @@ use host::{
 use kv::{RocksEngine, Store, engine::FileError};
 use proto::node::Membership;
 use replica::{
-    Replica, ReplicaConfig, behind_installation, founding,
+    Replica, ReplicaConfig, initial_membership,
     log::{Log, rocks::RocksLog},
-    replay,
+    log_start_after_install, replay,
 };
 use slog::{Logger, info, warn};
 
@@ -55,7 +55,7 @@ pub(super) struct Storage {
 
 impl Storage {
     pub(super) fn open(config: &Config, data_dir: DataDir, logger: &Logger) -> Result<Self, StartError> {
-        let disks = make_room(&data_dir)?;
+        let disks = free_space(&data_dir)?;
         let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
         let store = state_directory.open_store().map_err(StartError::of_state)?;
         Ok(Self {
@@ -127,10 +127,10 @@ pub(super) fn open(
         warn!(logger, "discarded a torn write at the end of the log: it was never acknowledged"; "bytes" => cut);
     }
     let (before, began) = (store.applied().index, Instant::now());
-    data_dir.format.keep_up_with(store.membership().version);
+    data_dir.format.raise_for_cluster_version(store.membership().version);
     let apply = |store: &mut Store<_>, entries: &[_]| {
         store.apply(entries);
-        data_dir.format.keep_up_with(store.membership().version);
+        data_dir.format.raise_for_cluster_version(store.membership().version);
     };
     let goes_on_alone = force_new_cluster::is_due(config, &data_dir, store.membership(), (tls, logger))?;
     let found = if goes_on_alone {
@@ -142,7 +142,7 @@ pub(super) fn open(
     info!(logger, "replayed the log"; "from" => before, "to" => store.applied().index,
         "took_ms" => began.elapsed().as_millis() as u64);
     if goes_on_alone {
-        force_new_cluster::go_on(&data_dir, &mut store, logger)?;
+        force_new_cluster::force(&data_dir, &mut store, logger)?;
     }
     check_state(config, &data_dir, &store)?;
     let replica_config = replica_config(data_dir.member, config, logger);
@@ -172,7 +172,7 @@ pub(super) fn open(
 fn check_state(config: &Config, data_dir: &DataDir, store: &Store<RocksEngine>) -> Result<(), StartError> {
     let view = store.view();
     if view.is_given_up(data_dir.member.0) {
-        return Err(StartError::new(Cause::DamagedFile, integrity::given_up()));
+        return Err(StartError::new(Cause::DamagedFile, integrity::corrupt_exit_reason()));
     }
     if config.initial_corrupt_check && !view.are_rows_sound(|| {}) {
         let text = format!(
@@ -210,7 +210,7 @@ fn open_files(
         arriving.as_deref(),
     )
     .map_err(StartError::of_state)?;
-    if let (Some(directory), Some((at, hard_state))) = (arriving, behind_installation(log.recovered())) {
+    if let (Some(directory), Some((at, hard_state))) = (arriving, log_start_after_install(log.recovered())) {
         info!(logger, "finishing the installation of a snapshot"; "index" => at.index);
         state_directory.finish(&directory).map_err(StartError::of_state)?;
         log.reset(at, &hard_state);
@@ -237,20 +237,20 @@ fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
 }
 
 /// Removes obsolete files before the databases are opened, which may need the space.
-fn make_room(data_dir: &DataDir) -> Result<Disks, StartError> {
+fn free_space(data_dir: &DataDir) -> Result<Disks, StartError> {
     let refused =
         |error: io::Error| StartError::refused(&FileError::refused(&data_dir.kv, "freeing space in it", &error));
     StateDirectory::remove_leftovers(&data_dir.kv).map_err(refused)?;
     let disks = Disks::find(&data_dir.kv, &data_dir.raft).map_err(refused)?;
     if disks.is_short() {
-        StateDirectory::remove_arrivals(&data_dir.kv).map_err(refused)?;
+        StateDirectory::remove_partial_snapshots(&data_dir.kv).map_err(refused)?;
     }
     Ok(disks)
 }
 
 /// Returns the initial membership that the flags describe.
 fn membership(config: &Config) -> Membership {
-    founding(
+    initial_membership(
         config.cluster_id().0,
         config.initial_cluster.iter().map(InitialMember::entry).collect(),
     )

@@ -13,12 +13,12 @@ use super::Node;
 use crate::peer::ask;
 
 /// A peer to send requests to.
-pub struct Other<'a> {
+pub struct Peer<'a> {
     member: &'a Member,
     tls: Option<&'a Arc<Tls>>,
 }
 
-impl Other<'_> {
+impl Peer<'_> {
     /// Fetches `path` from the first peer URL that responds. Blocks, with a short timeout.
     pub fn page(&self, path: &str) -> Result<String, String> {
         let mut why = "it has no peer URLs".to_owned();
@@ -34,16 +34,16 @@ impl Other<'_> {
 
 impl Node {
     /// Runs `request` for all peers concurrently, so that one that hangs does not delay the other requests.
-    pub async fn ask_others<T: Send + 'static>(
+    pub async fn request_from_peers<T: Send + 'static>(
         &self,
-        request: impl Fn(&Other<'_>) -> Result<T, String> + Send + Sync + 'static,
+        request: impl Fn(&Peer<'_>) -> Result<T, String> + Send + Sync + 'static,
     ) -> BTreeMap<u64, Result<T, String>> {
         let (own, tls) = (self.identity.member_id, self.certificates.peers.clone());
         let mut others = self.latest().membership().members.clone();
         others.retain(|member| member.id != own);
         let to_member = move |member: &Member| {
             let tls = tls.as_ref();
-            request(&Other { member, tls })
+            request(&Peer { member, tls })
         };
         let collect = move || {
             let responses = fan_out(others, to_member);

@@ -22,7 +22,7 @@ use arc_swap::ArcSwapOption;
 use host::{
     Cause, MemberId, StartError,
     backup::Backups,
-    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, Newcomer, UnusedDir},
+    data_dir::{DataDir, DataDirLock, Incarnation, KnownPeers, NewIdentity, UnusedDir},
     disks::Disks,
     state_directory::StateDirectory,
 };
@@ -36,11 +36,12 @@ use tokio::{
 use super::{
     Certificates, Node, Running, joining,
     listen::{bind, sockets},
-    looks::Looks,
     lookups::Lookups,
     opening::{Opened, Storage, open},
-    request_limits, tasks,
-    usage::Lookers,
+    request_limits,
+    status_samples::StatusSamples,
+    tasks,
+    usage::UsageSubscribers,
 };
 use crate::{
     config::{ClusterState, Config},
@@ -84,7 +85,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     };
     let mut joined = None;
     let newcomer = || match config.initial_cluster_state {
-        ClusterState::New => Ok(Newcomer {
+        ClusterState::New => Ok(NewIdentity {
             cluster: config.cluster_id(),
             member: config.member_id(),
         }),
@@ -151,7 +152,7 @@ impl Prepared {
             listeners.client_sockets,
         );
         let server = serve_clients(&node, &background, (clients, config.web.clone()), listeners.pages)?;
-        let found = tasks::Found {
+        let found = tasks::StartupResults {
             disks: core.disks,
             log,
             has_founded,
@@ -322,8 +323,8 @@ impl Core {
             blocking_permits: Arc::new(Semaphore::new(limits::BLOCKING_WAITING_MAX)),
             lookups: Lookups::new(background.handle().clone()),
             peers: Arc::clone(&self.peers),
-            looks: Looks::default(),
-            lookers: Lookers::default(),
+            looks: StatusSamples::default(),
+            lookers: UsageSubscribers::default(),
             traffic: ArcSwapOption::empty(),
             counters: Arc::new(RpcCounters::new(CallObservers {
                 is_extensive: config.extensive_metrics,

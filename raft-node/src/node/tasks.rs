@@ -47,7 +47,7 @@ use super::{
 use crate::{config::Config, limits};
 
 /// The results of startup that the tasks need.
-pub struct Found {
+pub struct StartupResults {
     pub disks: Disks,
     pub log: RocksReader,
     /// Whether this start bootstrapped the cluster.
@@ -57,8 +57,8 @@ pub struct Found {
 }
 
 /// Starts all tasks. They stop with the runtime.
-pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Found) {
-    let Found {
+pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: StartupResults) {
+    let StartupResults {
         disks,
         log,
         has_founded,
@@ -104,13 +104,13 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Found)
 }
 
 /// Waits until the member serves clients. Returns `false` if it shuts down first.
-async fn serves(node: &Node) -> bool {
+async fn wait_until_serving(node: &Node) -> bool {
     let mut serving = node.published.serving.subscribe();
     serving.wait_for(|serving| *serving).await.is_ok()
 }
 
 async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<SocketAddr>) {
-    if !serves(&node).await {
+    if !wait_until_serving(&node).await {
         return;
     }
     let listening: Vec<_> = listening.iter().map(ToString::to_string).collect();
@@ -144,7 +144,7 @@ async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<
 
 /// Raises the NOSPACE alarm when the quota rejects a write or a disk is nearly full, and clears it automatically.
 async fn keep_alarm(node: Arc<Node>) {
-    let mut ticks = interval(limits::SPACE_ASK_EVERY);
+    let mut ticks = interval(limits::SPACE_POLL_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_full = false;
     let mut disk_full = node.disk_full.subscribe();
@@ -155,7 +155,7 @@ async fn keep_alarm(node: Arc<Node>) {
         // The leader checks only its own disk, so a follower's disk could fill up before the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
-            () = fills(&mut disk_full) => {}
+            () = wait_until_full(&mut disk_full) => {}
         }
         let view = node.latest();
         let member_id = node.identity.member_id;
@@ -202,7 +202,7 @@ async fn keep_alarm(node: Arc<Node>) {
 }
 
 /// Resolves when the disk becomes full. Freed space can wait for the next tick.
-async fn fills(disk_full: &mut watch::Receiver<bool>) {
+async fn wait_until_full(disk_full: &mut watch::Receiver<bool>) {
     while disk_full.changed().await.is_ok() {
         if *disk_full.borrow_and_update() {
             return;
@@ -214,7 +214,7 @@ async fn fills(disk_full: &mut watch::Receiver<bool>) {
 
 /// Preallocates a WAL file for recycling, in small steps. Gives up on a slow or nearly full disk.
 async fn make_spare_wal(node: Arc<Node>, log: RocksReader) {
-    if !serves(&node).await {
+    if !wait_until_serving(&node).await {
         return;
     }
     if !log.has_spare_wals() || *node.disk_full.borrow() {
@@ -270,7 +270,7 @@ async fn scrub(node: &Node, log: RocksReader) -> Result<(), FileError> {
         let engine = node.published.engine.load_full();
         let began = Instant::now();
         next = blocking(move || engine.verify_checksums(&from)).await?;
-        sleep(limits::SCRUB_RESTS * began.elapsed()).await;
+        sleep(limits::SCRUB_SLEEP_RATIO * began.elapsed()).await;
     }
     Ok(())
 }
@@ -293,9 +293,9 @@ async fn measure(node: Arc<Node>) {
         let engine = node.published.engine.load_full();
         node.disk_bytes.store(engine.disk_bytes(), Ordering::Relaxed);
         let gone_min = if *node.disk_full.borrow() {
-            limits::VALUES_GONE_MIN_WHEN_FULL
+            limits::BLOB_GARBAGE_RATIO_MIN_WHEN_FULL
         } else {
-            limits::VALUES_GONE_MIN
+            limits::BLOB_GARBAGE_RATIO_MIN
         };
         blocking(move || engine.rewrite_values(gone_min)).await;
     }

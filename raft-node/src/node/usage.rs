@@ -24,15 +24,15 @@ pub const PAGE: &str = "/usage/";
 
 /// The subscribers on other members, each with the time of its last report.
 #[derive(Debug, Default)]
-pub struct Lookers(Mutex<BTreeMap<SubscriberId, (Looker, Instant)>>);
+pub struct UsageSubscribers(Mutex<BTreeMap<SubscriberId, (Looker, Instant)>>);
 
 /// A subscriber's member id, and its number on that member.
 type SubscriberId = (u64, u64);
 
-impl Lookers {
+impl UsageSubscribers {
     pub fn expire_idle(&self) {
         self.all()
-            .retain(|_, (_, since)| since.elapsed() < limits::LOOKER_SILENCE);
+            .retain(|_, (_, since)| since.elapsed() < limits::USAGE_SUBSCRIBER_IDLE_MAX);
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<SubscriberId, (Looker, Instant)>> {
@@ -49,7 +49,7 @@ pub fn page(node: &Node, view: &View, path: &str) -> Option<String> {
     let order = Order::try_from(order.parse::<i32>().ok()?).ok()?;
     view.membership().members.iter().find(|member| member.id == asks.0)?;
     let mut lookers = node.lookers.all();
-    if lookers.len() >= limits::LOOKERS_MAX && !lookers.contains_key(&asks) {
+    if lookers.len() >= limits::USAGE_SUBSCRIBERS_MAX && !lookers.contains_key(&asks) {
         return None;
     }
     let now = Instant::now();
@@ -74,9 +74,9 @@ fn read(page: &str) -> Result<TopResponse, String> {
 impl Node {
     /// Returns the peers' counts for subscriber `looker` since the last request. Skips unreachable peers, which the
     /// overview shows.
-    pub async fn ask_for_usage(&self, looker: u64, order: Order) -> Vec<TopResponse> {
+    pub async fn request_peer_usage(&self, looker: u64, order: Order) -> Vec<TopResponse> {
         let path = format!("{PAGE}{:x}/{looker}/{}", self.identity.member_id, order as i32);
-        let told = self.ask_others(move |other| read(&other.page(&path)?)).await;
+        let told = self.request_from_peers(move |other| read(&other.page(&path)?)).await;
         told.into_values().filter_map(Result::ok).collect()
     }
 }

@@ -46,7 +46,7 @@ use crate::{
 /// Send timeout, for a service manager that is not reading.
 const SEND_MAX: Duration = Duration::from_millis(100);
 /// Minimum time without progress before a thread counts as hung. An idle thread wakes every 1 s, later under load.
-const STANDSTILL_MIN: Duration = Duration::from_secs(3);
+const STALL_MIN: Duration = Duration::from_secs(3);
 /// Interval between progress reports during startup. A faster start sends nothing before READY.
 const START_REPORTED_EVERY: Duration = Duration::from_secs(2);
 /// Extension of the start timeout after each sign of progress. It equals systemd's default timeout for a whole start.
@@ -88,7 +88,7 @@ impl Supervisor {
     }
 
     /// Runs `start`, and extends the start timeout for as long as the calling thread makes progress.
-    pub fn attend<T>(&mut self, start: impl FnOnce() -> T) -> T {
+    pub fn extend_timeout_during<T>(&mut self, start: impl FnOnce() -> T) -> T {
         if self.socket.is_none() {
             return start();
         }
@@ -98,13 +98,13 @@ impl Supervisor {
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
             let report = || {
-                let mut before = runs(&own);
+                let mut before = read_schedstat(&own);
                 loop {
                     thread::park_timeout(START_REPORTED_EVERY);
                     if is_over.load(Ordering::Acquire) {
                         return;
                     }
-                    let now = runs(&own);
+                    let now = read_schedstat(&own);
                     self.report_starting(now.is_none() || now != before, "Reading data files");
                     before = now;
                 }
@@ -127,7 +127,7 @@ impl Supervisor {
         let (mut serving, mut leader) = (member.serving.subscribe(), member.leader.subscribe());
         let half = self.watchdog.map(|watchdog| watchdog / 2);
         let mut pings = half.map(interval);
-        let standstill = half.unwrap_or_default().max(STANDSTILL_MIN).max(2 * election_timeout);
+        let stall_timeout = half.unwrap_or_default().max(STALL_MIN).max(2 * election_timeout);
         let mut work = Liveness::of(member);
         let (mut reports, mut before) = (interval(START_REPORTED_EVERY), running.progress());
         // Skip the first tick, which completes immediately.
@@ -144,7 +144,7 @@ impl Supervisor {
                     self.report_starting(advanced, &describe_progress(&before, &now));
                     before = now;
                 }
-                () = next(&mut pings) => match work.missing(member, standstill) {
+                () = next(&mut pings) => match work.missing(member, stall_timeout) {
                     None => self.notify("WATCHDOG=1"),
                     Some(thread) => error!(self.logger, "a thread is hung: not pinging the systemd watchdog"; "thread" => thread),
                 },
@@ -271,9 +271,9 @@ impl Liveness {
         }
     }
 
-    /// Returns a thread that has made no progress for longer than `standstill`, if any. Using CPU counts as progress,
-    /// so a long apply is not a hang.
-    fn missing(&mut self, member: &Published, standstill: Duration) -> Option<&'static str> {
+    /// Returns a thread that has made no progress for longer than `stall_timeout`, if any. Using CPU counts as
+    /// progress, so a long apply is not a hang.
+    fn missing(&mut self, member: &Published, stall_timeout: Duration) -> Option<&'static str> {
         let now = Instant::now();
         let status = member.status.load_full();
         if !Arc::ptr_eq(&status, &self.status) {
@@ -286,11 +286,11 @@ impl Liveness {
             if ran.is_empty() || ran != *seen {
                 (*seen, *ran_at) = (ran, now);
             }
-            if now - *ran_at > standstill {
+            if now - *ran_at > stall_timeout {
                 missing = missing.or(Some(name));
             }
         }
-        let is_turning = now - self.published_at <= standstill;
+        let is_turning = now - self.published_at <= stall_timeout;
         missing.or((!is_turning).then_some(THREADS[0]))
     }
 }
@@ -300,11 +300,11 @@ impl Liveness {
 fn schedstat_by_name(name: &str) -> Option<String> {
     let mut tasks = fs::read_dir("/proc/self/task").ok()?.flatten().map(|task| task.path());
     let is_it = |task: &PathBuf| fs::read_to_string(task.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
-    runs(&tasks.find(is_it)?)
+    read_schedstat(&tasks.find(is_it)?)
 }
 
 /// Returns the `schedstat` of the thread with this directory in `/proc`.
-fn runs(task: &Path) -> Option<String> {
+fn read_schedstat(task: &Path) -> Option<String> {
     fs::read_to_string(task.join("schedstat")).ok()
 }
 
@@ -329,15 +329,15 @@ mod tests {
         // Long enough for two reports. Only the second is checked, because the thread always runs before the first.
         let long = START_REPORTED_EVERY * 5 / 2;
 
-        supervisor.attend(|| thread::sleep(long));
+        supervisor.extend_timeout_during(|| thread::sleep(long));
         heard();
         assert_eq!(heard(), "STATUS=Reading data files");
         let until = Instant::now() + long;
-        let worked = supervisor.attend(|| (0..u64::MAX).find(|_| Instant::now() > until));
+        let worked = supervisor.extend_timeout_during(|| (0..u64::MAX).find(|_| Instant::now() > until));
         assert!(worked.is_some());
         heard();
         assert_eq!(heard(), "EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Reading data files");
-        supervisor.attend(|| {});
+        supervisor.extend_timeout_during(|| {});
         assert_eq!(heard(), "", "a short start sends no notification");
     }
 }

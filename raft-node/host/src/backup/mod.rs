@@ -3,11 +3,11 @@
 //!
 //! See `kv::backup` for the file's content, `grpc::snapshot` for the RPC and `node::tasks::backups` for scheduling.
 
+mod checksum;
+mod chunks;
 mod file;
 mod new_file;
 mod offline;
-mod pieces;
-mod summed;
 
 use std::{
     io::{self, Write},
@@ -34,8 +34,8 @@ use tokio::{
 };
 
 pub use self::offline::{OfflineSnapshot, OfflineStep, save_offline};
-pub use self::{file::SnapshotFile, new_file::NewFile, summed::CHECKSUM_BYTES};
-use self::{pieces::Pieces, summed::Summed};
+pub use self::{checksum::CHECKSUM_BYTES, file::SnapshotFile, new_file::NewFile};
+use self::{checksum::ChecksumWriter, chunks::ChunkWriter};
 use crate::{limits, priority};
 
 /// Runs a member's backups and limits their concurrency.
@@ -66,7 +66,7 @@ pub struct Outgoing {
     pub place: Place,
     /// Bytes not yet returned by [`Self::next`].
     pub bytes_left: u64,
-    pieces: mpsc::Receiver<io::Result<Bytes>>,
+    chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 
 /// Metadata of a backup, known before it is written.
@@ -103,7 +103,7 @@ impl Backups {
             drop(place);
             done
         };
-        priority::run_behind("backup", run).map_err(|error| refused(&error))
+        priority::run_low_priority("backup", run).map_err(|error| refused(&error))
     }
 
     /// Starts streaming a backup of the latest `View` to a client.
@@ -113,9 +113,9 @@ impl Backups {
         deadline: Instant,
     ) -> Result<Outgoing, Error> {
         let (head, begun) = oneshot::channel();
-        let (pieces, taken) = mpsc::channel(limits::BACKUP_PIECES_WAITING_MAX);
+        let (chunks, taken) = mpsc::channel(limits::BACKUP_CHUNKS_QUEUED_MAX);
         let runtime = Handle::current();
-        let send = move |directory: &Path| send(latest, directory, head, Pieces::new(runtime, pieces));
+        let send = move |directory: &Path| send(latest, directory, head, ChunkWriter::new(runtime, chunks));
         drop(self.run(deadline, send).await?);
         let begun = begun.await.map_err(|_| Error::Stopped)?;
         let Head { revision, place, bytes } = begun.map_err(|error| refused(&error))?;
@@ -123,7 +123,7 @@ impl Backups {
             revision,
             place,
             bytes_left: bytes,
-            pieces: taken,
+            chunks: taken,
         })
     }
 
@@ -160,9 +160,9 @@ fn head<E: Engine>(export: &Export<E>) -> Head {
 }
 
 fn write<E: Engine, W: Write>(export: Export<E>, to: W) -> io::Result<W> {
-    let mut summed = Summed::new(to);
-    export.write(&mut summed, &mut |_| Ok(()))?;
-    summed.finish()
+    let mut checksum = ChecksumWriter::new(to);
+    export.write(&mut checksum, &mut |_| Ok(()))?;
+    checksum.finish()
 }
 
 /// Exports the state into `to`. Errors go to the receiver. If it is gone, that caused the error, which is dropped.
@@ -170,7 +170,7 @@ fn send<E: Engine>(
     latest: impl Fn() -> Arc<View<E>>,
     directory: &Path,
     begun: oneshot::Sender<io::Result<Head>>,
-    mut to: Pieces,
+    mut to: ChunkWriter,
 ) {
     let export = Export::begin(latest, directory, &mut |_| {
         if begun.is_closed() {
@@ -215,7 +215,7 @@ fn save<E: Engine>(
 impl Outgoing {
     /// Returns the next chunk, or `None` after the last one.
     pub async fn next(&mut self) -> Option<io::Result<Bytes>> {
-        let piece = self.pieces.recv().await;
+        let piece = self.chunks.recv().await;
         match &piece {
             Some(Ok(piece)) => self.bytes_left -= piece.len() as u64,
             None if self.bytes_left > 0 => return Some(Err(io::ErrorKind::UnexpectedEof.into())),

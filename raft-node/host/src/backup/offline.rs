@@ -24,7 +24,7 @@ use replica::{
     replay,
 };
 
-use super::{NewFile, SnapshotFile, summed::Summed};
+use super::{NewFile, SnapshotFile, checksum::ChecksumWriter};
 use crate::{
     Cause, MemberId, StartError,
     data_dir::StoppedDir,
@@ -222,12 +222,12 @@ fn write_snapshot(
     let export = export.map_err(failed)?;
     let (total, keys) = (export.file_bytes(), export.keys());
     let mut written = 0;
-    let mut summed = Summed::new(Counted(NewFile::create(path).map_err(failed)?, |bytes| {
+    let mut checksum = ChecksumWriter::new(Counted(NewFile::create(path).map_err(failed)?, |bytes| {
         written += bytes;
         progress(OfflineStep::Write, written.min(total), total);
     }));
-    export.write(&mut summed, &mut |_| Ok(())).map_err(failed)?;
-    let Counted(file, _) = summed.finish().map_err(failed)?;
+    export.write(&mut checksum, &mut |_| Ok(())).map_err(failed)?;
+    let Counted(file, _) = checksum.finish().map_err(failed)?;
     file.sync().map_err(failed)?;
 
     let unreadable =

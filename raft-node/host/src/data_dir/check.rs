@@ -11,7 +11,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Format, KnownPeers, Places, check_apart, check_free, in_use};
+use super::{DataPaths, Format, KnownPeers, check_free, check_separate, in_use};
 use crate::{ClusterId, MemberId, StartError};
 
 /// Returns the member that owns these directories, if any, or the error with which a start would fail.
@@ -21,12 +21,12 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
         check_lock(directory)?;
     }
     if let Some(wal_dir) = wal_dir.filter(|wal_dir| wal_dir.exists() && data_dir.exists()) {
-        check_apart(data_dir, wal_dir)?;
+        check_separate(data_dir, wal_dir)?;
     }
-    let places = Places::of(data_dir, wal_dir);
+    let paths = DataPaths::of(data_dir, wal_dir);
     let found = Format::read(&data_dir.join("FORMAT"))?;
     if let Some(member) = found.filter(|found| found.begun) {
-        places.check_whole(&member)?;
+        paths.check_log_present(&member)?;
         KnownPeers::open(&data_dir.join("PEERS"))?;
         return Ok(Some((member.member, member.cluster)));
     }
@@ -34,7 +34,7 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
         check_free(data_dir)?;
     }
     if wal_dir.is_some_and(Path::exists) {
-        places.check_wal_dir_is_free(found.as_ref())?;
+        paths.check_wal_dir_is_free(found.as_ref())?;
     }
     Ok(None)
 }

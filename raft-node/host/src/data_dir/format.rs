@@ -82,7 +82,7 @@ impl fmt::Display for Incarnation {
 
 /// Where a member keeps its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogPlace {
+pub enum LogLocation {
     DataDir,
     WalDir,
 }
@@ -94,7 +94,7 @@ pub struct Format {
     pub cluster: ClusterId,
     pub member: MemberId,
     pub incarnation: Incarnation,
-    pub log: LogPlace,
+    pub log: LogLocation,
     pub begun: bool,
 }
 
@@ -102,8 +102,8 @@ impl Format {
     /// Writes the file durably.
     pub fn write(&self, path: &Path) -> Result<(), StartError> {
         let log = match self.log {
-            LogPlace::DataDir => "data-dir",
-            LogPlace::WalDir => "wal-dir",
+            LogLocation::DataDir => "data-dir",
+            LogLocation::WalDir => "wal-dir",
         };
         let body = format!(
             "{FIRST_LINE}\nformat: {}\ncluster: {}\nmember: {}\nincarnation: {}\nlog: {log}\nbegun: {}\n",
@@ -140,8 +140,8 @@ impl Format {
             member: MemberId(u64::from_str_radix(field("member")?, 16).ok()?),
             incarnation: Incarnation::from_hex(field("incarnation")?)?,
             log: match field("log")? {
-                "data-dir" => LogPlace::DataDir,
-                "wal-dir" => LogPlace::WalDir,
+                "data-dir" => LogLocation::DataDir,
+                "wal-dir" => LogLocation::WalDir,
                 _ => return None,
             },
             begun: match field("begun")? {
@@ -169,7 +169,7 @@ impl FormatFile {
 
     /// Raises the format to the one that `cluster_version` requires. Must be called before writing data that needs this
     /// version. Panics if the write fails, like every other failed write.
-    pub fn keep_up_with(&self, cluster_version: u32) {
+    pub fn raise_for_cluster_version(&self, cluster_version: u32) {
         self.raise_for(cluster_version)
             .unwrap_or_else(|error| panic!("{error}"));
     }

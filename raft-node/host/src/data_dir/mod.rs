@@ -25,12 +25,12 @@
 //! rejects. The contents of `raft/` and `kv/` are managed elsewhere.
 
 mod check;
+mod directory;
 mod format;
 mod peers;
 mod restoring;
 mod small_file;
 mod stopped;
-mod surroundings;
 mod unused;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -41,13 +41,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 
 pub use self::check::check;
-use self::format::{FIRST_FORMAT, Format, LogPlace};
+pub use self::directory::directory_warnings;
+use self::directory::{check_free, is_empty, make_directory, sync_ancestors};
+use self::format::{FIRST_FORMAT, Format, LogLocation};
 pub use self::format::{FORMAT_VERSION, FormatFile, Incarnation};
 pub use self::peers::{Amnesia, KnownPeers};
 pub use self::restoring::Restoring;
 pub use self::stopped::StoppedDir;
-pub use self::surroundings::oddities;
-use self::surroundings::{check_free, is_empty, make_directory, sync_way_to};
 pub use self::unused::UnusedDir;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
@@ -55,7 +55,7 @@ const FORCED: &str = "FORCED";
 
 /// Identity of a member that starts for the first time.
 #[derive(Clone, Copy, Debug)]
-pub struct Newcomer {
+pub struct NewIdentity {
     pub cluster: ClusterId,
     pub member: MemberId,
 }
@@ -100,7 +100,7 @@ impl DataDirLock {
 
 /// Paths of a member's directories.
 #[derive(Debug)]
-pub struct Places<'a> {
+pub struct DataPaths<'a> {
     data_dir: &'a Path,
     wal_dir: Option<&'a Path>,
     /// Directory of the Raft log.
@@ -121,25 +121,25 @@ impl DataDir {
     pub fn open(
         data_dir: &Path,
         wal_dir: Option<&Path>,
-        newcomer: impl FnOnce() -> Result<Newcomer, StartError>,
+        newcomer: impl FnOnce() -> Result<NewIdentity, StartError>,
     ) -> Result<(DataDir, DataDirLock), StartError> {
         let mut files = vec![lock_directory(data_dir)?];
         if let Some(wal_dir) = wal_dir {
             make_directory(wal_dir)?;
-            check_apart(data_dir, wal_dir)?;
+            check_separate(data_dir, wal_dir)?;
             files.push(lock_directory(wal_dir)?);
         }
-        let places = Places::of(data_dir, wal_dir);
+        let paths = DataPaths::of(data_dir, wal_dir);
         let lock = DataDirLock { files };
         let opened = match Format::read(&data_dir.join("FORMAT"))? {
-            Some(found) if found.begun => places.reopen(found)?,
+            Some(found) if found.begun => paths.reopen(found)?,
             found => {
                 if found.is_none() {
                     check_free(data_dir)?;
                 }
-                places.check_wal_dir_is_free(found.as_ref())?;
+                paths.check_wal_dir_is_free(found.as_ref())?;
                 match newcomer() {
-                    Ok(newcomer) => places.make(newcomer)?,
+                    Ok(newcomer) => paths.make(newcomer)?,
                     Err(refusal) => {
                         lock.remove_files();
                         return Err(refusal);
@@ -157,7 +157,7 @@ impl DataDir {
 
     /// Records that `--force-new-cluster` has been applied, so that the next start does not apply it again. With
     /// `false`, clears that record.
-    pub fn note_forced(&self, is_forced: bool) -> Result<(), StartError> {
+    pub fn record_forced(&self, is_forced: bool) -> Result<(), StartError> {
         let path = self.root.join(FORCED);
         let noted = match is_forced {
             true => small_file::replace(&path, "dipper went on alone\n"),
@@ -176,7 +176,7 @@ impl DataDir {
     }
 }
 
-impl<'a> Places<'a> {
+impl<'a> DataPaths<'a> {
     fn of(data_dir: &'a Path, wal_dir: Option<&'a Path>) -> Self {
         Self {
             data_dir,
@@ -186,16 +186,16 @@ impl<'a> Places<'a> {
         }
     }
 
-    fn log_place(&self) -> LogPlace {
+    fn log_location(&self) -> LogLocation {
         if self.wal_dir.is_some() {
-            LogPlace::WalDir
+            LogLocation::WalDir
         } else {
-            LogPlace::DataDir
+            LogLocation::DataDir
         }
     }
 
     fn reopen(self, found: Format) -> Result<DataDir, StartError> {
-        self.check_whole(&found)?;
+        self.check_log_present(&found)?;
         let peers = KnownPeers::open(&self.data_dir.join("PEERS"))?;
         let opened = self.into_data_dir(found, peers);
         opened.format.raise_for(0)?;
@@ -203,8 +203,8 @@ impl<'a> Places<'a> {
     }
 
     /// Fails if the log has moved, belongs to another member, or is missing.
-    fn check_whole(&self, found: &Format) -> Result<(), StartError> {
-        self.check_log_place(found)?;
+    fn check_log_present(&self, found: &Format) -> Result<(), StartError> {
+        self.check_log_location(found)?;
         if let Some(wal_dir) = self.wal_dir {
             self.check_wal_dir(wal_dir, found)?;
         }
@@ -220,15 +220,15 @@ impl<'a> Places<'a> {
         Ok(())
     }
 
-    fn make(self, Newcomer { cluster, member }: Newcomer) -> Result<DataDir, StartError> {
-        sync_way_to(self.data_dir)?;
-        self.wal_dir.map_or(Ok(()), sync_way_to)?;
+    fn make(self, NewIdentity { cluster, member }: NewIdentity) -> Result<DataDir, StartError> {
+        sync_ancestors(self.data_dir)?;
+        self.wal_dir.map_or(Ok(()), sync_ancestors)?;
         let format = Format {
             version: FIRST_FORMAT,
             cluster,
             member,
             incarnation: Incarnation::random(),
-            log: self.log_place(),
+            log: self.log_location(),
             begun: false,
         };
         remake(&self.raft)?;
@@ -256,10 +256,10 @@ impl<'a> Places<'a> {
         }
     }
 
-    fn check_log_place(&self, found: &Format) -> Result<(), StartError> {
+    fn check_log_location(&self, found: &Format) -> Result<(), StartError> {
         let why = match (found.log, self.wal_dir) {
-            (LogPlace::WalDir, None) => "it was created with --wal-dir, which is not set now",
-            (LogPlace::DataDir, Some(_)) => "it was created without --wal-dir, which is set now",
+            (LogLocation::WalDir, None) => "it was created with --wal-dir, which is not set now",
+            (LogLocation::DataDir, Some(_)) => "it was created without --wal-dir, which is set now",
             _ => return Ok(()),
         };
         let text = format!(
@@ -329,7 +329,7 @@ fn overlapping(data_dir: &Path, wal_dir: &Path) -> StartError {
     StartError::new(Cause::WalDirOverlaps, text)
 }
 
-fn check_apart(data_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
+fn check_separate(data_dir: &Path, wal_dir: &Path) -> Result<(), StartError> {
     let real = |dir: &Path| {
         dir.canonicalize()
             .map_err(|error| StartError::unusable(dir, "resolving it", &error))

@@ -11,7 +11,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Format, Places, in_use};
+use super::{DataPaths, Format, in_use};
 use crate::{Cause, MemberId, StartError};
 
 /// The data directory of a stopped member. The member cannot start while this value exists.
@@ -39,12 +39,12 @@ impl StoppedDir {
             );
             return Err(StartError::new(Cause::Foreign, text));
         };
-        let places = Places::of(data_dir, wal_dir);
-        places.check_whole(&format)?;
+        let paths = DataPaths::of(data_dir, wal_dir);
+        paths.check_log_present(&format)?;
         Ok(Self {
             member: format.member,
-            raft: places.raft,
-            kv: places.kv,
+            raft: paths.raft,
+            kv: paths.kv,
             _locks: locks,
         })
     }

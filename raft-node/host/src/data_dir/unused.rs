@@ -18,7 +18,7 @@ use replica::log::{
     mark::{Mark, MarkFile},
 };
 
-use super::{DataDir, DataDirLock, FormatFile, Newcomer, Places, small_file};
+use super::{DataDir, DataDirLock, DataPaths, FormatFile, NewIdentity, small_file};
 use crate::{ClusterId, MemberId, StartError};
 
 /// A data directory that was unused when it was opened.
@@ -54,23 +54,23 @@ fn has_only_initial_members(store: &Store<RocksEngine>) -> bool {
 
 impl UnusedDir {
     /// Recreates the directory for another member. The log and the state must be closed and the lock held.
-    pub fn reassign(self, newcomer: Newcomer) -> Result<DataDir, StartError> {
+    pub fn reassign(self, newcomer: NewIdentity) -> Result<DataDir, StartError> {
         self.format.undo_begin()?;
-        Places::of(&self.root, self.wal_dir.as_deref()).make(newcomer)
+        DataPaths::of(&self.root, self.wal_dir.as_deref()).make(newcomer)
     }
 
     /// Removes the member's files, unless it has persisted a term since the directory was opened. Returns whether they
     /// were removed. The member must be stopped.
     pub fn remove_if_still_unused(self, lock: DataDirLock) -> Result<bool, StartError> {
-        let places = Places::of(&self.root, self.wal_dir.as_deref());
+        let data = DataPaths::of(&self.root, self.wal_dir.as_deref());
         // MARK records each new term before the member sends a vote or an acknowledgement in that term.
-        let mark = MarkFile::open(&places.raft).map_err(StartError::of_log)?;
+        let mark = MarkFile::open(&data.raft).map_err(StartError::of_log)?;
         if mark.is_none_or(|mark| mark.written() != Mark::default()) {
             return Ok(false);
         }
         self.format.undo_begin()?;
         // FORMAT goes last: without it, a start refuses leftovers in raft/ and kv/ as foreign data.
-        let mut paths = vec![places.raft, places.kv, self.root.join("PEERS")];
+        let mut paths = vec![data.raft, data.kv, self.root.join("PEERS")];
         paths.extend(self.wal_dir.iter().map(|wal_dir| wal_dir.join("FORMAT")));
         paths.push(self.root.join("FORMAT"));
         for path in paths {

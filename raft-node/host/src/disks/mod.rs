@@ -15,7 +15,7 @@ use std::{
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use slog::{Logger, info, warn};
 
-use self::shares::Holds;
+use self::shares::DiskContents;
 pub use self::shares::{Shares, owed_bytes};
 
 /// Name of the reserve file, in the directory of the state or the log.
@@ -34,8 +34,8 @@ impl Disks {
         let has_own = fs::metadata(state)?.dev() != fs::metadata(log)?.dev();
         let (own, with_state) = if has_own { (Some(log), None) } else { (None, Some(log)) };
         Ok(Self {
-            state: Disk::find(state, with_state, Holds::State)?,
-            log: own.map(|log| Disk::find(log, None, Holds::Log)).transpose()?,
+            state: Disk::find(state, with_state, DiskContents::State)?,
+            log: own.map(|log| Disk::find(log, None, DiskContents::Log)).transpose()?,
         })
     }
 
@@ -86,7 +86,7 @@ struct Disk {
 }
 
 impl Disk {
-    fn find(directory: &Path, with: Option<&Path>, holds: Holds) -> io::Result<Self> {
+    fn find(directory: &Path, with: Option<&Path>, holds: DiskContents) -> io::Result<Self> {
         // Startup may need the space that an earlier run reserved.
         match fs::remove_file(directory.join(RESERVE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -156,14 +156,14 @@ impl Drop for Disk {
 }
 
 /// Returns how many bytes can be written to `directory` without using space that the state in `state` may need.
-pub fn room_beside(directory: &Path, state: &Path) -> Option<u64> {
+pub fn available_bytes_beside(directory: &Path, state: &Path) -> Option<u64> {
     let free = free_bytes(directory)?;
     let device = |path| fs::metadata(path).map(|found| found.dev()).ok();
     if device(directory) != device(state) {
         return Some(free);
     }
     let size = statvfs(directory).ok()?;
-    let shares = Shares::of(size.f_blocks * size.f_frsize, cores(), Holds::State);
+    let shares = Shares::of(size.f_blocks * size.f_frsize, cores(), DiskContents::State);
     Some(free.saturating_sub(shares.free_bytes_min / 4 * 5 + shares.reserve_bytes))
 }
 

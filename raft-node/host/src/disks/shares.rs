@@ -57,7 +57,7 @@ pub fn owed_bytes(unflushed_bytes: u64, keys: u64, held_bytes: u64) -> u64 {
 
 /// The data that a disk holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holds {
+pub enum DiskContents {
     /// The state, and the log unless it has its own disk.
     State,
     /// Only the log.
@@ -79,13 +79,13 @@ pub struct Shares {
 
 impl Shares {
     /// Computes the budget. `room_bytes` is the member's own files plus the free space.
-    pub(super) fn of(room_bytes: u64, cores: u64, holds: Holds) -> Self {
+    pub(super) fn of(room_bytes: u64, cores: u64, holds: DiskContents) -> Self {
         let file_bytes = (room_bytes / ROOM_FILES).clamp(FILE_BYTES_MIN, RocksOptions::default().file_bytes);
         let with_room = room_bytes / (ROOM_FILES * file_bytes);
         let compactions = (cores / 2).min(with_room).clamp(1, COMPACTIONS_MAX);
         let free_files_min = match holds {
-            Holds::State => FREE_FILES_MIN + (compactions - 1) * COMPACTION_FILES_MAX,
-            Holds::Log => LOG_FREE_FILES_MIN,
+            DiskContents::State => FREE_FILES_MIN + (compactions - 1) * COMPACTION_FILES_MAX,
+            DiskContents::Log => LOG_FREE_FILES_MIN,
         };
         Self {
             file_bytes,
@@ -107,7 +107,7 @@ mod tests {
                 free_bytes_min,
                 reserve_bytes,
                 ..
-            } = Shares::of(room, 2, Holds::State);
+            } = Shares::of(room, 2, DiskContents::State);
             let kept = free_bytes_min + reserve_bytes;
             assert!(kept <= kept_max && kept >= kept_max / 10 * 9, "{kept} of {room}");
         }
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn concurrent_compactions_scale_with_cores_and_space() {
         let of = |gibibytes: u64, cores| {
-            let shares = Shares::of(gibibytes << 30, cores, Holds::State);
+            let shares = Shares::of(gibibytes << 30, cores, DiskContents::State);
             (shares.compactions, shares.free_bytes_min >> 20)
         };
         assert_eq!(of(1000, 1), (1, 1024));

@@ -21,7 +21,7 @@ use std::path::Path;
 
 /// The log's metadata records.
 #[derive(Debug, Default)]
-pub struct Notes {
+pub struct LogMetadata {
     pub(super) hard_state: HardState,
     pub(super) truncated: Link,
     pub(super) install_intent: Option<InstallIntent>,
@@ -35,32 +35,32 @@ pub struct ValidatedLog {
 }
 
 /// Validates a log against MARK. `rows` yields, in order, the entry records after the truncation point, or read errors.
-pub(super) fn judge(
+pub(super) fn validate(
     mark: Mark,
-    notes: &Notes,
+    metadata: &LogMetadata,
     rows: impl Iterator<Item = Result<(u64, Box<[u8]>), FileError>>,
 ) -> Result<ValidatedLog, FileError> {
-    validate_vote(mark, &notes.hard_state).map_err(FileError::Damaged)?;
-    let judged = walk(mark, notes.truncated, rows)?;
-    let reached = judged.last;
+    validate_vote(mark, &metadata.hard_state).map_err(FileError::Damaged)?;
+    let validated = walk(mark, metadata.truncated, rows)?;
+    let reached = validated.last;
     if reached.id.index < mark.entry.index {
         return Err(FileError::Damaged(format!(
             "MARK says {:?} was synced, but the log ends at {:?}",
             mark.entry, reached.id
         )));
     }
-    let covered = notes
+    let covered = metadata
         .install_intent
         .as_ref()
         .map_or(0, |intent| intent.index)
         .max(reached.id.index);
-    if notes.hard_state.commit > covered {
+    if metadata.hard_state.commit > covered {
         return Err(FileError::Damaged(format!(
             "entry {} was committed, but the log ends at {:?}",
-            notes.hard_state.commit, reached.id
+            metadata.hard_state.commit, reached.id
         )));
     }
-    Ok(judged)
+    Ok(validated)
 }
 
 fn validate_vote(mark: Mark, found: &HardState) -> Result<(), String> {
@@ -80,31 +80,31 @@ fn walk(
     truncated: Link,
     rows: impl Iterator<Item = Result<(u64, Box<[u8]>), FileError>>,
 ) -> Result<ValidatedLog, FileError> {
-    let mut judged = ValidatedLog {
+    let mut validated = ValidatedLog {
         last: truncated,
         torn_rows: 0,
     };
     validate_link(mark, truncated).map_err(FileError::Damaged)?;
     for row in rows {
         let (index, row) = row?;
-        if judged.torn_rows > 0 {
-            judged.torn_rows += 1;
+        if validated.torn_rows > 0 {
+            validated.torn_rows += 1;
             continue;
         }
-        match decode_entry(index, &row, Some(judged.last)) {
+        match decode_entry(index, &row, Some(validated.last)) {
             Ok((_, link)) => {
                 validate_link(mark, link).map_err(FileError::Damaged)?;
-                judged.last = link;
+                validated.last = link;
             }
-            Err(why) if judged.last.id.index < mark.entry.index => {
+            Err(why) if validated.last.id.index < mark.entry.index => {
                 return Err(FileError::Damaged(format!(
                     "entry {index}, which MARK says was synced, is corrupt: {why}"
                 )));
             }
-            Err(_) => judged.torn_rows = 1,
+            Err(_) => validated.torn_rows = 1,
         }
     }
-    Ok(judged)
+    Ok(validated)
 }
 
 fn validate_link(mark: Mark, found: Link) -> Result<(), String> {
@@ -159,8 +159,8 @@ mod tests {
         (rows, links)
     }
 
-    fn verdict(mark: Mark, notes: &Notes, rows: Rows) -> Result<ValidatedLog, FileError> {
-        judge(mark, notes, rows.into_iter().map(Ok))
+    fn verdict(mark: Mark, metadata: &LogMetadata, rows: Rows) -> Result<ValidatedLog, FileError> {
+        validate(mark, metadata, rows.into_iter().map(Ok))
     }
 
     fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
@@ -185,7 +185,7 @@ mod tests {
                 let (mut rows, links) = rows(10);
                 broken(&mut rows, broken_at - 1);
                 let mark = Mark::new(links[mark_at], &HardState::default());
-                let verdict = verdict(mark, &Notes::default(), rows);
+                let verdict = verdict(mark, &LogMetadata::default(), rows);
                 if broken_at <= mark_at {
                     assert!(
                         verdict.is_err(),
@@ -234,9 +234,9 @@ mod tests {
             vote: 2,
             ..Mark::default()
         };
-        let found = |term, vote| Notes {
+        let found = |term, vote| LogMetadata {
             hard_state: hard_state(term, vote, 0),
-            ..Notes::default()
+            ..LogMetadata::default()
         };
         for (term, vote, accepted) in [
             (5, 2, true),
@@ -263,31 +263,31 @@ mod tests {
     #[test]
     fn commit_beyond_log_is_damage_unless_snapshot_covers_it() {
         let (rows, _) = rows(4);
-        let mut notes = Notes {
+        let mut metadata = LogMetadata {
             hard_state: hard_state(2, 0, 5),
-            ..Notes::default()
+            ..LogMetadata::default()
         };
-        assert!(verdict(Mark::default(), &notes, rows.clone()).is_err());
-        notes.install_intent = Some(InstallIntent {
+        assert!(verdict(Mark::default(), &metadata, rows.clone()).is_err());
+        metadata.install_intent = Some(InstallIntent {
             index: 5,
             term: 2,
             directory: String::new(),
         });
-        assert!(verdict(Mark::default(), &notes, rows).is_ok());
+        assert!(verdict(Mark::default(), &metadata, rows).is_ok());
     }
 
     #[test]
     fn a_truncation_covers_mark_below_it() {
         let (mut rows, links) = rows(10);
-        let notes = Notes {
+        let metadata = LogMetadata {
             truncated: links[6],
-            ..Notes::default()
+            ..LogMetadata::default()
         };
         rows.drain(..6);
         for mark_at in 0..=10 {
             let mark = Mark::new(links[mark_at], &HardState::default());
             assert_eq!(
-                verdict(mark, &notes, rows.clone()),
+                verdict(mark, &metadata, rows.clone()),
                 Ok(ValidatedLog {
                     last: links[10],
                     torn_rows: 0
@@ -303,11 +303,11 @@ mod tests {
             ..Mark::default()
         };
         assert!(
-            verdict(other, &notes, rows.clone()).is_err(),
+            verdict(other, &metadata, rows.clone()).is_err(),
             "the same entry with another history"
         );
         let bad = FileError::Damaged("bad block".to_owned());
         let unreadable = rows.into_iter().map(Ok).chain([Err(bad.clone())]);
-        assert_eq!(judge(Mark::default(), &notes, unreadable), Err(bad));
+        assert_eq!(validate(Mark::default(), &metadata, unreadable), Err(bad));
     }
 }

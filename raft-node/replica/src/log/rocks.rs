@@ -24,7 +24,7 @@ mod opening;
 pub mod wal;
 
 use super::mark::{Mark, MarkFile};
-use super::recover::Notes;
+use super::recover::LogMetadata;
 use super::row::{
     ENTRIES_END, HARD_STATE_KEY, INSTALL_INTENT_KEY, Link, TRUNCATED_KEY, decode_entry, decode_hard_state,
     decode_install_intent, decode_truncated, encode_entry, encode_hard_state, encode_install_intent, encode_truncated,
@@ -210,7 +210,7 @@ impl Log for RocksLog {
         let link = if to == truncated.id {
             truncated
         } else {
-            Link::behind_snapshot(to)
+            Link::after_snapshot(to)
         };
         let mut batch = WriteBatch::default();
         batch.delete_range(&entry_key(0)[..], ENTRIES_END);
@@ -267,7 +267,7 @@ impl LogReader for RocksReader {
             return Some(link.id.term);
         }
         let truncated = self
-            .notes()
+            .metadata()
             .unwrap_or_else(|error| self.panic_at(index, &error.to_string()))
             .truncated;
         (truncated.id.index == index).then_some(truncated.id.term)
@@ -318,7 +318,7 @@ impl RocksReader {
     /// Verifies all records. An iterator reads one snapshot, so a concurrent truncation or overwrite does not look
     /// corrupt.
     fn verify_rows(&self) -> Result<(), FileError> {
-        self.notes()?;
+        self.metadata()?;
         let mut before = None;
         for row in self.rows(0, None) {
             let (index, row) = row?;
@@ -355,23 +355,23 @@ impl RocksReader {
         Some(decode_entry(index, &row, None).unwrap_or_else(|error| self.panic_at(index, &error)))
     }
 
-    fn notes(&self) -> Result<Notes, FileError> {
+    fn metadata(&self) -> Result<LogMetadata, FileError> {
         let broken = |what: &str, error: &str| FileError::Damaged(format!("the {what} is corrupt: {error}"));
-        let mut notes = Notes::default();
-        if let Some(row) = self.note(HARD_STATE_KEY)? {
-            notes.hard_state = decode_hard_state(&row).map_err(|error| broken("HardState", &error))?;
+        let mut metadata = LogMetadata::default();
+        if let Some(row) = self.metadata_record(HARD_STATE_KEY)? {
+            metadata.hard_state = decode_hard_state(&row).map_err(|error| broken("HardState", &error))?;
         }
-        if let Some(row) = self.note(TRUNCATED_KEY)? {
-            notes.truncated = decode_truncated(&row).map_err(|error| broken("truncation", &error))?;
+        if let Some(row) = self.metadata_record(TRUNCATED_KEY)? {
+            metadata.truncated = decode_truncated(&row).map_err(|error| broken("truncation", &error))?;
         }
-        if let Some(row) = self.note(INSTALL_INTENT_KEY)? {
+        if let Some(row) = self.metadata_record(INSTALL_INTENT_KEY)? {
             let intent = decode_install_intent(&row).map_err(|error| broken("install intent", &error));
-            notes.install_intent = Some(intent?);
+            metadata.install_intent = Some(intent?);
         }
-        Ok(notes)
+        Ok(metadata)
     }
 
-    fn note(&self, key: &[u8]) -> Result<Option<Vec<u8>>, FileError> {
+    fn metadata_record(&self, key: &[u8]) -> Result<Option<Vec<u8>>, FileError> {
         let row = self.db.get(key);
         row.map_err(|error| unreadable(&String::from_utf8_lossy(key), &error))
     }

@@ -34,7 +34,7 @@ pub struct Link {
 
 impl Link {
     /// Returns the first link of a log that starts after a snapshot, whose earlier entries are unknown.
-    pub fn behind_snapshot(id: EntryId) -> Link {
+    pub fn after_snapshot(id: EntryId) -> Link {
         Link {
             id,
             chain: xxh3_64_with_seed(&id.index.to_le_bytes(), id.term),

@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{blocking, serves};
+use super::{blocking, wait_until_serving};
 use crate::{limits, node::Node};
 
 /// The archive's lag and failure count.
@@ -75,7 +75,7 @@ pub async fn write(node: Arc<Node>, archive: Archive, retention: Option<Duration
     let mut leader = node.published.leader.subscribe();
     loop {
         let own = node.identity.member_id;
-        if leader.wait_for(|leader| *leader == own).await.is_err() || !serves(&node).await {
+        if leader.wait_for(|leader| *leader == own).await.is_err() || !wait_until_serving(&node).await {
             return;
         }
         let began = now_ms();
@@ -112,7 +112,7 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
     }
     while *node.published.leader.borrow() == node.identity.member_id {
         let (view, place) = (node.latest(), line.place().unwrap_or_default());
-        match blocking(move || view.changes_behind(&place, limits::ARCHIVE_PIECE_BYTES)).await {
+        match blocking(move || view.changes_behind(&place, limits::ARCHIVE_OBJECT_BYTES)).await {
             Ok(entries) if entries.is_empty() => node.archive_progress.is_behind_since(0),
             Ok(entries) => {
                 let first = entries[0].journal.as_ref();
@@ -123,7 +123,7 @@ async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) 
                     appended => appended?,
                 };
                 snapshots.change_bytes += bytes;
-                if bytes >= limits::ARCHIVE_PIECE_BYTES {
+                if bytes >= limits::ARCHIVE_OBJECT_BYTES {
                     continue;
                 }
             }

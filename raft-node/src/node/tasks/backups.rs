@@ -18,13 +18,13 @@ use std::{
 use api::metrics::BackupFacts;
 use host::{
     backup::{Head, Schedule},
-    disks::room_beside,
+    disks::available_bytes_beside,
 };
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
 use self::files::BackupFiles;
-use super::{blocking, serves};
+use super::{blocking, wait_until_serving};
 use crate::{limits, node::Node};
 
 /// The age of the last good backup, and the failure count.
@@ -66,7 +66,7 @@ impl History {
 
 /// Writes backups as long as the member runs. A restart does not make them more frequent.
 pub async fn write(node: Arc<Node>, schedule: Schedule) {
-    if !serves(&node).await {
+    if !wait_until_serving(&node).await {
         return;
     }
     let files = BackupFiles::new(schedule.directory.clone(), node.identity.member_id);
@@ -110,7 +110,7 @@ async fn back_up(node: &Node, path: PathBuf) -> Result<Head, String> {
         // A backup on the member's own disk must not fill that disk.
         let room = directory
             .as_deref()
-            .and_then(|directory| room_beside(directory, &state));
+            .and_then(|directory| available_bytes_beside(directory, &state));
         match room {
             Some(room) if room < head.bytes => Err(format!(
                 "not enough space: the backup needs {} bytes, and {room} are available. Use another disk \

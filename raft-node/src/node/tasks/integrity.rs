@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use slog::{error, warn};
 use tokio::{sync::oneshot, time::sleep};
 
-use super::serves;
+use super::wait_until_serving;
 use crate::{driver::View, limits, node::Node};
 
 /// Path of the state hashes on the peer port.
@@ -124,7 +124,7 @@ pub async fn compare(node: Arc<Node>) {
                 }
             }
             // An unreachable member may return soon and complete a quorum.
-            Verdict::Unclear(index) if unclear < limits::STATES_UNCLEAR_MAX => {
+            Verdict::Unclear(index) if unclear < limits::INCONCLUSIVE_COMPARISONS_MAX => {
                 warn!(node.logger, "the states of members differ, and no majority agrees"; "index" => index);
             }
             Verdict::Unclear(index) => {
@@ -136,8 +136,9 @@ pub async fn compare(node: Arc<Node>) {
 }
 
 async fn ask_all(node: &Node) -> BTreeMap<u64, Vec<Agreed>> {
-    let reports = node
-        .ask_others(|other| read_page(&other.page(PAGE)?).ok_or_else(|| "no hashes in a supported format".to_owned()));
+    let reports = node.request_from_peers(|other| {
+        read_page(&other.page(PAGE)?).ok_or_else(|| "no hashes in a supported format".to_owned())
+    });
     let reports = reports
         .await
         .into_iter()
@@ -159,7 +160,7 @@ async fn raise_alarm(node: &Node, member: u64) {
 
 /// Verifies all keys repeatedly: at the interval `every`, or else as often as a small CPU budget allows.
 pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
-    if !serves(&node).await {
+    if !wait_until_serving(&node).await {
         return;
     }
     let reader = loop {
@@ -167,12 +168,12 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
             Ok(reader) => break reader,
             Err(error) => warn!(node.logger, "cannot start a thread to read all keys"; "error" => %error),
         }
-        sleep(limits::ROWS_CHECKED_EVERY_MIN).await;
+        sleep(limits::KEY_CHECK_INTERVAL_MIN).await;
     };
     loop {
         let began = Instant::now();
         // Corruption persists, so a second pass distinguishes it from a transient hardware error.
-        if !reader.are_sound(node.latest()).await && !reader.are_sound(node.latest()).await {
+        if !reader.verify(node.latest()).await && !reader.verify(node.latest()).await {
             error!(
                 node.logger,
                 "the keys of this member differ from what was written: the cause is its disk, its memory or a bug in \
@@ -180,13 +181,13 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
             );
             while !node.latest().is_stopped() {
                 raise_alarm(&node, node.identity.member_id).await;
-                sleep(limits::ALARM_ASK_EVERY).await;
+                sleep(limits::ALARM_POLL_EVERY).await;
             }
             return;
         }
         let took = began.elapsed();
         node.published.note(|work| work.row_checks += 1);
-        let next = every.unwrap_or((limits::ROWS_CHECK_RESTS * took).max(limits::ROWS_CHECKED_EVERY_MIN));
+        let next = every.unwrap_or((limits::KEY_CHECK_SLEEP_RATIO * took).max(limits::KEY_CHECK_INTERVAL_MIN));
         sleep(next.saturating_sub(took)).await;
     }
 }
@@ -202,7 +203,7 @@ impl RowReader {
         // One check at a time.
         let (checks, wanted) = mpsc::sync_channel(1);
         let reader = Self(checks);
-        priority::run_behind("integrity", move || {
+        priority::run_low_priority("integrity", move || {
             for (view, verdict) in wanted {
                 // The member may have stopped meanwhile.
                 let _ = verdict.send(read_rows(&view));
@@ -211,7 +212,7 @@ impl RowReader {
         Ok(reader)
     }
 
-    async fn are_sound(&self, view: Arc<View>) -> bool {
+    async fn verify(&self, view: Arc<View>) -> bool {
         let (verdict, is_sound) = oneshot::channel();
         let asked = self.0.try_send((view, verdict));
         assert!(asked.is_ok(), "the previous check has finished");
@@ -231,14 +232,14 @@ fn read_rows(view: &View) -> bool {
 }
 
 /// Resolves when the CORRUPT alarm names this member, and the others continue without it.
-pub async fn is_given_up(node: &Node) {
+pub async fn wait_until_corrupt(node: &Node) {
     while !node.latest().is_given_up(node.identity.member_id) {
-        sleep(limits::ALARM_ASK_EVERY).await;
+        sleep(limits::ALARM_POLL_EVERY).await;
     }
 }
 
 /// Returns the error with which a corrupt member exits and refuses to restart.
-pub fn given_up() -> String {
+pub fn corrupt_exit_reason() -> String {
     format!("the state of this member is damaged (alarm CORRUPT): the other members continue without it. {REMEDY}")
 }
 

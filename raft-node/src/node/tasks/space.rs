@@ -32,11 +32,11 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
         // This flag triggers writes that reclaim space. It is delayed because, if another process is filling the disk,
         // those writes could run out of space before the reserve is released.
         full_since = (left == 0).then(|| full_since.unwrap_or_else(Instant::now));
-        let is_short = full_since.is_some_and(|since: Instant| since.elapsed() >= limits::ROOM_IS_MADE_AFTER);
+        let is_short = full_since.is_some_and(|since: Instant| since.elapsed() >= limits::RECLAIM_SPACE_AFTER);
         node.published.is_short_of_space.store(is_short, Ordering::Relaxed);
         // Check again before even the fastest disk could fill up.
         let full_in = Duration::from_millis(left / limits::DISK_BYTES_PER_MS_MAX);
-        sleep(full_in.clamp(limits::SPACE_ASK_EVERY_MIN, limits::SPACE_ASK_EVERY)).await;
+        sleep(full_in.clamp(limits::SPACE_POLL_EVERY_MIN, limits::SPACE_POLL_EVERY)).await;
     }
 }
 

@@ -38,7 +38,7 @@ pub async fn exchange(node: Arc<Node>) {
 async fn exchange_once(node: &Node) {
     let clocks = Arc::clone(node.tokens.clocks());
     // Each response is merged as it arrives, so that an unreachable member does not delay the others.
-    node.ask_others(move |other| {
+    node.request_from_peers(move |other| {
         clocks.merge(&other.page(&format!("{PAGE}{}", clocks.encode_own()))?);
         Ok(())
     })

@@ -10,12 +10,12 @@ use tokio::time::sleep;
 
 use crate::node::Node;
 
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Proposes a key while this member is the leader. Returns once the cluster has a key or needs none.
 pub async fn make(node: Arc<Node>) {
     while is_missing(&node) {
-        sleep(ASK_EVERY).await;
+        sleep(POLL_EVERY).await;
         if !node.published.status.load().is_leader() {
             continue;
         }

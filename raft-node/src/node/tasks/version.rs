@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::node::Node;
 
 /// Interval at which a member checks whether it leads and knows all peers' versions.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// How long to wait for the initial members, which rarely start at the same moment.
 const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
 
@@ -25,7 +25,7 @@ const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
 pub async fn raise(node: Arc<Node>, has_founded: bool) {
     let mut leads_since = None;
     while node.latest().membership().version < CLUSTER_VERSION {
-        sleep(ASK_EVERY).await;
+        sleep(POLL_EVERY).await;
         if !node.published.status.load().is_leader() {
             leads_since = None;
             continue;

@@ -12,7 +12,7 @@ use rocksdb::{BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, InfoLogg
 use super::{BLOCK_BYTES, RocksLog, RocksReader, wal};
 use crate::log::Recovered;
 use crate::log::mark::{Mark, MarkFile};
-use crate::log::recover::{Notes, ValidatedLog, damage_text, judge};
+use crate::log::recover::{LogMetadata, ValidatedLog, damage_text, validate};
 use crate::log::row::{ENTRIES_END, entry_key};
 
 /// Size of an SST file when disk space is ample.
@@ -88,29 +88,29 @@ impl RocksLog {
             memtable_bytes: memtable_bytes(file_bytes),
             is_thrifty: file_bytes < THRIFTY_FILE_BYTES,
         };
-        let notes = reader.notes()?;
-        let from = notes.truncated.id.index + 1;
-        let judged = judge(mark_file.written(), &notes, reader.rows(from, None));
+        let metadata = reader.metadata()?;
+        let from = metadata.truncated.id.index + 1;
+        let validated = validate(mark_file.written(), &metadata, reader.rows(from, None));
         // RocksDB has flushed the WAL and removed files by now, so list the files from before the open.
         let ValidatedLog { last, torn_rows } =
-            judged.map_err(|error| error.map(|what| format!("{what}; the files were {files_found}")))?;
+            validated.map_err(|error| error.map(|what| format!("{what}; the files were {files_found}")))?;
         if torn_rows > 0 {
             let mut batch = WriteBatch::default();
             batch.delete_range(&entry_key(last.id.index + 1)[..], ENTRIES_END);
             reader.write_synced(batch);
         }
         let recovered = Recovered {
-            hard_state: notes.hard_state.clone(),
-            truncated: notes.truncated.id,
+            hard_state: metadata.hard_state.clone(),
+            truncated: metadata.truncated.id,
             last: last.id,
             torn_tail_cut: torn_rows + wal_tail.torn,
-            install_intent: notes.install_intent.clone(),
+            install_intent: metadata.install_intent.clone(),
         };
-        let Notes {
+        let LogMetadata {
             hard_state,
             truncated,
             install_intent,
-        } = notes;
+        } = metadata;
         Ok(RocksLog {
             reader,
             mark_file,

@@ -11,18 +11,18 @@ use tokio::{runtime::Handle, sync::mpsc::Sender, time::timeout};
 use crate::limits;
 
 /// The writing end of the channel. A flush ends the current chunk.
-pub(super) struct Pieces {
+pub(super) struct ChunkWriter {
     runtime: Handle,
     to: Sender<io::Result<Bytes>>,
     piece: Vec<u8>,
 }
 
-impl Pieces {
+impl ChunkWriter {
     pub(super) fn new(runtime: Handle, to: Sender<io::Result<Bytes>>) -> Self {
         Self {
             runtime,
             to,
-            piece: Vec::with_capacity(limits::BACKUP_PIECE_BYTES),
+            piece: Vec::with_capacity(limits::BACKUP_CHUNK_BYTES),
         }
     }
 
@@ -40,9 +40,9 @@ impl Pieces {
     }
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = limits::BACKUP_PIECE_BYTES - self.piece.len();
+        let room = limits::BACKUP_CHUNK_BYTES - self.piece.len();
         let taken = bytes.len().min(room);
         self.piece.extend_from_slice(&bytes[..taken]);
         if taken == room {
@@ -55,7 +55,7 @@ impl Write for Pieces {
         if self.piece.is_empty() {
             return Ok(());
         }
-        let next = Vec::with_capacity(limits::BACKUP_PIECE_BYTES);
+        let next = Vec::with_capacity(limits::BACKUP_CHUNK_BYTES);
         let piece = mem::replace(&mut self.piece, next);
         self.send(Ok(piece.into()))
     }

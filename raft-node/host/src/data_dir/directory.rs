@@ -59,7 +59,7 @@ pub fn make_directory(dir: &Path) -> Result<(), StartError> {
 
 /// Fsyncs every ancestor of `dir`, because an fsynced log is lost if a power failure loses its directory. This includes
 /// ancestors that already existed: an earlier start may have crashed before it fsynced them.
-pub fn sync_way_to(dir: &Path) -> Result<(), StartError> {
+pub fn sync_ancestors(dir: &Path) -> Result<(), StartError> {
     let failed = |level: &Path, error| StartError::unusable(level, "syncing it", &error);
     let real = dir.canonicalize().map_err(|error| failed(dir, error))?;
     for level in real.ancestors().skip(1) {
@@ -90,7 +90,7 @@ pub fn check_free(dir: &Path) -> Result<(), StartError> {
 }
 
 /// Returns warnings about a directory that do not prevent a start. A missing directory has none.
-pub fn oddities(dir: &Path) -> Vec<String> {
+pub fn directory_warnings(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let Ok(metadata) = fs::metadata(dir) else { return found };
     let mode = metadata.permissions().mode() & 0o7777;
@@ -112,7 +112,7 @@ pub fn oddities(dir: &Path) -> Vec<String> {
 }
 
 /// Returns whether a directory holds nothing but `lost+found` and LOCK.
-pub fn is_empty_but_for_ours(dir: &Path) -> Result<bool, StartError> {
+pub fn is_empty_except_lock(dir: &Path) -> Result<bool, StartError> {
     let names = names(dir)?;
     Ok(names.iter().all(|name| ["lost+found", "LOCK"].contains(&&**name)))
 }

@@ -26,17 +26,17 @@ const VERSION: &str = "/version";
 
 /// The latest status samples, oldest first.
 #[derive(Default)]
-pub struct Looks(Mutex<VecDeque<Sample>>);
+pub struct StatusSamples(Mutex<VecDeque<Sample>>);
 
 struct Sample {
     at: Instant,
     cluster: Arc<Cluster>,
 }
 
-impl Looks {
+impl StatusSamples {
     /// Returns a member's metrics in the oldest sample, which is the baseline for the current ones.
-    fn before(looks: &VecDeque<Sample>, member: u64) -> Metrics {
-        let first = looks.front().and_then(|look| {
+    fn before(samples: &VecDeque<Sample>, member: u64) -> Metrics {
+        let first = samples.front().and_then(|look| {
             let known = look.cluster.members.iter().find(|known| known.id == member)?;
             known.told.as_ref().ok()
         });
@@ -46,35 +46,38 @@ impl Looks {
 
 impl Node {
     /// Returns the status of all members, now and a few seconds ago. Concurrent callers share one sample.
-    pub async fn everyone(&self) -> Arc<Cluster> {
-        let mut looks = self.looks.0.lock().await;
-        if let Some(last) = looks.back().filter(|last| last.at.elapsed() < limits::LOOKS_EVERY) {
+    pub async fn cluster_sample(&self) -> Arc<Cluster> {
+        let mut samples = self.looks.0.lock().await;
+        if let Some(last) = samples
+            .back()
+            .filter(|last| last.at.elapsed() < limits::STATUS_SAMPLE_EVERY)
+        {
             return Arc::clone(&last.cluster);
         }
-        while looks
+        while samples
             .front()
-            .is_some_and(|first| first.at.elapsed() > limits::LOOKS_BACK_MAX)
+            .is_some_and(|first| first.at.elapsed() > limits::STATUS_SAMPLE_AGE_MAX)
         {
-            looks.pop_front();
+            samples.pop_front();
         }
-        if looks.is_empty() {
-            let first = self.sample_all(&looks).await;
-            looks.push_back(first);
-            sleep(limits::FIRST_LOOK_LASTS).await;
+        if samples.is_empty() {
+            let first = self.sample_all(&samples).await;
+            samples.push_back(first);
+            sleep(limits::FIRST_SAMPLE_INTERVAL).await;
         }
-        let last = self.sample_all(&looks).await;
+        let last = self.sample_all(&samples).await;
         let cluster = Arc::clone(&last.cluster);
-        looks.push_back(last);
-        if looks.len() > limits::LOOKS_MAX {
-            looks.pop_front();
+        samples.push_back(last);
+        if samples.len() > limits::STATUS_SAMPLES_MAX {
+            samples.pop_front();
         }
         cluster
     }
 
-    async fn sample_all(&self, looks: &VecDeque<Sample>) -> Sample {
+    async fn sample_all(&self, samples: &VecDeque<Sample>) -> Sample {
         let (view, at) = (self.latest(), Instant::now());
-        let own = read(&self.look_page(), unix_ms());
-        let mut told = self.ask_others(sample_peer).await;
+        let own = read(&self.status_page(), unix_ms());
+        let mut told = self.request_from_peers(sample_peer).await;
         told.insert(self.identity.member_id, own);
         let described = |member: Member| {
             let told = told.remove(&member.id);
@@ -90,14 +93,14 @@ impl Node {
                 is_learner: member.is_learner,
                 endpoint: member.client_urls.into_iter().next().unwrap_or_default(),
                 told: told.map(|told| Told {
-                    before: Looks::before(looks, member.id),
+                    before: StatusSamples::before(samples, member.id),
                     ..told
                 }),
             }
         };
         let mut members: Vec<_> = view.membership().members.iter().cloned().map(described).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
-        let watched = looks.front().map_or(Duration::ZERO, |first| at - first.at);
+        let watched = samples.front().map_or(Duration::ZERO, |first| at - first.at);
         let alarms = view.alarms().clone();
         Sample {
             at,
@@ -110,7 +113,7 @@ impl Node {
     }
 
     /// Returns this member's status page.
-    pub fn look_page(&self) -> String {
+    pub fn status_page(&self) -> String {
         let facts = self.facts();
         let status = Status {
             leader: facts.status.raft.leader,

@@ -7,12 +7,12 @@ use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 /// Size of the checksum at the end of a snapshot.
 pub const CHECKSUM_BYTES: usize = SHA256_OUTPUT_LEN;
 
-pub(super) struct Summed<W> {
+pub(super) struct ChecksumWriter<W> {
     to: W,
     sum: Context,
 }
 
-impl<W: Write> Summed<W> {
+impl<W: Write> ChecksumWriter<W> {
     pub(super) fn new(to: W) -> Self {
         Self {
             to,
@@ -29,7 +29,7 @@ impl<W: Write> Summed<W> {
     }
 }
 
-impl<W: Write> Write for Summed<W> {
+impl<W: Write> Write for ChecksumWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.to.write(bytes)?;
         self.sum.update(&bytes[..written]);
