@@ -19,7 +19,7 @@ use proto::{
 use serde_json::json;
 
 use super::{
-    Node, Running, looks,
+    Node, Running, status_samples,
     tasks::{integrity, token_clocks},
     usage,
 };

@@ -16,7 +16,7 @@ use doctor::{Cluster, Metrics, Status, Told, unix_ms};
 use proto::node::Member;
 use tokio::{sync::Mutex, time::sleep};
 
-use super::{Node, others::Other};
+use super::{Node, others::Peer};
 use crate::limits;
 
 /// Path of the status page on the peer port.
@@ -133,7 +133,7 @@ impl Node {
     }
 }
 
-fn sample_peer(other: &Other<'_>) -> Result<Told, String> {
+fn sample_peer(other: &Peer<'_>) -> Result<Told, String> {
     let sent = unix_ms();
     match other.page(PAGE) {
         Ok(page) => read(&page, sent),
