@@ -11,7 +11,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{DataPaths, Format, KnownPeers, check_free, check_separate, in_use};
+use super::{Format, KnownPeers, MemberPaths, check_free, check_separate, in_use};
 use crate::{ClusterId, MemberId, StartError};
 
 /// Returns the member that owns these directories, if any, or the error with which a start would fail.
@@ -23,7 +23,7 @@ pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId
     if let Some(wal_dir) = wal_dir.filter(|wal_dir| wal_dir.exists() && data_dir.exists()) {
         check_separate(data_dir, wal_dir)?;
     }
-    let paths = DataPaths::of(data_dir, wal_dir);
+    let paths = MemberPaths::of(data_dir, wal_dir);
     let found = Format::read(&data_dir.join("FORMAT"))?;
     if let Some(member) = found.filter(|found| found.begun) {
         paths.check_log_present(&member)?;

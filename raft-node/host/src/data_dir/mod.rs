@@ -100,7 +100,7 @@ impl DataDirLock {
 
 /// Paths of a member's directories.
 #[derive(Debug)]
-pub struct DataPaths<'a> {
+pub struct MemberPaths<'a> {
     data_dir: &'a Path,
     wal_dir: Option<&'a Path>,
     /// Directory of the Raft log.
@@ -129,7 +129,7 @@ impl DataDir {
             check_separate(data_dir, wal_dir)?;
             files.push(lock_directory(wal_dir)?);
         }
-        let paths = DataPaths::of(data_dir, wal_dir);
+        let paths = MemberPaths::of(data_dir, wal_dir);
         let lock = DataDirLock { files };
         let opened = match Format::read(&data_dir.join("FORMAT"))? {
             Some(found) if found.begun => paths.reopen(found)?,
@@ -176,7 +176,7 @@ impl DataDir {
     }
 }
 
-impl<'a> DataPaths<'a> {
+impl<'a> MemberPaths<'a> {
     fn of(data_dir: &'a Path, wal_dir: Option<&'a Path>) -> Self {
         Self {
             data_dir,

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use super::{
-    DataDirLock, DataPaths, Incarnation, KnownPeers, NewIdentity, check_separate,
+    DataDirLock, Incarnation, KnownPeers, MemberPaths, NewIdentity, check_separate,
     directory::{is_empty_except_lock, make_directory, sync_ancestors},
     format::{FIRST_FORMAT, Format, FormatFile},
     lock_directory, remake,
@@ -14,14 +14,14 @@ use crate::{Cause, StartError};
 /// A new data directory whose state is being filled from a snapshot.
 pub struct Restoring<'a> {
     /// Directories of the log and the state to create.
-    pub paths: DataPaths<'a>,
+    pub paths: MemberPaths<'a>,
     _lock: DataDirLock,
 }
 
 impl<'a> Restoring<'a> {
     /// Creates the directories, which must be new or empty.
     pub fn begin(data_dir: &'a Path, wal_dir: Option<&'a Path>) -> Result<Self, StartError> {
-        let paths = DataPaths::of(data_dir, wal_dir);
+        let paths = MemberPaths::of(data_dir, wal_dir);
         let mut files = Vec::new();
         for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
             make_directory(directory)?;

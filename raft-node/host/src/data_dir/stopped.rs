@@ -11,7 +11,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{DataPaths, Format, in_use};
+use super::{Format, MemberPaths, in_use};
 use crate::{Cause, MemberId, StartError};
 
 /// The data directory of a stopped member. The member cannot start while this value exists.
@@ -39,7 +39,7 @@ impl StoppedDir {
             );
             return Err(StartError::new(Cause::Foreign, text));
         };
-        let paths = DataPaths::of(data_dir, wal_dir);
+        let paths = MemberPaths::of(data_dir, wal_dir);
         paths.check_log_present(&format)?;
         Ok(Self {
             member: format.member,

@@ -18,7 +18,7 @@ use replica::log::{
     mark::{Mark, MarkFile},
 };
 
-use super::{DataDir, DataDirLock, DataPaths, FormatFile, NewIdentity, small_file};
+use super::{DataDir, DataDirLock, FormatFile, MemberPaths, NewIdentity, small_file};
 use crate::{ClusterId, MemberId, StartError};
 
 /// A data directory that was unused when it was opened.
@@ -56,13 +56,13 @@ impl UnusedDir {
     /// Recreates the directory for another member. The log and the state must be closed and the lock held.
     pub fn reassign(self, newcomer: NewIdentity) -> Result<DataDir, StartError> {
         self.format.undo_begin()?;
-        DataPaths::of(&self.root, self.wal_dir.as_deref()).make(newcomer)
+        MemberPaths::of(&self.root, self.wal_dir.as_deref()).make(newcomer)
     }
 
     /// Removes the member's files, unless it has persisted a term since the directory was opened. Returns whether they
     /// were removed. The member must be stopped.
     pub fn remove_if_still_unused(self, lock: DataDirLock) -> Result<bool, StartError> {
-        let data = DataPaths::of(&self.root, self.wal_dir.as_deref());
+        let data = MemberPaths::of(&self.root, self.wal_dir.as_deref());
         // MARK records each new term before the member sends a vote or an acknowledgement in that term.
         let mark = MarkFile::open(&data.raft).map_err(StartError::of_log)?;
         if mark.is_none_or(|mark| mark.written() != Mark::default()) {
