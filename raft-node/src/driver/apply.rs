@@ -173,7 +173,7 @@ impl ApplyThread {
         let mut tasks = Vec::new();
         loop {
             self.inbox
-                .drain(&mut tasks, limits::FLUSHED_ASK_EVERY, WakePolicy::NONE);
+                .drain(&mut tasks, limits::FLUSHED_POLL_EVERY, WakePolicy::NONE);
             let mut batch: Vec<Committed<Waiter>> = Vec::new();
             let mut committed_at = Instant::now();
             for task in tasks.drain(..) {
@@ -245,7 +245,7 @@ impl ApplyThread {
         let began = Instant::now();
         let awaited = |entry: usize| waiters[entry].iter().map(|(position, _)| *position);
         let applied = self.store.apply_and_respond(entries, awaited);
-        self.format.keep_up_with(self.store.membership().version);
+        self.format.raise_for_cluster_version(self.store.membership().version);
         let view = self.store.view();
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);
@@ -411,7 +411,8 @@ impl ApplyThread {
             self.flusher.flush(&mut self.store, after);
             self.flushing_since = Some(Instant::now());
         } else if unflushed > 0
-            && (self.asked_at.elapsed() >= limits::FLUSHED_ASK_EVERY || self.unasked_bytes >= limits::FLUSHED_ASK_BYTES)
+            && (self.asked_at.elapsed() >= limits::FLUSHED_POLL_EVERY
+                || self.unasked_bytes >= limits::FLUSHED_POLL_BYTES)
         {
             (self.asked_at, self.unasked_bytes) = (Instant::now(), 0);
             self.flusher.look(&self.store);

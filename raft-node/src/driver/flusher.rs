@@ -205,7 +205,7 @@ impl<E: Engine> Worker<E> {
                 }
             }
             if self.gives_back_at.take_if(|at| *at <= Instant::now()).is_some() {
-                allocator::give_back_freed_memory();
+                allocator::release_freed_memory();
             }
             self.forget_superseded();
             self.make_room_if_short();

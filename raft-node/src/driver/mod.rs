@@ -40,7 +40,7 @@ use host::{MemberId, StartError, data_dir::FormatFile, state_directory::StateDir
 use kv::{RocksEngine, Store, engine};
 use proto::node::{Membership, PeerFrame};
 use replica::{
-    Input, RaftStatus, Replica, Time, forwarded_writes, is_heartbeat_answer,
+    Input, RaftStatus, Replica, Time, forwarded_writes, is_heartbeat_response_frame,
     log::{EntryId, Log},
 };
 use slog::Logger;
@@ -80,7 +80,7 @@ pub struct Published {
     /// See [`host::disks::owed_bytes`].
     pub owed_bytes: AtomicU64,
     /// The reason why this member must stop, if any.
-    pub fatal: watch::Sender<Option<String>>,
+    pub fatal: watch::Sender<Option<host::FatalError>>,
     /// Set when this member learns of its removal, to a text that says how it learned.
     pub removed: watch::Sender<Option<String>>,
     /// The member table that Raft currently uses.
@@ -275,7 +275,7 @@ pub struct Sink {
 impl PeerSink for Sink {
     fn frame(&self, from: u64, frame: PeerFrame) {
         let writes = forwarded_writes(&frame);
-        let can_wait = is_heartbeat_answer(&frame);
+        let can_wait = is_heartbeat_response_frame(&frame);
         let input = Input::Frame { from, frame };
         drop(match writes {
             0 if can_wait => self.inbox.offer_quietly(input),
@@ -300,7 +300,7 @@ impl PeerSink for Sink {
 
     fn amnesia(&self, reason: String) {
         let refusal = StartError::amnesia(self.member, &reason);
-        self.published.fatal.send_replace(Some(refusal.to_string()));
+        self.published.fatal.send_replace(Some(refusal.into()));
     }
 
     fn removed(&self, reason: String) {
@@ -313,11 +313,11 @@ impl PeerSink for Sink {
             term: snapshot.term,
         };
         let taken = engine::members(&**self.published.engine.load(), &snapshot.directory).and_then(|members| {
-            self.format.keep_up_with(members.version);
-            self.state_directory.take_in(&snapshot.directory, at)
+            self.format.raise_for_cluster_version(members.version);
+            self.state_directory.store_received(&snapshot.directory, at)
         });
         if let Err(why) = taken {
-            self.published.fatal.send_replace(Some(why));
+            self.published.fatal.send_replace(Some(why.into()));
             return;
         }
         self.inbox.push_completion(Input::SnapshotArrived {

@@ -198,10 +198,11 @@ impl<R: LogReader> RaftLoop<R> {
         if let Some(entry) = raft.lost
             && self.published.fatal.borrow().is_none()
         {
-            self.published.fatal.send_replace(Some(format!(
+            let text = format!(
                 "this member lacks entry {entry}, which it has acknowledged: its data directory is an old copy. Bring the \
                  newest one back, or replace the member; the others are not affected"
-            )));
+            );
+            self.published.fatal.send_replace(Some(text.into()));
         }
     }
 

@@ -125,7 +125,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
     /// Runs the Raft thread: iterations of the event loop and their log writes.
     pub fn run_raft(&self) {
-        priority::go_first();
+        priority::raise_priority();
         while lock(&self.turns).turn() {
             self.write_queued();
             self.parker.sleep();
@@ -163,7 +163,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
     /// Runs the log thread.
     pub fn run_log(&self) {
-        priority::go_first();
+        priority::raise_priority();
         self.queue.log_thread.get_or_init(thread::current);
         let mut is_watching = false;
         loop {

@@ -201,11 +201,11 @@ impl Member for Node {
     }
 
     async fn look(&self) -> Arc<doctor::Cluster> {
-        self.everyone().await
+        self.cluster_sample().await
     }
 
     async fn usage_of_others(&self, looker: u64, order: Order) -> Vec<TopResponse> {
-        self.ask_for_usage(looker, order).await
+        self.request_peer_usage(looker, order).await
     }
 
     fn flush_inbox(&self) {

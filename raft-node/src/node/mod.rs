@@ -11,7 +11,6 @@ pub mod check;
 mod force_new_cluster;
 pub mod joining;
 mod listen;
-mod looks;
 mod lookups;
 mod member;
 mod members;
@@ -19,6 +18,7 @@ mod metrics_source;
 mod opening;
 mod others;
 mod start;
+mod status_samples;
 mod tasks;
 mod usage;
 
@@ -41,17 +41,17 @@ use api::{
 use arc_swap::ArcSwapOption;
 use host::{Cause, StartError, backup::Backups, data_dir::DataDirLock, open_files::Shares};
 use kv::Principal;
-use looks::Looks;
 use lookups::Lookups;
 use proto::{Error, node::Command};
 use replica::{Answer, Input, Time};
 use slog::{Logger, info, warn};
+use status_samples::StatusSamples;
 use tasks::integrity;
 use tokio::sync::{Semaphore, SetOnce, watch};
-use usage::Lookers;
+use usage::UsageSubscribers;
 
 pub use self::{
-    members::Ending,
+    members::ExitReason,
     metrics_source::Progress,
     start::{Prepared, prepare},
 };
@@ -83,8 +83,8 @@ pub struct Node {
     blocking_permits: Arc<Semaphore>,
     lookups: Lookups,
     peers: Arc<PeerNet>,
-    looks: Looks,
-    lookers: Lookers,
+    looks: StatusSamples,
+    lookers: UsageSubscribers,
     /// Set once the server is running.
     traffic: ArcSwapOption<Traffic>,
     counters: Arc<RpcCounters>,
@@ -181,14 +181,14 @@ impl Node {
 
 impl Running {
     /// Resolves with the reason when the process must exit.
-    pub async fn ending(&self) -> Ending {
+    pub async fn ending(&self) -> ExitReason {
         let published = &self.node.published;
         tokio::select! {
-            reason = told(&published.fatal) => Ending::Broken(reason),
-            reason = told(&published.removed) => Ending::Removed(reason),
-            () = self.node.removal_grace_elapsed() => Ending::Removed("its own state says so".to_owned()),
-            () = self.node.dismissed() => Ending::Dismissed,
-            () = integrity::is_given_up(&self.node) => Ending::GivenUp(integrity::given_up()),
+            reason = told(&published.fatal) => ExitReason::Fatal(reason),
+            reason = told(&published.removed) => ExitReason::Removed(reason),
+            () = self.node.removal_grace_elapsed() => ExitReason::Removed("its own state says so".to_owned()),
+            () = self.node.dismissed() => ExitReason::Dismissed,
+            () = integrity::wait_until_corrupt(&self.node) => ExitReason::Corrupt(integrity::corrupt_exit_reason()),
         }
     }
 
@@ -216,7 +216,7 @@ impl Running {
             inbox.push_completion(Input::GiveUp);
         });
         let finish = move || {
-            self.server.stop((give_up + limits::ANSWER_GRACE).into_std());
+            self.server.stop((give_up + limits::RESPONSE_GRACE).into_std());
             if leaves {
                 self.background.block_on(self.node.remove_itself());
             }
@@ -239,7 +239,7 @@ impl Running {
 }
 
 /// Resolves once `reason` is set.
-async fn told(reason: &watch::Sender<Option<String>>) -> String {
+async fn told<T: Clone>(reason: &watch::Sender<Option<T>>) -> T {
     let mut reason = reason.subscribe();
     match reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
         Ok(Some(reason)) => reason,

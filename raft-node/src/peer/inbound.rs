@@ -115,7 +115,7 @@ async fn accept(
 impl Inbound {
     fn greet(&mut self, stream: TcpStream, acceptor: Acceptor) {
         self.order.retain(|greeting| !greeting.is_finished());
-        if self.order.len() >= limits::PEER_GREETINGS_MAX
+        if self.order.len() >= limits::PEER_HANDSHAKES_MAX
             && let Some(oldest) = self.order.pop_front()
         {
             oldest.abort();

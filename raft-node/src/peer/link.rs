@@ -396,7 +396,7 @@ impl Queue {
             return 0;
         }
         let mut sent = 0;
-        if waiting.bytes <= limits::PEER_WRITE_AT_ONCE_BYTES
+        if waiting.bytes <= limits::PEER_DIRECT_WRITE_BYTES
             && let Some(socket) = waiting.socket.clone()
         {
             while let Some(next) = waiting.frames.pop_front() {

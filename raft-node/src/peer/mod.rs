@@ -209,7 +209,7 @@ impl PeerNet {
             refused: AtomicU64::new(0),
         });
         let (peers, peers_changed) = watch::channel(config.peers);
-        let (transfers, transfer_requests) = mpsc::channel(limits::PEER_ORDERS_MAX);
+        let (transfers, transfer_requests) = mpsc::channel(limits::PEER_SNAPSHOT_TASKS_MAX);
         let flush_inbox = local.sink.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -227,7 +227,7 @@ impl PeerNet {
         let thread = thread::Builder::new()
             .name("peer".into())
             .spawn(move || {
-                host::priority::go_first();
+                host::priority::raise_priority();
                 runtime.block_on(serve(shared, listeners, peers_changed, transfer_requests));
                 runtime.shutdown_timeout(limits::PEER_STOP);
             })

@@ -95,7 +95,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
             pause = limits::PEER_REDIAL_MIN;
         }
         if was_open && !link.is_finishing() && began.elapsed() > limits::PEER_REDIAL_MIN {
-            immediate_dials = limits::PEER_DIALS_AT_ONCE;
+            immediate_dials = limits::PEER_IMMEDIATE_DIALS;
         }
         if immediate_dials > 0 {
             immediate_dials -= 1;

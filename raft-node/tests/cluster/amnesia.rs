@@ -43,7 +43,7 @@ fn member_with_deleted_directory_is_rejected_and_cluster_keeps_serving() {
     for attempt in 1..=2 {
         let said = refusal(&mut cluster, lost);
         assert!(
-            said.contains(Cause::Amnesia.phrase()) && said.contains("Bring the old directory back"),
+            said.contains(Cause::Amnesia.phrase()) && said.contains("Restore the original directory"),
             "attempt {attempt} does not say why: {said}"
         );
         for other in (0..3).filter(|i| *i != lost) {

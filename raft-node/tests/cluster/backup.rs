@@ -390,7 +390,7 @@ fn corrupt_or_truncated_snapshot_is_rejected_and_leaves_no_files() {
         fs::write(&path, bytes).unwrap();
         let refused = restore_into(&new, 0, &path, 0).unwrap_err();
         assert!(
-            refused.contains("is not as it was saved") || refused.contains("was cut off"),
+            refused.contains("has changed since it was saved") || refused.contains("is truncated"),
             "{refused}"
         );
     }

@@ -27,7 +27,7 @@ use proto::{
     },
 };
 use replica::{
-    Answer, Input, Replica, ReplicaConfig, Role, Time, founding,
+    Answer, Input, Replica, ReplicaConfig, Role, Time, initial_membership,
     log::{Log as _, LogWrite, memory::MemoryLog},
 };
 use testkit::{
@@ -1300,7 +1300,7 @@ fn read_times_out_when_its_index_is_not_applied() {
         id: 1,
         ..NodeMember::default()
     };
-    store.bootstrap(founding(7, vec![alone]));
+    store.bootstrap(initial_membership(7, vec![alone]));
     let mut replica = Replica::<u32, _>::new(&config, log.recovered(), log.reader(), &store);
     let mut inputs = Vec::new();
     let (mut now, mut applied, mut answers) = (Time::ZERO, 0, Vec::new());

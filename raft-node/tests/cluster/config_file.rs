@@ -161,12 +161,12 @@ fn errors_name_the_file_line_and_key() {
         (
             "just words\n",
             Cause::ConfigFile,
-            "configuration file FILE: it has no 'flag: value' in it",
+            "configuration file FILE: it contains no 'flag: value' entries",
         ),
         (
             &long,
             Cause::ConfigFile,
-            "configuration file FILE: it is longer than 1048576 bytes, so it is another file",
+            "configuration file FILE: it is longer than 1048576 bytes, too large for a configuration file",
         ),
         (
             "\n\nheartbeat-interval: soon\n",
@@ -181,7 +181,7 @@ fn errors_name_the_file_line_and_key() {
         (
             "discovery-config: {token: x}\n",
             Cause::BadValue,
-            "invalid value \"x\" for discovery-config.token (FILE, line 1): the members of a new cluster are those of \
+            "invalid value \"x\" for discovery-config.token (FILE, line 1): a new cluster takes its members from \
              --initial-cluster",
         ),
     ] {

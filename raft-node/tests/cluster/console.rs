@@ -44,7 +44,7 @@ fn overview_has_status_of_all_members_except_earlier_releases() {
         .iter()
         .map(|(name, member)| (name.as_str(), member["silent"].as_str().unwrap_or_default()))
         .collect();
-    let earlier = "it runs an earlier release, which does not tell other members";
+    let earlier = "it runs an earlier release, which does not report its status to peers";
     assert_eq!(silent, [("m0", ""), ("m1", ""), ("m2", earlier)]);
     assert!(
         members[..2]

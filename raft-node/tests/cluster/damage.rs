@@ -499,7 +499,7 @@ fn torn_wal_tail_after_mark_is_truncated_and_counted() {
     let cut = metric(&page, "dipper_torn_tail_cut_bytes");
     assert!(cut.is_some_and(|bytes| bytes > 0.0), "not counted: {cut:?}");
     let said = files::log_from(cluster.member(victim), from);
-    assert!(said.contains("cut a torn tail behind MARK"), "{said}");
+    assert!(said.contains("discarded a torn write at the end of the log"), "{said}");
     let leader = cluster.await_leader(Duration::from_secs(20));
     let expected = answers(&Rpc::connect(cluster.client_url(leader)), old).expect("the leader serves");
     assert!(answers(&Rpc::connect(cluster.client_url(victim)), old).expect("it serves") == expected);

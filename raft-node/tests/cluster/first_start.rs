@@ -139,7 +139,7 @@ fn force_new_cluster_does_not_mistake_a_slow_peer_for_a_lost_one() {
     let peer = serve_members_slowly(&cluster.member(1).peer_url, cluster_id, "[]");
     cluster.member_mut(0).arguments.push("--force-new-cluster".to_owned());
     let started = files::start(cluster.member_mut(0));
-    let phrase = host::Cause::MajorityLives.phrase();
+    let phrase = host::Cause::QuorumReachable.phrase();
     assert!(
         matches!(&started, files::Started::Refused(said) if said.contains(phrase)),
         "{started:?}"

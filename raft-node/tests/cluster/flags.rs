@@ -160,7 +160,7 @@ fn check_reports_startup_errors_without_side_effects() {
     cluster.stop(0, Duration::from_secs(30));
     let found = check(&cluster, &[]);
     assert!(found.status.success(), "{found:?}");
-    assert!(text(&found.stdout).contains("is that of member"), "{found:?}");
+    assert!(text(&found.stdout).contains("belongs to member"), "{found:?}");
     cluster.restart_ready(0);
 }
 

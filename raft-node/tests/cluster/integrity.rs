@@ -123,5 +123,8 @@ fn initial_corrupt_check_rejects_corrupt_state() {
     member.spawn();
     assert_eq!(member.await_exit(Duration::from_secs(20)).code(), Some(1));
     let said = member.log_text();
-    assert!(said.contains("is damaged: its keys are not what was written"), "{said}");
+    assert!(
+        said.contains("is damaged: its keys differ from what was written"),
+        "{said}"
+    );
 }

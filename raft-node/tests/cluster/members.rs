@@ -278,7 +278,7 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     let exit = cluster.member_mut(0).await_exit(Duration::from_secs(20));
     let said = cluster.member(0).log_tail();
     assert!(
-        !exit.success() && said.contains("the majority is not gone"),
+        !exit.success() && said.contains("a quorum is still reachable"),
         "{exit}: {said}"
     );
 
@@ -287,7 +287,7 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     cluster.restart_ready(0);
     let said = cluster.member(0).log_text();
     assert!(
-        said.contains("Whatever the others acknowledged behind that is lost"),
+        said.contains("Any later writes that other members acknowledged are lost"),
         "{said}"
     );
     for i in 0..50 {
@@ -314,7 +314,7 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     cluster.restart_ready(new);
     cluster.kill(0);
     cluster.restart_ready(0);
-    assert!(cluster.member(0).log_tail().contains("counts no more"));
+    assert!(cluster.member(0).log_tail().contains("is now ignored"));
     assert_eq!(members(&survivor).len(), 2);
     assert_eq!(
         Rpc::connect(cluster.client_url(new)).get(b"alone").unwrap().kvs.len(),

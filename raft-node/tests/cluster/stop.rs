@@ -317,7 +317,10 @@ fn second_signal_forces_an_immediate_exit() {
     let exit = cluster.member_mut(alone).await_exit(Duration::from_secs(1));
     println!("gone {:?} after the second signal: {exit}", began.elapsed());
     assert!(
-        cluster.member(alone).log_text().contains("told to stop a second time"),
+        cluster
+            .member(alone)
+            .log_text()
+            .contains("received a second stop signal"),
         "{}",
         cluster.member(alone).log_tail()
     );

@@ -95,7 +95,7 @@ fn member_notifies_ready_and_stopping() {
         assert_eq!(systemd.wait_for("", Duration::from_secs(1)), None);
         cluster.restart(1);
         assert!(
-            systemd.wait_for("READY=1\nSTATUS=Serves clients, ", SOON).is_some(),
+            systemd.wait_for("READY=1\nSTATUS=Serving clients, ", SOON).is_some(),
             "{}",
             cluster.member(0).log_tail()
         );
@@ -174,7 +174,7 @@ fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
     for _ in 0..2 {
         let said = systemd.wait_for("", SOON).unwrap();
         assert!(
-            said.starts_with("EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Receives the state, "),
+            said.starts_with("EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Receiving a snapshot, "),
             "{said}"
         );
     }
@@ -188,7 +188,7 @@ fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
     cluster.stop(new, raft_node::limits::STOP_MAX);
     cluster.kill(0);
     cluster.restart(new);
-    assert!(systemd.wait_for("STATUS=Waits for a majority", SOON).is_some());
+    assert!(systemd.wait_for("STATUS=Waiting for a quorum", SOON).is_some());
     assert_eq!(systemd.wait_for("EXTEND_TIMEOUT_USEC", Duration::from_secs(5)), None);
 }
 
@@ -225,7 +225,7 @@ fn removed_member_notifies_ready_before_exiting() {
     );
     assert_eq!(
         systemd.wait_for("", SOON).as_deref(),
-        Some("STOPPING=1\nSTATUS=Was removed from the cluster")
+        Some("STOPPING=1\nSTATUS=Removed from the cluster")
     );
 }
 
@@ -233,7 +233,7 @@ fn removed_member_notifies_ready_before_exiting() {
 fn invalid_notify_socket_is_logged() {
     for (socket, why) in [
         ("/not/there", "No such file or directory"),
-        ("notify", "neither an absolute path nor @ and a name"),
+        ("notify", "neither an absolute path nor an abstract @name"),
     ] {
         let mut cluster = cluster(1, socket, &[]);
         cluster.restart_ready(0);
@@ -255,7 +255,7 @@ fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
         cluster.restart(1);
         assert!(systemd.wait_for("READY=1", SOON).is_some());
         cluster.kill(1);
-        assert!(systemd.wait_for("has no leader", SOON).is_some());
+        assert!(systemd.wait_for("no leader", SOON).is_some());
         for _ in 0..4 {
             assert!(systemd.wait_for("WATCHDOG=1", SOON).is_some(), "without a leader");
         }
@@ -272,7 +272,7 @@ fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
             .read_line(&mut line)
             .unwrap();
         assert!(line.contains("attached"), "{line}");
-        let said = log_lines(&cluster, "this member hangs: its watchdog hears nothing");
+        let said = log_lines(&cluster, "a thread is hung: not pinging the systemd watchdog");
         while systemd.wait_for("WATCHDOG=1", Duration::from_millis(1)).is_some() {}
         assert_eq!(systemd.wait_for("WATCHDOG=1", WATCHDOG), None);
         holder.kill().unwrap();

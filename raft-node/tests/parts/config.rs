@@ -352,7 +352,9 @@ fn listen_urls_accept_port_0() {
 #[test]
 fn localhost_matches_its_address() {
     let (config, _) = parse(&["--initial-cluster=default=http://127.0.0.1:2380"], &[]);
-    config.check_places(|host| panic!("{host} is resolved")).unwrap();
+    config
+        .check_advertised_urls(|host| panic!("{host} is resolved"))
+        .unwrap();
     // As in etcd, IDs are derived from the URLs as spelled in `--initial-cluster`.
     assert_eq!(texts(&config.initial_cluster[0].peer_urls), ["http://127.0.0.1:2380"]);
 }
@@ -364,7 +366,7 @@ fn host_name_matches_its_address_and_id_derives_from_the_name() {
         "node-a" => Ok(vec!["127.0.0.1".parse().unwrap()]),
         _ => Err(std::io::Error::other("no such host")),
     };
-    config.check_places(resolve).unwrap();
+    config.check_advertised_urls(resolve).unwrap();
     assert_eq!(
         config.member_id(),
         MemberId::of_initial(&["http://node-a:2380"], "etcd-cluster")

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use host::{
     Cause, ClusterId, MemberId, StartError,
-    data_dir::{Amnesia, DataDir, DataDirLock, Incarnation, Newcomer, holds_member, oddities},
+    data_dir::{Amnesia, DataDir, DataDirLock, Incarnation, NewIdentity, directory_warnings, holds_member},
     open_files::{check_open_files, raise_open_files},
 };
 
@@ -14,8 +14,8 @@ fn open(data_dir: &Path, wal_dir: Option<&Path>) -> (DataDir, DataDirLock) {
     DataDir::open(data_dir, wal_dir, || Ok(newcomer())).unwrap()
 }
 
-fn newcomer() -> Newcomer {
-    Newcomer {
+fn newcomer() -> NewIdentity {
+    NewIdentity {
         cluster: ClusterId(0xc1),
         member: MemberId(0xa1),
     }
@@ -57,17 +57,17 @@ fn volume_with_extra_files_or_loose_mode_is_accepted_with_a_warning() {
             let mut expected = Vec::new();
             if mode != 0o700 {
                 expected.push(format!(
-                    "others may use it: its mode is {mode:04o}, 0700 is recommended"
+                    "other users can access it: its mode is {mode:04o}, 0700 is recommended"
                 ));
             }
             if strange.len() > 1 {
                 let names = strange.join(", ");
-                expected.push(format!("it has files in it that are not a member's: {names}"));
+                expected.push(format!("it contains unrelated files: {names}"));
             }
-            assert_eq!(oddities(dir.path()), expected);
+            assert_eq!(directory_warnings(dir.path()), expected);
         }
     }
-    assert!(oddities(Path::new("/not/there")).is_empty());
+    assert!(directory_warnings(Path::new("/not/there")).is_empty());
 }
 
 #[test]

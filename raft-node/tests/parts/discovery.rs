@@ -124,7 +124,7 @@ fn srv_records_yield_the_same_ids_as_initial_cluster() {
             (found.cluster_id(), found.member_id()),
             (named.cluster_id(), named.member_id())
         );
-        found.check_places(resolve).unwrap();
+        found.check_advertised_urls(resolve).unwrap();
     }
 }
 

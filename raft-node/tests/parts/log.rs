@@ -281,7 +281,7 @@ broken_promises! {
     committed_overwritten: entries(5, 5, 3), "takes 6 to 11";
     second_vote: state(2, 3, 5), "second vote";
     older_term: state(1, 1, 5), "goes back";
-    commit_behind_last: state(2, 1, 11), "behind the last entry";
+    commit_behind_last: state(2, 1, 11), "past the last entry";
     gap_in_group: LogWrite { entries: vec![entry(11, 2), entry(13, 2)], hard_state: None }, "cannot follow";
 }
 

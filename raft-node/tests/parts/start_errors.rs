@@ -9,7 +9,7 @@ use std::path::Path;
 
 use host::{
     Cause, ClusterId, Discovery, MemberId, StartError, Url,
-    data_dir::{DataDir, Newcomer},
+    data_dir::{DataDir, NewIdentity},
     open_files::check_open_files,
 };
 use raft_node::config::{Config, Parsed};
@@ -17,10 +17,10 @@ use raft_node::node::joining;
 
 /// Command lines, with any `ETCD_*` variables first, and their error messages.
 const COMMAND_LINES: &[(&str, &str)] = &[
-    ("--bogus", "--bogus is no flag of dipper. See 'dipper --help'."),
+    ("--bogus", "--bogus is not a dipper flag. See 'dipper --help'."),
     (
         "-listen-client-url=x",
-        "--listen-client-url is no flag of dipper; did you mean --listen-client-urls?",
+        "--listen-client-url is not a dipper flag; did you mean --listen-client-urls?",
     ),
     ("member", "unexpected argument 'member'. See 'dipper --help'."),
     // As with Go's flag package, a boolean flag does not consume the next argument.
@@ -47,7 +47,7 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     ),
     (
         "--quota-backend-bytes=2G",
-        r#"invalid value "2G" for --quota-backend-bytes: a whole number is needed, negative or not"#,
+        r#"invalid value "2G" for --quota-backend-bytes: a positive or negative integer is needed"#,
     ),
     (
         "--initial-cluster-state=exist",
@@ -95,7 +95,8 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     ),
     (
         "--peer-auto-tls --peer-trusted-ca-file=ca.crt",
-        "TLS: --peer-trusted-ca-file needs --peer-cert-file: no CA signs the certificates that --peer-auto-tls makes",
+        "TLS: --peer-trusted-ca-file needs --peer-cert-file: the certificates that --peer-auto-tls generates are \
+         self-signed",
     ),
     (
         "--auto-tls --tls-min-version=TLS1.3 --tls-max-version=TLS1.2",
@@ -108,7 +109,7 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     (
         "--auto-tls --cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_GCM",
         "invalid value \"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_GCM\" for --cipher-suites: \
-         unexpected TLS cipher suite \"TLS_RSA_WITH_AES_128_GCM\"; served are \
+         unexpected TLS cipher suite \"TLS_RSA_WITH_AES_128_GCM\"; the supported suites are \
          TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, \
          TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, \
          TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
@@ -116,9 +117,10 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     (
         "--auto-tls --cipher-suites=TLS_RSA_WITH_AES_128_GCM_SHA256",
         "invalid value \"TLS_RSA_WITH_AES_128_GCM_SHA256\" for --cipher-suites: none of these TLS cipher suites is \
-         safe; served are TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, \
-         TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, \
-         TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+         safe; the supported suites are TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, \
+         TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, \
+         TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, \
+         TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
     ),
     (
         "--peer-auto-tls --peer-cert-allowed-cn=a --peer-cert-allowed-hostname=b",
@@ -200,16 +202,16 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     ),
     (
         "--initial-advertise-peer-urls=http://a:0",
-        "port 0 cannot be advertised: http://a:0 in --initial-advertise-peer-urls; others need the real port",
+        "port 0 cannot be advertised: http://a:0 in --initial-advertise-peer-urls; peers need the real port",
     ),
     (
         "--listen-client-urls=http://127.0.0.1:1",
-        "--advertise-client-urls is required when --listen-client-urls is set explicitly: clients are told these URLs, \
-         and dipper cannot guess which of its addresses they can reach",
+        "--advertise-client-urls is required when --listen-client-urls is set explicitly: these URLs are advertised \
+         to clients, and dipper cannot guess which of its addresses they can reach",
     ),
     (
         "--name=a=b",
-        r#""a=b" cannot be a member's name (--name): it must not be empty nor have ',' or '=' in it"#,
+        r#""a=b" cannot be a member's name (--name): it must not be empty or contain ',' or '='"#,
     ),
     (
         "--name=zz --initial-cluster=a=http://localhost:2380,b=http://localhost:2381",
@@ -245,7 +247,7 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     ),
     (
         "--backup-interval=9s --backup-dir=/b",
-        "--backup-interval[9s] is out of bounds: 10s is the least",
+        "--backup-interval[9s] is out of bounds: the minimum is 10s",
     ),
     (
         "--auto-compaction-mode=revision --auto-compaction-retention=5m",
@@ -257,7 +259,7 @@ const COMMAND_LINES: &[(&str, &str)] = &[
     ),
     (
         "--data-dir=/d --wal-dir=/d/wal",
-        "--wal-dir /d/wal must be a directory apart from --data-dir /d, not within or around it",
+        "--wal-dir /d/wal must be separate from --data-dir /d; neither may contain the other",
     ),
 ];
 
@@ -271,8 +273,8 @@ fn parse(line: &str) -> Result<Parsed, StartError> {
 }
 
 #[allow(clippy::unnecessary_wraps)] // Matches the callback's signature.
-fn newcomer() -> Result<Newcomer, StartError> {
-    Ok(Newcomer {
+fn newcomer() -> Result<NewIdentity, StartError> {
+    Ok(NewIdentity {
         cluster: ClusterId(0xc1),
         member: MemberId(0xa1),
     })
@@ -307,8 +309,8 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::set_permissions(d.join("a"), fs::Permissions::from_mode(0o700)).unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "D/a is not a data directory of dipper: it has no FORMAT, but \"member\" in it. Give an empty or a new directory \
-         (--data-dir, --wal-dir)",
+        "D/a is not a dipper data directory: it has no FORMAT file, but contains \"member\". Use an empty or new \
+         directory (--data-dir, --wal-dir)",
     ),
     (
         "FORMAT gone",
@@ -318,8 +320,8 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::remove_file(d.join("a/FORMAT")).unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "D/a is not a data directory of dipper: it has no FORMAT, but \"raft\" in it. Give an empty or a new directory \
-         (--data-dir, --wal-dir)",
+        "D/a is not a dipper data directory: it has no FORMAT file, but contains \"raft\". Use an empty or new \
+         directory (--data-dir, --wal-dir)",
     ),
     (
         "newer",
@@ -355,7 +357,7 @@ const DIRECTORIES: &[DirectoryCase] = &[
             made(&d.join("a"), Some(&d.join("w")));
             open(&d.join("a"), None).unwrap_err()
         },
-        "data directory D/a keeps its log elsewhere: it was made with --wal-dir, which is not given now",
+        "data directory D/a keeps its log elsewhere: it was created with --wal-dir, which is not set now",
     ),
     (
         "log moved in",
@@ -363,7 +365,7 @@ const DIRECTORIES: &[DirectoryCase] = &[
             made(&d.join("a"), None);
             open(&d.join("a"), Some(&d.join("w"))).unwrap_err()
         },
-        "data directory D/a keeps its log elsewhere: it was made without --wal-dir, which is given now",
+        "data directory D/a keeps its log elsewhere: it was created without --wal-dir, which is set now",
     ),
     (
         "orphaned log",
@@ -372,8 +374,8 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::write(d.join("w/raft/MARK"), "x").unwrap();
             open(&d.join("b"), Some(&d.join("w"))).unwrap_err()
         },
-        "--wal-dir D/w holds the log of a member whose data directory is gone: --data-dir D/b is new. Give its old data \
-         directory, or another --wal-dir",
+        "--wal-dir D/w holds the log of a member whose data directory is gone: --data-dir D/b is new. Use the \
+         original data directory, or another --wal-dir",
     ),
     (
         "links that overlap",
@@ -383,7 +385,7 @@ const DIRECTORIES: &[DirectoryCase] = &[
             std::os::unix::fs::symlink(d.join("a"), d.join("w")).unwrap();
             open(&d.join("a"), Some(&d.join("w"))).unwrap_err()
         },
-        "--wal-dir D/a must be a directory apart from --data-dir D/a, not within or around it",
+        "--wal-dir D/a must be separate from --data-dir D/a; neither may contain the other",
     ),
     (
         "damaged FORMAT",
@@ -395,8 +397,8 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::write(d.join("a/FORMAT"), text).unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "D/a/FORMAT is damaged: its checksum is wrong. This member cannot tell who it is; bring the file back from a \
-         copy, or replace the member",
+        "D/a/FORMAT is damaged: its checksum is wrong. This member cannot verify its identity; restore the file from \
+         a copy, or replace the member",
     ),
     (
         "empty FORMAT",
@@ -405,8 +407,8 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::write(d.join("a/FORMAT"), "").unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "D/a/FORMAT is damaged: its first two lines are not those of a FORMAT. This member cannot tell who it is; bring \
-         the file back from a copy, or replace the member",
+        "D/a/FORMAT is damaged: its first two lines are not a FORMAT header. This member cannot verify its identity; \
+         restore the file from a copy, or replace the member",
     ),
     (
         "PEERS gone",
@@ -415,7 +417,7 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::remove_file(d.join("a/PEERS")).unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "data directory D/a has lost PEERS; bring it back from a copy, or replace the member",
+        "data directory D/a has lost PEERS; restore it from a copy, or replace the member",
     ),
     (
         "log gone",
@@ -424,8 +426,8 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::remove_dir_all(d.join("a/raft")).unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "data directory D/a has lost D/a/raft: what this member acknowledged was there. Bring it back, or replace the \
-         member",
+        "data directory D/a has lost D/a/raft: it held the writes that this member acknowledged. Restore it, or \
+         replace the member",
     ),
     (
         "a file in the way",
@@ -433,7 +435,7 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::write(d.join("f"), "").unwrap();
             open(&d.join("f/a"), None).unwrap_err()
         },
-        "cannot use D/f/a: looking at it: Not a directory (os error 20)",
+        "cannot use D/f/a: reading its metadata: Not a directory (os error 20)",
     ),
 ];
 
@@ -458,11 +460,13 @@ fn others() -> Vec<(StartError, &'static str)> {
     vec![
         (
             in_dns.discover(|_| Ok(Vec::new()), resolve).unwrap_err(),
-            "no cluster in the SRV records of example.com (--discovery-srv): _etcd-server-ssl._tcp.example.com has none; \
-             _etcd-server._tcp.example.com has none",
+            "no cluster in the SRV records of example.com (--discovery-srv): _etcd-server-ssl._tcp.example.com has no \
+             SRV records; _etcd-server._tcp.example.com has no SRV records",
         ),
         (
-            elsewhere.check_places(|host| panic!("{host} is resolved")).unwrap_err(),
+            elsewhere
+                .check_advertised_urls(|host| panic!("{host} is resolved"))
+                .unwrap_err(),
             "--initial-cluster has default=http://127.0.0.1:7 but missing from \
              --initial-advertise-peer-urls=http://127.0.0.1:8",
         ),
@@ -473,35 +477,35 @@ fn others() -> Vec<(StartError, &'static str)> {
         ),
         (
             StartError::damaged_log(Path::new("D/raft/MARK"), "entry 7 is not there"),
-            "the log is damaged: D/raft/MARK: entry 7 is not there. This member cannot vouch for what it acknowledged; \
-             keep a copy of the directory, then replace the member",
+            "the log is damaged: D/raft/MARK: entry 7 is not there. Acknowledged writes may be missing on this \
+             member; keep a copy of the directory, then replace the member",
         ),
         (
             StartError::other_member(Path::new("D"), MemberId(0xa1), MemberId(0xa2)),
-            "data directory D belongs to another member: it is that of a1, the flags are those of a2 in the same cluster. \
-             Look at --data-dir, --name and --initial-cluster",
+            "data directory D belongs to another member: it holds member a1, but the flags identify member a2 of the \
+             same cluster. Check --data-dir, --name and --initial-cluster",
         ),
         (
             StartError::removed(MemberId(0xa1), "its own state says so"),
-            "member a1 was removed from the cluster (its own state says so). Its data directory is of no use any more; a \
-             member that comes in its place needs an empty one",
+            "member a1 was removed from the cluster (its own state says so). Its data directory can be deleted; a \
+             replacement member needs an empty one",
         ),
         (
-            StartError::majority_lives(&["http://a:2380".to_owned(), "http://b:2380".to_owned()]),
-            "--force-new-cluster is for when the majority is gone for good, and the majority is not gone: http://a:2380, \
-             http://b:2380 would form one with this member. Start it without the flag; a member that is lost is replaced \
-             (dipperctl member replace)",
+            StartError::quorum_reachable(&["http://a:2380".to_owned(), "http://b:2380".to_owned()]),
+            "--force-new-cluster is only for permanent quorum loss, but a quorum is still reachable: this member and \
+             http://a:2380, http://b:2380. Start without the flag, and replace lost members with 'dipperctl member \
+             replace'",
         ),
         (
             joining::find(&config, None, &slog::Logger::root(slog::Discard, slog::o!())).unwrap_err(),
-            "cannot join the cluster: --initial-cluster names nobody but this member. Give it all members, as 'dipperctl \
-             member add' and 'member replace' print them",
+            "cannot join the cluster: --initial-cluster lists only this member. List all members, as printed by \
+             'dipperctl member add' or 'member replace'",
         ),
         (
             StartError::amnesia(MemberId(0xa1), "http://127.0.0.1:2380"),
-            "member a1 was in this cluster before with another data directory (says http://127.0.0.1:2380); it may have \
-             voted and acknowledged writes that it no longer has. Bring the old directory back (--data-dir, --wal-dir), \
-             or replace the member under a new identity",
+            "member a1 was in this cluster before with another data directory (reported by http://127.0.0.1:2380); it \
+             may have voted and acknowledged writes that it no longer has. Restore the original directory \
+             (--data-dir, --wal-dir), or replace the member under a new identity",
         ),
         (
             StartError::cannot_listen("listen-client-urls", "http://127.0.0.1:2379", &in_use),

@@ -159,7 +159,7 @@ async fn an_offline_snapshot_has_every_acknowledged_write() {
     let save = [&["snapshot", "save", file][..], &directories].concat();
     assert!(refusal(&save).contains("is in use by another process"));
     drop(member);
-    assert!(refusal(&save[..5]).contains("it was made with --wal-dir"));
+    assert!(refusal(&save[..5]).contains("it was created with --wal-dir"));
     assert!(contents(target.path()).is_empty());
 
     let before = contents(source.path());

@@ -13,10 +13,10 @@ use api::watchers::Watchers;
 use kv::{Flush, Store, StoreOptions};
 use proto::node::Membership;
 use replica::{
-    Committed, Input, Install, Output, Replica, ReplicaConfig, SnapshotToSend, Time, Write, behind_installation,
+    Committed, Input, Install, Output, Replica, ReplicaConfig, SnapshotToSend, Time, Write,
     limits::TICK,
     log::{EntryId, Log as _, memory::MemoryReader},
-    recover,
+    log_start_after_install, recover,
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -328,7 +328,7 @@ impl Node {
 
     /// Completes an interrupted snapshot installation: switches the state, then resets the log.
     fn finish_installation(&mut self) {
-        let Some((at, hard_state)) = behind_installation(self.disk.log.recovered()) else {
+        let Some((at, hard_state)) = log_start_after_install(self.disk.log.recovered()) else {
             return;
         };
         let staged = self.disk.staged.get(&at);

@@ -15,7 +15,7 @@ use super::{
 use crate::history::Request;
 use kv::LogEntry;
 use proto::node::{AddMember, Command, Member, Membership, Reconfigure, command::Op, reconfigure::Change};
-use replica::{Input, Time, founding, joined_later, member_ids};
+use replica::{Input, Time, initial_membership, joined_later, member_ids};
 use std::sync::Arc;
 
 /// Maximum time that a removed member keeps running.
@@ -47,7 +47,7 @@ impl Tables {
         });
         let table = Membership {
             version: proto::CLUSTER_VERSION,
-            ..founding(7, members.collect())
+            ..initial_membership(7, members.collect())
         };
         Self(vec![(0, Arc::new(table))])
     }

@@ -18,7 +18,7 @@ use std::{
 
 use aws_lc_rs::{hmac, rand::SystemRandom};
 use bytes::Bytes;
-use host::priority::Pace;
+use host::priority::Throttle;
 use proto::Error;
 use tokio::sync::oneshot;
 
@@ -163,7 +163,7 @@ fn matches(password: &[u8], hash: &[u8]) -> bool {
 }
 
 fn work(queues: &FairQueues) {
-    let mut pace = Pace::default();
+    let mut pace = Throttle::default();
     while let Some(job) = queues.next() {
         pace.keep(job);
     }

@@ -4,7 +4,7 @@ use super::fake::{Served, put};
 use api::grpc::Rpc;
 use host::{
     backup::CHECKSUM_BYTES,
-    limits::{BACKUP_PIECE_BYTES, BACKUPS_MAX},
+    limits::{BACKUP_CHUNK_BYTES, BACKUPS_MAX},
 };
 use proto::etcdserverpb::{
     SnapshotRequest, SnapshotResponse, kv_client::KvClient, maintenance_client::MaintenanceClient,
@@ -36,7 +36,7 @@ async fn remaining_bytes_count_down_to_the_checksum() {
     while let Some(piece) = stream.message().await.unwrap() {
         assert_eq!((piece.header, &piece.version[..]), (None, "3.7.0"));
         last = piece.blob.len();
-        assert!(last <= BACKUP_PIECE_BYTES);
+        assert!(last <= BACKUP_CHUNK_BYTES);
         file += last as u64;
         let expected = left.map_or(piece.remaining_bytes, |left: u64| left.saturating_sub(last as u64));
         assert_eq!(piece.remaining_bytes, expected);
