@@ -3,7 +3,7 @@
 //! Only `InitialCorruptCheck` has an effect. The others are listed so that a name that etcd rejects is also rejected
 //! here.
 
-use super::{LogNote, nearest::meant, values::switch};
+use super::{LogNote, nearest::suggestion, values::switch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -25,18 +25,18 @@ macro_rules! gates {
     };
 }
 
-const LEASES: &str = "a new leader gives every lease its whole time again";
+const LEASES: &str = "a new leader resets every lease to its full TTL";
 
 const GATES: &[Gate] = gates! {
-    "CompactHashCheck" Alpha "members compare their states all the time, compacted or not";
-    "FastLeaseKeepAlive" Beta "there is one way to renew a lease, and it is fast";
+    "CompactHashCheck" Alpha "members compare state hashes continuously, independent of compaction";
+    "FastLeaseKeepAlive" Beta "lease renewals always take the fast path";
     "InitialCorruptCheck" Alpha "";
     "LeaseCheckpoint" Alpha LEASES;
     "LeaseCheckpointPersist" Alpha LEASES;
-    "PriorityRequest" Alpha "requests are taken in their order";
-    "SetMemberLocalAddr" Alpha "the system chooses the address from which a member connects to others";
+    "PriorityRequest" Alpha "requests are processed in arrival order";
+    "SetMemberLocalAddr" Alpha "the OS chooses the source address of peer connections";
     "StopGRPCServiceOnDefrag" Alpha "there is nothing to defragment";
-    "TxnModeWriteWithSharedBuffer" Beta "transactions are applied one after the other";
+    "TxnModeWriteWithSharedBuffer" Beta "transactions are applied sequentially";
 };
 
 /// The gate settings, in the order given.
@@ -53,7 +53,7 @@ pub fn read(text: &str) -> Result<Gates, String> {
         let name = name.trim();
         let known = GATES.iter().map(|gate| gate.name).chain(["AllAlpha", "AllBeta"]);
         if !known.clone().any(|known| known == name) {
-            return Err(format!("unrecognized feature gate: {name}{}", meant(name, known)));
+            return Err(format!("unrecognized feature gate: {name}{}", suggestion(name, known)));
         }
         let is_on = switch(value.trim()).map_err(|why| format!("{name}: {why}"))?;
         said.push((name.to_owned(), is_on));

@@ -60,14 +60,14 @@ pub fn next_job(backlog: &Backlog, thresholds: &Thresholds) -> Option<Job> {
         return Some(Job::Flush(ExpectedLoad::Writes));
     }
     let is_poll_due =
-        backlog.since_poll >= limits::FLUSHED_ASK_EVERY || backlog.unpolled_bytes >= limits::FLUSHED_ASK_BYTES;
+        backlog.since_poll >= limits::FLUSHED_POLL_EVERY || backlog.unpolled_bytes >= limits::FLUSHED_POLL_BYTES;
     (backlog.entries > 0 && is_poll_due).then_some(Job::PollDurable)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::{FLUSHED_ASK_BYTES, FLUSHED_ASK_EVERY, SETTLE_AFTER, SETTLE_BYTES};
+    use crate::limits::{FLUSHED_POLL_BYTES, FLUSHED_POLL_EVERY, SETTLE_AFTER, SETTLE_BYTES};
 
     const PAUSE: Duration = Duration::from_secs(5);
     const THRESHOLDS: Thresholds = Thresholds {
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn each_trigger_fires_at_its_threshold() {
         let cases = cases! {
-            { since_flush: PAUSE, since_apply: SETTLE_AFTER, since_poll: FLUSHED_ASK_EVERY } => None,
+            { since_flush: PAUSE, since_apply: SETTLE_AFTER, since_poll: FLUSHED_POLL_EVERY } => None,
 
             { entries: 99 } => None,
             { entries: 100 } => FLUSH,
@@ -117,15 +117,15 @@ mod tests {
             { burst_bytes: SETTLE_BYTES, since_apply: just_under(SETTLE_AFTER) } => None,
             { burst_bytes: SETTLE_BYTES, since_apply: SETTLE_AFTER } => RELEASE,
 
-            { entries: 1, since_poll: just_under(FLUSHED_ASK_EVERY) } => None,
-            { entries: 1, since_poll: FLUSHED_ASK_EVERY } => POLL,
-            { entries: 1, unpolled_bytes: FLUSHED_ASK_BYTES - 1 } => None,
-            { entries: 1, unpolled_bytes: FLUSHED_ASK_BYTES } => POLL,
-            { entries: 0, unpolled_bytes: FLUSHED_ASK_BYTES } => None,
+            { entries: 1, since_poll: just_under(FLUSHED_POLL_EVERY) } => None,
+            { entries: 1, since_poll: FLUSHED_POLL_EVERY } => POLL,
+            { entries: 1, unpolled_bytes: FLUSHED_POLL_BYTES - 1 } => None,
+            { entries: 1, unpolled_bytes: FLUSHED_POLL_BYTES } => POLL,
+            { entries: 0, unpolled_bytes: FLUSHED_POLL_BYTES } => None,
 
             // The end of a burst takes precedence over other flushes, and a flush over a poll.
             { entries: 100, burst_bytes: SETTLE_BYTES, since_apply: SETTLE_AFTER } => RELEASE,
-            { entries: 100, since_poll: FLUSHED_ASK_EVERY } => FLUSH,
+            { entries: 100, since_poll: FLUSHED_POLL_EVERY } => FLUSH,
         };
         for (case, backlog, expected) in cases {
             assert_eq!(next_job(&backlog, &THRESHOLDS), expected, "{case}");

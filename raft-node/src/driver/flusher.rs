@@ -208,7 +208,7 @@ impl<E: Engine> Worker<E> {
                 }
             }
             if self.release_memory_at.take_if(|at| *at <= Instant::now()).is_some() {
-                allocator::give_back_freed_memory();
+                allocator::release_freed_memory();
             }
             self.remove_superseded();
             self.free_space_if_low();

@@ -24,7 +24,9 @@ use std::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    thread::{self, Thread},
+    thread::{
+        Thread, {self},
+    },
     time::{Duration, Instant},
 };
 
@@ -125,7 +127,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
     /// Runs the Raft thread: iterations of the event loop and their log writes.
     pub fn run_raft(&self) {
-        priority::go_first();
+        priority::raise_priority();
         while lock(&self.event_loop).run_once() {
             self.write_queued();
             self.parker.sleep();
@@ -163,7 +165,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
 
     /// Runs the log thread.
     pub fn run_log(&self) {
-        priority::go_first();
+        priority::raise_priority();
         self.queue.log_thread.get_or_init(thread::current);
         let mut is_watching = false;
         loop {

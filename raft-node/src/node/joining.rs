@@ -14,15 +14,15 @@ use std::{
 use api::tls::Tls;
 use host::{
     Cause, ClusterId, MemberId, StartError, Url,
-    data_dir::{DataDir, Newcomer},
+    data_dir::{DataDir, NewIdentity},
     limits::STARTUP_REQUEST_TIMEOUT,
 };
 use serde_json::Value;
 use slog::{Logger, info, warn};
 
-use super::Node;
+use super::{Node, others::fan_out};
 use crate::{
-    config::{Config, are_same_places, resolve},
+    config::{Config, are_same_addresses, resolve},
     limits,
     peer::{Page, PeerUrls, ask_within},
 };
@@ -39,8 +39,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn newcomer(&self) -> Newcomer {
-        Newcomer {
+    pub(super) fn newcomer(&self) -> NewIdentity {
+        NewIdentity {
             cluster: self.id,
             member: self.own,
         }
@@ -103,7 +103,7 @@ impl JoinUrls {
         Err(NotFound { why, is_unlisted })
     }
 
-    /// Repeats [`Self::ask`] for [`limits::JOIN_ASK_MAX`]. A request in flight is never cut short.
+    /// Repeats [`Self::ask`] for [`limits::JOIN_TIMEOUT`]. A request in flight is never cut short.
     fn ask_with_retries(&self, logger: &Logger) -> Result<Cluster, NotFound> {
         let began = Instant::now();
         loop {
@@ -112,12 +112,12 @@ impl JoinUrls {
                     info!(logger, "joining a cluster"; "cluster" => %cluster.id, "member" => %cluster.own);
                     return Ok(cluster);
                 }
-                Err(failure) if began.elapsed() + limits::JOIN_ASK_EVERY >= limits::JOIN_ASK_MAX => {
+                Err(failure) if began.elapsed() + limits::JOIN_RETRY_EVERY >= limits::JOIN_TIMEOUT => {
                     return Err(failure);
                 }
                 Err(failure) => warn!(logger, "cannot join the cluster yet"; "error" => failure.why),
             }
-            thread::sleep(limits::JOIN_ASK_EVERY);
+            thread::sleep(limits::JOIN_RETRY_EVERY);
         }
     }
 }
@@ -139,38 +139,21 @@ pub(super) fn request_members(
     urls: &[String],
     tls: Option<&Arc<Tls>>,
 ) -> mpsc::IntoIter<(String, Result<Page, String>)> {
-    // One slot per request, so no send blocks.
-    let (results, received) = mpsc::sync_channel(urls.len());
-    for url in urls {
-        let request = {
-            let (url, tls, results) = (url.clone(), tls.cloned(), results.clone());
-            move || {
-                let timeouts = (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT);
-                let page = ask_within(&url, "/members", tls.as_ref(), timeouts);
-                drop(results.send((url, page)));
-            }
-        };
-        // Without a thread the request runs here: skipping it would report a live peer as unreachable.
-        if thread::Builder::new()
-            .name("ask".to_owned())
-            .spawn(request.clone())
-            .is_err()
-        {
-            request();
-        }
-    }
-    received.into_iter()
+    let (tls, timeouts) = (tls.cloned(), (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT));
+    fan_out(urls.to_vec(), move |url| {
+        ask_within(url, "/members", tls.as_ref(), timeouts)
+    })
 }
 
 /// Requests this member's identity from its peers. Retries, because the network may be down briefly on either side.
 pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<Cluster, StartError> {
-    let places = JoinUrls::of(config, tls);
-    if places.others.is_empty() {
-        let text = "cannot join the cluster: --initial-cluster names nobody but this member. Give it all members, as \
-                    'dipperctl member add' and 'member replace' print them";
+    let urls = JoinUrls::of(config, tls);
+    if urls.others.is_empty() {
+        let text = "cannot join the cluster: --initial-cluster lists only this member. List all members, as printed by \
+         'dipperctl member add' or 'member replace'";
         return Err(StartError::new(Cause::Joining, text));
     }
-    places.ask_with_retries(logger).map_err(NotFound::into_refusal)
+    urls.ask_with_retries(logger).map_err(NotFound::into_refusal)
 }
 
 /// Like [`find`], but returns `None` if no peer responds.
@@ -179,11 +162,11 @@ pub(super) fn find_if_reachable(
     tls: Option<&Arc<Tls>>,
     logger: &Logger,
 ) -> Result<Option<Cluster>, StartError> {
-    let places = JoinUrls::of(config, tls);
-    if places.others.is_empty() {
+    let urls = JoinUrls::of(config, tls);
+    if urls.others.is_empty() {
         return Ok(None);
     }
-    match places.ask_with_retries(logger) {
+    match urls.ask_with_retries(logger) {
         Ok(cluster) => Ok(Some(cluster)),
         Err(failure) if failure.is_unlisted => Err(failure.into_refusal()),
         Err(_) => Ok(None),
@@ -191,7 +174,7 @@ pub(super) fn find_if_reachable(
 }
 
 fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<Cluster, String> {
-    let mut members = listed(&page.body).ok_or("its list of members cannot be read")?;
+    let mut members = listed(&page.body).ok_or("its member list is malformed")?;
     // A replacement, which is a learner that has not started, may have the URLs of the member that it replaces. Trying
     // it first also avoids resolving the other members' host names.
     members.sort_by_key(|member| (member.is_started, !member.is_learner));
@@ -202,7 +185,7 @@ fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAdd
             .iter()
             .map(|url| Url::parse(url, "the list of members"));
         let is_same = match urls.collect::<Result<Vec<_>, _>>() {
-            Ok(urls) => are_same_places(&urls, own, &resolve),
+            Ok(urls) => are_same_addresses(&urls, own, &resolve),
             Err(error) => Err(error.to_string()),
         };
         is_same.unwrap_or_else(|why| {
@@ -246,10 +229,10 @@ fn listed(body: &str) -> Option<Vec<Listed>> {
 
 /// Polls the peers for the member list and connects to its members, until the first snapshot arrives. Membership may
 /// change in the meantime.
-pub async fn follow(node: Arc<Node>, places: JoinUrls) {
+pub async fn follow(node: Arc<Node>, urls: JoinUrls) {
     while node.published.members.borrow().members.is_empty() {
-        tokio::time::sleep(limits::JOIN_ASK_EVERY).await;
-        let asked = places.clone();
+        tokio::time::sleep(limits::JOIN_RETRY_EVERY).await;
+        let asked = urls.clone();
         let answer = tokio::task::spawn_blocking(move || asked.ask()).await;
         // The first snapshot may have come meanwhile.
         if let Ok(Ok(cluster)) = answer

@@ -11,7 +11,6 @@ pub mod check;
 mod force_new_cluster;
 pub mod joining;
 mod listen;
-mod looks;
 mod lookups;
 mod member;
 mod members;
@@ -19,53 +18,71 @@ mod metrics_source;
 mod opening;
 mod others;
 mod start;
+mod status_samples;
 mod tasks;
 mod usage;
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64},
-    },
-    thread,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::thread;
+use std::time::Duration;
+use std::time::Instant;
 
-use api::{
-    auth::{Passwords, Tokens},
-    grpc::{Identity, Limits, RpcCounters, ServerHandle, Traffic},
-    tls::{Handshakes, Tls, TlsSettings},
-};
+use api::auth::Passwords;
+use api::auth::Tokens;
+use api::grpc::Identity;
+use api::grpc::Limits;
+use api::grpc::RpcCounters;
+use api::grpc::ServerHandle;
+use api::grpc::Traffic;
+use api::tls::Handshakes;
+use api::tls::Tls;
+use api::tls::TlsSettings;
 use arc_swap::ArcSwapOption;
-use host::{Cause, StartError, backup::Backups, data_dir::DataDirLock, open_files::Shares};
+use host::Cause;
+use host::StartError;
+use host::backup::Backups;
+use host::data_dir::DataDirLock;
+use host::open_files::Shares;
 use kv::Principal;
-use looks::Looks;
 use lookups::Lookups;
-use proto::{Error, node::Command};
-use replica::{Answer, Input, Time};
-use slog::{Logger, info, warn};
+use proto::Error;
+use proto::node::Command;
+use replica::Answer;
+use replica::Input;
+use replica::Time;
+use slog::Logger;
+use slog::info;
+use slog::warn;
+use status_samples::StatusSamples;
 use tasks::integrity;
-use tokio::sync::{Semaphore, SetOnce, watch};
-use usage::Lookers;
+use tokio::sync::Semaphore;
+use tokio::sync::SetOnce;
+use tokio::sync::watch;
+use usage::UsageSubscribers;
 
-pub use self::{
-    members::Ending,
-    metrics_source::Progress,
-    start::{Prepared, prepare},
-};
-use crate::{
-    config::Config,
-    driver::{Driver, Outcome, Published, RaftInbox, View, Waiter},
-    inbox::{
-        Bounded,
-        Priority::{Urgent, Weight},
-        Unbounded, Wake,
-    },
-    limits,
-    peer::PeerNet,
-};
+use crate::config::Config;
+use crate::driver::Driver;
+use crate::driver::Outcome;
+use crate::driver::Published;
+use crate::driver::RaftInbox;
+use crate::driver::View;
+use crate::driver::Waiter;
+use crate::inbox::Bounded;
+use crate::inbox::Priority::Urgent;
+use crate::inbox::Priority::Weight;
+use crate::inbox::Unbounded;
+use crate::inbox::Wake;
+use crate::limits;
+use crate::peer::PeerNet;
+
+pub use self::members::ExitReason;
+pub use self::metrics_source::Progress;
+pub use self::start::Prepared;
+pub use self::start::prepare;
 
 /// The member state that request handlers and background tasks share.
 pub struct Node {
@@ -88,8 +105,8 @@ pub struct Node {
     blocking_permits: Arc<Semaphore>,
     lookups: Lookups,
     peers: Arc<PeerNet>,
-    looks: Looks,
-    lookers: Lookers,
+    looks: StatusSamples,
+    lookers: UsageSubscribers,
     /// Set once the server is running.
     traffic: ArcSwapOption<Traffic>,
     counters: Arc<RpcCounters>,
@@ -187,14 +204,14 @@ impl Node {
 
 impl Running {
     /// Resolves with the reason when the process must exit.
-    pub async fn ending(&self) -> Ending {
+    pub async fn ending(&self) -> ExitReason {
         let published = &self.node.published;
         tokio::select! {
-            reason = wait_for_reason(&published.fatal) => Ending::Broken(reason),
-            reason = wait_for_reason(&published.removed) => Ending::Removed(reason),
-            () = self.node.removal_grace_elapsed() => Ending::Removed("its own state says so".to_owned()),
-            () = self.node.dismissed() => Ending::Dismissed,
-            () = integrity::is_given_up(&self.node) => Ending::GivenUp(integrity::given_up()),
+            reason = wait_for_reason(&published.fatal) => ExitReason::Fatal(reason),
+            reason = wait_for_reason(&published.removed) => ExitReason::Removed(reason),
+            () = self.node.removal_grace_elapsed() => ExitReason::Removed("its own state says so".to_owned()),
+            () = self.node.dismissed() => ExitReason::Dismissed,
+            () = integrity::wait_until_corrupt(&self.node) => ExitReason::Corrupt(integrity::corrupt_exit_reason()),
         }
     }
 
@@ -222,7 +239,7 @@ impl Running {
             inbox.push(Input::GiveUp, Unbounded, Wake::Now(Urgent));
         });
         let finish = move || {
-            self.server.stop((give_up + limits::ANSWER_GRACE).into_std());
+            self.server.stop((give_up + limits::RESPONSE_GRACE).into_std());
             if leaves {
                 self.background.block_on(self.node.remove_itself());
             }
@@ -245,7 +262,7 @@ impl Running {
 }
 
 /// Resolves once `reason` is set.
-async fn wait_for_reason(reason: &watch::Sender<Option<String>>) -> String {
+async fn wait_for_reason<T: Clone>(reason: &watch::Sender<Option<T>>) -> T {
     let mut reason = reason.subscribe();
     match reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
         Ok(Some(reason)) => reason,

@@ -1,12 +1,10 @@
 //! Sends HTTP requests to the peer ports of the other members.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::Arc,
-    thread::{self, ScopedJoinHandle},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use api::tls::Tls;
 use proto::node::Member;
@@ -15,13 +13,13 @@ use super::Node;
 use crate::peer::ask;
 
 /// A peer to send requests to.
-pub struct Other<'a> {
+pub struct Peer<'a> {
     member: &'a Member,
     tls: Option<&'a Arc<Tls>>,
     election_timeout: Duration,
 }
 
-impl Other<'_> {
+impl Peer<'_> {
     /// Fetches `path` from the first peer URL that responds. Blocks, with the peer timeouts.
     pub fn page(&self, path: &str) -> Result<String, String> {
         let mut why = "it has no peer URLs".to_owned();
@@ -36,42 +34,51 @@ impl Other<'_> {
 }
 
 impl Node {
-    /// Runs `question` for all peers concurrently, so that one that hangs does not delay the other requests.
-    pub async fn ask_others<T: Send + 'static>(
+    /// Runs `request` for all peers concurrently, so that one that hangs does not delay the other requests.
+    pub async fn request_from_peers<T: Send + 'static>(
         &self,
-        question: impl Fn(&Other<'_>) -> Result<T, String> + Send + Sync + 'static,
+        request: impl Fn(&Peer<'_>) -> Result<T, String> + Send + Sync + 'static,
     ) -> BTreeMap<u64, Result<T, String>> {
         let (own, tls) = (self.identity.member_id, self.certificates.peers.clone());
         let mut others = self.latest().membership().members.clone();
         others.retain(|member| member.id != own);
         let election_timeout = self.limits.election_timeout;
-        let ask = move || ask_all(&others, tls.as_ref(), election_timeout, &question);
-        self.blocking.spawn_blocking(ask).await.unwrap_or_default()
-    }
-}
-
-fn ask_all<T: Send>(
-    others: &[Member],
-    tls: Option<&Arc<Tls>>,
-    election_timeout: Duration,
-    question: &(impl Fn(&Other<'_>) -> Result<T, String> + Sync),
-) -> BTreeMap<u64, Result<T, String>> {
-    thread::scope(|scope| {
-        let begin = |member| {
-            let asking = thread::Builder::new().name("ask".to_owned());
-            let other = Other {
+        let to_member = move |member: &Member| {
+            let tls = tls.as_ref();
+            request(&Peer {
                 member,
                 tls,
                 election_timeout,
-            };
-            (member, asking.spawn_scoped(scope, move || question(&other)))
+            })
         };
-        let asked: Vec<(&Member, _)> = others.iter().map(begin).collect();
-        let answer = |(member, asking): (&Member, io::Result<ScopedJoinHandle<'_, _>>)| {
-            let told = asking.map_err(|error| format!("cannot ask it: {error}"));
-            let told = told.and_then(|asking| asking.join().unwrap_or_else(|_| Err("cannot ask it".to_owned())));
-            (member.id, told)
+        let collect = move || {
+            let responses = fan_out(others, to_member);
+            responses.map(|(member, response)| (member.id, response)).collect()
         };
-        asked.into_iter().map(answer).collect()
-    })
+        self.blocking.spawn_blocking(collect).await.unwrap_or_default()
+    }
+}
+
+/// Runs `request` for each target on its own thread, and yields the results as they arrive. Requests that the caller
+/// does not wait for keep running until they return.
+pub(super) fn fan_out<Target: Clone + Send + 'static, T: Send + 'static>(
+    targets: Vec<Target>,
+    request: impl Fn(&Target) -> T + Send + Sync + 'static,
+) -> mpsc::IntoIter<(Target, T)> {
+    // One slot per request, so no send blocks.
+    let (results, received) = mpsc::sync_channel(targets.len());
+    let request = Arc::new(request);
+    for target in targets {
+        let (request, results) = (Arc::clone(&request), results.clone());
+        let run = move || {
+            let result = request(&target);
+            drop(results.send((target, result)));
+        };
+        // Without a thread the request runs here: skipping it would report a live peer as unreachable.
+        let thread = thread::Builder::new().name("ask".to_owned());
+        if thread.spawn(run.clone()).is_err() {
+            run();
+        }
+    }
+    received.into_iter()
 }

@@ -46,7 +46,7 @@ use crate::{
 /// Send timeout, for a service manager that is not reading.
 const SEND_MAX: Duration = Duration::from_millis(100);
 /// Minimum time without progress before a thread counts as hung. An idle thread wakes every 1 s, later under load.
-const STANDSTILL_MIN: Duration = Duration::from_secs(3);
+const STALL_MIN: Duration = Duration::from_secs(3);
 /// Interval between progress reports during startup. A faster start sends nothing before READY.
 const START_REPORTED_EVERY: Duration = Duration::from_secs(2);
 /// Extension of the start timeout after each sign of progress. It equals systemd's default timeout for a whole start.
@@ -71,7 +71,7 @@ impl Supervisor {
             .filter(|name| !name.is_empty())
             .and_then(|name| {
                 let failed = |error| {
-                    warn!(logger, "cannot notify the service manager: NOTIFY_SOCKET is of no use";
+                    warn!(logger, "cannot notify the service manager: NOTIFY_SOCKET is unusable";
                     "socket" => %name.display(), "error" => %error);
                 };
                 open(&name).map_err(failed).ok()
@@ -88,7 +88,7 @@ impl Supervisor {
     }
 
     /// Runs `start`, and extends the start timeout for as long as the calling thread makes progress.
-    pub fn attend<T>(&mut self, start: impl FnOnce() -> T) -> T {
+    pub fn extend_timeout_during<T>(&mut self, start: impl FnOnce() -> T) -> T {
         if self.socket.is_none() {
             return start();
         }
@@ -98,14 +98,14 @@ impl Supervisor {
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
             let report = || {
-                let mut before = runs(&own);
+                let mut before = read_schedstat(&own);
                 loop {
                     thread::park_timeout(START_REPORTED_EVERY);
                     if is_over.load(Ordering::Acquire) {
                         return;
                     }
-                    let now = runs(&own);
-                    self.report_starting(now.is_none() || now != before, "Reads its files");
+                    let now = read_schedstat(&own);
+                    self.report_starting(now.is_none() || now != before, "Reading data files");
                     before = now;
                 }
             };
@@ -127,7 +127,7 @@ impl Supervisor {
         let (mut serving, mut leader) = (member.serving.subscribe(), member.leader.subscribe());
         let half = self.watchdog.map(|watchdog| watchdog / 2);
         let mut pings = half.map(interval);
-        let standstill = half.unwrap_or_default().max(STANDSTILL_MIN).max(2 * election_timeout);
+        let stall_timeout = half.unwrap_or_default().max(STALL_MIN).max(2 * election_timeout);
         let mut work = Liveness::of(member);
         let (mut reports, mut before) = (interval(START_REPORTED_EVERY), running.progress());
         // Skip the first tick, which completes immediately.
@@ -144,9 +144,9 @@ impl Supervisor {
                     self.report_starting(advanced, &describe_progress(&before, &now));
                     before = now;
                 }
-                () = next(&mut pings) => match work.missing(member, standstill) {
+                () = next(&mut pings) => match work.missing(member, stall_timeout) {
                     None => self.notify("WATCHDOG=1"),
-                    Some(thread) => error!(self.logger, "this member hangs: its watchdog hears nothing"; "thread" => thread),
+                    Some(thread) => error!(self.logger, "a thread is hung: not pinging the systemd watchdog"; "thread" => thread),
                 },
             }
         }
@@ -154,14 +154,14 @@ impl Supervisor {
 
     /// Reports that the process is stopping.
     pub fn stopping(&mut self) {
-        self.notify("STOPPING=1\nSTATUS=Stops");
+        self.notify("STOPPING=1\nSTATUS=Stopping");
     }
 
     /// Reports that the member is leaving permanently and must not be restarted. Like etcd, this sends READY first,
     /// because systemd treats an exit before READY as a failure whatever the exit code.
     pub fn leaving(&mut self) {
         self.notify("READY=1");
-        self.notify("STOPPING=1\nSTATUS=Was removed from the cluster");
+        self.notify("STOPPING=1\nSTATUS=Removed from the cluster");
     }
 
     /// Keeps extending the timeout while polled, to give the member time to leave the cluster.
@@ -169,7 +169,7 @@ impl Supervisor {
         let mut reports = interval(START_REPORTED_EVERY);
         loop {
             reports.tick().await;
-            self.extend("Leaves the cluster");
+            self.extend("Leaving the cluster");
         }
     }
 
@@ -191,7 +191,7 @@ impl Supervisor {
     /// Reports the status of a serving member. READY is repeated each time in case it was lost.
     fn report_status(&mut self, status: &Status) {
         if status.raft.serving {
-            self.notify(&format!("READY=1\nSTATUS=Serves clients, {}", status_text(status)));
+            self.notify(&format!("READY=1\nSTATUS=Serving clients, {}", status_text(status)));
         }
     }
 
@@ -212,7 +212,7 @@ fn open(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
     let address = match name.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         [b'/', ..] => SocketAddr::from_pathname(name)?,
-        _ => return Err(io::Error::other("neither an absolute path nor @ and a name")),
+        _ => return Err(io::Error::other("neither an absolute path nor an abstract @name")),
     };
     let socket = UnixDatagram::unbound()?;
     socket.set_write_timeout(Some(SEND_MAX))?;
@@ -224,24 +224,24 @@ fn describe_progress(before: &Progress, now: &Progress) -> String {
     if now.received_bytes != before.received_bytes {
         let broken_off = match now.broken_off {
             0 => String::new(),
-            times => format!(" (broken off {times} times: see the log)"),
+            times => format!(" (interrupted {times} times: see the log)"),
         };
         format!(
-            "Receives the state, {} MB so far{broken_off}",
+            "Receiving a snapshot, {} MB so far{broken_off}",
             now.received_bytes / 1_000_000
         )
     } else if now.applied_index != before.applied_index {
-        format!("Catches up, has applied entry {}", now.applied_index)
+        format!("Catching up, applied entry {}", now.applied_index)
     } else {
-        "Waits for a majority of the members".to_owned()
+        "Waiting for a quorum".to_owned()
     }
 }
 
 fn status_text(status: &Status) -> String {
     match status.raft.leader {
-        0 => "has no leader".to_owned(),
-        leader if leader == status.member_id => "leads".to_owned(),
-        leader => format!("follows {leader:x}"),
+        0 => "no leader".to_owned(),
+        leader if leader == status.member_id => "leader".to_owned(),
+        leader => format!("follower of {leader:x}"),
     }
 }
 
@@ -271,9 +271,9 @@ impl Liveness {
         }
     }
 
-    /// Returns a thread that has made no progress for longer than `standstill`, if any. Using CPU counts as progress,
-    /// so a long apply is not a hang.
-    fn missing(&mut self, member: &Published, standstill: Duration) -> Option<&'static str> {
+    /// Returns a thread that has made no progress for longer than `stall_timeout`, if any. Using CPU counts as
+    /// progress, so a long apply is not a hang.
+    fn missing(&mut self, member: &Published, stall_timeout: Duration) -> Option<&'static str> {
         let now = Instant::now();
         let status = member.status.load_full();
         if !Arc::ptr_eq(&status, &self.status) {
@@ -286,11 +286,11 @@ impl Liveness {
             if ran.is_empty() || ran != *seen {
                 (*seen, *ran_at) = (ran, now);
             }
-            if now - *ran_at > standstill {
+            if now - *ran_at > stall_timeout {
                 missing = missing.or(Some(name));
             }
         }
-        let is_turning = now - self.published_at <= standstill;
+        let is_turning = now - self.published_at <= stall_timeout;
         missing.or((!is_turning).then_some(THREADS[0]))
     }
 }
@@ -300,11 +300,11 @@ impl Liveness {
 fn schedstat_by_name(name: &str) -> Option<String> {
     let mut tasks = fs::read_dir("/proc/self/task").ok()?.flatten().map(|task| task.path());
     let is_it = |task: &PathBuf| fs::read_to_string(task.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
-    runs(&tasks.find(is_it)?)
+    read_schedstat(&tasks.find(is_it)?)
 }
 
 /// Returns the `schedstat` of the thread with this directory in `/proc`.
-fn runs(task: &Path) -> Option<String> {
+fn read_schedstat(task: &Path) -> Option<String> {
     fs::read_to_string(task.join("schedstat")).ok()
 }
 
@@ -329,15 +329,15 @@ mod tests {
         // Long enough for two reports. Only the second is checked, because the thread always runs before the first.
         let long = START_REPORTED_EVERY * 5 / 2;
 
-        supervisor.attend(|| thread::sleep(long));
+        supervisor.extend_timeout_during(|| thread::sleep(long));
         heard();
-        assert_eq!(heard(), "STATUS=Reads its files");
+        assert_eq!(heard(), "STATUS=Reading data files");
         let until = Instant::now() + long;
-        let worked = supervisor.attend(|| (0..u64::MAX).find(|_| Instant::now() > until));
+        let worked = supervisor.extend_timeout_during(|| (0..u64::MAX).find(|_| Instant::now() > until));
         assert!(worked.is_some());
         heard();
-        assert_eq!(heard(), "EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Reads its files");
-        supervisor.attend(|| {});
+        assert_eq!(heard(), "EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Reading data files");
+        supervisor.extend_timeout_during(|| {});
         assert_eq!(heard(), "", "a short start sends no notification");
     }
 }

@@ -11,7 +11,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Format, Places, in_use};
+use super::{Format, MemberPaths, in_use};
 use crate::{Cause, MemberId, StartError};
 
 /// The data directory of a stopped member. The member cannot start while this value exists.
@@ -34,17 +34,17 @@ impl StoppedDir {
         }
         let Some(format) = Format::read(&data_dir.join("FORMAT"))?.filter(|format| format.begun) else {
             let text = format!(
-                "{} is not a data directory of dipper, or no member has started in it. Check --data-dir",
+                "{} is not a dipper data directory, or no member has started in it. Check --data-dir",
                 data_dir.display()
             );
             return Err(StartError::new(Cause::Foreign, text));
         };
-        let places = Places::of(data_dir, wal_dir);
-        places.check_whole(&format)?;
+        let paths = MemberPaths::of(data_dir, wal_dir);
+        paths.check_log_present(&format)?;
         Ok(Self {
             member: format.member,
-            raft: places.raft,
-            kv: places.kv,
+            raft: paths.raft,
+            kv: paths.kv,
             _locks: locks,
         })
     }

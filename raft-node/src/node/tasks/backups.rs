@@ -18,13 +18,13 @@ use std::{
 use api::metrics::BackupFacts;
 use host::{
     backup::{Head, Schedule},
-    disks::room_beside,
+    disks::available_bytes_beside,
 };
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
 use self::files::BackupFiles;
-use super::{blocking, serves};
+use super::{blocking, wait_until_serving};
 use crate::{limits, node::Node};
 
 /// The age of the last good backup, and the failure count.
@@ -66,12 +66,12 @@ impl History {
 
 /// Writes backups as long as the member runs. A restart does not make them more frequent.
 pub async fn write(node: Arc<Node>, schedule: Schedule) {
-    if !serves(&node).await {
+    if !wait_until_serving(&node).await {
         return;
     }
     let files = BackupFiles::new(schedule.directory.clone(), node.identity.member_id);
     let newest = on_disk(&files, BackupFiles::prepare).await.unwrap_or_else(|error| {
-        warn!(node.logger, "cannot look for earlier backups"; "directory" => %schedule.directory.display(),
+        warn!(node.logger, "cannot list earlier backups"; "directory" => %schedule.directory.display(),
             "error" => %error);
         None
     });
@@ -85,7 +85,7 @@ pub async fn write(node: Arc<Node>, schedule: Schedule) {
         match back_up(&node, path.clone()).await {
             Ok(Head { revision, bytes, .. }) => {
                 node.backup_history.note_good(Duration::ZERO);
-                info!(node.logger, "wrote a backup and read it again"; "path" => %path.display(), "revision" => revision,
+                info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
                     "bytes" => bytes);
                 let keep = schedule.keep;
                 if let Err(error) = on_disk(&files, move |files| files.add_and_prune(&path, keep)).await {
@@ -110,11 +110,11 @@ async fn back_up(node: &Node, path: PathBuf) -> Result<Head, String> {
         // A backup on the member's own disk must not fill that disk.
         let room = directory
             .as_deref()
-            .and_then(|directory| room_beside(directory, &state));
+            .and_then(|directory| available_bytes_beside(directory, &state));
         match room {
             Some(room) if room < head.bytes => Err(format!(
-                "no room: it takes {} bytes, and {room} can be used. Use another disk (--backup-dir), or keep fewer \
-                 (--backup-keep)",
+                "not enough space: the backup needs {} bytes, and {room} are available. Use another disk \
+                 (--backup-dir), or keep fewer (--backup-keep)",
                 head.bytes
             )),
             _ => Ok(()),

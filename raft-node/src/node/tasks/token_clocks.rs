@@ -17,6 +17,9 @@ pub const PAGE: &str = "/token-clocks/";
 const EXCHANGE_EVERY: Duration = Duration::from_secs(10);
 
 /// Exchanges clocks at startup, after every membership change, and periodically while authentication is enabled.
+///
+/// The first two run even while authentication is disabled. A token can be used immediately after it is enabled, and a
+/// member that did not know the issuer's clock yet would check the token against its wall clock, which may be skewed.
 pub async fn exchange(node: Arc<Node>) {
     let mut members = node.published.members.subscribe();
     loop {
@@ -35,7 +38,7 @@ pub async fn exchange(node: Arc<Node>) {
 async fn exchange_once(node: &Node) {
     let clocks = Arc::clone(node.tokens.clocks());
     // Each response is merged as it arrives, so that an unreachable member does not delay the others.
-    node.ask_others(move |other| {
+    node.request_from_peers(move |other| {
         clocks.merge(&other.page(&format!("{PAGE}{}", clocks.encode_own()))?);
         Ok(())
     })

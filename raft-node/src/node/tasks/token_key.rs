@@ -10,12 +10,12 @@ use tokio::time::sleep;
 
 use crate::node::Node;
 
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Proposes a key while this member is the leader. Returns once the cluster has a key or needs none.
 pub async fn make(node: Arc<Node>) {
     while is_missing(&node) {
-        sleep(ASK_EVERY).await;
+        sleep(POLL_EVERY).await;
         if !node.published.status.load().is_leader() {
             continue;
         }
@@ -27,8 +27,8 @@ pub async fn make(node: Arc<Node>) {
             .propose_own(Command::from(Op::ChangeAuth(ChangeAuth { change })))
             .await
         {
-            Ok(_) => info!(node.logger, "the restored cluster has a key for tokens"),
-            Err(error) => warn!(node.logger, "cannot make a key for tokens now"; "error" => %error),
+            Ok(_) => info!(node.logger, "created a token signing key for the restored cluster"),
+            Err(error) => warn!(node.logger, "cannot create a token signing key yet"; "error" => %error),
         }
     }
 }

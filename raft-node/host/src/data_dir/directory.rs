@@ -53,13 +53,13 @@ pub fn make_directory(dir: &Path) -> Result<(), StartError> {
             .mode(0o700)
             .create(dir)
             .map_err(|error| StartError::unusable(dir, "making it", &error)),
-        Err(error) => Err(StartError::unusable(dir, "looking at it", &error)),
+        Err(error) => Err(StartError::unusable(dir, "reading its metadata", &error)),
     }
 }
 
 /// Fsyncs every ancestor of `dir`, because an fsynced log is lost if a power failure loses its directory. This includes
 /// ancestors that already existed: an earlier start may have crashed before it fsynced them.
-pub fn sync_way_to(dir: &Path) -> Result<(), StartError> {
+pub fn sync_ancestors(dir: &Path) -> Result<(), StartError> {
     let failed = |level: &Path, error| StartError::unusable(level, "syncing it", &error);
     let real = dir.canonicalize().map_err(|error| failed(dir, error))?;
     for level in real.ancestors().skip(1) {
@@ -79,7 +79,7 @@ pub fn check_free(dir: &Path) -> Result<(), StartError> {
         let is_foreign = FOREIGN.contains(&&*name) || name.ends_with(FOREIGN_SUFFIX);
         if is_foreign || (OWN_DIRECTORIES.contains(&&*name) && !is_empty(&dir.join(&name))?) {
             let text = format!(
-                "{} is not a data directory of dipper: it has no FORMAT, but {name:?} in it. Give an empty or a new \
+                "{} is not a dipper data directory: it has no FORMAT file, but contains {name:?}. Use an empty or new \
                  directory (--data-dir, --wal-dir)",
                 dir.display()
             );
@@ -90,13 +90,13 @@ pub fn check_free(dir: &Path) -> Result<(), StartError> {
 }
 
 /// Returns warnings about a directory that do not prevent a start. A missing directory has none.
-pub fn oddities(dir: &Path) -> Vec<String> {
+pub fn directory_warnings(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let Ok(metadata) = fs::metadata(dir) else { return found };
     let mode = metadata.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
         found.push(format!(
-            "others may use it: its mode is {mode:04o}, 0700 is recommended"
+            "other users can access it: its mode is {mode:04o}, 0700 is recommended"
         ));
     }
     let strange: Vec<String> = names(dir).unwrap_or_default();
@@ -106,16 +106,13 @@ pub fn oddities(dir: &Path) -> Vec<String> {
         .filter(|name| !OWN.contains(name))
         .collect();
     if !strange.is_empty() {
-        found.push(format!(
-            "it has files in it that are not a member's: {}",
-            strange.join(", ")
-        ));
+        found.push(format!("it contains unrelated files: {}", strange.join(", ")));
     }
     found
 }
 
 /// Returns whether a directory holds nothing but `lost+found` and LOCK.
-pub fn is_empty_but_for_ours(dir: &Path) -> Result<bool, StartError> {
+pub fn is_empty_except_lock(dir: &Path) -> Result<bool, StartError> {
     let names = names(dir)?;
     Ok(names.iter().all(|name| ["lost+found", "LOCK"].contains(&&**name)))
 }
