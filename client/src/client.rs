@@ -1,6 +1,6 @@
 //! [`Client`], its builder and options, and per-call deadlines.
 //!
-//! See `route` for endpoint selection and `retry` for the retry policy.
+//! See `transport::route` for endpoint selection and `transport::retry` for the retry policy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,8 +9,10 @@ use tonic::{Request, metadata::MetadataValue};
 
 use crate::{
     Error, Tls,
-    login::Login,
-    route::{Credentials, Route},
+    transport::{
+        login::Login,
+        route::{Credentials, Route},
+    },
 };
 
 /// The routing policy for writes.

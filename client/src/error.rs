@@ -9,7 +9,7 @@
 //! | any other known etcd error                             | return error  | return error    |
 //! | undecodable response                                   | return error  | unknown outcome |
 //!
-//! See `retry` for backoff and `route` for endpoint selection.
+//! See `transport::retry` for backoff and `transport::route` for endpoint selection.
 
 use std::{error, fmt, time::Duration};
 

@@ -2,12 +2,25 @@
 //!
 //! Dipper only: etcd returns `Unimplemented`.
 
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::follow::FollowRequest;
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::follow::FollowResponse;
 use proto::follow::following_client::FollowingClient;
 /// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
-pub use proto::{
-    follow::{FollowRequest, FollowResponse},
-    node::{ArchivedEntry, ArchivedEvent, Author, ChangeAuth, ChangedLease, Journal, Place},
-};
+pub use proto::node::ArchivedEntry;
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::node::ArchivedEvent;
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::node::Author;
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::node::ChangeAuth;
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::node::ChangedLease;
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::node::Journal;
+/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+pub use proto::node::Place;
 
 use crate::{Client, Error, client::request_under};
 

@@ -8,7 +8,11 @@ use proto::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
 };
 
-use crate::{Client, Error, client::request_under, route::Endpoint, wire::Wire};
+use crate::{
+    Client, Error,
+    client::request_under,
+    transport::{route::Endpoint, wire::Wire},
+};
 
 /// Returns the exclusive range end that selects all keys starting with `prefix`.
 ///

@@ -28,9 +28,11 @@ use crate::{
     Client, Error,
     client::request_under,
     error::from_status,
-    retry::{ROUND_PAUSE, failure_of},
-    route::{Endpoint, Failure},
-    wire::Wire,
+    transport::{
+        retry::{ROUND_PAUSE, failure_of},
+        route::{Endpoint, Failure},
+        wire::Wire,
+    },
 };
 
 /// Time to wait for a response before switching to another member. Responses normally take milliseconds. Each attempt

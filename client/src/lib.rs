@@ -63,43 +63,29 @@
 //!
 //! The `dipperctl` command-line tool is a separate crate built on this one.
 
-mod address;
-mod auth;
-mod awaited;
+mod admin;
 mod client;
-mod cluster;
+mod concurrency;
 mod error;
 pub mod follow;
+mod into_future;
+mod key_history;
 mod kv;
 mod lease;
-mod login;
-mod maintenance;
-mod operation;
-mod operation_stream;
-mod page;
-mod past;
-mod queue;
 mod read_ahead;
-mod retry;
-mod route;
-mod snapshot;
 mod test_server;
-mod tls;
-mod top;
+mod transport;
 mod txn;
-mod unary;
 mod watch;
-mod wire;
 
+pub use admin::{snapshot::Snapshot, top::Top};
 pub use client::{Client, ClientBuilder, ConnectOptions, Writes};
+pub use concurrency::queue::{Leaders, Place};
 pub use error::Error;
 pub use kv::{Delete, Get, Pages, Put, prefix_end};
 pub use lease::{KeepAlive, KeepAliveState};
-pub use queue::{Leaders, Place};
-pub use snapshot::Snapshot;
 pub use test_server::TestServer;
-pub use tls::{BadCertificate, Tls};
-pub use top::Top;
+pub use transport::tls::{BadCertificate, Tls};
 pub use txn::{Compare, Comparison, Txn};
 pub use watch::{Batch, Watch, Watcher};
 

@@ -36,8 +36,10 @@ use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue};
 use crate::{
     Client, Error,
     error::{Disposition, classify_read, from_status},
-    retry::ROUND_PAUSE,
-    route::{Endpoint, Failure},
+    transport::{
+        retry::ROUND_PAUSE,
+        route::{Endpoint, Failure},
+    },
 };
 
 /// Capacity of the request channel, which holds the create request and a few progress requests.

@@ -2,9 +2,13 @@
 
 use std::{
     env, fs,
-    io::{self, ErrorKind},
+    io::{
+        ErrorKind, {self},
+    },
     path::{Path, PathBuf},
-    process::{self, Child, Command, Stdio},
+    process::{
+        Child, Command, Stdio, {self},
+    },
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
@@ -12,7 +16,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// Startup timeout, generous enough for a machine that is also compiling.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 const READY: &str = "\"ready to serve client requests\"";
 const LISTENING: &str = "\"listening\":\"";
 

@@ -15,7 +15,7 @@ use crate::{
     Client, Error,
     client::Attempt,
     kv::{first_key, prefix_pair},
-    route::Endpoint,
+    transport::route::Endpoint,
 };
 
 /// A condition of a transaction, for [`Txn::when`].

@@ -9,7 +9,10 @@ use tonic::{
     codegen::http::{Request, StatusCode, Uri},
 };
 
-use crate::{Client, Error, unary::status_of_http, wire::Wire};
+use crate::{
+    Client, Error,
+    transport::{unary::status_of_http, wire::Wire},
+};
 
 impl Client {
     /// Sends an HTTP GET for `path`, such as `/metrics` or `/health`, and returns the response body.
@@ -19,12 +22,12 @@ impl Client {
     ///
     /// This is unrelated to pagination, for which see [`Get::pages`](crate::Get::pages).
     pub async fn page(&self, path: &str) -> Result<Bytes, Error> {
-        self.read(|endpoint, _| async move { page(&endpoint.wire, path).await })
+        self.read(|endpoint, _| async move { http_get(&endpoint.wire, path).await })
             .await
     }
 }
 
-async fn page(wire: &Wire, path: &str) -> Result<Response<Bytes>, Status> {
+async fn http_get(wire: &Wire, path: &str) -> Result<Response<Bytes>, Status> {
     let uri = Some(path).filter(|path| path.starts_with('/')).map(Uri::try_from);
     let Some(Ok(uri)) = uri else {
         return Err(Status::invalid_argument(format!(

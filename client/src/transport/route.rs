@@ -22,8 +22,9 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, codegen::http::Uri};
 
 use crate::{
-    Client, ConnectOptions, Error, Writes, address::Address, client::request_under, login::Login,
-    operation_stream::OperationStream, tls::Tls, wire::Wire,
+    Client, ConnectOptions, Error, Writes,
+    client::request_under,
+    transport::{address::Address, login::Login, operation_stream::OperationStream, tls::Tls, wire::Wire},
 };
 
 /// Metadata key under which a Dipper member attaches the leader's client URL to an error.

@@ -8,7 +8,11 @@ use proto::etcdserverpb::{
     downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
 };
 
-use crate::{Client, Error, client::request_under, route::Endpoint, wire::Wire};
+use crate::{
+    Client, Error,
+    client::request_under,
+    transport::{route::Endpoint, wire::Wire},
+};
 
 fn maintenance(endpoint: &Endpoint) -> MaintenanceClient<Wire> {
     MaintenanceClient::new(endpoint.wire.clone())

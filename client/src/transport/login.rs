@@ -17,8 +17,7 @@ use crate::{
     Error,
     client::Attempt,
     error::{Disposition, NotSent, classify_write, from_status, with_sources},
-    unary,
-    wire::Wire,
+    transport::{unary, wire::Wire},
 };
 
 /// Path of the login RPC, which needs no token.

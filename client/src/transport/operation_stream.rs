@@ -28,8 +28,7 @@ use tonic::{Code, Status, Streaming, metadata::MetadataValue};
 use crate::{
     client::Attempt,
     error::{NotSent, with_sources},
-    route::LEADER_HINT,
-    wire::Wire,
+    transport::{route::LEADER_HINT, wire::Wire},
 };
 
 /// Maximum size of the operations in one message. A single operation may exceed it.

@@ -10,7 +10,7 @@ use tonic::{Request, Status, Streaming};
 use crate::{Client, Error, error::from_status};
 
 /// Maximum wait for the next chunk. A member scans its keys before sending, at a few million keys per second.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
+const CHUNK_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A snapshot download, created by [`Client::snapshot`]. Dropping it cancels the download.
 #[derive(Debug)]

@@ -7,7 +7,11 @@ use proto::history::{
     RevisionAtResponse, history_client::HistoryClient,
 };
 
-use crate::{Client, Error, client::request_under, route::Endpoint, wire::Wire};
+use crate::{
+    Client, Error,
+    client::request_under,
+    transport::{route::Endpoint, wire::Wire},
+};
 
 fn history(endpoint: &Endpoint) -> HistoryClient<Wire> {
     HistoryClient::new(endpoint.wire.clone())

@@ -14,7 +14,11 @@ use proto::{
 };
 use tonic::{Response, Status};
 
-use crate::{Client, client::Attempt, operation_stream::OperationError, route::Endpoint, unary, wire::Wire};
+use crate::{
+    Client,
+    client::Attempt,
+    transport::{operation_stream::OperationError, route::Endpoint, unary, wire::Wire},
+};
 
 type CallResult<R> = Result<Response<R>, Status>;
 

@@ -21,7 +21,7 @@ use crate::{
     Client, Error,
     client::Attempt,
     error::{Disposition, classify_read, classify_write, from_status, is_from_server, with_sources},
-    route::{Endpoint, Failure, knows_new_leader},
+    transport::route::{Endpoint, Failure, knows_new_leader},
 };
 
 /// Backoff after every endpoint has failed: long enough to avoid spinning, but short compared to an election.

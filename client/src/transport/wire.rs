@@ -35,10 +35,12 @@ use tonic::{
 
 use crate::{
     ConnectOptions,
-    address::Address,
     error::NotSent,
-    login::{AUTHENTICATE, Login},
-    tls::Tls,
+    transport::{
+        address::Address,
+        login::{AUTHENTICATE, Login},
+        tls::Tls,
+    },
 };
 
 /// The header in which etcd's clients send the auth token.

@@ -11,7 +11,7 @@ use proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnRe
 
 use crate::{Delete, Error, Get, Put, Txn, Watch, Watcher};
 
-macro_rules! awaited {
+macro_rules! impl_into_future {
     ($($builder:ident::$send:ident => $reply:ty;)*) => {
         $(impl<'a> IntoFuture for $builder<'a> {
             type Output = Result<$reply, Error>;
@@ -24,7 +24,7 @@ macro_rules! awaited {
     };
 }
 
-awaited! {
+impl_into_future! {
     Put::send => PutResponse;
     Get::send => RangeResponse;
     Delete::send => DeleteRangeResponse;

@@ -16,7 +16,7 @@ use tonic::{
 
 use crate::{
     client::Attempt,
-    wire::{Incoming, Wire},
+    transport::wire::{Incoming, Wire},
 };
 
 /// Size of the gRPC message prefix: a compression flag and the message length.

@@ -1,0 +1,13 @@
+//! Delivers requests to members: connections, TLS, auth tokens, endpoint selection and retries.
+//!
+//! A call enters at `retry`, which asks `route` for an endpoint and sends each attempt over that endpoint's `wire`.
+
+mod address;
+pub(crate) mod login;
+mod operation;
+mod operation_stream;
+pub(crate) mod retry;
+pub(crate) mod route;
+pub(crate) mod tls;
+pub(crate) mod unary;
+pub(crate) mod wire;
