@@ -9,6 +9,7 @@ use tonic::{Request, metadata::MetadataValue};
 
 use crate::{
     Error, Tls,
+    namespace::Namespace,
     transport::{
         login::Login,
         route::{Credentials, Route},
@@ -152,6 +153,7 @@ impl ClientBuilder {
         Ok(Client {
             route: Arc::new(route),
             options: Arc::new(self.options),
+            namespace: None,
         })
     }
 }
@@ -164,6 +166,7 @@ impl ClientBuilder {
 pub struct Client {
     pub(crate) route: Arc<Route>,
     pub(crate) options: Arc<ConnectOptions>,
+    pub(crate) namespace: Option<Namespace>,
 }
 
 impl Client {
@@ -200,6 +203,7 @@ impl Client {
         Self {
             route: Arc::clone(&self.route),
             options: Arc::new(options),
+            namespace: self.namespace.clone(),
         }
     }
 

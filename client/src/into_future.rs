@@ -9,7 +9,7 @@ use std::{
 
 use proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
 
-use crate::{Delete, Error, Get, Put, Txn, Watch, Watcher};
+use crate::{Delete, Error, Get, Lock, LockGuard, Put, Txn, Watch, Watcher};
 
 macro_rules! impl_into_future {
     ($($builder:ident::$send:ident => $reply:ty;)*) => {
@@ -30,4 +30,5 @@ impl_into_future! {
     Delete::send => DeleteRangeResponse;
     Txn::send => TxnResponse;
     Watch::open => Watcher;
+    Lock::acquire => LockGuard;
 }

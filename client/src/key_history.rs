@@ -31,19 +31,29 @@ impl Client {
 
     /// Returns a key's most recent changes, newest first, with the time and author of each. Dipper only.
     pub async fn key_history(&self, request: &KeyHistoryRequest) -> Result<KeyHistoryResponse, Error> {
-        self.read(|endpoint, attempt| async move {
-            let request = request_under(request.clone(), attempt);
-            history(&endpoint).key_history(request).await
-        })
-        .await
+        let mut request = request.clone();
+        self.add_prefix(&mut request)?;
+        let mut response = self
+            .read(|endpoint, attempt| {
+                let request = request_under(request.clone(), attempt);
+                async move { history(&endpoint).key_history(request).await }
+            })
+            .await?;
+        response.changes = self.strip_prefix(response.changes);
+        Ok(response)
     }
 
     /// Returns the changes to a key range, oldest first, with the time and author of each. Dipper only.
     pub async fn range_history(&self, request: &RangeHistoryRequest) -> Result<RangeHistoryResponse, Error> {
-        self.read(|endpoint, attempt| async move {
-            let request = request_under(request.clone(), attempt);
-            history(&endpoint).range_history(request).await
-        })
-        .await
+        let mut request = request.clone();
+        self.add_prefix(&mut request)?;
+        let mut response = self
+            .read(|endpoint, attempt| {
+                let request = request_under(request.clone(), attempt);
+                async move { history(&endpoint).range_history(request).await }
+            })
+            .await?;
+        response.changes = self.strip_prefix(response.changes);
+        Ok(response)
     }
 }

@@ -146,7 +146,8 @@ impl Put<'_> {
 
     /// Sends the request. Fails with [`Error::UnknownOutcome`] if the put may have been applied.
     pub async fn send(self) -> Result<PutResponse, Error> {
-        let Self { client, request } = self;
+        let Self { client, mut request } = self;
+        client.add_prefix(&mut request)?;
         let response = client
             .write(|endpoint, attempt| {
                 let request = request.clone();
@@ -154,7 +155,7 @@ impl Put<'_> {
             })
             .await?;
         client.record_header(response.header.as_ref());
-        Ok(response)
+        Ok(client.strip_prefix(response))
     }
 }
 
@@ -242,20 +243,23 @@ impl<'a> Get<'a> {
 
     /// Sends the request and returns the whole result in one response.
     pub async fn send(self) -> Result<RangeResponse, Error> {
-        let Self { client, request } = self;
+        let Self { client, mut request } = self;
+        client.add_prefix(&mut request)?;
         client
             .read(|endpoint, attempt| {
                 let request = request.clone();
                 async move { client.attempt(&endpoint, request, attempt).await }
             })
             .await
+            .map(|response| client.strip_prefix(response))
     }
 
     /// Fetches the result in chunks with the `RangeStream` RPC and merges them into one response.
     ///
     /// The server then does not have to buffer the whole result. Requires Dipper, or etcd 3.7 or later.
     pub async fn send_streamed(self) -> Result<RangeResponse, Error> {
-        let Self { client, request } = self;
+        let Self { client, mut request } = self;
+        client.add_prefix(&mut request)?;
         client
             .read(|endpoint, attempt| {
                 let request = request.clone();
@@ -273,6 +277,7 @@ impl<'a> Get<'a> {
                 }
             })
             .await
+            .map(|response| client.strip_prefix(response))
     }
 
     /// Paginates the range, with at most `keys` keys per page.
@@ -363,7 +368,8 @@ impl Delete<'_> {
 
     /// Sends the request. Fails with [`Error::UnknownOutcome`] if the delete may have been applied.
     pub async fn send(self) -> Result<DeleteRangeResponse, Error> {
-        let Self { client, request } = self;
+        let Self { client, mut request } = self;
+        client.add_prefix(&mut request)?;
         let response = client
             .write(|endpoint, attempt| {
                 let request = request.clone();
@@ -371,7 +377,7 @@ impl Delete<'_> {
             })
             .await?;
         client.record_header(response.header.as_ref());
-        Ok(response)
+        Ok(client.strip_prefix(response))
     }
 }
 

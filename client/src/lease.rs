@@ -52,6 +52,21 @@ impl Client {
     /// Creates a lease with a server-chosen ID. The server may grant a longer TTL than `ttl_seconds`.
     ///
     /// After [`Error::UnknownOutcome`], an unused lease may exist until its TTL expires.
+    ///
+    /// ```no_run
+    /// # async fn session(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
+    /// let lease = client.lease_grant(60).await?;
+    /// client.put("sessions/ann", "active").lease(lease.id).await?;
+    ///
+    /// // Restart the TTL once. `lease_keep_alive` does so continuously.
+    /// client.lease_keep_alive_once(lease.id).await?;
+    ///
+    /// // The key is deleted when the lease expires or is revoked.
+    /// client.lease_revoke(lease.id).await?;
+    /// assert!(client.get("sessions/ann").await?.kvs.is_empty());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn lease_grant(&self, ttl_seconds: i64) -> Result<LeaseGrantResponse, Error> {
         self.lease_grant_with(LeaseGrantRequest {
             ttl: ttl_seconds,
@@ -78,7 +93,7 @@ impl Client {
     }
 
     /// Returns a lease's remaining TTL in seconds, or -1 if it does not exist. Also lists its keys if `request.keys` is
-    /// set.
+    /// set, omitting those outside the client's [namespace](Client::namespace).
     pub async fn lease_time_to_live(&self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {
         self.read(|endpoint, attempt| async move {
             lease(&endpoint)
@@ -86,6 +101,7 @@ impl Client {
                 .await
         })
         .await
+        .map(|response| self.strip_prefix(response))
     }
 
     /// Returns the IDs of all leases.
@@ -113,7 +129,11 @@ impl Client {
                 }
             })
             .await?;
-        if response.ttl > 0 { Ok(response) } else { Err(gone()) }
+        if response.ttl > 0 {
+            Ok(response)
+        } else {
+            Err(lease_not_found())
+        }
     }
 
     /// Spawns a task that renews a lease until the returned handle is closed or dropped. Must be called within a tokio
@@ -152,7 +172,7 @@ impl Client {
 }
 
 /// Returns the error for a lease that has expired or was revoked.
-pub(crate) fn gone() -> Error {
+pub(crate) fn lease_not_found() -> Error {
     Error::from_text(tonic::Code::NotFound, proto::Error::LeaseNotFound.text())
 }
 
@@ -225,7 +245,7 @@ impl Renewal {
             let mut failure = Failure::Unresponsive;
             match self.renew_on(&endpoint, &mut lost_at, response_timeout).await {
                 StreamEnd::LeaseGone => {
-                    last_error = gone();
+                    last_error = lease_not_found();
                     break;
                 }
                 StreamEnd::Failed(status) => {

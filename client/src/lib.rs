@@ -12,8 +12,8 @@
 //!     assert_eq!(ships.kvs[0].value, "at sea");
 //!
 //!     // If several clients race, only one creates the key.
-//!     let taken = client.txn().when(Compare::version("lock").equal(0)).then_put("lock", "me").await?;
-//!     println!("took the lock: {}", taken.succeeded);
+//!     let claim = client.txn().when(Compare::version("owner").equal(0)).then_put("owner", "me").await?;
+//!     println!("created the key: {}", claim.succeeded);
 //!
 //!     // Stream every change made after `ships` was read.
 //!     let read_at = ships.header.map_or(0, |header| header.revision);
@@ -37,8 +37,9 @@
 //! | Paginate a large range | [`Get::pages`] |
 //! | Watch for changes | [`Client::watch`] |
 //! | Create and renew a lease | [`Client::lease_grant`], [`Client::lease_keep_alive`] |
-//! | Acquire a distributed lock, or campaign in an election | [`Client::queue`], which returns a [`Place`] handle |
-//! | Observe an election | [`Client::leaders`] |
+//! | Acquire a distributed lock | [`Client::lock`] |
+//! | Campaign in an election, or observe its leader | [`Client::election`] |
+//! | Keep all keys under a prefix | [`Client::namespace`] |
 //! | Match on a specific server error | [`Error::row`] |
 //! | Download a backup | [`Client::snapshot`] |
 //! | Send an HTTP GET, such as for `/metrics` | [`Client::page`] |
@@ -51,7 +52,7 @@
 //! * A write is retried only if it is known not to have executed. Otherwise the call fails with
 //!   [`Error::UnknownOutcome`] and the caller must decide: the write may have been applied, and repeating it could
 //!   overwrite a later write by another client.
-//! * Locks and election candidacies ([`Client::queue`]) survive the failure of the member that created them.
+//! * Locks and election candidacies survive the failure of the member that created them.
 //! * A watch that loses its connection resumes on another member from the next revision. See [`Watcher`] for how events
 //!   are buffered when the application reads slowly.
 //!
@@ -72,6 +73,7 @@ mod into_future;
 mod key_history;
 mod kv;
 mod lease;
+mod namespace;
 mod read_ahead;
 mod test_server;
 mod transport;
@@ -80,7 +82,11 @@ mod watch;
 
 pub use admin::{snapshot::Snapshot, top::Top};
 pub use client::{Client, ClientBuilder, ConnectOptions, Writes};
-pub use concurrency::queue::{Leaders, Place};
+pub use concurrency::{
+    election::{Election, Leadership},
+    lock::{Lock, LockGuard},
+    queue::{Leaders, Place},
+};
 pub use error::Error;
 pub use kv::{Delete, Get, Pages, Put, prefix_end};
 pub use lease::{KeepAlive, KeepAliveState};

@@ -231,17 +231,18 @@ impl Txn<'_> {
 
 impl Client {
     /// Sends a transaction given as a protobuf request. Errors are as for [`Txn::send`].
-    pub async fn txn_with(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+    pub async fn txn_with(&self, mut request: TxnRequest) -> Result<TxnResponse, Error> {
+        self.add_prefix(&mut request)?;
         let call = |endpoint: Arc<Endpoint>, attempt: Attempt| {
             let request = request.clone();
             async move { self.attempt(&endpoint, request, attempt).await }
         };
         if is_read_only(&request) {
-            return self.read(call).await;
+            return self.read(call).await.map(|response| self.strip_prefix(response));
         }
         let response = self.write(call).await?;
         self.record_header(response.header.as_ref());
-        Ok(response)
+        Ok(self.strip_prefix(response))
     }
 }
 

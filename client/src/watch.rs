@@ -85,6 +85,7 @@ impl Watch<'_> {
     /// Every matching change made after this returns will be delivered.
     pub async fn open(self) -> Result<Watcher, Error> {
         let Self { client, mut request } = self;
+        client.add_prefix(&mut request)?;
         let mut reader = Reader::new(client.clone(), request.clone());
         let header;
         (header, request.start_revision) = reader.open().await?;
@@ -117,7 +118,7 @@ pub struct Batch {
 #[derive(Debug)]
 pub struct Watcher {
     client: Client,
-    /// Its `start_revision` is the next revision to deliver.
+    /// Its keys include the namespace's prefix, and its `start_revision` is the next revision to deliver.
     request: WatchCreateRequest,
     header: ResponseHeader,
     ahead: ReadAhead,
@@ -148,7 +149,8 @@ impl Watcher {
             if let Some(read) = self.ahead.next().await {
                 (self.header, self.request.start_revision) = (read.header, read.next);
                 let header = read.header;
-                return Some(read.events.map(|events| Batch { header, events }));
+                let events = read.events.map(|events| self.client.strip_prefix(events));
+                return Some(events.map(|events| Batch { header, events }));
             }
             // The task has exited after an error or because its runtime shut down. Start a new one.
             self.ahead = Reader::new(self.client.clone(), self.request.clone()).start();

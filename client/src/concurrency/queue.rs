@@ -11,7 +11,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use proto::{
     etcdserverpb::{
-        RangeResponse, ResponseHeader,
+        LeaseGrantResponse, RangeResponse, ResponseHeader,
         range_request::{SortOrder, SortTarget},
         request_op::Request as Op,
         response_op::Response,
@@ -19,9 +19,12 @@ use proto::{
     },
     mvccpb::event::EventType,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::{Client, Compare, Error, Get, KeepAlive, KeepAliveState, ServerError, Watcher, lease::gone};
+use crate::{Client, Compare, Error, Get, KeepAlive, KeepAliveState, ServerError, Watcher, lease::lease_not_found};
+
+/// Delay before a holder watches its own key again after a failure.
+const WATCH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A position in the queue of a lock or election.
 ///
@@ -31,7 +34,7 @@ pub struct Place {
     client: Client,
     name: Bytes,
     key: Bytes,
-    made_at: i64,
+    create_revision: i64,
     revision: i64,
     lease: i64,
     ttl: Duration,
@@ -41,6 +44,8 @@ pub struct Place {
 impl Client {
     /// Joins the queue of the lock or election `name`. Observers see `value`. If this program dies, its position is
     /// released after `ttl_seconds`.
+    ///
+    /// This is the low-level API behind [`Client::lock`] and [`Client::election`], which most programs should use.
     ///
     /// ```no_run
     /// # async fn nightly(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
@@ -58,13 +63,23 @@ impl Client {
     ) -> Result<Place, Error> {
         let (name, value) = (name.into(), value.into());
         let granted = self.lease_grant(ttl_seconds).await?;
+        self.join_queue(name, value, &granted).await
+    }
+
+    /// Creates the key of a new position, attached to a lease that no other position uses.
+    pub(super) async fn join_queue(
+        &self,
+        name: Bytes,
+        value: Bytes,
+        granted: &LeaseGrantResponse,
+    ) -> Result<Place, Error> {
         let alive = self.lease_keep_alive(granted.id);
         let key = Bytes::from([&name[..], format!("/{:x}", granted.id).as_bytes()].concat());
         let put = self.put(key.clone(), value).lease(granted.id).into_request();
         let reply = loop {
-            let make = self.txn().when(Compare::create_revision(key.clone()).equal(0));
-            let make = make.then(Op::RequestPut(put.clone())).or_else_get(key.clone());
-            match make.await {
+            let create = self.txn().when(Compare::create_revision(key.clone()).equal(0));
+            let create = create.then(Op::RequestPut(put.clone())).or_else_get(key.clone());
+            match create.await {
                 // No other client creates this key, so the transaction is safe to retry.
                 Err(Error::UnknownOutcome { .. }) => {}
                 reply => break reply?,
@@ -79,7 +94,7 @@ impl Client {
             client: self.clone(),
             name,
             key,
-            made_at: found.map_or(revision, |found| found.create_revision),
+            create_revision: found.map_or(revision, |found| found.create_revision),
             revision,
             lease: granted.id,
             ttl: Duration::from_secs(granted.ttl.unsigned_abs()),
@@ -93,14 +108,26 @@ impl Client {
             client: self.clone(),
             name: name.into(),
             leader: None,
-            news: VecDeque::new(),
+            pending: VecDeque::new(),
+        }
+    }
+
+    /// Revokes a lease unless it is already gone. Retries an unknown outcome for up to `ttl`.
+    pub(super) async fn revoke_with_retries(&self, lease: i64, ttl: Duration) -> Result<(), Error> {
+        let expires_at = Instant::now() + ttl;
+        loop {
+            match self.lease_revoke(lease).await {
+                Err(Error::UnknownOutcome { .. }) if Instant::now() < expires_at => {}
+                Err(error) if error.row() == Some(&ServerError::LeaseNotFound) => return Ok(()),
+                revoked => return revoked.map(drop),
+            }
         }
     }
 
     /// Returns a request for the oldest key of a queue.
-    fn first_of(&self, name: &Bytes) -> Get<'_> {
-        let below = [&name[..], b"/"].concat();
-        self.get(below)
+    pub(super) fn first_in_queue(&self, name: &Bytes) -> Get<'_> {
+        let prefix = [&name[..], b"/"].concat();
+        self.get(prefix)
             .prefix()
             .limit(1)
             .sort(SortTarget::Create, SortOrder::Ascend)
@@ -111,27 +138,20 @@ impl Place {
     /// Waits until this position is first in the queue. Fails if the lease ends or the key is deleted.
     pub async fn wait(&mut self) -> Result<(), Error> {
         let first = async {
-            while let Some(before) = self.before().await? {
-                let (key, read_at) = before;
-                let gone = self
+            while let Some((key, read_at)) = self.predecessor().await? {
+                let deletion = self
                     .client
                     .watch(key)
                     .start_revision(read_at + 1)
                     .filter(FilterType::Noput);
                 // After a deletion or a compaction, read the queue again.
-                match gone.await?.next().await {
+                match deletion.await?.next().await {
                     Some(Err(Error::Compacted { .. }) | Ok(_)) | None => {}
                     Some(Err(error)) => return Err(error),
                 }
             }
             // The lease may have expired during the wait.
-            let own = self.client.get(self.key.clone()).await?;
-            let is_there = own.kvs.iter().any(|own| own.create_revision == self.made_at);
-            if is_there {
-                Ok(revision(own.header.as_ref()))
-            } else {
-                Err(gone())
-            }
+            self.read_own_key().await?.ok_or_else(lease_not_found)
         };
         let mut state = self.alive.subscribe();
         self.revision = tokio::select! {
@@ -142,8 +162,11 @@ impl Place {
     }
 
     /// Returns the predecessor's key and the revision at which it was read.
-    async fn before(&self) -> Result<Option<(Bytes, i64)>, Error> {
-        let before = self.client.first_of(&self.name).create_revisions(0, self.made_at - 1);
+    async fn predecessor(&self) -> Result<Option<(Bytes, i64)>, Error> {
+        let before = self
+            .client
+            .first_in_queue(&self.name)
+            .create_revisions(0, self.create_revision - 1);
         let before = before.sort(SortTarget::Create, SortOrder::Descend).await?;
         let read_at = revision(before.header.as_ref());
         Ok(before.kvs.into_iter().next().map(|before| (before.key, read_at)))
@@ -154,29 +177,75 @@ impl Place {
         lost(&mut self.alive.subscribe()).await
     }
 
+    /// Like [`Place::lost`], but also returns as soon as the key is deleted.
+    pub(super) async fn lost_or_deleted(&self) -> Error {
+        let deleted = async {
+            // A failure does not mean that the position is lost. If the cluster stays unreachable, the lease will be.
+            while self.wait_for_deletion().await.is_err() {
+                sleep(WATCH_RETRY_DELAY).await;
+            }
+        };
+        let mut state = self.alive.subscribe();
+        tokio::select! {
+            error = lost(&mut state) => error,
+            () = deleted => lease_not_found(),
+        }
+    }
+
+    async fn wait_for_deletion(&self) -> Result<(), Error> {
+        let Some(read_at) = self.read_own_key().await? else {
+            return Ok(());
+        };
+        let watch = self.client.watch(self.key.clone()).start_revision(read_at + 1);
+        let mut deletions = watch.filter(FilterType::Noput).await?;
+        while let Some(batch) = deletions.next().await {
+            if !batch?.events.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the current revision if this position's key still exists.
+    async fn read_own_key(&self) -> Result<Option<i64>, Error> {
+        let own = self.client.get(self.key.clone()).await?;
+        let exists = own.kvs.iter().any(|own| own.create_revision == self.create_revision);
+        Ok(exists.then(|| revision(own.header.as_ref())))
+    }
+
+    /// Returns a condition that is true until this position's key is deleted.
+    pub(super) fn key_exists(&self) -> Compare {
+        Compare::create_revision(self.key.clone()).equal(self.create_revision)
+    }
+
     /// Changes the value that observers see. Fails if the key was deleted.
     pub async fn proclaim(&mut self, value: impl Into<Bytes>) -> Result<(), Error> {
+        self.set_value(value.into()).await
+    }
+
+    pub(super) async fn set_value(&self, value: Bytes) -> Result<(), Error> {
         let put = self
             .client
             .put(self.key.clone(), value)
             .lease(self.lease)
             .into_request();
-        let own = Compare::create_revision(self.key.clone()).equal(self.made_at);
-        let reply = self.client.txn().when(own).then(Op::RequestPut(put)).await?;
-        if reply.succeeded { Ok(()) } else { Err(gone()) }
+        let reply = self
+            .client
+            .txn()
+            .when(self.key_exists())
+            .then(Op::RequestPut(put))
+            .await?;
+        if reply.succeeded {
+            Ok(())
+        } else {
+            Err(lease_not_found())
+        }
     }
 
     /// Releases the position by revoking its lease. The next waiter, if any, takes over.
     pub async fn leave(self) -> Result<(), Error> {
-        let ended = Instant::now() + self.ttl;
         self.alive.close().await;
-        loop {
-            match self.client.lease_revoke(self.lease).await {
-                Err(Error::UnknownOutcome { .. }) if Instant::now() < ended => {}
-                Err(error) if error.row() == Some(&ServerError::LeaseNotFound) => return Ok(()),
-                revoked => return revoked.map(drop),
-            }
-        }
+        self.client.revoke_with_retries(self.lease, self.ttl).await
     }
 
     /// Returns this position's key.
@@ -191,22 +260,22 @@ impl Place {
     }
 }
 
-/// See [`Client::leaders`].
+/// An observer of an election, created by [`Election::observe`](crate::Election::observe) or [`Client::leaders`].
 #[derive(Debug)]
 pub struct Leaders {
     client: Client,
     name: Bytes,
     /// A watch on the current leader's key.
     leader: Option<Watcher>,
-    news: VecDeque<RangeResponse>,
+    pending: VecDeque<RangeResponse>,
 }
 
 impl Leaders {
     /// Returns the current leader's key on the first call, then each proclaimed value and each new leader.
     pub async fn next(&mut self) -> Result<RangeResponse, Error> {
         loop {
-            if let Some(news) = self.news.pop_front() {
-                return Ok(news);
+            if let Some(pending) = self.pending.pop_front() {
+                return Ok(pending);
             }
             match &mut self.leader {
                 None => self.find().await?,
@@ -217,7 +286,7 @@ impl Leaders {
                                 self.leader = None;
                                 break;
                             }
-                            self.news.push_back(RangeResponse {
+                            self.pending.push_back(RangeResponse {
                                 header: Some(batch.header),
                                 count: 1,
                                 kvs: event.kv.into_iter().collect(),
@@ -234,21 +303,21 @@ impl Leaders {
     }
 
     async fn find(&mut self) -> Result<(), Error> {
-        let first = self.client.first_of(&self.name).await?;
+        let first = self.client.first_in_queue(&self.name).await?;
         let next = revision(first.header.as_ref()) + 1;
         if let Some(leader) = first.kvs.first() {
             self.leader = Some(self.client.watch(leader.key.clone()).start_revision(next).await?);
-            self.news.push_back(first);
+            self.pending.push_back(first);
             return Ok(());
         }
-        let below = [&self.name[..], b"/"].concat();
-        let came = self
+        let prefix = [&self.name[..], b"/"].concat();
+        let candidates = self
             .client
-            .watch(below)
+            .watch(prefix)
             .prefix()
             .start_revision(next)
             .filter(FilterType::Nodelete);
-        match came.await?.next().await {
+        match candidates.await?.next().await {
             Some(Err(Error::Compacted { .. }) | Ok(_)) | None => Ok(()),
             Some(Err(error)) => Err(error),
         }
@@ -259,7 +328,7 @@ async fn lost(state: &mut tokio::sync::watch::Receiver<KeepAliveState>) -> Error
     let is_lost = |state: &KeepAliveState| matches!(state, KeepAliveState::Lost(_));
     match state.wait_for(is_lost).await.as_deref() {
         Ok(KeepAliveState::Lost(error)) => error.clone(),
-        _ => gone(),
+        _ => lease_not_found(),
     }
 }
 

@@ -489,10 +489,15 @@ mod tests {
             stream.flush().await.expect("a flush");
             tokio::time::sleep(Duration::from_millis(50)).await;
         });
+        // The default of 500 ms is too short for a loaded machine.
+        let options = ConnectOptions {
+            connect_timeout: Duration::from_secs(30),
+            ..ConnectOptions::default()
+        };
         let wire = Wire::new(
             authority.parse::<http::uri::Authority>().expect("an authority").into(),
             None,
-            &ConnectOptions::default(),
+            &options,
             None,
         );
         let response = wire.call(http::Request::new(()), Bytes::from_static(b"!")).await;

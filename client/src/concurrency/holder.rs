@@ -1,0 +1,80 @@
+//! The first position in a queue, released on drop. This is the state behind a lock guard and an election's leader.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use proto::etcdserverpb::LeaseGrantResponse;
+use tokio::{runtime::Handle, time::Instant};
+
+use crate::{Client, Error, Place};
+
+/// Default lease TTL of a lock or candidacy, the same as that of `etcdctl lock`.
+pub(super) const DEFAULT_TTL_SECONDS: i64 = 10;
+
+/// A [`Place`] that has reached the front of its queue.
+#[derive(Debug)]
+pub(super) struct Holder {
+    pub place: Place,
+    lease: RevokeOnDrop,
+}
+
+impl Holder {
+    /// Joins the queue `name` and waits until it is first. Leaves the queue if it fails or is cancelled.
+    pub async fn acquire(client: &Client, name: Bytes, value: Bytes, ttl_seconds: i64) -> Result<Self, Error> {
+        let granted = grant(client, ttl_seconds).await?;
+        // Created before the key is. If the key's creation is still in flight when the lease is revoked, it fails.
+        let lease = RevokeOnDrop {
+            client: Some(client.clone()),
+            id: granted.id,
+            ttl: Duration::from_secs(granted.ttl.unsigned_abs()),
+            runtime: Handle::current(),
+        };
+        let mut place = client.join_queue(name, value, &granted).await?;
+        place.wait().await?;
+        Ok(Self { place, lease })
+    }
+
+    /// Revokes the lease. If this fails or is cancelled, a background task tries again.
+    pub async fn release(self) -> Result<(), Error> {
+        let Self { place, mut lease } = self;
+        place.leave().await?;
+        lease.client = None;
+        Ok(())
+    }
+
+    pub fn lease_id(&self) -> i64 {
+        self.lease.id
+    }
+}
+
+/// Grants a lease. An unknown outcome is safe to retry, because a lease without keys blocks no client and expires.
+async fn grant(client: &Client, ttl_seconds: i64) -> Result<LeaseGrantResponse, Error> {
+    let deadline = client.deadline();
+    loop {
+        match client.lease_grant(ttl_seconds).await {
+            Err(Error::UnknownOutcome { .. }) if Instant::now() < deadline => {}
+            granted => return granted,
+        }
+    }
+}
+
+/// A guard that revokes a lease in a background task when it is dropped.
+#[derive(Debug)]
+struct RevokeOnDrop {
+    /// `None` once the lease has been revoked.
+    client: Option<Client>,
+    id: i64,
+    ttl: Duration,
+    /// Kept so that the guard can be dropped on any thread. A runtime that has shut down discards the task.
+    runtime: Handle,
+}
+
+impl Drop for RevokeOnDrop {
+    fn drop(&mut self) {
+        let Some(client) = self.client.take() else { return };
+        let (id, ttl) = (self.id, self.ttl);
+        // The task is detached: it stops retrying after one TTL. If it fails, the lease expires instead.
+        self.runtime
+            .spawn(async move { client.revoke_with_retries(id, ttl).await });
+    }
+}

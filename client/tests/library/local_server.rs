@@ -1,0 +1,46 @@
+//! Starts this build's `dipper` for the tests of locks, elections and namespaces, and waits for conditions on it.
+
+use std::time::Duration;
+
+use dipper_client::{Client, ConnectOptions, TestServer};
+use tokio::time::{sleep, timeout};
+
+/// Time limit for anything that should happen promptly. It only detects a hang.
+const HANG_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A lease TTL so long that expiry cannot explain a release within a test.
+pub const LONG_TTL_SECONDS: i64 = 3600;
+
+/// Starts a single member and connects to it.
+pub async fn start() -> (TestServer, Client) {
+    let server = TestServer::of(&testkit::programs::dipper()).await.unwrap();
+    let client = connect(server.endpoint()).await;
+    (server, client)
+}
+
+/// Connects to comma-separated endpoints, with timeouts that suit a loaded machine.
+pub async fn connect(endpoints: &str) -> Client {
+    let options = ConnectOptions {
+        call_deadline: Duration::from_secs(30),
+        connect_timeout: Duration::from_secs(5),
+        keepalive_timeout: Duration::from_secs(20),
+        ..ConnectOptions::default()
+    };
+    Client::connect(endpoints.split(','), options).await.unwrap()
+}
+
+/// Awaits `future`, and panics if it hangs.
+pub async fn finish<T>(future: impl IntoFuture<Output = T>) -> T {
+    timeout(HANG_TIMEOUT, future).await.expect("timed out")
+}
+
+/// Waits until exactly `count` keys start with `prefix`.
+pub async fn await_key_count(client: &Client, prefix: &'static str, count: usize) {
+    let poll = async {
+        while client.get(prefix).prefix().await.unwrap().kvs.len() != count {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let reached = timeout(HANG_TIMEOUT, poll).await;
+    assert!(reached.is_ok(), "{prefix} never had {count} keys");
+}
