@@ -3,6 +3,10 @@
 
 mod calls;
 mod cluster;
+mod elections;
+mod local_server;
+mod locks;
+mod namespaces;
 mod package;
 mod public_api;
 mod slow_renewals;

@@ -239,3 +239,25 @@ async fn version_0_1_0_program_compiles_and_builds_same_requests() {
         assert!(!kind(&error).is_empty());
     }
 }
+
+/// The items added after 0.1.0.
+#[expect(dead_code, reason = "this only has to compile")]
+async fn locks_elections_and_namespaces(client: &Client) -> Result<(), Error> {
+    use dipper_client::{Election, Leadership, Lock, LockGuard};
+
+    let client: Client = client.namespace("prefix/");
+    let lock: Lock<'_> = client.lock("name").ttl(10);
+    let _: LockGuard = lock.clone().acquire().await?;
+    let guard: LockGuard = lock.await?;
+    let _: (Compare, &bytes::Bytes) = (guard.is_owner(), guard.key());
+    let _: (i64, i64, Error) = (guard.fencing_token(), guard.lease_id(), guard.lost().await);
+    let _: () = guard.unlock().await?;
+
+    let election: Election = client.election("name").ttl(10);
+    let _: (Option<mvccpb::KeyValue>, Leaders) = (election.leader().await?, election.observe());
+    let leader: Leadership = election.campaign("value").await?;
+    let _: () = leader.proclaim("value").await?;
+    let _: (Compare, &bytes::Bytes) = (leader.is_leader(), leader.key());
+    let _: (i64, i64, Error) = (leader.fencing_token(), leader.lease_id(), leader.lost().await);
+    leader.resign().await
+}
