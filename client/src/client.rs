@@ -1,6 +1,6 @@
 //! [`Client`], its builder and options, and per-call deadlines.
 //!
-//! See `route` for endpoint selection and `retry` for the retry policy.
+//! See `transport::route` for endpoint selection and `transport::retry` for the retry policy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,8 +9,11 @@ use tonic::{Request, metadata::MetadataValue};
 
 use crate::{
     Error, Tls,
-    login::Login,
-    route::{Credentials, Route},
+    namespace::Namespace,
+    transport::{
+        login::Login,
+        route::{Credentials, Route},
+    },
 };
 
 /// The routing policy for writes.
@@ -150,6 +153,7 @@ impl ClientBuilder {
         Ok(Client {
             route: Arc::new(route),
             options: Arc::new(self.options),
+            namespace: None,
         })
     }
 }
@@ -162,6 +166,7 @@ impl ClientBuilder {
 pub struct Client {
     pub(crate) route: Arc<Route>,
     pub(crate) options: Arc<ConnectOptions>,
+    pub(crate) namespace: Option<Namespace>,
 }
 
 impl Client {
@@ -198,6 +203,7 @@ impl Client {
         Self {
             route: Arc::clone(&self.route),
             options: Arc::new(options),
+            namespace: self.namespace.clone(),
         }
     }
 

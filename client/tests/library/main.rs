@@ -2,6 +2,10 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod calls;
+mod elections;
+mod local_server;
+mod locks;
+mod namespaces;
 mod package;
 mod public_api;
 mod slow_renewals;

@@ -9,9 +9,9 @@ use std::{
 
 use proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
 
-use crate::{Delete, Error, Get, Put, Txn, Watch, Watcher};
+use crate::{Delete, Error, Get, Lock, LockGuard, Put, Txn, Watch, Watcher};
 
-macro_rules! awaited {
+macro_rules! impl_into_future {
     ($($builder:ident::$send:ident => $reply:ty;)*) => {
         $(impl<'a> IntoFuture for $builder<'a> {
             type Output = Result<$reply, Error>;
@@ -24,10 +24,11 @@ macro_rules! awaited {
     };
 }
 
-awaited! {
+impl_into_future! {
     Put::send => PutResponse;
     Get::send => RangeResponse;
     Delete::send => DeleteRangeResponse;
     Txn::send => TxnResponse;
     Watch::open => Watcher;
+    Lock::acquire => LockGuard;
 }
