@@ -1,25 +1,54 @@
-//! The client-facing API of a member. This crate translates requests and waits for their results; the work is done
-//! behind the [`grpc::Member`] trait.
+//! The client-facing API of a member, wire-compatible with etcd's v3 API. This crate translates requests and waits for
+//! their results. The work is done behind the [`member::Member`] trait, which the running node implements.
 //!
 //! ```text
-//!   grpc       etcd's RPCs, the JSON gateway and the console
-//!   http       health, metrics and version over plain HTTP
-//!   auth       passwords and tokens
-//!   tls        TLS handshakes and certificate checks
-//!   watchers   the index that maps changed keys to watch streams
-//!   metrics, tracing, status, usage, work   observability
+//!   transport    listeners, connections, HTTP/2 and routing by path
+//!   web          the JSON gateway, the console, and health and metrics over plain HTTP
+//!   dispatch     calls the handler of an RPC
+//!   services     the handlers, one file per gRPC service
+//!   watch        the Watch service, and the index that maps changed keys to watches
+//!   operations   Dipper's own service that multiplexes KV operations over one stream
+//!   rpc          the RPC table, and the steps that all handlers share
+//!   member       the interface to the rest of the node
+//!   auth, tls    passwords and tokens; TLS handshakes and certificate checks
+//!   limits       limits and timeouts, with their reasons
+//!   metrics, histogram, status, work, tracing, usage   observability
 //! ```
+//!
+//! # Reading order
+//!
+//! A put:
+//!
+//! 1. `transport/server.rs` accepts the connection and assigns it to a thread.
+//! 2. `transport/router.rs` finds the request's path in `rpc/table.rs`.
+//! 3. `dispatch.rs` reads the message (`rpc/request.rs`), authenticates the caller and sets the deadline
+//!    (`rpc/call.rs`), and calls the handler.
+//! 4. `services/kv.rs` authorizes and validates the put, and waits for [`member::Member::propose`] to replicate and
+//!    apply it.
+//! 5. `rpc/response_body.rs` encodes the response.
+//!
+//! The watch event that the put causes:
+//!
+//! 1. `watch/index/mod.rs` runs on the apply thread. It marks the matching watches and wakes their streams.
+//! 2. `watch/session.rs` reads the events from the store, starting at each marked watch's position (`watch/cursor.rs`).
+//! 3. `watch/encoded_events.rs` encodes each event once for all watches.
+//! 4. `watch/body.rs` passes the bytes to HTTP/2 as flow control allows.
 
 pub mod auth;
-pub mod grpc;
+mod dispatch;
 pub mod histogram;
-pub mod http;
 pub mod limits;
 pub mod mailbox;
+pub mod member;
 pub mod metrics;
+mod operations;
+pub mod rpc;
+pub mod services;
 pub mod status;
 pub mod tls;
 pub mod tracing;
+pub mod transport;
 pub mod usage;
-pub mod watchers;
+pub mod watch;
+pub mod web;
 pub mod work;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 /// How long before its deadline a request times out, so that the client still receives the error. At most 10% of the
 /// request's timeout.
-pub const ANSWER_BEFORE_DEADLINE: Duration = Duration::from_millis(100);
+pub const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// How long a membership change waits for the cluster version, which a new cluster raises in its first second. Scaled.
-pub const VERSION_WITHIN: Duration = Duration::from_secs(3);
+pub const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that a member being removed has to drain its clients.
-pub const DISMISSED_WITHIN: Duration = Duration::from_secs(5);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 // gRPC.
 /// Maximum number of watches on one member, so that a client in a loop cannot exhaust memory. At about 500 bytes each,
@@ -23,9 +23,9 @@ pub const WATCH_PAGE_BYTES: usize = 16 << 10;
 /// pool. The size of that pool bounds the number of such pages.
 pub const WATCH_CATCH_UP_BYTES: usize = 128 << 10;
 /// Maximum pages per iteration of a stream's loop, so that its next request waits a few hundred microseconds at most.
-pub const WATCH_PAGES_PER_TURN: usize = 128;
+pub const WATCH_PAGES_PER_ITERATION: usize = 128;
 /// Bytes of responses collected per iteration. A stream whose client does not read holds this plus one response.
-pub const WATCH_TURN_BYTES: usize = 16 << 10;
+pub const WATCH_ITERATION_BYTES: usize = 16 << 10;
 /// Bytes that a stream copies into one HTTP/2 chunk: the largest frame that clients accept by default. An event of this
 /// size or more is sent without a copy.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 10;
@@ -38,11 +38,11 @@ pub const WATCH_COPIED_BYTES: usize = 32 << 20;
 pub const WATCH_RECENT_BYTES: usize = 4 << 20;
 pub const WATCH_RECENT_EVENTS: usize = 2 << 10;
 /// Maximum connections on each listener that serves only metrics and health checks. Scrapers and probes are few.
-pub const PAGE_CONNECTIONS_MAX: usize = 64;
+pub const METRICS_CONNECTIONS_MAX: usize = 64;
 /// Maximum accepted connections queued for a runtime. Further ones are closed immediately.
 pub const CONNECTIONS_WAITING_MAX: usize = 256;
 /// Requests that one connection may start or finish before it yields to the next: enough to batch their responses.
-pub const REQUESTS_PER_TURN: usize = 64;
+pub const REQUESTS_PER_POLL: usize = 64;
 /// Maximum requests that a client may reset before the server has accepted them. More indicates an HTTP/2 rapid reset
 /// attack. A lower limit would disconnect a client that cancels its watches.
 pub const RESET_STREAMS_MAX: usize = 1_000;
@@ -56,21 +56,21 @@ pub const OUTCOMES_CHUNK_BYTES: usize = 64 << 10;
 /// Bytes by which a request may exceed `--max-request-bytes` on the wire: etcd's allowance for gRPC framing.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 /// How long a denied request waits for this member to apply recent permission changes. Scaled.
-pub const RIGHTS_KNOWN_WITHIN: Duration = Duration::from_secs(1);
+pub const AUTH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Largest body that the JSON gateway translates inline, which takes under 1 ms. Larger ones go to another thread.
 pub const GATEWAY_INLINE_BYTES: usize = 64 << 10;
 /// Maximum protobuf size of a unary response through the JSON gateway, which holds both the message and its JSON text.
 pub const GATEWAY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Size of the read buffer of each open WebSocket.
 pub const WEBSOCKET_BUFFER_BYTES: usize = 4 << 10;
-/// Maximum large responses built in memory concurrently, each on a thread; see `grpc/held`.
-pub const WHOLE_ANSWERS_MADE_MAX: usize = 4;
+/// Maximum large responses built in memory concurrently, each on a thread; see `rpc/response_budget.rs`.
+pub const LARGE_RESPONSES_CONCURRENT_MAX: usize = 4;
 /// Unsent bytes of such responses at which no further one is built.
-pub const WHOLE_ANSWERS_BYTES_MAX: usize = 512 << 20;
+pub const LARGE_RESPONSES_UNSENT_BYTES_MAX: usize = 512 << 20;
 /// Largest range limit that needs no permit for a large response. Kubernetes requests 500 keys per page.
-pub const WHOLE_FROM_ROWS: i64 = 1_000;
+pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
 /// Interval at which a waiting request checks the unsent bytes again.
-pub const ROOM_ASK_EVERY: Duration = Duration::from_millis(20);
+pub const UNSENT_POLL_EVERY: Duration = Duration::from_millis(20);
 /// Bytes in one message of a RangeStream: large enough to be cheap, small enough for 1,000 slow readers.
 pub const RANGE_CHUNK_BYTES: usize = 128 << 10;
 /// HTTP/2 receive window of one request: the largest common request in one round trip.
@@ -83,19 +83,19 @@ pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// header frames that `h2` accepts. Go clients put 16 KiB into each frame.
 pub const HEADER_BLOCK_BYTES_MAX: usize = 64 << 10;
 /// How long a connection with no open requests waits for the client to close its side.
-pub const LINGER_MAX: Duration = Duration::from_millis(200);
+pub const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout of a TLS handshake, as in etcd.
-pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum concurrent TLS handshakes. Each takes a file descriptor and about 20 KB.
 pub const HANDSHAKES_MAX: usize = 1024;
 /// Maximum concurrent DNS lookups for certificates that list no IP address. Each takes a thread, which broken DNS
 /// blocks for 30 s, while peers reconnect every 2 s.
 pub const ADDRESS_LOOKUPS_MAX: usize = 64;
 /// Seconds before its expiry at which a certificate causes a warning, or is regenerated if it is self-signed.
-pub const CERTIFICATE_ENDS_SOON: i64 = 30 * 24 * 3600;
+pub const CERTIFICATE_EXPIRY_MARGIN_SECONDS: i64 = 30 * 24 * 3600;
 /// How long a new connection may stay silent while it holds a slot and a file descriptor. Equal to hyper's timeout for
 /// HTTP/1.1 headers.
-pub const FIRST_BYTES_MAX: Duration = Duration::from_secs(30);
+pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time before the first TCP keepalive probe.
 pub const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// Interval between TCP keepalive probes.
@@ -120,23 +120,23 @@ pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 /// Maximum passwords queued for one user, or queued to be hashed: a few seconds of work. Further ones are rejected.
 pub const PASSWORDS_WAITING_MAX: usize = 64;
 /// Maximum users with queued passwords: enough for 1,000 clients that log in concurrently as different users.
-pub const PASSWORD_LINES_MAX: usize = 4_096;
+pub const PASSWORD_QUEUES_MAX: usize = 4_096;
 /// Maximum entries in the cache of verified passwords, at about 200 bytes each.
-pub const PASSWORDS_KNOWN_MAX: usize = 10_000;
+pub const PASSWORD_CACHE_ENTRIES_MAX: usize = 10_000;
 /// Delay between closing two watch streams when authentication is enabled and their clients must log in. 1,000 streams
 /// take 5 s.
 pub const LOGIN_SPACING: Duration = Duration::from_millis(5);
 /// Number of slots in that schedule, which bounds the delay of a watch to 20 s.
-pub const LOGIN_PLACES: usize = 4_000;
+pub const LOGIN_SLOTS: usize = 4_000;
 /// Maximum entries in the cache of verified tokens. Other tokens are verified on every request.
-pub const TOKENS_KNOWN_MAX: usize = 100_000;
+pub const TOKEN_CACHE_ENTRIES_MAX: usize = 100_000;
 
 /// Maximum rows in one usage list. Each subscriber has 5 lists, which take about 1 MB with typical names.
 pub const USAGE_ROWS_MAX: usize = 4_096;
 /// Default number of rows returned per usage list.
 pub const USAGE_ROWS: usize = 10;
 /// Rows per usage list that a member sends to a peer.
-pub const USAGE_ROWS_OF_OTHERS: usize = 100;
+pub const USAGE_PEER_ROWS: usize = 100;
 /// Length at which keys are truncated in usage lists.
 pub const USAGE_NAME_BYTES_MAX: usize = 256;
 /// Default interval between usage reports.

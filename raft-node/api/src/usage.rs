@@ -20,7 +20,7 @@ use proto::usage::{Asked, Behind, Order, TopRequest, TopResponse};
 
 use crate::{
     limits::{USAGE_NAME_BYTES_MAX, USAGE_ROWS_MAX},
-    watchers::Watchers,
+    watch::Watchers,
 };
 
 /// One unary request, or one operation on a stream.
@@ -113,10 +113,10 @@ fn prefix(key: &[u8]) -> &[u8] {
 }
 
 /// Builds this member's report for an interval of `micros`, with `rows` rows per list. The caller fills in `leases`.
-pub fn told(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (usize, Order)) -> TopResponse {
+pub fn report(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (usize, Order)) -> TopResponse {
     let first = |list: List| list.largest(rows, order);
     let behind = watchers
-        .behind(rows)
+        .lagging(rows)
         .into_iter()
         .map(|(client, range, revisions)| Behind {
             client: client_label(client),
@@ -159,7 +159,7 @@ pub struct Usage {
 
 impl Usage {
     /// Returns whether there is a subscriber, and requests must therefore be counted.
-    pub fn is_looked_at(&self) -> bool {
+    pub fn has_subscribers(&self) -> bool {
         self.subscriber_count.load(Ordering::Relaxed) > 0
     }
 
@@ -179,12 +179,12 @@ impl Usage {
 
 /// A subscription to usage statistics, cancelled on drop.
 #[derive(Debug)]
-pub struct Looker {
+pub struct Subscription {
     usage: Arc<Usage>,
     number: u64,
 }
 
-impl Looker {
+impl Subscription {
     pub fn new(usage: Arc<Usage>, request: TopRequest) -> Self {
         let mut subscribers = usage.subscribers();
         let number = subscribers.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -207,7 +207,7 @@ impl Looker {
     }
 }
 
-impl Drop for Looker {
+impl Drop for Subscription {
     fn drop(&mut self) {
         let mut subscribers = self.usage.subscribers();
         subscribers.remove(&self.number);
@@ -254,13 +254,13 @@ mod tests {
     #[test]
     fn each_subscriber_sees_matching_requests_once() {
         let usage = Arc::new(Usage::default());
-        assert!(!usage.is_looked_at());
-        let all = Looker::new(Arc::clone(&usage), TopRequest::default());
+        assert!(!usage.has_subscribers());
+        let all = Subscription::new(Arc::clone(&usage), TopRequest::default());
         let pods = TopRequest {
             prefix: "/registry/pods/".into(),
             ..TopRequest::default()
         };
-        let pods = Looker::new(Arc::clone(&usage), pods);
+        let pods = Subscription::new(Arc::clone(&usage), pods);
         for (client, key) in [
             ("a", &b"/registry/pods/x/1"[..]),
             ("b", b"/registry/pods/x/1"),
@@ -277,6 +277,6 @@ mod tests {
         assert_eq!(all.take().all, Asked::default());
         assert_eq!(pods.take().all.operations, 2);
         drop((all, pods));
-        assert!(!usage.is_looked_at());
+        assert!(!usage.has_subscribers());
     }
 }

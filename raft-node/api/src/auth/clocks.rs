@@ -9,7 +9,7 @@
 //!   m3 received 20 s ago         clock 7f3a, reading 490 s     so it reads 510 s now, and the token is 10 s old
 //! ```
 //! The clock of a process that has exited stays known and keeps advancing, so its tokens survive a rolling restart.
-//! Nothing is stored or replicated: after a restart of all members at once, the earlier clocks are unknown.
+//! Nothing is stored or replicated: after all members restart together, the earlier clocks are unknown.
 
 use std::{
     collections::BTreeMap,

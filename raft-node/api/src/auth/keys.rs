@@ -95,7 +95,7 @@ impl Keys {
     pub fn read(method: SignMethod, public: Option<&[u8]>, private: Option<&[u8]>) -> Result<Self, String> {
         let scheme = method.scheme();
         let pair = private.map(|file| Private::read(&scheme, file)).transpose();
-        let private = pair.map_err(|why| format!("priv-key is no key for the sign-method: {why}"))?;
+        let private = pair.map_err(|why| format!("priv-key is not a valid key for the sign-method: {why}"))?;
         let public = match (&scheme, public, &private) {
             (Scheme::Hmac(_), _, Some(_)) => None,
             (Scheme::Hmac(_), _, None) | (_, None, None) => return Err("a key is missing".to_owned()),
@@ -115,7 +115,9 @@ impl Keys {
         if self.private.is_none() {
             return Ok(());
         }
-        let token = self.sign(&json!({})).ok_or("priv-key cannot sign by the sign-method")?;
+        let token = self
+            .sign(&json!({}))
+            .ok_or("priv-key cannot sign with this sign-method")?;
         let checked = self.claims(token.as_bytes());
         checked
             .map(drop)
@@ -160,7 +162,7 @@ impl Private {
     fn read(scheme: &Scheme, file: &[u8]) -> Result<Self, String> {
         if let Scheme::Hmac(algorithm) = scheme {
             if file.is_empty() {
-                return Err("it is empty".to_owned());
+                return Err("the file is empty".to_owned());
             }
             return Ok(Self::Hmac(Box::new(hmac::Key::new(*algorithm, file))));
         }
@@ -206,12 +208,12 @@ fn public_key(scheme: &Scheme, der: &[u8]) -> Result<ParsedPublicKey, String> {
         _ => &signature::ED25519,
     };
     let read = ParsedPublicKey::new(algorithm, der);
-    read.map_err(|why| format!("pub-key is no key for the sign-method: {why}"))
+    read.map_err(|why| format!("pub-key is not a valid key for the sign-method: {why}"))
 }
 
 /// Returns the public key in DER. The file may also be a certificate.
 fn public_der(file: &[u8]) -> Result<Vec<u8>, String> {
-    let wrong = |why: String| format!("pub-key is no key for the sign-method: {why}");
+    let wrong = |why: String| format!("pub-key is not a valid key for the sign-method: {why}");
     let block = key_block(file).map_err(wrong)?;
     if block.label != "CERTIFICATE" {
         return Ok(block.contents);
@@ -229,5 +231,5 @@ fn key_block(file: &[u8]) -> Result<Pem, String> {
             return Ok(block);
         }
     }
-    Err("it has no PEM block".to_owned())
+    Err("the file has no PEM block".to_owned())
 }

@@ -1,8 +1,16 @@
 //! Client authentication: a password at login, then a token. Authorization is in `kv::auth`.
+//!
+//! ```text
+//!   passwords     bcrypt hashing and verification on dedicated threads
+//!   fair_queues   the per-user job queues of those threads
+//!   tokens        issues and verifies tokens
+//!   keys          JWT signatures
+//!   clocks        the monotonic clocks by which tokens expire
+//! ```
 
 mod clocks;
+mod fair_queues;
 mod keys;
-mod lines;
 mod passwords;
 mod tokens;
 

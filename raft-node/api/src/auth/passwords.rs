@@ -2,7 +2,7 @@
 //! clients send, and logins must make progress on a machine that is never idle.
 //!
 //! ```text
-//! is_right --- cached? ----------------------------------------------> true
+//! verify ----- cached? ----------------------------------------------> true
 //!                 no -> per-user queue -> round-robin worker threads -> true or false
 //! ```
 //! Guesses at one user's password wait in that user's queue and delay no other login. The threads run at normal
@@ -22,8 +22,8 @@ use host::priority::Pace;
 use proto::Error;
 use tokio::sync::oneshot;
 
-use super::lines::FairQueues;
-use crate::limits::PASSWORDS_KNOWN_MAX;
+use super::fair_queues::FairQueues;
+use crate::limits::PASSWORD_CACHE_ENTRIES_MAX;
 
 /// Maximum password length. bcrypt ignores further bytes, so longer new passwords are rejected.
 const BYTES_MAX: usize = 72;
@@ -31,7 +31,7 @@ const TOO_LONG: Error = Error::InvalidArgument("bcrypt: password length exceeds 
 
 /// The error for a full queue. It avoids etcd's `too many requests`, because etcd's Go client closes a watch whose
 /// login fails with an error text that it recognizes.
-pub const TOO_MANY: Error = Error::Unavailable("auth: too many passwords wait to be checked, try again");
+pub const TOO_MANY: Error = Error::Unavailable("auth: too many password checks are queued, try again");
 
 /// Name of the queue for hashing new passwords. Every other queue is named by the hash that it verifies against.
 const NEW: Bytes = Bytes::new();
@@ -63,7 +63,7 @@ impl Passwords {
                 .name("passwords".to_owned())
                 .spawn(move || work(&queues))?;
         }
-        let no_randomness = || io::Error::other("the system has no randomness");
+        let no_randomness = || io::Error::other("cannot get random bytes from the operating system");
         let mut secret = [0; 32];
         getrandom::fill(&mut secret).map_err(|_| no_randomness())?;
         let dummy_hash = hashed(secret, cost).map_err(|error| io::Error::other(error.text().to_owned()))?;
@@ -91,7 +91,7 @@ impl Passwords {
     }
 
     /// Returns whether `password` matches `hash`. Without a hash it returns `false`, but takes just as long.
-    pub async fn is_right(&self, password: String, hash: Option<Bytes>) -> Result<bool, Error> {
+    pub async fn verify(&self, password: String, hash: Option<Bytes>) -> Result<bool, Error> {
         // Keep only the bytes that bcrypt reads, or queued passwords could exhaust memory.
         let password = password.as_bytes()[..password.len().min(BYTES_MAX)].to_vec();
         let Some(hash) = hash else {
@@ -106,27 +106,27 @@ impl Passwords {
         let (cache, queue) = (Arc::clone(&self.cache), hash.clone());
         let compare = move || {
             // Another login of the same user may have filled the cache meanwhile.
-            let is_right = cache.has(&hash, &password) || matches(&password, &hash);
-            if is_right {
+            let is_valid = cache.has(&hash, &password) || matches(&password, &hash);
+            if is_valid {
                 cache.add(hash, &password);
             }
-            is_right
+            is_valid
         };
         self.run(queue, compare).await
     }
 
     async fn run<T: Send + 'static>(&self, queue: Bytes, job: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let job = move || {
             // Skip the work if the request was canceled.
-            if !answer.is_closed() {
-                drop(answer.send(job()));
+            if !sender.is_closed() {
+                drop(sender.send(job()));
             }
         };
         if !self.queues.push(queue, Box::new(job)) {
             return Err(TOO_MANY);
         }
-        answered.await.map_err(|_| Error::Stopped)
+        receiver.await.map_err(|_| Error::Stopped)
     }
 }
 
@@ -145,7 +145,7 @@ impl VerifiedCache {
 
     fn add(&self, hash: Bytes, password: &[u8]) {
         let mut digests = self.digests.write().unwrap_or_else(PoisonError::into_inner);
-        if digests.len() >= PASSWORDS_KNOWN_MAX {
+        if digests.len() >= PASSWORD_CACHE_ENTRIES_MAX {
             // Passwords that are still in use are cached again at the next login.
             digests.clear();
         }
@@ -154,7 +154,7 @@ impl VerifiedCache {
 }
 
 fn hashed(password: impl AsRef<[u8]>, cost: u32) -> Result<String, Error> {
-    bcrypt::hash(password, cost).map_err(|_| Error::Unknown("bcrypt: no hash could be made"))
+    bcrypt::hash(password, cost).map_err(|_| Error::Unknown("bcrypt: cannot hash the password"))
 }
 
 fn matches(password: &[u8], hash: &[u8]) -> bool {
@@ -178,19 +178,19 @@ mod tests {
     async fn verifies_passwords_and_rejects_when_queue_is_full() {
         let passwords = Passwords::start(4).unwrap();
         let hash = Bytes::from(passwords.hash("secret".to_owned()).await.unwrap());
-        let is_right = |password: &str, hash: &Bytes| passwords.is_right(password.to_owned(), Some(hash.clone()));
+        let verify = |password: &str, hash: &Bytes| passwords.verify(password.to_owned(), Some(hash.clone()));
         // The second round uses the cache.
         for _ in 0..2 {
-            assert!(is_right("secret", &hash).await.unwrap());
-            assert!(!is_right("Secret", &hash).await.unwrap());
+            assert!(verify("secret", &hash).await.unwrap());
+            assert!(!verify("Secret", &hash).await.unwrap());
         }
-        assert!(!passwords.is_right("secret".to_owned(), None).await.unwrap());
-        assert!(!is_right("", &Bytes::new()).await.unwrap());
+        assert!(!passwords.verify("secret".to_owned(), None).await.unwrap());
+        assert!(!verify("", &Bytes::new()).await.unwrap());
         passwords.hash("x".repeat(72)).await.unwrap();
         assert_eq!(passwords.hash("x".repeat(73)).await, Err(TOO_LONG));
 
         let slow = Bytes::from(hashed("slow", 12).unwrap());
-        let asked = (0..PASSWORDS_WAITING_MAX * 2).map(|_| is_right("guess", &slow));
+        let asked = (0..PASSWORDS_WAITING_MAX * 2).map(|_| verify("guess", &slow));
         let mut asked: Vec<_> = asked.map(Box::pin).collect();
         let mut refused = 0;
         for attempt in &mut asked {
@@ -200,7 +200,7 @@ mod tests {
         assert!(refused >= PASSWORDS_WAITING_MAX / 2, "{refused}");
         // Other users have their own queues.
         let other = Bytes::from(hashed("other", 4).unwrap());
-        assert!(is_right("other", &other).await.unwrap());
+        assert!(verify("other", &other).await.unwrap());
         assert!(asked.iter_mut().any(|attempt| {
             let mut context = std::task::Context::from_waker(std::task::Waker::noop());
             attempt.as_mut().poll(&mut context).is_pending()

@@ -32,7 +32,7 @@ use super::{
     clocks::TokenClocks,
     keys::{Keys, SignMethod},
 };
-use crate::limits::TOKENS_KNOWN_MAX;
+use crate::limits::TOKEN_CACHE_ENTRIES_MAX;
 
 /// The value of `--auth-token`.
 #[derive(Clone, Debug, PartialEq)]
@@ -58,11 +58,11 @@ pub fn new_token_key() -> Bytes {
 /// Issues and verifies tokens.
 pub struct Tokens {
     /// The keys from `--auth-token`. With `None`, the cluster's key is used.
-    given: Option<Keys>,
+    configured_keys: Option<Keys>,
     ttl: Duration,
     clocks: Arc<TokenClocks>,
     /// Cache of verified tokens, so that most requests need no cryptography.
-    known: RwLock<HashMap<Bytes, CachedToken>>,
+    cache: RwLock<HashMap<Bytes, CachedToken>>,
 }
 
 struct CachedToken {
@@ -111,7 +111,7 @@ impl Issued {
 impl Tokens {
     /// Loads the keys that `signing` names.
     pub fn new(signing: &Signing, ttl: Duration) -> Result<Self, StartError> {
-        let (given, ttl) = match signing {
+        let (configured_keys, ttl) = match signing {
             Signing::Simple => (None, ttl),
             Signing::Jwt {
                 method,
@@ -125,10 +125,10 @@ impl Tokens {
             }
         };
         Ok(Self {
-            given,
+            configured_keys,
             ttl,
             clocks: Arc::new(TokenClocks::start()),
-            known: RwLock::default(),
+            cache: RwLock::default(),
         })
     }
 
@@ -138,7 +138,7 @@ impl Tokens {
     }
 
     /// Issues a token for an authenticated user.
-    pub fn make(&self, auth: &Auth, user: &str) -> Result<String, Error> {
+    pub fn issue(&self, auth: &Auth, user: &str) -> Result<String, Error> {
         let issued = Issued {
             clock_id: self.clocks.own_id(),
             at_s: self.clocks.own_ms() / 1000,
@@ -150,7 +150,7 @@ impl Tokens {
             "exp": (wall_ms() / 1000).saturating_add(issued.ttl_s),
             Issued::CLAIM: issued.to_json(),
         });
-        let token = match &self.given {
+        let token = match &self.configured_keys {
             // A restored cluster has no key until its first leader generates one.
             None if auth.token_key().is_empty() => return Err(Error::NoLeader),
             None => Keys::of_secret(auth.token_key()).sign(&claims),
@@ -162,7 +162,7 @@ impl Tokens {
 
     /// Verifies a token and returns its user.
     pub fn principal(&self, auth: &Auth, token: &[u8]) -> Result<Principal, Error> {
-        let principal = match self.known(auth, token) {
+        let principal = match self.cached_principal(auth, token) {
             Some(principal) => principal,
             None => self.check(auth, token).ok_or(Error::InvalidAuthToken)?,
         };
@@ -172,14 +172,14 @@ impl Tokens {
         }
     }
 
-    fn known(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let found = known.get(token)?;
+    fn cached_principal(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
+        let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        let found = cache.get(token)?;
         let now_ms = self.now_ms(found.clock);
         if now_ms >= found.expires_ms.load(Ordering::Relaxed) {
             return None;
         }
-        if self.given.is_none() {
+        if self.configured_keys.is_none() {
             if found.key != auth.token_key() {
                 return None;
             }
@@ -190,7 +190,7 @@ impl Tokens {
     }
 
     fn check(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
-        let claims = match &self.given {
+        let claims = match &self.configured_keys {
             // An attacker could sign with the empty key.
             None if auth.token_key().is_empty() => return None,
             None => Keys::of_secret(auth.token_key()).claims(token)?,
@@ -201,13 +201,13 @@ impl Tokens {
             revision: claims.get("revision")?.as_f64()? as u64,
         };
         let (clock, expires_ms) = self.expiry(&claims)?;
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= TOKENS_KNOWN_MAX {
-            known.retain(|_, other| self.now_ms(other.clock) < other.expires_ms.load(Ordering::Relaxed));
+        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        if cache.len() >= TOKEN_CACHE_ENTRIES_MAX {
+            cache.retain(|_, other| self.now_ms(other.clock) < other.expires_ms.load(Ordering::Relaxed));
         }
-        if known.len() < TOKENS_KNOWN_MAX {
+        if cache.len() < TOKEN_CACHE_ENTRIES_MAX {
             let (key, principal) = (auth.token_key().clone(), principal.clone());
-            known.insert(
+            cache.insert(
                 Bytes::copy_from_slice(token),
                 CachedToken {
                     principal,

@@ -12,7 +12,7 @@ pub type RoundTrips = Histogram<100, 16>;
 
 /// Traffic statistics for one peer.
 #[derive(Clone, Debug, Default)]
-pub struct PeerFacts {
+pub struct PeerMetrics {
     /// The peer's member ID.
     pub id: u64,
     /// Whether the peer is currently connected.
@@ -54,7 +54,7 @@ pub struct ClientBytes {
 }
 
 /// Writes the per-peer metrics: connections, bytes, failures, round-trip times and snapshots.
-pub(super) fn peers(page: &mut Page, status: &Status, peers: &[PeerFacts]) {
+pub(super) fn peers(page: &mut Page, status: &Status, peers: &[PeerMetrics]) {
     if peers.is_empty() {
         return;
     }
@@ -95,7 +95,7 @@ pub(super) fn peers(page: &mut Page, status: &Status, peers: &[PeerFacts]) {
     snapshots(page, peers);
 }
 
-fn connections(page: &mut Page, local: &str, peers: &[PeerFacts]) {
+fn connections(page: &mut Page, local: &str, peers: &[PeerMetrics]) {
     between(
         page,
         local,
@@ -125,7 +125,7 @@ fn connections(page: &mut Page, local: &str, peers: &[PeerFacts]) {
     );
 }
 
-fn round_trips(page: &mut Page, peers: &[PeerFacts]) {
+fn round_trips(page: &mut Page, peers: &[PeerMetrics]) {
     if peers.iter().any(|peer| peer.round_trips.is_some()) {
         let name = "etcd_network_peer_round_trip_time_seconds";
         let mut family = page.family(name, "histogram", "Round-Trip-Time histogram between peers");
@@ -139,11 +139,11 @@ fn round_trips(page: &mut Page, peers: &[PeerFacts]) {
 
 fn by_peer(
     page: &mut Page,
-    peers: &[PeerFacts],
+    peers: &[PeerMetrics],
     name: &str,
     help: &str,
     label: &str,
-    number: impl Fn(&PeerFacts) -> u64,
+    number: impl Fn(&PeerMetrics) -> u64,
 ) {
     let mut family = page.family(name, "counter", help);
     for peer in peers {
@@ -154,11 +154,11 @@ fn by_peer(
 fn between(
     page: &mut Page,
     local: &str,
-    peers: &[PeerFacts],
+    peers: &[PeerMetrics],
     name: &str,
     kind: &str,
     help: &str,
-    number: impl Fn(&PeerFacts) -> u64,
+    number: impl Fn(&PeerMetrics) -> u64,
 ) {
     let mut family = page.family(name, kind, help);
     for peer in peers {
@@ -166,7 +166,7 @@ fn between(
     }
 }
 
-fn snapshot_durations(page: &mut Page, peers: &[PeerFacts]) {
+fn snapshot_durations(page: &mut Page, peers: &[PeerMetrics]) {
     let mut sends = page.family(
         "etcd_network_snapshot_send_total_duration_seconds",
         "histogram",
@@ -198,7 +198,7 @@ fn snapshot_durations(page: &mut Page, peers: &[PeerFacts]) {
     );
 }
 
-fn snapshots(page: &mut Page, peers: &[PeerFacts]) {
+fn snapshots(page: &mut Page, peers: &[PeerMetrics]) {
     snapshot_durations(page, peers);
     let (to, from) = ("To", "From");
     let sends = "Total number of successful snapshot sends";

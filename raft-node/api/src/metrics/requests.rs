@@ -8,7 +8,7 @@ use crate::status::{FineHistogram, SlowHistogram};
 
 /// Statistics for one gRPC method.
 #[derive(Clone, Debug, Default)]
-pub struct RpcFacts {
+pub struct RpcMetrics {
     /// `unary`, `server_stream`, `client_stream` or `bidi_stream`.
     pub kind: &'static str,
     /// The fully qualified service name, such as `etcdserverpb.KV`.
@@ -44,7 +44,7 @@ impl Handling {
 
 /// Statistics aggregated over all RPCs.
 #[derive(Clone, Debug, Default)]
-pub struct RequestFacts {
+pub struct RequestMetrics {
     /// Latency of failed and successful range reads.
     pub ranges: [FineHistogram; 2],
     /// Latency of failed and successful read-only transactions, which etcd reports separately.
@@ -60,7 +60,7 @@ pub struct RequestFacts {
 const SUCCESS: [&str; 2] = ["false", "true"];
 
 /// Writes the request metrics, by method and outcome.
-pub(super) fn render(page: &mut Page, rpcs: &[RpcFacts], requests: &RequestFacts, bytes: Option<&ClientBytes>) {
+pub(super) fn render(page: &mut Page, rpcs: &[RpcMetrics], requests: &RequestMetrics, bytes: Option<&ClientBytes>) {
     if let Some(bytes) = bytes {
         page.counter(
             "etcd_network_client_grpc_received_bytes_total",
@@ -114,7 +114,7 @@ pub(super) fn render(page: &mut Page, rpcs: &[RpcFacts], requests: &RequestFacts
     );
 }
 
-fn clients(page: &mut Page, requests: &RequestFacts) {
+fn clients(page: &mut Page, requests: &RequestMetrics) {
     let mut clients = page.family(
         "etcd_server_client_requests_total",
         "counter",
@@ -125,7 +125,7 @@ fn clients(page: &mut Page, requests: &RequestFacts) {
     }
 }
 
-fn handling(page: &mut Page, rpcs: &[RpcFacts]) {
+fn handling(page: &mut Page, rpcs: &[RpcMetrics]) {
     if rpcs.iter().all(|rpc| rpc.handling.is_none()) {
         return;
     }
@@ -143,7 +143,7 @@ fn handling(page: &mut Page, rpcs: &[RpcFacts]) {
     }
 }
 
-fn durations(page: &mut Page, rpcs: &[RpcFacts], requests: &RequestFacts) {
+fn durations(page: &mut Page, rpcs: &[RpcMetrics], requests: &RequestMetrics) {
     let mut ranges = page.family(
         "etcd_server_range_duration_seconds",
         "histogram",
@@ -179,7 +179,7 @@ fn durations_of(family: &mut Family<'_>, kind: &str, took: &[SlowHistogram; 2]) 
 }
 
 /// Returns etcd's name for the method's request type, as used in its log and in the `type` label.
-fn etcd_request_type(rpc: &RpcFacts) -> String {
+fn etcd_request_type(rpc: &RpcMetrics) -> String {
     match rpc.method {
         "Compact" => "Compaction".to_owned(),
         method if method.starts_with("User") || method.starts_with("Role") => format!("Auth{method}"),
@@ -187,7 +187,7 @@ fn etcd_request_type(rpc: &RpcFacts) -> String {
     }
 }
 
-fn by_method(page: &mut Page, rpcs: &[RpcFacts], name: &str, what: &str, number: impl Fn(&RpcFacts) -> u64) {
+fn by_method(page: &mut Page, rpcs: &[RpcMetrics], name: &str, what: &str, number: impl Fn(&RpcMetrics) -> u64) {
     let mut family = page.family(name, "counter", &format!("Total number of {what}"));
     for rpc in rpcs {
         family.series(&method_labels(rpc), number(rpc));
@@ -195,7 +195,7 @@ fn by_method(page: &mut Page, rpcs: &[RpcFacts], name: &str, what: &str, number:
 }
 
 /// Returns the method's labels sorted by name, as the Go client writes them, because scripts match the exact text.
-fn method_labels(rpc: &RpcFacts) -> [(&'static str, &'static str); 3] {
+fn method_labels(rpc: &RpcMetrics) -> [(&'static str, &'static str); 3] {
     [
         ("grpc_method", rpc.method),
         ("grpc_service", rpc.service),

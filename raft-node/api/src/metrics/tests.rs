@@ -46,7 +46,7 @@ const USED_BY_ALERTS_AND_DASHBOARDS: &[&str] = &[
     "etcd_snap_db_save_total_duration_seconds",
 ];
 
-fn busy_member() -> Facts {
+fn busy_member() -> MetricsSnapshot {
     let mut status = Status {
         member_id: 0xabc,
         raft: RaftStatus {
@@ -82,23 +82,23 @@ fn busy_member() -> Facts {
     work.applied[proto::Counted::Put as usize][1].observe(Duration::from_millis(2));
     let mut round_trips = RoundTrips::new();
     round_trips.observe(Duration::from_micros(300));
-    let peer = |id| PeerFacts {
+    let peer = |id| PeerMetrics {
         id,
         connected: true,
         round_trips: Some(round_trips.clone()),
         snapshots_sent: id - 1,
-        ..PeerFacts::default()
+        ..PeerMetrics::default()
     };
-    Facts {
+    MetricsSnapshot {
         status: Arc::new(status),
-        store: StoreFacts {
+        store: StoreMetrics {
             live_bytes: 1 << 30,
             disk_bytes: 3 << 30,
             alarms: vec![(0, "NOSPACE")],
-            ..StoreFacts::default()
+            ..StoreMetrics::default()
         },
         peers: vec![peer(1), peer(2)],
-        rpcs: vec![RpcFacts {
+        rpcs: vec![RpcMetrics {
             kind: "unary",
             service: "etcdserverpb.KV",
             method: "Put",
@@ -113,35 +113,35 @@ fn busy_member() -> Facts {
                 sum_seconds: 1.5,
                 count: 13,
             }),
-            ..RpcFacts::default()
+            ..RpcMetrics::default()
         }],
-        requests: RequestFacts {
+        requests: RequestMetrics {
             versions: vec![("unary", "3.7".to_owned(), 4)],
             read_only_txns: [
                 SlowHistogram::new(),
                 SlowHistogram::from_counts([1; 14], 0, Duration::from_secs(1)),
             ],
-            ..RequestFacts::default()
+            ..RequestMetrics::default()
         },
         work,
         client_bytes: Some(ClientBytes::default()),
-        watches: Some(WatchFacts::default()),
+        watches: Some(WatchMetrics::default()),
         quota_bytes: Some(2 << 30),
         certificates: vec![("client", 7)],
-        archive: Some(BackupFacts {
+        archive: Some(BackupMetrics {
             age_seconds: 2,
             failures: 1,
         }),
-        backups: Some(BackupFacts {
+        backups: Some(BackupMetrics {
             age_seconds: 5,
             failures: 1,
         }),
     }
 }
 
-fn page(facts: &Facts) -> String {
+fn page(snapshot: &MetricsSnapshot) -> String {
     let mut page = Page::default();
-    render(&mut page, facts, &Process::this());
+    render(&mut page, snapshot, &Process::this());
     page.into_text()
 }
 
@@ -205,8 +205,8 @@ fn sample(parsed: &mut Parsed, family: &str, line: &str) {
 
 #[test]
 fn prometheus_can_read_every_line() {
-    for facts in [Facts::default(), busy_member()] {
-        let text = page(&facts);
+    for snapshot in [MetricsSnapshot::default(), busy_member()] {
+        let text = page(&snapshot);
         let parsed = parse(&text);
         for (name, kind) in &parsed.kinds {
             assert!(
@@ -315,10 +315,10 @@ fn alerts_on_space(series: &BTreeMap<String, f64>) -> (bool, bool) {
 
 #[test]
 fn space_alerts_use_live_bytes() {
-    let mut facts = busy_member();
-    assert_eq!(alerts_on_space(&parse(&page(&facts)).series), (false, false));
-    facts.store.live_bytes = (2 << 30) / 100 * 96;
-    assert_eq!(alerts_on_space(&parse(&page(&facts)).series), (true, false));
+    let mut snapshot = busy_member();
+    assert_eq!(alerts_on_space(&parse(&page(&snapshot)).series), (false, false));
+    snapshot.store.live_bytes = (2 << 30) / 100 * 96;
+    assert_eq!(alerts_on_space(&parse(&page(&snapshot)).series), (true, false));
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn only_queues_with_their_own_limit_report_capacity() {
 
 #[test]
 fn unavailable_metrics_are_omitted() {
-    let kinds = parse(&page(&Facts::default())).kinds;
+    let kinds = parse(&page(&MetricsSnapshot::default())).kinds;
     for name in [
         "etcd_cluster_version",
         "etcd_server_quota_backend_bytes",

@@ -63,13 +63,13 @@ pub(super) fn render(page: &mut Page, work: &Work, ranges: u64) {
     );
     page.histogram(
         "etcd_snap_fsync_duration_seconds",
-        "The latency distributions of flushes of the state, which take the place of snapshots.",
+        "The latency distributions of state machine flushes, which replace etcd's snapshots.",
         &work.flushes,
     );
 }
 
 fn apply_durations(page: &mut Page, work: &Work) {
-    let help = "The latency distributions of applies: of the whole batch in which a command was.";
+    let help = "The latency distributions of applies. Each command counts the duration of its whole batch.";
     let mut family = page.family("etcd_server_apply_duration_seconds", "histogram", help);
     for (kind, by_outcome) in Counted::ALL.into_iter().zip(&work.applied) {
         for (success, took) in ["false", "true"]

@@ -43,7 +43,7 @@ impl Lookups {
         if addresses.contains(&address) || (addresses.is_empty() && hosts.is_empty()) {
             return Ok(());
         }
-        let refusal = format!("tls: {address} is not among what its certificate names: {addresses:?} {hosts:?}");
+        let refusal = format!("tls: {address} does not match any name in its certificate: {addresses:?} {hosts:?}");
         if hosts.is_empty() {
             return Err(refusal);
         }
@@ -122,7 +122,7 @@ mod tests {
         assert!(check(at(&[], &["*.x.test"])).await.is_err());
         let elsewhere = check(at(&[[127, 0, 0, 2].into()], &[])).await.unwrap().unwrap_err();
         assert!(
-            elsewhere.contains("127.0.0.1 is not among what its certificate names"),
+            elsewhere.contains("127.0.0.1 does not match any name in its certificate"),
             "{elsewhere}"
         );
     }

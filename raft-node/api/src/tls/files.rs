@@ -20,7 +20,7 @@ use rustls::{
 use x509_parser::{parse_x509_crl, pem::parse_x509_pem};
 
 use super::{
-    Shown, Side, TlsSettings,
+    OwnCertificate, Side, TlsSettings,
     certificate::{Certificate, strip_leading_zeros},
 };
 
@@ -39,16 +39,16 @@ pub type Stamp = Option<(u64, u64, i64, i64)>;
 
 /// Returns the stamps of all files named in `settings`.
 pub fn stamps(settings: &TlsSettings) -> Vec<Stamp> {
-    let shown = match &settings.shown {
-        Shown::Files { certificate, key } => vec![certificate, key],
-        Shown::Made { .. } => Vec::new(),
+    let own = match &settings.certificate {
+        OwnCertificate::Files { certificate, key } => vec![certificate, key],
+        OwnCertificate::SelfSigned { .. } => Vec::new(),
     };
-    let dialling = settings
-        .shown_when_dialling
+    let outgoing = settings
+        .outgoing_certificate
         .iter()
         .flat_map(|(certificate, key)| [certificate, key]);
-    let others = settings.authorities.iter().chain(&settings.revoked);
-    let files = shown.into_iter().chain(dialling).chain(others);
+    let others = settings.trusted_ca_file.iter().chain(&settings.revoked);
+    let files = own.into_iter().chain(outgoing).chain(others);
     let stamp = |file| {
         let metadata = fs::metadata(file).ok()?;
         Some((metadata.size(), metadata.ino(), metadata.mtime(), metadata.mtime_nsec()))
@@ -66,32 +66,32 @@ impl Files {
     /// Loads all files in `settings`. The error names the file that could not be loaded.
     pub fn read(settings: &TlsSettings) -> Result<Self, String> {
         let provider = Arc::new(provider_with_suites(&settings.suites));
-        let shown = identity(&settings.shown)?;
-        let dialling = match &settings.shown_when_dialling {
+        let own = identity(&settings.certificate)?;
+        let outgoing = match &settings.outgoing_certificate {
             Some((certificate, key)) => Some(identity_of(certificate, key)?),
             None => None,
         };
-        let authorities = match &settings.authorities {
+        let trusted_cas = match &settings.trusted_ca_file {
             Some(file) => Some(read(file, certificates)?),
             None => None,
         };
         let mut expires_at = i64::MAX;
-        for (certificates, _) in [Some(&shown), dialling.as_ref()].into_iter().flatten() {
+        for (certificates, _) in [Some(&own), outgoing.as_ref()].into_iter().flatten() {
             expires_at = expires_at.min(Certificate::read(&certificates[0])?.expires_at);
         }
-        let trust = match (&settings.shown, &authorities) {
-            (Shown::Made { .. }, _) => Trust::Anyone,
-            (_, Some(authorities)) => Trust::Signed(authorities.clone()),
+        let trust = match (&settings.certificate, &trusted_cas) {
+            (OwnCertificate::SelfSigned { .. }, _) => Trust::Anyone,
+            (_, Some(trusted_cas)) => Trust::Signed(trusted_cas.clone()),
             (_, None) => Trust::System,
         };
-        let dialling = dialling.unwrap_or_else(|| clone(&shown));
+        let outgoing = outgoing.unwrap_or_else(|| clone(&own));
         let client = match settings.side {
             // Members never connect to clients, so this configuration is unused.
             Side::Clients => client_config(Arc::clone(&provider), &settings.versions, &Trust::Anyone, None)?,
-            Side::Peers => client_config(Arc::clone(&provider), &settings.versions, &trust, Some(dialling))?,
+            Side::Peers => client_config(Arc::clone(&provider), &settings.versions, &trust, Some(outgoing))?,
         };
         Ok(Self {
-            server: Arc::new(server_config(settings, &provider, shown, authorities)?),
+            server: Arc::new(server_config(settings, &provider, own, trusted_cas)?),
             client: Arc::new(client),
             revoked: match &settings.revoked {
                 Some(file) => read(file, revoked)?,
@@ -106,14 +106,14 @@ fn server_config(
     settings: &TlsSettings,
     provider: &Arc<CryptoProvider>,
     identity: Identity,
-    authorities: Option<Vec<CertificateDer<'static>>>,
+    trusted_cas: Option<Vec<CertificateDer<'static>>>,
 ) -> Result<ServerConfig, String> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider));
     let builder = builder
         .with_protocol_versions(&settings.versions)
         .map_err(|error| error.to_string())?;
-    let builder = match authorities {
-        Some(authorities) => builder.with_client_cert_verifier(verifier(&Trust::Signed(authorities), provider)?),
+    let builder = match trusted_cas {
+        Some(trusted_cas) => builder.with_client_cert_verifier(verifier(&Trust::Signed(trusted_cas), provider)?),
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(shown(identity, provider)?);
@@ -127,10 +127,10 @@ fn server_config(
 
 /// Returns whether the named cipher suite is supported. Go's names for TLS 1.3 suites, which start with `TLS_` instead
 /// of `TLS13_`, are accepted too. As in Go, those suites are always enabled.
-pub fn is_served(name: &str) -> bool {
-    let served = provider().cipher_suites;
-    let mut served = served.iter().filter_map(|suite| suite.suite().as_str());
-    served.any(|served| served == name || served.replacen("TLS13_", "TLS_", 1) == name)
+pub fn is_supported_suite(name: &str) -> bool {
+    let supported = provider().cipher_suites;
+    let mut supported = supported.iter().filter_map(|suite| suite.suite().as_str());
+    supported.any(|supported| supported == name || supported.replacen("TLS13_", "TLS_", 1) == name)
 }
 
 /// Returns a provider with all TLS 1.3 suites and the named TLS 1.2 suites, or with all suites if `names` is empty.
@@ -145,10 +145,10 @@ fn provider_with_suites(names: &[String]) -> CryptoProvider {
     provider
 }
 
-fn identity(shown: &Shown) -> Result<Identity, String> {
-    match shown {
-        Shown::Files { certificate, key } => identity_of(certificate, key),
-        Shown::Made { hosts, years } => self_signed(hosts, *years).map_err(|error| error.to_string()),
+fn identity(own: &OwnCertificate) -> Result<Identity, String> {
+    match own {
+        OwnCertificate::Files { certificate, key } => identity_of(certificate, key),
+        OwnCertificate::SelfSigned { hosts, years } => self_signed(hosts, *years).map_err(|error| error.to_string()),
     }
 }
 

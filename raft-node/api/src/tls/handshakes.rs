@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::limits::{HANDSHAKE_MAX, HANDSHAKES_MAX};
+use crate::limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX};
 
 /// The thread that runs all TLS handshakes.
 pub struct Handshakes {
@@ -46,7 +46,7 @@ impl Handshakes {
         let runtime = self.runtime.as_ref().expect("the runtime is taken only on drop");
         // Create the timer on the handshake runtime. The caller's runtime may shut down first, and polling a timer of a
         // stopped runtime panics.
-        let task = runtime.spawn(async { timeout(HANDSHAKE_MAX, handshake).await });
+        let task = runtime.spawn(async { timeout(HANDSHAKE_TIMEOUT, handshake).await });
         self.track(task.abort_handle());
         match task.await {
             Ok(Ok(done)) => done,

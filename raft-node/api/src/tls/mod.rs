@@ -9,6 +9,13 @@
 //! If the new files are invalid, the error is logged and the previous ones stay in use until the files are fixed.
 //!
 //! The flags are parsed in `config::tls`. User permissions are checked elsewhere.
+//!
+//! ```text
+//!   files         loads certificates, keys, CAs and revocation lists
+//!   handshakes    the handshake thread
+//!   certificate   parses the identity in a certificate
+//!   address       checks a peer's source address against its certificate
+//! ```
 
 mod address;
 mod certificate;
@@ -40,7 +47,7 @@ use self::{
     files::{Files, Stamp},
 };
 pub use self::{
-    files::{is_served, now as seconds_since_1970},
+    files::{is_supported_suite, now as seconds_since_1970},
     handshakes::Handshakes,
 };
 use crate::limits;
@@ -66,18 +73,18 @@ impl Side {
 
 /// The certificate that a member presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum OwnCertificate {
     /// Loaded from a certificate file and a key file.
     Files { certificate: PathBuf, key: PathBuf },
     /// Self-signed for these hosts at each startup. Other members cannot know it in advance, so they do not verify it.
-    Made { hosts: Vec<String>, years: u32 },
+    SelfSigned { hosts: Vec<String>, years: u32 },
 }
 
 /// Restricts which valid certificates are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Allowed {
     /// Any valid certificate.
-    Everybody,
+    Any,
     /// Certificates with one of these common names.
     Names(Vec<String>),
     /// Certificates that are valid for one of these hosts.
@@ -88,13 +95,13 @@ pub enum Allowed {
 #[derive(Clone, Debug, PartialEq)]
 pub struct TlsSettings {
     pub side: Side,
-    pub shown: Shown,
-    /// Certificate and key to present on outgoing connections instead of `shown`.
-    pub shown_when_dialling: Option<(PathBuf, PathBuf)>,
+    pub certificate: OwnCertificate,
+    /// Certificate and key to present on outgoing connections instead of `certificate`.
+    pub outgoing_certificate: Option<(PathBuf, PathBuf)>,
     /// The trusted CA file. If it is set, every client or peer must present a certificate.
-    pub authorities: Option<PathBuf>,
+    pub trusted_ca_file: Option<PathBuf>,
     /// Whether a certificate's common name is used as the user name.
-    pub names_users: bool,
+    pub common_name_is_user: bool,
     pub revoked: Option<PathBuf>,
     pub allowed: Allowed,
     /// Whether the source address must match the certificate, if that lists any addresses or host names.
@@ -139,7 +146,7 @@ impl Accepted {
 pub struct Acceptor {
     tls: Option<Arc<Tls>>,
     /// Whether the port accepts plaintext connections in addition to TLS.
-    is_plain_too: bool,
+    allows_plaintext: bool,
 }
 
 /// A bound TCP port or Unix socket, and its acceptor.
@@ -156,10 +163,10 @@ impl From<TcpListener> for Listener {
 }
 
 impl Acceptor {
-    /// Creates an acceptor for TLS and, if `is_plain_too`, for plaintext as well.
-    pub fn new(tls: Arc<Tls>, is_plain_too: bool) -> Self {
+    /// Creates an acceptor for TLS and, if `allows_plaintext`, for plaintext as well.
+    pub fn new(tls: Arc<Tls>, allows_plaintext: bool) -> Self {
         let tls = Some(tls);
-        Self { tls, is_plain_too }
+        Self { tls, allows_plaintext }
     }
 
     /// Returns whether this acceptor has no TLS configuration.
@@ -171,7 +178,7 @@ impl Acceptor {
     pub async fn admit(&self, stream: StdTcpStream) -> io::Result<Accepted> {
         match &self.tls {
             None => Ok(Accepted::plain(stream.into())),
-            Some(tls) => tls.accept(stream, self.is_plain_too).await,
+            Some(tls) => tls.accept(stream, self.allows_plaintext).await,
         }
     }
 
@@ -198,8 +205,8 @@ impl Tls {
         };
         let stamps = files::stamps(&settings);
         let files = Files::read(&settings).map_err(refused)?;
-        for suite in settings.suites.iter().filter(|suite| !is_served(suite)) {
-            warn!(logger, "a cipher suite of etcd is not served, and left out";
+        for suite in settings.suites.iter().filter(|suite| !is_supported_suite(suite)) {
+            warn!(logger, "ignoring unsupported cipher suite";
                 "side" => settings.side.name(), "suite" => suite);
         }
         Ok(Arc::new(Self {
@@ -218,12 +225,12 @@ impl Tls {
     }
 
     /// Returns whether every connection must present a certificate signed by a trusted CA.
-    pub fn knows_others(&self) -> bool {
-        self.settings.authorities.is_some()
+    pub fn requires_certificate(&self) -> bool {
+        self.settings.trusted_ca_file.is_some()
     }
 
     /// Returns the earliest expiry time of this member's certificates, in Unix seconds.
-    pub fn ends(&self) -> i64 {
+    pub fn expires_at(&self) -> i64 {
         self.files.load().expires_at
     }
 
@@ -231,8 +238,10 @@ impl Tls {
     pub fn refresh(&self) {
         let stamps = files::stamps(&self.settings);
         let mut known = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_made = matches!(self.settings.shown, Shown::Made { .. });
-        if stamps == *known && !(is_made && self.ends() - files::now() < limits::CERTIFICATE_ENDS_SOON) {
+        let is_self_signed = matches!(self.settings.certificate, OwnCertificate::SelfSigned { .. });
+        if stamps == *known
+            && !(is_self_signed && self.expires_at() - files::now() < limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS)
+        {
             return;
         }
         *known = stamps;
@@ -249,12 +258,12 @@ impl Tls {
         }
     }
 
-    async fn accept(self: &Arc<Self>, stream: StdTcpStream, is_plain_too: bool) -> io::Result<Accepted> {
+    async fn accept(self: &Arc<Self>, stream: StdTcpStream, allows_plaintext: bool) -> io::Result<Accepted> {
         // A Unix socket has no peer address.
         let (tls, address) = (Arc::clone(self), stream.peer_addr().ok());
         let accepted = self.handshakes.run(async move {
             let stream = TcpStream::from_std(stream)?;
-            if is_plain_too && !speaks_tls(&stream).await? {
+            if allows_plaintext && !speaks_tls(&stream).await? {
                 let stream = Stream::from(stream).leave()?;
                 return Ok(Accepted::plain(stream));
             }
@@ -273,7 +282,7 @@ impl Tls {
             }
             let user = certificate
                 .and_then(|certificate| certificate.name)
-                .filter(|_| tls.settings.names_users);
+                .filter(|_| tls.settings.common_name_is_user);
             let stream = stream.leave()?;
             Ok(Accepted {
                 stream,
@@ -315,10 +324,10 @@ impl Tls {
 
     /// Checks a verified certificate chain against the revocation list and the allowed names or hosts. Returns the leaf
     /// certificate, or `None` if the chain is empty because no certificate was required.
-    fn authorize(&self, files: &Files, shown: &[CertificateDer<'_>]) -> io::Result<Option<Certificate>> {
-        let Some(first) = shown.first() else { return Ok(None) };
+    fn authorize(&self, files: &Files, chain: &[CertificateDer<'_>]) -> io::Result<Option<Certificate>> {
+        let Some(first) = chain.first() else { return Ok(None) };
         let mut leaf = None;
-        for certificate in shown {
+        for certificate in chain {
             let certificate = Certificate::read(certificate).map_err(refused)?;
             if files.revoked.contains(&certificate.serial) {
                 return Err(refused(format!(
@@ -329,7 +338,7 @@ impl Tls {
             leaf.get_or_insert(certificate);
         }
         let is_allowed = match &self.settings.allowed {
-            Allowed::Everybody => true,
+            Allowed::Any => true,
             Allowed::Names(names) => {
                 let name = leaf.as_ref().and_then(|leaf| leaf.name.as_deref()).unwrap_or_default();
                 names.iter().any(|allowed| allowed.as_bytes() == name)

@@ -10,10 +10,12 @@
 //! ```
 //! A command carries its span context through the Raft log, so every member can report its own phases. Without
 //! `--enable-distributed-tracing`, the only cost is checking an `Option`.
+//!
+//! The span names and attributes of individual operations are in `attributes`.
 
-mod described;
+mod attributes;
 
-pub use described::{of_range, of_range_stream, of_renewal, of_watch, of_write};
+pub use attributes::{of_range, of_range_stream, of_renewal, of_watch, of_write};
 use host::MemberId;
 
 use std::{
@@ -45,7 +47,7 @@ use slog::{Logger, info, warn};
 use tokio::runtime::Builder;
 
 /// Timeout for exporting the remaining spans at shutdown.
-const STOP_WITHIN: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A span's name and attributes.
 pub type SpanDescription = (&'static str, Vec<KeyValue>);
@@ -115,7 +117,7 @@ impl Tracer {
     pub fn stop(&self) {
         if let Some(enabled) = &self.0 {
             // Export failures have already been logged.
-            drop(enabled.provider.shutdown_with_timeout(STOP_WITHIN));
+            drop(enabled.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT));
         }
     }
 
@@ -146,7 +148,7 @@ impl Tracer {
     }
 
     /// Emits a span for each of this member's phases of a command. `of` is the span context from [`Step::bytes`].
-    pub fn tell(&self, of: &[u8], times: &Times) {
+    pub fn emit_phases(&self, of: &[u8], times: &PhaseTimes) {
         let (Some(enabled), Some(parent)) = (&self.0, parse_span_context(of)) else {
             return;
         };
@@ -171,28 +173,32 @@ impl Tracer {
 
 /// Timestamps of one log entry's phases on this member.
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
+pub struct PhaseTimes {
     pub index: u64,
     /// When the request arrived. Set only on the member that received it.
-    pub asked: Option<Instant>,
+    pub received: Option<Instant>,
     /// Start and end of the write to this member's log, if it is recent enough to be remembered.
     pub synced: Option<(Instant, Instant)>,
     pub committed: Instant,
     pub applying: Instant,
     pub applied: Instant,
-    pub answered: Instant,
+    pub responded: Instant,
 }
 
-impl Times {
+impl PhaseTimes {
     /// Returns the name, start and end of each known phase, in order.
     pub fn phases(&self) -> impl Iterator<Item = (&'static str, Instant, Instant)> + use<> {
-        let queue = self
-            .asked
-            .map(|asked| ("queue", asked, self.synced.map_or(self.committed, |(began, _)| began)));
+        let queue = self.received.map(|received| {
+            (
+                "queue",
+                received,
+                self.synced.map_or(self.committed, |(began, _)| began),
+            )
+        });
         let log_sync = self.synced.map(|(began, ended)| ("log_sync", began, ended));
         let quorum = self.synced.map(|(began, _)| ("quorum", began, self.committed));
         let apply = Some(("apply", self.applying, self.applied));
-        let answer = self.asked.map(|_| ("answer", self.applied, self.answered));
+        let answer = self.received.map(|_| ("answer", self.applied, self.responded));
         [queue, log_sync, quorum, apply, answer]
             .into_iter()
             .flatten()
@@ -329,16 +335,16 @@ mod tests {
     fn phases_are_reported_in_order() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut times = Times {
+        let mut times = PhaseTimes {
             index: 7,
-            asked: Some(at(0)),
+            received: Some(at(0)),
             synced: Some((at(1), at(5))),
             committed: at(4),
             applying: at(6),
             applied: at(8),
-            answered: at(9),
+            responded: at(9),
         };
-        let phases = |times: &Times| {
+        let phases = |times: &PhaseTimes| {
             times
                 .phases()
                 .map(|(name, from, to)| (name, from - start, to - start))
@@ -355,7 +361,7 @@ mod tests {
                 ("answer", ms(8), ms(9)),
             ]
         );
-        (times.asked, times.synced) = (None, None);
+        (times.received, times.synced) = (None, None);
         assert_eq!(phases(&times), [("apply", ms(6), ms(8))]);
     }
 

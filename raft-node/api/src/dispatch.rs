@@ -1,0 +1,132 @@
+//! Calls the handler of an RPC, as listed in `rpc/table.rs`, and records the request's usage. Requests from gRPC
+//! clients and from the JSON gateway both pass through here.
+
+use std::{
+    convert::Infallible,
+    future::Future,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
+
+use proto::{Error, usage::Asked};
+use tonic::{Status, codegen::http, metadata::GRPC_CONTENT_TYPE};
+
+use crate::{
+    member::Member,
+    operations,
+    rpc::{
+        call::Context,
+        request::{Request, decoded},
+        response_body::{HttpResponse, Pieces, ResponseBody},
+        table::{Rpc, rpc_table},
+        usage_record::UsageRecord,
+    },
+    services::{
+        auth, cluster, election, follow, history, kv, lease, lock, lock_queue::LockQueue, maintenance, overview,
+        snapshot, usage,
+    },
+    usage::{Request as RequestUsage, client_label},
+    watch::session,
+};
+
+/// A future that resolves to an RPC's response.
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Result<HttpResponse, Infallible>> + Send>>;
+
+/// Serves a request and, if there are subscribers, records its usage.
+pub(crate) fn dispatch<M: Member>(
+    rpc: Rpc,
+    mut context: Context<M>,
+    request: impl FnOnce(Context<M>) -> Request<M>,
+) -> ResponseFuture {
+    if !context.counters.usage().has_subscribers() {
+        return call_handler(rpc, request(context));
+    }
+    let (began, client) = (Instant::now(), context.client);
+    let (usage, record) = (Arc::clone(context.counters.usage()), Arc::new(UsageRecord::default()));
+    context.usage_record = Some(Arc::clone(&record));
+    let response = call_handler(rpc, request(context));
+    Box::pin(async move {
+        let Ok(reply) = response.await;
+        usage.count(&RequestUsage {
+            client: &client_label(client),
+            user: record.user.get().map_or(&[], |user| user),
+            method: rpc.method(),
+            key: record.key.get().map_or(&[], |key| key),
+            asked: Asked {
+                operations: 1,
+                // A successful response carries its status in the trailers, not the headers.
+                failures: u64::from(reply.headers().contains_key("grpc-status")),
+                received_bytes: record.received_bytes.load(Ordering::Relaxed) as u64,
+                sent_bytes: reply.body().bytes(),
+                micros: began.elapsed().as_micros() as u64,
+                ..Asked::default()
+            },
+        });
+        Ok(reply)
+    })
+}
+
+const HASH: Error = Error::Unimplemented("dipper has no bbolt file to hash; use HashKV");
+const DOWNGRADE: Error = Error::Unimplemented("dipper has no older version to downgrade to");
+
+/// Decodes the request and calls its handler, in one of the forms that `rpc/table.rs` describes.
+macro_rules! invoke {
+    ($request:ident, (async $function:path)) => {{
+        let (head, message) = $request.message().await?;
+        let message = decoded(message)?;
+        let call = head.begin().await?;
+        let result = $function(&*head.context.member, message, &call.caller).await;
+        Pieces::new(&call.end(result)?).map(ResponseBody::Pieces)
+    }};
+    ($request:ident, (sync $function:path)) => {{
+        let (head, message) = $request.message().await?;
+        let message = decoded(message)?;
+        let result = Ok($function(&*head.context.member, message));
+        Pieces::new(&head.begin().await?.end(result)?).map(ResponseBody::Pieces)
+    }};
+    ($request:ident, (queue $function:path)) => {{
+        let (head, message) = $request.message().await?;
+        let message = decoded(message)?;
+        let call = head.begin().await?;
+        let result = $function(LockQueue::new(&head, &call), message).await;
+        Pieces::new(&call.end(result)?).map(ResponseBody::Pieces)
+    }};
+    ($request:ident, (refused $error:expr)) => {{
+        let (head, _) = $request.message().await?;
+        Err(head.begin().await?.refuse(&$error))
+    }};
+    ($request:ident, (raw $function:path)) => {
+        $function($request).await
+    };
+}
+
+macro_rules! define_call_handler {
+    ($($service:literal {
+        $($rpc:ident $kind:ident $access:ident $handler:tt $($path:literal)* $($learner:ident)?;)*
+    })*) => {
+        /// Passes a request to the handler of `rpc`.
+        fn call_handler<M: Member>(rpc: Rpc, request: Request<M>) -> ResponseFuture {
+            match rpc {
+                $($(Rpc::$rpc => Box::pin(async move {
+                    let result: Result<ResponseBody, Status> = async move { invoke!(request, $handler) }.await;
+                    Ok(to_http_response(result))
+                }),)*)*
+            }
+        }
+    };
+}
+
+rpc_table!(define_call_handler);
+
+fn to_http_response(result: Result<ResponseBody, Status>) -> HttpResponse {
+    match result {
+        Ok(body) => {
+            let mut reply = http::Response::new(body);
+            let headers = reply.headers_mut();
+            headers.insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+            reply
+        }
+        Err(status) => status.into_http(),
+    }
+}

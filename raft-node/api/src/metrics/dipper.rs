@@ -1,0 +1,168 @@
+//! Metrics that etcd does not have: queues, the Raft log, backups, and the latency of each stage of a write. All names
+//! begin with `dipper_`.
+//!
+//! Values for which etcd has a metric are exported elsewhere, under etcd's name.
+
+use super::{BackupMetrics, exposition::Page};
+use crate::status::{Queue, Status};
+
+/// Writes the metrics that are derived from `Status`.
+pub(super) fn render(page: &mut Page, status: &Status) {
+    page.gauge(
+        "dipper_ready",
+        "Whether the member has caught up with a leader's commit index since it started.",
+        u8::from(status.raft.serving),
+    );
+    page.gauge(
+        "dipper_stopping",
+        "Whether the member is shutting down and rejects new requests.",
+        u8::from(status.stopping),
+    );
+    page.counter(
+        "dipper_snapshots_installed_total",
+        "Number of snapshots installed since the member started.",
+        status.snapshots_installed,
+    );
+    page.gauge(
+        "dipper_reads_pending",
+        "Number of linearizable reads waiting for a read index.",
+        status.raft.reads_waiting,
+    );
+    page.histogram(
+        "dipper_apply_duration_seconds",
+        "Time to apply one batch of entries and publish the result to readers.",
+        &status.timings.apply,
+    );
+    page.histogram(
+        "dipper_queue_wait_seconds",
+        "Time that committed entries wait for the apply thread.",
+        &status.timings.queue_wait,
+    );
+    page.histogram(
+        "dipper_proposal_duration_seconds",
+        "Latency of a proposal, from acceptance to response.",
+        &status.timings.proposal,
+    );
+    raft_log(page, status);
+    queues(
+        page,
+        status,
+        ("dipper_queue_depth", "gauge", "Number of items in the queue."),
+        |queue| Some(queue.depth),
+    );
+    queues(
+        page,
+        status,
+        ("dipper_queue_capacity", "gauge", "Capacity of the queue."),
+        // Queues with capacity 0 have no limit of their own; the replica bounds them.
+        |queue| (queue.capacity > 0).then_some(queue.capacity),
+    );
+    queues(
+        page,
+        status,
+        (
+            "dipper_queue_dropped_total",
+            "counter",
+            "Number of items rejected or dropped because the queue was full.",
+        ),
+        |queue| (queue.name == REFUSING_QUEUE).then_some(queue.dropped),
+    );
+}
+
+/// The only queue that rejects items itself. Rejections by the replica are counted as failed proposals.
+const REFUSING_QUEUE: &str = "raft";
+
+fn queues(
+    page: &mut Page,
+    status: &Status,
+    (name, kind, help): (&str, &str, &str),
+    number: impl Fn(&Queue) -> Option<u64>,
+) {
+    let mut numbers = status
+        .queues
+        .iter()
+        .filter_map(|queue| Some((queue.name, number(queue)?)))
+        .peekable();
+    if numbers.peek().is_some() {
+        let mut family = page.family(name, kind, help);
+        for (queue, number) in numbers {
+            family.series(&[("queue", queue)], number);
+        }
+    }
+}
+
+/// Writes the expiry times of the member's certificates.
+pub(super) fn certificates(page: &mut Page, certificates: &[(&'static str, i64)]) {
+    if certificates.is_empty() {
+        return;
+    }
+    let mut family = page.family(
+        "dipper_certificate_ends_seconds",
+        "gauge",
+        "Expiry time of the certificate presented to clients or peers, in Unix seconds.",
+    );
+    for (side, ends) in certificates {
+        family.series(&[("side", side)], *ends);
+    }
+}
+
+/// Writes the age and failure count of the archive and of automatic backups.
+pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: Option<BackupMetrics>) {
+    if let Some(archive) = archive {
+        page.gauge(
+            "dipper_archive_age_seconds",
+            "Age of the oldest change not yet archived to --backup-to; 0 unless this member is the leader.",
+            archive.age_seconds,
+        );
+        page.counter(
+            "dipper_archive_failures_total",
+            "Number of failed attempts to write to --backup-to.",
+            archive.failures,
+        );
+    }
+    let Some(backups) = backups else { return };
+    page.gauge(
+        "dipper_backup_age_seconds",
+        "Time since the last verified backup, or since startup if there is none.",
+        backups.age_seconds,
+    );
+    page.counter(
+        "dipper_backup_failures_total",
+        "Number of backups that could not be written or verified.",
+        backups.failures,
+    );
+}
+
+fn raft_log(page: &mut Page, status: &Status) {
+    page.gauge("dipper_raft_term", "Current Raft term.", status.raft.term);
+    page.gauge(
+        "dipper_raft_voters",
+        "Number of voting members.",
+        status.raft.voters.len(),
+    );
+    page.gauge(
+        "dipper_log_first_index",
+        "Index of the oldest entry in the Raft log.",
+        status.raft.truncated + 1,
+    );
+    page.gauge(
+        "dipper_log_last_index",
+        "Index of the newest entry in the Raft log.",
+        status.raft.last_index,
+    );
+    page.gauge(
+        "dipper_log_bytes",
+        "Size of the Raft log on disk in bytes.",
+        status.log_bytes,
+    );
+    page.gauge(
+        "dipper_flushed_index",
+        "Index of the newest entry that the state machine has flushed to disk.",
+        status.flushed_index,
+    );
+    page.gauge(
+        "dipper_torn_tail_cut_bytes",
+        "Unsynced bytes truncated from the end of the Raft log at startup.",
+        status.torn_tail_cut_bytes,
+    );
+}

@@ -1,0 +1,308 @@
+//! Renders `/metrics`. Wherever Dipper has an equivalent of an etcd metric, it uses etcd's name, type and buckets, so
+//! that etcd's dashboards and alert rules work unchanged.
+//!
+//! This module only formats values that are collected elsewhere ([`MetricsSnapshot`]). Metrics without an equivalent,
+//! such as `go_*` and bbolt page counts, are omitted rather than reported as 0. Dipper's own metrics are named
+//! `dipper_*`. `web/http/metrics_page.rs` adds the health check counters.
+//!
+//! ```text
+//!   mod          server, disk, store and watch metrics
+//!   requests     gRPC calls and their latency
+//!   network      peer traffic and snapshot transfers
+//!   work         applies, flushes and log writes
+//!   dipper       metrics that etcd does not have
+//!   process      CPU, memory and file descriptors
+//!   exposition   the Prometheus text format
+//! ```
+
+mod dipper;
+pub mod exposition;
+mod network;
+pub mod process;
+mod requests;
+mod work;
+
+use crate::{status::Status, work::Work};
+use exposition::Page;
+pub use network::{ClientBytes, PeerMetrics, RoundTrips};
+use process::Process;
+pub use requests::{Handling, RequestMetrics, RpcMetrics};
+use std::sync::Arc;
+
+/// The data for one scrape, sampled at about the same time.
+#[derive(Clone, Debug, Default)]
+pub struct MetricsSnapshot {
+    /// The status that the driver published last.
+    pub status: Arc<Status>,
+    /// Statistics from the latest `View`.
+    pub store: StoreMetrics,
+    /// Statistics for each peer.
+    pub peers: Vec<PeerMetrics>,
+    /// Statistics for each RPC method.
+    pub rpcs: Vec<RpcMetrics>,
+    /// Statistics aggregated over all RPCs.
+    pub requests: RequestMetrics,
+    /// Statistics of applies, flushes and log writes.
+    pub work: Work,
+    /// Client traffic, if it is measured.
+    pub client_bytes: Option<ClientBytes>,
+    /// Watch counts, if they are measured.
+    pub watches: Option<WatchMetrics>,
+    /// The storage quota, if any. Writes that would exceed it are rejected.
+    pub quota_bytes: Option<u64>,
+    /// Certificate expiry time in Unix seconds for each side (client, peer) that uses TLS.
+    pub certificates: Vec<(&'static str, i64)>,
+    /// Automatic backups, if they are configured.
+    pub backups: Option<BackupMetrics>,
+    /// The change archive, if it is configured. The age is that of the oldest change not yet archived.
+    pub archive: Option<BackupMetrics>,
+}
+
+/// Statistics of [`MetricsSnapshot::backups`] or [`MetricsSnapshot::archive`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupMetrics {
+    /// For backups, the time since the last successful one, or since startup if there is none.
+    pub age_seconds: u64,
+    /// Number of attempts that failed to write or to verify.
+    pub failures: u64,
+}
+
+/// Statistics of the state machine.
+#[derive(Clone, Debug, Default)]
+pub struct StoreMetrics {
+    /// The newest revision.
+    pub revision: i64,
+    /// History below this revision is compacted. Negative before the first compaction.
+    pub compact_revision: i64,
+    /// Number of live keys.
+    pub keys: u64,
+    /// Size of the live keys and values, which counts against the quota.
+    pub live_bytes: u64,
+    /// Size of the state machine's files.
+    pub disk_bytes: u64,
+    /// Number of active leases.
+    pub leases: u64,
+    /// The cluster version, which determines the formats that all members can read.
+    pub cluster_version: u32,
+    /// Incremented by every change to users or roles.
+    pub auth_revision: u64,
+    /// Active alarms, as member ID and etcd's alarm name.
+    pub alarms: Vec<(u64, &'static str)>,
+}
+
+/// Counts of open watches.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WatchMetrics {
+    /// Number of gRPC watch streams.
+    pub streams: u64,
+    /// Number of watches on those streams.
+    pub watchers: u64,
+}
+
+/// Writes all metrics to `page`, except the HTTP server's health check counters.
+pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
+    server(page, &snapshot.status, snapshot.quota_bytes);
+    outcomes(page, &snapshot.status);
+    disk(page, &snapshot.status);
+    store(page, &snapshot.store, snapshot.status.member_id);
+    if let Some(watches) = &snapshot.watches {
+        watch(page, watches);
+    }
+    network::peers(page, &snapshot.status, &snapshot.peers);
+    requests::render(page, &snapshot.rpcs, &snapshot.requests, snapshot.client_bytes.as_ref());
+    let [failed, read] = &snapshot.requests.ranges;
+    work::render(
+        page,
+        &snapshot.work,
+        failed.count() + read.count() + snapshot.requests.other_ranges,
+    );
+    dipper::render(page, &snapshot.status);
+    dipper::certificates(page, &snapshot.certificates);
+    dipper::backups(page, snapshot.backups, snapshot.archive);
+    process::render(page, process);
+}
+
+/// Formats an ID in hexadecimal, as etcd does in labels.
+fn hex(id: u64) -> String {
+    format!("{id:x}")
+}
+
+fn server(page: &mut Page, status: &Status, quota_bytes: Option<u64>) {
+    let id = hex(status.member_id);
+    page.family(
+        "etcd_server_id",
+        "gauge",
+        "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.",
+    )
+    .series(&[("server_id", &id)], 1);
+    page.family(
+        "etcd_server_version",
+        "gauge",
+        "Which version is running. 1 for 'server_version' label with current version.",
+    )
+    .series(&[("server_version", proto::ETCD_VERSION)], 1);
+    if status.raft.serving {
+        // etcd omits the patch version in this metric only.
+        let version = proto::ETCD_CLUSTER_VERSION;
+        let version = version.rsplit_once('.').map_or(version, |(minor, _patch)| minor);
+        page.family(
+            "etcd_cluster_version",
+            "gauge",
+            "Which version is running. 1 for 'cluster_version' label with current cluster version.",
+        )
+        .series(&[("cluster_version", version)], 1);
+    }
+    page.gauge(
+        "etcd_server_has_leader",
+        "Whether or not a leader exists. 1 is existence, 0 is not.",
+        u8::from(status.has_leader()),
+    );
+    page.gauge(
+        "etcd_server_is_leader",
+        "Whether or not this member is a leader. 1 if is, 0 otherwise.",
+        u8::from(status.is_leader()),
+    );
+    page.gauge(
+        "etcd_server_is_learner",
+        "Whether or not this member is a learner. 1 if is, 0 otherwise.",
+        u8::from(status.is_learner),
+    );
+    page.counter(
+        "etcd_server_leader_changes_seen_total",
+        "The number of leader changes seen.",
+        status.raft.leader_changes,
+    );
+    if let Some(bytes) = quota_bytes {
+        page.gauge(
+            "etcd_server_quota_backend_bytes",
+            "Current backend storage quota size in bytes.",
+            bytes,
+        );
+    }
+}
+
+fn outcomes(page: &mut Page, status: &Status) {
+    // Despite their `_total` suffix, the first two are gauges in etcd.
+    page.gauge(
+        "etcd_server_proposals_committed_total",
+        "The total number of consensus proposals committed.",
+        status.raft.committed,
+    );
+    page.gauge(
+        "etcd_server_proposals_applied_total",
+        "The total number of consensus proposals applied.",
+        status.raft.applied,
+    );
+    page.gauge(
+        "etcd_server_proposals_pending",
+        "The current number of pending proposals to commit.",
+        status.raft.proposals_pending(),
+    );
+    page.counter(
+        "etcd_server_proposals_failed_total",
+        "The total number of failed proposals seen.",
+        status.raft.proposals_failed,
+    );
+    page.counter(
+        "etcd_server_slow_apply_total",
+        "The total number of slow apply requests (likely overloaded from slow disk).",
+        status.slow_applies,
+    );
+    page.counter(
+        "etcd_server_heartbeat_send_failures_total",
+        "The total number of leader heartbeat send failures (likely overloaded from slow disk).",
+        status.heartbeat_send_failures,
+    );
+    page.gauge(
+        "etcd_server_snapshot_apply_in_progress_total",
+        "1 if the server is applying the incoming snapshot. 0 if none.",
+        u8::from(status.snapshot_installing),
+    );
+}
+
+fn disk(page: &mut Page, status: &Status) {
+    let timings = &status.timings;
+    page.histogram(
+        "etcd_disk_wal_fsync_duration_seconds",
+        "The latency distributions of fsynced writes to the Raft log, which is the only WAL.",
+        &timings.log_sync,
+    );
+    page.histogram(
+        "etcd_disk_wal_write_duration_seconds",
+        "The latency distributions of writes to the Raft log, including their fsync.",
+        &timings.log_sync,
+    );
+    page.histogram(
+        "etcd_disk_backend_commit_duration_seconds",
+        "The latency distributions of the state machine's write batches.",
+        &timings.backend_commit,
+    );
+}
+
+fn store(page: &mut Page, store: &StoreMetrics, member_id: u64) {
+    // Both metrics report live bytes. etcd's quota alert divides the first by the quota, which counts live bytes. Its
+    // fragmentation alert divides the second by the first, and Dipper never needs defragmenting. The actual file size
+    // is in `dipper_store_disk_bytes`.
+    for (name, help) in [
+        (
+            "etcd_mvcc_db_total_size_in_bytes",
+            "Size of the live keys and values in bytes, which counts against the quota.",
+        ),
+        (
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Size of the live keys and values in bytes. Always equal to the total size.",
+        ),
+    ] {
+        page.gauge(name, help, store.live_bytes);
+    }
+    page.gauge(
+        "etcd_debugging_auth_revision",
+        "The current revision of auth store.",
+        store.auth_revision,
+    );
+    page.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", store.keys);
+    page.gauge(
+        "etcd_debugging_mvcc_current_revision",
+        "The current revision of store.",
+        store.revision,
+    );
+    page.gauge(
+        "etcd_debugging_mvcc_compact_revision",
+        "The revision of the last compaction in store, -1 before the first.",
+        store.compact_revision,
+    );
+    if !store.alarms.is_empty() {
+        let mut family = page.family("etcd_debugging_server_alarms", "gauge", "Alarms for every member in cluster. 1 for 'server_id' label with current ID. 2 for 'alarm_type' label with type of this alarm");
+        for (member, alarm) in &store.alarms {
+            let id = hex(if *member == 0 { member_id } else { *member });
+            family.series(&[("server_id", &id), ("alarm_type", alarm)], 1);
+        }
+    }
+    page.gauge(
+        "dipper_store_disk_bytes",
+        "Size of the state machine's files in bytes.",
+        store.disk_bytes,
+    );
+    page.gauge("dipper_leases", "Number of active leases.", store.leases);
+    page.gauge(
+        "dipper_cluster_version",
+        "Cluster version. It increases once all members run a release that supports the next version.",
+        store.cluster_version,
+    );
+}
+
+fn watch(page: &mut Page, watches: &WatchMetrics) {
+    page.gauge(
+        "etcd_debugging_mvcc_watch_stream_total",
+        "Total number of watch streams.",
+        watches.streams,
+    );
+    page.gauge(
+        "etcd_debugging_mvcc_watcher_total",
+        "Total number of watchers.",
+        watches.watchers,
+    );
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,335 @@
+//! Steps common to every RPC: metadata checks, the deadline, counters, and conversion of errors to gRPC statuses.
+//!
+//! This is a helper that each handler calls rather than a tower layer, which would cost one allocation per request.
+
+use super::{
+    caller::Caller,
+    counters::{CallTracker, RpcCounters},
+    metadata_keys,
+    table::{Access, Rpc},
+    usage_record::UsageRecord,
+};
+use crate::{
+    limits::{AUTH_CATCH_UP_TIMEOUT, DEADLINE_MARGIN},
+    member::Member,
+    usage,
+};
+use bytes::Bytes;
+use kv::Principal;
+use proto::{Error, usage::Asked};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::time::Instant;
+use tonic::{
+    Code, Status,
+    metadata::{MetadataMap, MetadataValue},
+};
+
+/// Metadata key for the leader's client URL, attached to errors that the leader could have avoided. `dipper-client`
+/// follows this hint.
+const LEADER_KEY: &str = "dipper-leader";
+
+/// Upper bound on a request's timeout, regardless of the client's deadline.
+const DEADLINE_MAX: Duration = Duration::from_hours(24);
+
+/// State available to every RPC handler.
+pub struct Context<M> {
+    /// The local member.
+    pub member: Arc<M>,
+    /// The member's RPC counters.
+    pub counters: Arc<RpcCounters>,
+    /// The user named by this connection's client certificate.
+    pub certificate_user: Option<Bytes>,
+    /// The client's address, or `None` for a Unix socket.
+    pub client: Option<SocketAddr>,
+    /// The client's address as text, recorded with its writes.
+    pub client_name: Bytes,
+    /// Collects usage statistics for this request. Set only while there is a usage subscriber.
+    pub usage_record: Option<Arc<UsageRecord>>,
+}
+
+impl<M> Clone for Context<M> {
+    fn clone(&self) -> Self {
+        Self {
+            member: Arc::clone(&self.member),
+            counters: Arc::clone(&self.counters),
+            certificate_user: self.certificate_user.clone(),
+            client: self.client,
+            client_name: self.client_name.clone(),
+            usage_record: self.usage_record.clone(),
+        }
+    }
+}
+
+/// A call that has passed the admission checks.
+pub struct Call<'a, M> {
+    context: &'a Context<M>,
+    tracker: CallTracker,
+    /// The caller's identity, deadline and trace context.
+    pub caller: Caller,
+}
+
+impl<M: Member> Context<M> {
+    /// Counts a new call and runs the admission checks.
+    pub async fn begin(&self, rpc: Rpc, metadata: &MetadataMap) -> Result<Call<'_, M>, Status> {
+        let (tracker, trace) = self.counters.start(rpc, metadata);
+        let caller = Caller {
+            deadline: self.deadline(client_timeout(metadata)),
+            requires_leader: requires_leader(metadata),
+            principal: Principal::default(),
+            trace,
+            client: self.client_name.clone(),
+        };
+        let mut call = Call {
+            context: self,
+            tracker,
+            caller,
+        };
+        let mut admitted = self.admit(rpc, metadata, &call.caller);
+        if admitted.as_ref().is_err_and(may_be_stale) && catch_up(&*self.member, &call.caller).await {
+            admitted = self.admit(rpc, metadata, &call.caller);
+        }
+        match admitted {
+            Ok(principal) => {
+                if let Some(usage_record) = &self.usage_record {
+                    usage_record.set_user(&principal.name);
+                }
+                call.caller.principal = principal;
+                Ok(call)
+            }
+            Err(error) => Err(call.refuse(&error)),
+        }
+    }
+
+    /// Returns the server-side deadline for a request with the given client timeout.
+    pub fn deadline(&self, timeout: Option<Duration>) -> Instant {
+        let timeout = timeout.map_or(self.member.limits().request_timeout, with_response_margin);
+        Instant::now() + timeout.min(DEADLINE_MAX)
+    }
+
+    /// Converts `error` to a gRPC status, with a leader hint where one helps.
+    pub fn status(&self, error: &Error) -> Status {
+        let mut status = Status::new(Code::from_i32(error.code() as i32), error.text());
+        if let Some(url) = self.leader_hint(error) {
+            // A URL that is not a valid header value would be useless to the client anyway.
+            if let Ok(url) = MetadataValue::try_from(url) {
+                status.metadata_mut().insert(LEADER_KEY, url);
+            }
+        }
+        status
+    }
+
+    /// Authenticates the client. While authentication is disabled, returns the anonymous principal and ignores tokens
+    /// and certificates.
+    pub fn principal(&self, token: Option<&[u8]>) -> Result<Principal, Error> {
+        let view = self.member.view();
+        let auth = view.auth();
+        if !auth.is_enabled() {
+            return Ok(Principal::default());
+        }
+        match (token, &self.certificate_user) {
+            (Some(token), _) => self.member.tokens().principal(auth, token),
+            // A certificate is presented on every new connection, so it gets the current auth revision.
+            (None, Some(name)) => Ok(Principal {
+                name: name.clone(),
+                revision: auth.revision(),
+            }),
+            (None, None) => Ok(Principal::default()),
+        }
+    }
+
+    /// Records the usage of messages received on a stream.
+    pub fn count_stream_messages(&self, user: &[u8], method: &str, key: &[u8], asked: Asked) {
+        self.counters.usage().count(&usage::Request {
+            client: &usage::client_label(self.client),
+            user,
+            method,
+            key,
+            asked,
+        });
+    }
+
+    /// Runs the learner, API version, leader and permission checks, and returns the caller's principal.
+    fn admit(&self, rpc: Rpc, metadata: &MetadataMap, caller: &Caller) -> Result<Principal, Error> {
+        if self.member.is_learner() && !rpc.is_for_learners() {
+            return Err(Error::NotSupportedForLearner);
+        }
+        if !client_api_version_is_valid(metadata) {
+            return Err(Error::InvalidClientAPIVersion);
+        }
+        if caller.requires_leader && self.member.cluster_status().leader == 0 {
+            return Err(Error::NoLeader);
+        }
+        let view = self.member.view();
+        if rpc.access() == Access::Anyone || !view.auth().is_enabled() {
+            return Ok(Principal::default());
+        }
+        let principal = self.principal(token_of(metadata))?;
+        match rpc.access() {
+            Access::Root => view.auth().may_administer(&principal),
+            _ => view.auth().may_ask(&principal),
+        }?;
+        Ok(principal)
+    }
+
+    /// Returns the leader's client URL if retrying on the leader could avoid `error`.
+    pub fn leader_hint(&self, error: &Error) -> Option<String> {
+        let leader_would_help = Code::from_i32(error.code() as i32) == Code::Unavailable || *error == Error::NotLeader;
+        leader_would_help.then(|| self.leader_url()).flatten()
+    }
+
+    fn leader_url(&self) -> Option<String> {
+        let leader = self.member.cluster_status().leader;
+        let view = self.member.view();
+        let member = view.membership().members.iter().find(|member| member.id == leader)?;
+        member.client_urls.first().cloned()
+    }
+}
+
+impl<M: Member> Call<'_, M> {
+    /// Marks the start of a range read, for the range latency histogram.
+    pub fn start_range_read(&mut self) {
+        self.tracker.start_range_read();
+    }
+
+    /// Marks the call as a read-only transaction.
+    pub fn mark_read_only(&mut self) {
+        self.tracker.mark_read_only();
+    }
+
+    /// Records the end of a unary call and converts an error to its status.
+    pub fn end<R>(mut self, result: Result<R, Error>) -> Result<R, Status> {
+        match result {
+            Ok(reply) => {
+                self.tracker.end(Code::Ok);
+                Ok(reply)
+            }
+            Err(error) => Err(self.refuse(&error)),
+        }
+    }
+
+    /// Records the end of a failed call and returns its status.
+    pub fn refuse(mut self, error: &Error) -> Status {
+        let status = self.context.status(error);
+        self.tracker.end(status.code());
+        status
+    }
+
+    /// Returns the call's tracker, so that a streaming RPC can record its end later.
+    pub fn into_stream(self) -> CallTracker {
+        self.tracker
+    }
+}
+
+/// Returns the auth token from the request metadata.
+pub fn token_of(metadata: &MetadataMap) -> Option<&[u8]> {
+    // etcd's gateway and HTTP clients use `authorization`.
+    let token = metadata.get("token").or_else(|| metadata.get("authorization"))?;
+    let token = token.as_encoded_bytes();
+    Some(token.strip_prefix(b"Bearer ").unwrap_or(token))
+}
+
+/// Returns whether the error could be caused by this member's auth or membership state being stale.
+pub fn may_be_stale(refusal: &Error) -> bool {
+    matches!(
+        refusal,
+        Error::UserEmpty
+            | Error::PermissionDenied
+            | Error::InvalidAuthToken
+            | Error::AuthOldRevision
+            | Error::NotSupportedForLearner
+    )
+}
+
+/// Waits briefly until this member has applied all acknowledged auth and membership changes. Returns whether it has.
+pub async fn catch_up<M: Member>(member: &M, caller: &Caller) -> bool {
+    let soon = caller
+        .deadline
+        .min(Instant::now() + member.limits().scaled(AUTH_CATCH_UP_TIMEOUT));
+    member.read_index(soon).await.is_ok()
+}
+
+/// Returns whether the client asked to fail fast when the member has no leader.
+fn requires_leader(metadata: &MetadataMap) -> bool {
+    let value = metadata.as_ref().get(&metadata_keys::HAS_LEADER);
+    value.is_some_and(|value| value.as_bytes() == b"true")
+}
+
+/// Returns `false` if the version is not UTF-8. As in etcd, any other value is accepted and only counted.
+fn client_api_version_is_valid(metadata: &MetadataMap) -> bool {
+    let version = metadata.as_ref().get(&metadata_keys::CLIENT_API_VERSION);
+    version.is_none_or(|version| std::str::from_utf8(version.as_bytes()).is_ok())
+}
+
+/// Shortens a client timeout, so that the client receives the server's error before its own deadline expires.
+fn with_response_margin(timeout: Duration) -> Duration {
+    timeout.saturating_sub((timeout / 10).min(DEADLINE_MARGIN))
+}
+
+/// Parses the `grpc-timeout` header: at most 8 digits followed by a unit.
+fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
+    let text = metadata.as_ref().get(&metadata_keys::TIMEOUT)?.to_str().ok()?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.len() > 8 {
+        return None;
+    }
+    let count: u64 = digits.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(count * 3600),
+        "M" => Duration::from_secs(count * 60),
+        "S" => Duration::from_secs(count),
+        "m" => Duration::from_millis(count),
+        "u" => Duration::from_micros(count),
+        "n" => Duration::from_nanos(count),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn metadata(key: &'static str, value: &str) -> MetadataMap {
+        let mut metadata = MetadataMap::new();
+        metadata.insert(key, value.parse().expect("test values are ascii"));
+        metadata
+    }
+
+    #[test]
+    fn reads_grpc_timeouts() {
+        for (text, timeout) in [
+            ("7S", Some(Duration::from_secs(7))),
+            ("250m", Some(Duration::from_millis(250))),
+            ("99999999H", Some(Duration::from_hours(99_999_999))),
+            ("999999999H", None),
+            ("S", None),
+            ("-1S", None),
+            ("1", None),
+        ] {
+            assert_eq!(client_timeout(&metadata("grpc-timeout", text)), timeout, "{text}");
+        }
+        assert_eq!(client_timeout(&MetadataMap::new()), None);
+    }
+
+    #[test]
+    fn any_utf8_client_api_version_is_accepted() {
+        for (bytes, served) in [
+            (&b"3.5"[..], true),
+            (&b"2.9"[..], true),
+            (&b"unknown"[..], true),
+            (&b""[..], true),
+            ("\u{e4}".as_bytes(), true),
+            (&b"3.\xff"[..], false),
+        ] {
+            let mut metadata = MetadataMap::new();
+            metadata.insert("client-api-version", MetadataValue::try_from(bytes).unwrap());
+            assert_eq!(client_api_version_is_valid(&metadata), served, "{bytes:?}");
+        }
+        assert!(client_api_version_is_valid(&MetadataMap::new()));
+    }
+
+    #[test]
+    fn hasleader_must_be_exactly_true() {
+        assert!(requires_leader(&metadata("hasleader", "true")));
+        assert!(!requires_leader(&metadata("hasleader", "1")));
+    }
+}

@@ -1,0 +1,40 @@
+//! The RPC table, and the steps that all handlers share. Nothing here depends on a particular handler.
+//!
+//! ```text
+//!   table                  every RPC with its required access, handler and gateway path
+//!
+//!   request                reads a request's messages
+//!   call                   admission checks, the deadline, and conversion of errors to gRPC statuses
+//!   caller                 the identity and deadline that a handler receives
+//!   metadata_keys          pre-parsed header names
+//!
+//!   response_header        fills in the cluster ID, member ID and term
+//!   response_body          the HTTP bodies of unary and streaming responses
+//!   lazy_stream            a response stream that computes a message only when flow control allows sending it
+//!   stream_shutdown        closes streams on shutdown or without a leader
+//!   response_budget        bounds the memory of large responses
+//!   incremental_encoding   encodes a large response while it is sent
+//!   grpc_go_errors         gRPC-Go's error texts, which etcd's clients match on
+//!
+//!   counters               per-RPC metrics and spans
+//!   usage_record           a request's user, key and size, for `dipperctl top`
+//! ```
+
+pub(crate) mod call;
+pub(crate) mod caller;
+pub(crate) mod counters;
+pub(crate) mod grpc_go_errors;
+pub(crate) mod incremental_encoding;
+pub(crate) mod lazy_stream;
+pub(crate) mod metadata_keys;
+pub(crate) mod request;
+pub(crate) mod response_body;
+pub(crate) mod response_budget;
+pub(crate) mod response_header;
+pub(crate) mod stream_shutdown;
+pub(crate) mod table;
+pub(crate) mod usage_record;
+
+pub use caller::Caller;
+pub use counters::{CallObservers, RpcCounters};
+pub use table::{Access, Rpc};

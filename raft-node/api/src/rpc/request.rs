@@ -1,0 +1,222 @@
+//! Reads the messages and metadata of an incoming gRPC request.
+//!
+//! Uncompressed unary requests are read here instead of by tonic, whose copying through 8 KiB buffers costs as much as
+//! serving the request. Compressed requests go through tonic.
+
+use super::{
+    call::{Call, Context},
+    grpc_go_errors, metadata_keys,
+    table::Rpc,
+};
+use crate::member::Member;
+use bytes::{Buf, Bytes, BytesMut};
+use http_body::Frame;
+use hyper::body::Incoming;
+use prost::Message;
+use proto::codec::FittingBuffers;
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    task::{self, Poll},
+};
+use tonic::{
+    Status, Streaming,
+    body::Body as AnyBody,
+    codec::{Codec as _, CompressionEncoding, DecodeBuf, Decoder},
+    codegen::{
+        Body, StdError as BoxError,
+        http::{self, HeaderMap, HeaderValue},
+    },
+    metadata::{MetadataMap, MetadataValue},
+};
+
+/// Size of the gRPC message prefix: a 1-byte compression flag and a 4-byte length.
+pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// A request without its body: the RPC, its metadata and its context.
+pub(crate) struct Head<M> {
+    pub context: Context<M>,
+    pub metadata: MetadataMap,
+    rpc: Rpc,
+}
+
+impl<M: Member> Head<M> {
+    /// Counts the call and runs the admission checks.
+    pub async fn begin(&self) -> Result<Call<'_, M>, Status> {
+        self.context.begin(self.rpc, &self.metadata).await
+    }
+}
+
+/// The source of the request messages: a gRPC client or the JSON gateway.
+enum RequestBody {
+    Wire(Incoming),
+    Gateway(AnyBody),
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        match self.get_mut() {
+            Self::Wire(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Gateway(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+        }
+    }
+}
+
+/// A client request whose body has not been read yet.
+pub(crate) struct Request<M> {
+    head: Head<M>,
+    body: RequestBody,
+    /// Maximum size of one message.
+    bytes_max: usize,
+}
+
+impl<M: Member> Request<M> {
+    /// Wraps a request from a gRPC client.
+    pub fn new(rpc: Rpc, context: Context<M>, request: http::Request<Incoming>, bytes_max: usize) -> Self {
+        let (parts, body) = request.into_parts();
+        let metadata = MetadataMap::from_headers(parts.headers);
+        Self::from_parts(Head { context, metadata, rpc }, RequestBody::Wire(body), bytes_max)
+    }
+
+    /// Wraps a request that the JSON gateway has converted to gRPC.
+    pub fn translated(
+        rpc: Rpc,
+        context: Context<M>,
+        metadata: MetadataMap,
+        messages: AnyBody,
+        bytes_max: usize,
+    ) -> Self {
+        Self::from_parts(
+            Head { context, metadata, rpc },
+            RequestBody::Gateway(messages),
+            bytes_max,
+        )
+    }
+
+    fn from_parts(head: Head<M>, body: RequestBody, bytes_max: usize) -> Self {
+        Self { head, body, bytes_max }
+    }
+
+    /// Reads the only message of a unary or server-streaming request.
+    pub async fn message(self) -> Result<(Head<M>, Bytes), Status> {
+        let message = match compression(self.head.metadata.as_ref())? {
+            None => message(self.body, self.bytes_max).await?,
+            encoding => {
+                let mut messages = Streaming::new_request(Raw, self.body, encoding, Some(self.bytes_max));
+                let message = messages.message().await.map_err(grpc_go_errors::grpc_go_status)?;
+                message.ok_or_else(missing)?
+            }
+        };
+        if let Some(usage_record) = &self.head.context.usage_record {
+            usage_record.set_request(self.head.rpc, &message);
+        }
+        Ok((self.head, message))
+    }
+
+    /// Returns the decoded message stream of a client-streaming request.
+    pub fn messages<Q: Message + Default + Send + 'static>(self) -> Result<(Head<M>, Streaming<Q>), Status> {
+        let encoding = compression(self.head.metadata.as_ref())?;
+        let decoder = FittingBuffers::<Q, Q>::default().decoder();
+        let messages = Streaming::new_request(decoder, self.body, encoding, Some(self.bytes_max));
+        Ok((self.head, messages))
+    }
+}
+
+/// A decoder that returns the message bytes unchanged.
+pub(crate) struct Raw;
+
+impl Decoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
+}
+
+/// Returns the request's compression encoding. The supported encodings and the error message match tonic's.
+fn compression(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> {
+    let encoding = match headers.get(&metadata_keys::ENCODING).map(HeaderValue::as_bytes) {
+        None | Some(b"identity") => return Ok(None),
+        Some(b"gzip") => return Ok(Some(CompressionEncoding::Gzip)),
+        Some(other) => String::from_utf8_lossy(other),
+    };
+    let mut status = Status::unimplemented(format!("Content is compressed with `{encoding}` which isn't supported"));
+    status
+        .metadata_mut()
+        .insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
+    Err(status)
+}
+
+/// Decodes a protobuf message.
+pub(crate) fn decoded<R: Message + Default>(message: Bytes) -> Result<R, Status> {
+    R::decode(message).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Reads a single uncompressed message. It almost always arrives in one frame and is then returned without copying.
+async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Status> {
+    let mut read = Bytes::new();
+    let mut more = BytesMut::new();
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        let frame = frame.map_err(Status::from_error)?;
+        // Request trailers are ignored.
+        let Ok(data) = frame.into_data() else { continue };
+        if read.is_empty() && more.is_empty() {
+            read = data;
+        } else {
+            if more.is_empty() {
+                // Reserve the exact size once. The stored value keeps this buffer alive, including any spare capacity.
+                more.reserve(check_prefix(&read, bytes_max)?);
+            }
+            more.extend_from_slice(&std::mem::take(&mut read));
+            more.extend_from_slice(&data);
+        }
+        let begun = if more.is_empty() { &read[..] } else { &more[..] };
+        check_prefix(begun, bytes_max)?;
+    }
+    let mut read = if more.is_empty() { read } else { more.freeze() };
+    if read.is_empty() {
+        return Err(missing());
+    }
+    let length = (read.len() >= PREFIX_BYTES).then(|| {
+        read.advance(1);
+        read.get_u32() as usize
+    });
+    match length {
+        Some(length) if length <= read.len() => Ok(read.split_to(length)),
+        _ => Err(Status::internal("Unexpected EOF decoding stream.")),
+    }
+}
+
+/// Validates the message prefix before more of the body is read. Returns the message size including the prefix.
+fn check_prefix(mut begun: &[u8], bytes_max: usize) -> Result<usize, Status> {
+    if begun.len() < PREFIX_BYTES {
+        return Ok(PREFIX_BYTES);
+    }
+    match begun.get_u8() {
+        0 => {}
+        1 => {
+            return Err(Status::internal(
+                "protocol error: received message with compressed-flag but no grpc-encoding was specified",
+            ));
+        }
+        flag => {
+            return Err(Status::internal(format!(
+                "protocol error: received message with invalid compression flag: {flag} (valid flags are 0 and 1), \
+                 while sending request"
+            )));
+        }
+    }
+    let length = begun.get_u32() as usize;
+    if length > bytes_max {
+        return Err(grpc_go_errors::larger_than_max(length, bytes_max));
+    }
+    Ok(PREFIX_BYTES + length)
+}
+
+fn missing() -> Status {
+    Status::internal("Missing request message.")
+}

@@ -1,0 +1,170 @@
+//! Bounds the memory of large responses that are built in full before they are sent: ranges that are sorted,
+//! historical, or part of a transaction. Each can take 100 MB. Only a few are built concurrently, and none while too
+//! many bytes are unsent; further requests wait.
+//!
+//! Other ranges are encoded while they are sent, and need no such limit.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use proto::{
+    Error,
+    etcdserverpb::{RangeRequest, TxnRequest, range_request::SortOrder, request_op::Request as Op},
+};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, sleep, timeout_at},
+};
+use tonic::Status;
+
+use super::{
+    incremental_encoding::{Large, PIECE_BYTES},
+    response_body::Pieces,
+};
+use crate::limits::{
+    LARGE_RESPONSES_CONCURRENT_MAX, LARGE_RESPONSES_UNSENT_BYTES_MAX, SMALL_RANGE_LIMIT_MAX, UNSENT_POLL_EVERY,
+};
+
+/// Total unsent bytes of these responses.
+static BYTES: AtomicUsize = AtomicUsize::new(0);
+static PERMITS: Semaphore = Semaphore::const_new(LARGE_RESPONSES_CONCURRENT_MAX);
+
+/// A piece of a response that counts as unsent until its last reference is dropped.
+struct UnsentPiece(Bytes);
+
+impl AsRef<[u8]> for UnsentPiece {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for UnsentPiece {
+    fn drop(&mut self) {
+        BYTES.fetch_sub(self.0.len(), Ordering::Relaxed);
+    }
+}
+
+/// Wraps `piece` so that it counts as unsent.
+pub(crate) fn track_unsent(piece: Bytes) -> Bytes {
+    BYTES.fetch_add(piece.len(), Ordering::Relaxed);
+    Bytes::from_owner(UnsentPiece(piece))
+}
+
+/// Bytes of a response that are not encoded yet. They count as unsent until this is dropped.
+struct Unencoded(usize);
+
+impl Unencoded {
+    fn new(bytes: usize) -> Self {
+        BYTES.fetch_add(bytes, Ordering::Relaxed);
+        Self(bytes)
+    }
+}
+
+impl Drop for Unencoded {
+    fn drop(&mut self) {
+        BYTES.fetch_sub(self.0, Ordering::Relaxed);
+    }
+}
+
+/// Returns the body for a response that was built in memory. A large one is encoded while it is sent, and counts as
+/// unsent until then.
+pub(crate) fn body(response: impl Large) -> Result<Pieces, Status> {
+    let bytes = response.encoded_len();
+    if bytes <= PIECE_BYTES {
+        return Pieces::new(&response);
+    }
+    let unencoded = Unencoded::new(bytes);
+    let pieces = response.into_pieces().map(move |piece| {
+        let _counted = &unencoded;
+        Ok(vec![piece])
+    });
+    Pieces::with_others(&(), Vec::new(), bytes, Some(Box::pin(tokio_stream::iter(pieces))))
+}
+
+/// A permit to build a large response. It is held until the response is built.
+pub(crate) type Permit = SemaphorePermit<'static>;
+
+/// Returns whether the response may be large. A request with a small limit is not.
+pub(crate) fn may_be_large(request: &RangeRequest) -> bool {
+    let is_page = (1..=SMALL_RANGE_LIMIT_MAX).contains(&request.limit);
+    !request.range_end.is_empty() && !request.count_only && !request.keys_only && !is_page
+}
+
+/// Waits for a permit if the response may be large and cannot be encoded while it is sent.
+pub(crate) async fn permit_for_range(request: &RangeRequest, deadline: Instant) -> Result<Option<Permit>, Error> {
+    let is_sorted = request.sort_order != i32::from(SortOrder::None);
+    permit_if(may_be_large(request) && (is_sorted || request.revision > 0), deadline).await
+}
+
+/// Waits for a permit if any range of the transaction may be large.
+pub(crate) async fn permit_for_txn(request: &TxnRequest, deadline: Instant) -> Result<Option<Permit>, Error> {
+    permit_if(has_large_range(request), deadline).await
+}
+
+/// Returns whether a read-only transaction has a range that may be large.
+pub(crate) fn has_large_range(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure);
+    operations.any(|operation| matches!(&operation.request, Some(Op::RequestRange(range)) if may_be_large(range)))
+}
+
+async fn permit_if(is_needed: bool, deadline: Instant) -> Result<Option<Permit>, Error> {
+    if !is_needed {
+        return Ok(None);
+    }
+    let permit = async {
+        let permit = PERMITS.acquire().await;
+        while BYTES.load(Ordering::Relaxed) >= LARGE_RESPONSES_UNSENT_BYTES_MAX {
+            sleep(UNSENT_POLL_EVERY).await;
+        }
+        permit.ok()
+    };
+    timeout_at(deadline, permit)
+        .await
+        .map_err(|_| Error::RequestTooManyRequests)
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::etcdserverpb::RequestOp;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_large_buffered_responses_wait_for_memory() {
+        let list = RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            revision: 7,
+            ..RangeRequest::default()
+        };
+        let page = RangeRequest {
+            limit: 500,
+            ..list.clone()
+        };
+        let latest = RangeRequest {
+            revision: 0,
+            ..list.clone()
+        };
+        let soon = || Instant::now() + 3 * UNSENT_POLL_EVERY;
+        assert!(permit_for_range(&list, soon()).await.unwrap().is_some());
+        let piece = track_unsent(vec![0; LARGE_RESPONSES_UNSENT_BYTES_MAX].into());
+        assert_eq!(
+            permit_for_range(&list, soon()).await.unwrap_err(),
+            Error::RequestTooManyRequests
+        );
+        for other in [page, latest.clone()] {
+            assert!(permit_for_range(&other, soon()).await.unwrap().is_none());
+        }
+        let reads = TxnRequest {
+            failure: vec![RequestOp {
+                request: Some(Op::RequestRange(latest)),
+            }],
+            ..TxnRequest::default()
+        };
+        let late = permit_for_txn(&reads, soon()).await.unwrap_err();
+        assert_eq!(late, Error::RequestTooManyRequests);
+        drop(piece);
+        assert!(permit_for_range(&list, soon()).await.unwrap().is_some());
+        assert!(permit_for_txn(&reads, soon()).await.unwrap().is_some());
+    }
+}

@@ -1,0 +1,221 @@
+//! The Auth service: users, roles and login. Passwords are hashed here, before they are replicated. Reads are
+//! linearizable.
+
+use bytes::Bytes;
+use kv::{Response as Applied, View};
+use proto::{
+    AUTH_FROM, Code, Error,
+    etcdserverpb::{
+        AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
+        AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
+        AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+        AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest, AuthStatusResponse,
+        AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
+        AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse,
+        AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse,
+        AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
+        ResponseHeader,
+    },
+    node::{ChangeAuth, EnableAuth, change_auth::Change, command::Op},
+};
+
+use super::membership::write_since;
+use crate::{
+    auth::{TOO_MANY, new_token_key},
+    member::Member,
+    rpc::{
+        caller::Caller,
+        response_header::{filled, header},
+    },
+};
+
+/// Defines the RPCs whose requests are replicated unchanged.
+macro_rules! changes {
+    ($($name:ident $request:ident => $change:ident, $response:ident;)*) => {
+        $(pub async fn $name<M: Member>(
+            member: &M,
+            request: $request,
+            caller: &Caller,
+        ) -> Result<$response, Error> {
+            let header = change(member, Change::$change(request), caller).await?;
+            Ok($response { header })
+        })*
+    };
+}
+
+changes! {
+    auth_disable AuthDisableRequest => Disable, AuthDisableResponse;
+    user_delete AuthUserDeleteRequest => DeleteUser, AuthUserDeleteResponse;
+    user_grant_role AuthUserGrantRoleRequest => GrantRole, AuthUserGrantRoleResponse;
+    user_revoke_role AuthUserRevokeRoleRequest => RevokeRole, AuthUserRevokeRoleResponse;
+    role_add AuthRoleAddRequest => AddRole, AuthRoleAddResponse;
+    role_delete AuthRoleDeleteRequest => DeleteRole, AuthRoleDeleteResponse;
+    role_grant_permission AuthRoleGrantPermissionRequest => GrantPermission, AuthRoleGrantPermissionResponse;
+    role_revoke_permission AuthRoleRevokePermissionRequest => RevokePermission, AuthRoleRevokePermissionResponse;
+}
+
+async fn change<M: Member>(member: &M, change: Change, caller: &Caller) -> Result<Option<ResponseHeader>, Error> {
+    let op = Op::ChangeAuth(ChangeAuth { change: Some(change) });
+    match write_since(AUTH_FROM, member, op, caller).await? {
+        Applied::ChangeAuth(header) => Ok(Some(filled(member, header))),
+        other => panic!("an auth change was applied as {other:?}"),
+    }
+}
+
+pub async fn auth_enable<M: Member>(
+    member: &M,
+    _: AuthEnableRequest,
+    caller: &Caller,
+) -> Result<AuthEnableResponse, Error> {
+    let token_key = new_token_key();
+    let header = change(member, Change::Enable(EnableAuth { token_key }), caller).await?;
+    Ok(AuthEnableResponse { header })
+}
+
+pub async fn user_add<M: Member>(
+    member: &M,
+    mut request: AuthUserAddRequest,
+    caller: &Caller,
+) -> Result<AuthUserAddResponse, Error> {
+    if !request.options.is_some_and(|options| options.no_password) {
+        request.hashed_password = hashed(member, &mut request.password).await?;
+    }
+    request.password.clear();
+    let header = change(member, Change::AddUser(request), caller).await?;
+    Ok(AuthUserAddResponse { header })
+}
+
+/// Changes a password. A request without a password carries a hash instead, copied from another cluster.
+pub async fn user_change_password<M: Member>(
+    member: &M,
+    mut request: AuthUserChangePasswordRequest,
+    caller: &Caller,
+) -> Result<AuthUserChangePasswordResponse, Error> {
+    if !request.password.is_empty() {
+        request.hashed_password = hashed(member, &mut request.password).await?;
+    }
+    let header = change(member, Change::ChangePassword(request), caller).await?;
+    Ok(AuthUserChangePasswordResponse { header })
+}
+
+async fn hashed<M: Member>(member: &M, password: &mut String) -> Result<String, Error> {
+    let hash = member.passwords().hash(std::mem::take(password)).await?;
+    Ok(kv::auth::encoded(&hash))
+}
+
+/// Replaces etcd's `Unavailable` texts. etcd's Go client permanently closes a watch whose login fails with a text that
+/// it recognizes, whatever the status code.
+fn reword_unavailable(error: Error) -> Error {
+    match error.code() {
+        Code::Unavailable => Error::Unavailable("auth: login is temporarily unavailable on this member, try again"),
+        _ => error,
+    }
+}
+
+pub async fn authenticate<M: Member>(
+    member: &M,
+    request: AuthenticateRequest,
+    caller: &Caller,
+) -> Result<AuthenticateResponse, Error> {
+    let view = member.read_index(caller.deadline).await.map_err(reword_unavailable)?;
+    if !view.auth().is_enabled() {
+        return Err(Error::AuthNotEnabled);
+    }
+    let user = view.auth().user(request.name.as_bytes());
+    let hash = user.and_then(kv::auth::User::password).cloned();
+    let checked = member.passwords().verify(request.password, hash);
+    let checked = tokio::time::timeout_at(caller.deadline, checked).await;
+    if !checked.map_err(|_| TOO_MANY)?? {
+        return Err(Error::AuthFailed);
+    }
+    // Use the view that had the hash, so that the token is invalid if the password has changed since.
+    let token = member
+        .tokens()
+        .issue(view.auth(), &request.name)
+        .map_err(reword_unavailable)?;
+    Ok(AuthenticateResponse {
+        header: Some(header(member, view.revision())),
+        token,
+    })
+}
+
+pub async fn auth_status<M: Member>(
+    member: &M,
+    _: AuthStatusRequest,
+    caller: &Caller,
+) -> Result<AuthStatusResponse, Error> {
+    let view = member.read_index(caller.deadline).await?;
+    Ok(AuthStatusResponse {
+        header: Some(header(member, view.revision())),
+        enabled: view.auth().is_enabled(),
+        auth_revision: view.auth().revision(),
+    })
+}
+
+/// Returns a user's roles. Users may look up themselves without being an administrator.
+pub async fn user_get<M: Member>(
+    member: &M,
+    request: AuthUserGetRequest,
+    caller: &Caller,
+) -> Result<AuthUserGetResponse, Error> {
+    let view = member.read_index(caller.deadline).await?;
+    if caller.principal.name != request.name.as_bytes() {
+        view.auth().may_administer(&caller.principal)?;
+    }
+    let user = view.auth().user(request.name.as_bytes()).ok_or(Error::UserNotFound)?;
+    Ok(AuthUserGetResponse {
+        header: Some(header(member, view.revision())),
+        roles: user.roles().to_vec(),
+    })
+}
+
+/// Returns a role's permissions. Users may look up their own roles without being an administrator.
+pub async fn role_get<M: Member>(
+    member: &M,
+    request: AuthRoleGetRequest,
+    caller: &Caller,
+) -> Result<AuthRoleGetResponse, Error> {
+    let view = member.read_index(caller.deadline).await?;
+    let user = view.auth().user(&caller.principal.name);
+    if !user.is_some_and(|user| user.roles().contains(&request.role)) {
+        view.auth().may_administer(&caller.principal)?;
+    }
+    Ok(AuthRoleGetResponse {
+        header: Some(header(member, view.revision())),
+        perm: view.auth().permissions(&request.role)?,
+    })
+}
+
+pub async fn user_list<M: Member>(
+    member: &M,
+    _: AuthUserListRequest,
+    caller: &Caller,
+) -> Result<AuthUserListResponse, Error> {
+    let view = administered(member, caller).await?;
+    Ok(AuthUserListResponse {
+        header: Some(header(member, view.revision())),
+        users: names(view.auth().users()),
+    })
+}
+
+pub async fn role_list<M: Member>(
+    member: &M,
+    _: AuthRoleListRequest,
+    caller: &Caller,
+) -> Result<AuthRoleListResponse, Error> {
+    let view = administered(member, caller).await?;
+    Ok(AuthRoleListResponse {
+        header: Some(header(member, view.revision())),
+        roles: names(view.auth().roles()),
+    })
+}
+
+async fn administered<M: Member>(member: &M, caller: &Caller) -> Result<std::sync::Arc<View<M::Engine>>, Error> {
+    let view = member.read_index(caller.deadline).await?;
+    view.auth().may_administer(&caller.principal)?;
+    Ok(view)
+}
+
+fn names<'a>(of: impl Iterator<Item = &'a Bytes>) -> Vec<String> {
+    of.map(|name| String::from_utf8_lossy(name).into_owned()).collect()
+}

@@ -1,0 +1,292 @@
+//! The Lease service. Grants and revocations go through the log. Only the leader tracks the remaining TTL, so other
+//! members query it. Non-deterministic values (the id, the effective TTL) are chosen here, before proposing.
+
+use super::kv::write;
+use crate::{
+    limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, LEASES_PER_RENEWAL_MAX, LEASES_UNDECIDED_MAX},
+    member::Member,
+    rpc::{
+        call::Context,
+        caller::Caller,
+        counters::CallTracker,
+        grpc_go_errors::grpc_go_status,
+        lazy_stream::Source,
+        request::Request,
+        response_body::ResponseBody,
+        response_header::{filled, header},
+        stream_shutdown::StreamShutdown,
+    },
+    tracing::{self, Trace},
+};
+use ::kv::{Principal, Response as Applied};
+use futures_util::FutureExt;
+use proto::{
+    Error,
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+        LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+        LeaseTimeToLiveResponse,
+    },
+    node::command::Op,
+    usage::Asked,
+};
+use replica::LEASE_UNDECIDED;
+use std::collections::{BTreeMap, VecDeque};
+use tokio::time::Instant;
+use tonic::{Code, Status, Streaming};
+
+/// Handles a `LeaseKeepAlive` stream.
+pub(crate) async fn handle_keep_alives<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+    let (head, requests) = request.messages()?;
+    let call = head.begin().await?;
+    let caller = call.caller.clone();
+    let tracker = call.into_stream();
+    let shutdown = StreamShutdown::new(&*head.context.member, caller.requires_leader);
+    Ok(ResponseBody::stream(KeepAlives {
+        context: head.context,
+        tracker,
+        principal: caller.principal.whatever_password(),
+        trace: caller.trace,
+        requests,
+        shutdown,
+        unsent: VecDeque::new(),
+        undecided: BTreeMap::new(),
+        end: None,
+    }))
+}
+
+/// Lists all leases. A lease reveals information about its keys, so the caller must be able to read all leased keys.
+pub async fn leases<M: Member>(
+    member: &M,
+    _: LeaseLeasesRequest,
+    caller: &Caller,
+) -> Result<LeaseLeasesResponse, Error> {
+    let view = member.view();
+    if let Some(readable) = view.auth().readable(&caller.principal)? {
+        let view = view.clone();
+        allowed(member.blocking(move || view.are_attached_within(&readable)).await?)?;
+    }
+    Ok(LeaseLeasesResponse {
+        header: Some(header(member, view.revision())),
+        leases: view.leases().into_iter().map(|id| LeaseStatus { id }).collect(),
+    })
+}
+
+fn allowed(may: bool) -> Result<(), Error> {
+    if may { Ok(()) } else { Err(Error::PermissionDenied) }
+}
+
+pub async fn grant<M: Member>(
+    member: &M,
+    mut request: LeaseGrantRequest,
+    caller: &Caller,
+) -> Result<LeaseGrantResponse, Error> {
+    if request.ttl > LEASE_TTL_MAX {
+        return Err(Error::LeaseTTLTooLarge);
+    }
+    request.ttl = request.ttl.max(LEASE_TTL_MIN);
+    let chosen_here = request.id == 0;
+    loop {
+        if chosen_here {
+            request.id = member.next_lease_id();
+        }
+        match write(member, Op::LeaseGrant(request), caller).await {
+            Ok(Applied::LeaseGrant(reply)) => {
+                return Ok(LeaseGrantResponse {
+                    header: Some(filled(member, reply.header)),
+                    ..reply
+                });
+            }
+            Ok(other) => panic!("a grant was applied as {other:?}"),
+            // The generated id collides with one that a client chose. The caller never saw it, so try another.
+            Err(Error::LeaseExist) if chosen_here && Instant::now() < caller.deadline => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+pub async fn revoke<M: Member>(
+    member: &M,
+    request: LeaseRevokeRequest,
+    caller: &Caller,
+) -> Result<LeaseRevokeResponse, Error> {
+    match write(member, Op::LeaseRevoke(request), caller).await? {
+        Applied::LeaseRevoke(reply) => Ok(LeaseRevokeResponse {
+            header: Some(filled(member, reply.header)),
+        }),
+        other => panic!("a revoke was applied as {other:?}"),
+    }
+}
+
+pub async fn time_to_live<M: Member>(
+    member: &M,
+    request: LeaseTimeToLiveRequest,
+    caller: &Caller,
+) -> Result<LeaseTimeToLiveResponse, Error> {
+    let view = member.read_index(caller.deadline).await?;
+    let ttl = member.lease_remaining(request.id, caller.deadline).await?;
+    let id = request.id;
+    let readable = view.auth().readable(&caller.principal)?;
+    let found = member
+        .blocking(move || {
+            let lease = view.lease(id)?;
+            let keys = if request.keys { view.lease_keys(id) } else { Vec::new() };
+            let may = readable.is_none_or(|readable| keys.iter().all(|key| readable.contains(key)));
+            Some(allowed(may).map(|()| (lease.ttl, keys)))
+        })
+        .await?
+        .transpose()?;
+    let header = Some(header(member, member.view().revision()));
+    Ok(match found {
+        Some((granted_ttl, keys)) if ttl >= 0 => LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl,
+            granted_ttl,
+            keys,
+        },
+        _ => LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: -1,
+            granted_ttl: 0,
+            keys: Vec::new(),
+        },
+    })
+}
+
+/// A keep-alive stream, with one response for each request. Requests that arrive during one round of renewals are
+/// renewed together in the next.
+///
+/// Responses are in request order, with one exception: a lease whose grant, revocation or expiry is stuck behind a slow
+/// apply gets its response later, so that the other leases of the stream stay alive.
+pub struct KeepAlives<M: Member> {
+    context: Context<M>,
+    tracker: CallTracker,
+    principal: Principal,
+    trace: Trace,
+    requests: Streaming<LeaseKeepAliveRequest>,
+    shutdown: StreamShutdown,
+    /// Unsent responses of the last round.
+    unsent: VecDeque<LeaseKeepAliveResponse>,
+    /// Leases to request again in the next round, each with the number of responses that it is owed.
+    undecided: BTreeMap<i64, usize>,
+    /// How the stream ends, once `unsent` has been sent.
+    end: Option<Result<(), Status>>,
+}
+
+impl<M: Member> Source for KeepAlives<M> {
+    type Item = LeaseKeepAliveResponse;
+
+    async fn next(&mut self) -> Option<Result<LeaseKeepAliveResponse, Status>> {
+        while self.unsent.is_empty() && self.has_more_rounds() {
+            self.renew().await;
+        }
+        if let Some(response) = self.unsent.pop_front() {
+            self.tracker.sent(1, 0);
+            return Some(Ok(response));
+        }
+        if let Some(Err(status)) = self.end.take() {
+            self.tracker.end(status.code());
+            return Some(Err(status));
+        }
+        self.tracker.end(Code::Ok);
+        None
+    }
+}
+
+impl<M: Member> KeepAlives<M> {
+    fn has_more_rounds(&self) -> bool {
+        match self.end {
+            None => true,
+            Some(Ok(())) => !self.undecided.is_empty(),
+            Some(Err(_)) => false,
+        }
+    }
+
+    /// Runs one round for the undecided leases and all requests that have arrived. Waits while there are neither.
+    async fn renew(&mut self) {
+        let mut ids = Vec::new();
+        tokio::select! {
+            biased;
+            error = self.shutdown.wait() => {
+                self.end = Some(Err(self.context.status(&error)));
+                return;
+            }
+            () = async {}, if !self.undecided.is_empty() => {}
+            request = self.requests.message() => self.take(request, &mut ids),
+        }
+        while self.end.is_none()
+            && ids.len() < LEASES_PER_RENEWAL_MAX
+            && self.undecided.len() < LEASES_UNDECIDED_MAX
+            && let Some(request) = self.requests.message().now_or_never()
+        {
+            self.take(request, &mut ids);
+        }
+        self.tracker.received(ids.len());
+        if self.context.counters.usage().has_subscribers() {
+            let asked = Asked {
+                operations: ids.len() as u64,
+                ..Asked::default()
+            };
+            self.context
+                .count_stream_messages(&self.principal.name, "LeaseKeepAlive", &[], asked);
+        }
+        let _steps: Vec<_> = ids
+            .iter()
+            .map(|id| self.trace.step(|| tracing::of_renewal(*id)))
+            .collect();
+        let earlier = std::mem::take(&mut self.undecided);
+        ids.splice(..0, earlier.keys().copied());
+        if ids.is_empty() {
+            return;
+        }
+        match renewed(&*self.context.member, ids, &self.principal).await {
+            Ok(responses) => self.queue(responses, earlier.into_values()),
+            Err(error) => self.end = Some(Err(self.context.status(&error))),
+        }
+    }
+
+    /// Queues the responses of a round. `owed` has the number of requests for each of the leading responses.
+    fn queue(&mut self, responses: Vec<LeaseKeepAliveResponse>, owed: impl Iterator<Item = usize>) {
+        for (response, count) in responses.into_iter().zip(owed.chain(std::iter::repeat(1))) {
+            if response.ttl == LEASE_UNDECIDED {
+                *self.undecided.entry(response.id).or_default() += count;
+            } else {
+                self.unsent.extend(std::iter::repeat_n(response, count));
+            }
+        }
+    }
+
+    fn take(&mut self, request: Result<Option<LeaseKeepAliveRequest>, Status>, ids: &mut Vec<i64>) {
+        match request {
+            Ok(Some(request)) => ids.push(request.id),
+            Ok(None) => self.end = Some(Ok(())),
+            Err(status) => self.end = Some(Err(grpc_go_status(status))),
+        }
+    }
+}
+
+async fn renewed<M: Member>(
+    member: &M,
+    ids: Vec<i64>,
+    principal: &Principal,
+) -> Result<Vec<LeaseKeepAliveResponse>, Error> {
+    let view = member.view();
+    // Renewing a lease keeps its keys alive, so it requires write permission on them.
+    if let Some(writable) = view.auth().writable(principal)? {
+        let ids = ids.clone();
+        let may = move || ids.iter().all(|id| view.is_attached_within(*id, &writable));
+        allowed(member.blocking(may).await?)?;
+    }
+    // Before the renewal, as in etcd: the revision may be a little old, never too new.
+    let header = header(member, member.view().revision());
+    let deadline = Instant::now() + member.limits().request_timeout;
+    let ttls = member.lease_renew(ids.clone(), deadline).await?;
+    let response = |(id, ttl)| LeaseKeepAliveResponse {
+        header: Some(header),
+        id,
+        ttl,
+    };
+    Ok(ids.into_iter().zip(ttls).map(response).collect())
+}

@@ -1,0 +1,432 @@
+//! The queue behind locks and elections: one key per lease under `name/`. The oldest key holds the lock.
+//!
+//! ```text
+//!   name/694d...   lease A   created at 5     holds the lock
+//!   name/694d...   lease B   created at 7     waits until the first key is deleted
+//!   name/694d...   lease C   created at 9     waits until the second key is deleted
+//! ```
+//! Each waiter watches only its predecessor, so a deletion wakes one waiter. A key's create revision is a fencing
+//! token: it increases from holder to holder. etcd's client libraries use the same keys, so the two interoperate.
+//!
+//! # Cleanup
+//!
+//! A call that is cancelled or fails deletes its key, so that it does not block the queue. But all calls with the same
+//! lease share that key, they may run on different members, and a cleanup may be delayed indefinitely. It must never
+//! delete a key that any call has reported as held. Two rules, both checked in the deleting transaction, ensure that:
+//!
+//! 1. Every call *claims* the key by writing it, even if it exists, and deletes it only if it has not been written
+//!    since. This protects later calls.
+//! 2. A call that found the key already there deletes it only while an older key exists. Such a key has never been
+//!    first in the queue. This protects earlier calls.
+//!
+//! Otherwise the key stays until it is unlocked or its lease ends.
+
+use super::{kv, lease::grant};
+use crate::{
+    member::Member,
+    rpc::{call::Call, caller::Caller, request::Head},
+    watch::{Registration, Stream},
+};
+use bytes::Bytes;
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
+        ResponseHeader, TxnRequest, TxnResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+    },
+    mvccpb::KeyValue,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep_until};
+
+/// TTL in seconds of the lease granted to a call that names none, as in etcd. It is renewed while the call waits.
+const LEASE_TTL: i64 = 60;
+const RENEW_EVERY: Duration = Duration::from_secs(LEASE_TTL as u64 / 3);
+
+/// The state of one Lock or Election call, which may wait indefinitely.
+pub(crate) struct LockQueue<M: Member> {
+    pub member: Arc<M>,
+    caller: Caller,
+    /// The client's deadline, if it set one.
+    until: Option<Instant>,
+    /// The lease granted for this call, or 0 if the client named its own.
+    own_lease: i64,
+    renew_at: Instant,
+}
+
+/// A key in the queue, as claimed by one call.
+#[derive(Clone)]
+pub(crate) struct Entry {
+    name: Bytes,
+    pub key: Bytes,
+    /// The key's create revision.
+    pub create_revision: i64,
+    /// The revision of this call's write. It equals `create_revision` if this call created the key.
+    claimed_at: i64,
+    pub lease: i64,
+}
+
+/// The result of one attempt to claim a key.
+enum Claim<M: Member> {
+    Claimed(Entry, Cleanup<M>),
+    /// The key was not in the expected state. Holds its current state, or `None` if it does not exist.
+    Conflict(Option<KeyValue>),
+}
+
+impl<M: Member> LockQueue<M> {
+    pub fn new(head: &Head<M>, call: &Call<'_, M>) -> Self {
+        Self {
+            member: Arc::clone(&head.context.member),
+            caller: call.caller.clone(),
+            until: head
+                .metadata
+                .contains_key("grpc-timeout")
+                .then_some(call.caller.deadline),
+            own_lease: 0,
+            renew_at: Instant::now() + RENEW_EVERY,
+        }
+    }
+
+    /// Returns the caller and deadline for one of the KV requests that this call makes.
+    pub fn request_caller(&self) -> Caller {
+        let soon = Instant::now() + self.member.limits().request_timeout;
+        Caller {
+            deadline: self.until.map_or(soon, |until| until.min(soon)),
+            ..self.caller.clone()
+        }
+    }
+
+    /// Creates or claims the key of `lease` in the queue `name`. With `value` unset, an existing key keeps its value.
+    pub async fn enter(
+        &mut self,
+        name: &Bytes,
+        value: Option<Bytes>,
+        lease: i64,
+    ) -> Result<(Entry, Cleanup<M>), Error> {
+        let lease = match lease {
+            0 => {
+                let request = LeaseGrantRequest { ttl: LEASE_TTL, id: 0 };
+                self.own_lease = grant(&*self.member, request, &self.request_caller()).await?.id;
+                self.own_lease
+            }
+            lease => lease,
+        };
+        let mut expected = None;
+        loop {
+            // An attempt runs in its own task, so that its key is cleaned up even if the call ends first. The loop ends
+            // with the call, so the delayed attempt of an abandoned call cannot take the claim from its retry.
+            let claim = self.detached().claim(name.clone(), value.clone(), lease, expected);
+            let claim = tokio::select! {
+                claim = tokio::spawn(claim) => claim.map_err(|_| Error::Stopped)??,
+                () = sleep_until(self.until.unwrap_or(self.renew_at)), if self.until.is_some() => {
+                    return Err(Error::DeadlineExceeded);
+                }
+            };
+            match claim {
+                Claim::Claimed(entry, cleanup) => return Ok((entry, cleanup)),
+                Claim::Conflict(current) => expected = current,
+            }
+        }
+    }
+
+    /// Writes the key of `lease` if it is still in the state `expected`, where `None` means that it does not exist.
+    async fn claim(
+        self,
+        name: Bytes,
+        value: Option<Bytes>,
+        lease: i64,
+        expected: Option<KeyValue>,
+    ) -> Result<Claim<M>, Error> {
+        let key = Bytes::from([&key_prefix(&name)[..], hex(lease).as_bytes()].concat());
+        let put = PutRequest {
+            key: key.clone(),
+            value: value.unwrap_or_else(|| expected.as_ref().map(|kv| kv.value.clone()).unwrap_or_default()),
+            lease,
+            ..PutRequest::default()
+        };
+        let get = RangeRequest {
+            key: key.clone(),
+            ..RangeRequest::default()
+        };
+        let txn = TxnRequest {
+            compare: vec![modified_at(&key, expected.as_ref().map_or(0, |kv| kv.mod_revision))],
+            success: only(Request::RequestPut(put)),
+            failure: only(Request::RequestRange(get)),
+        };
+        let mut reply = kv::txn(&*self.member, txn, &self.request_caller()).await?;
+        if !reply.succeeded {
+            return Ok(Claim::Conflict(
+                match reply.responses.pop().and_then(|op| op.response) {
+                    Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
+                    _ => None,
+                },
+            ));
+        }
+        let claimed_at = reply.header.map_or(0, |header| header.revision);
+        let entry = Entry {
+            name,
+            key,
+            create_revision: expected.map_or(claimed_at, |kv| kv.create_revision),
+            claimed_at,
+            lease,
+        };
+        Ok(Claim::Claimed(entry.clone(), Cleanup(Some(Box::new((self, entry))))))
+    }
+
+    /// Executes `then` if `key` has the given create revision.
+    pub async fn if_created_at(&self, key: &Bytes, revision: i64, then: Request) -> Result<TxnResponse, Error> {
+        kv::txn(
+            &*self.member,
+            when(created_at(key, revision), then),
+            &self.request_caller(),
+        )
+        .await
+    }
+
+    /// Waits until all keys older than `entry` are deleted, and returns the header of a read at which `entry` was
+    /// first. Fails with `expired` if the entry's own key was deleted meanwhile.
+    pub async fn wait_for_turn(&mut self, entry: &Entry, expired: Error) -> Result<Option<ResponseHeader>, Error> {
+        loop {
+            let before = RangeRequest {
+                max_create_revision: entry.create_revision - 1,
+                sort_order: SortOrder::Descend as i32,
+                ..by_creation(&entry.name)
+            };
+            let before = kv::range(&*self.member, before, &self.request_caller()).await?;
+            let Some(before) = before.kvs.into_iter().next() else {
+                break;
+            };
+            let watched = Watched::new(&self.member, KeyRange::Key(before.key.clone()))?;
+            // A serializable read is enough: it only decides when to check the queue again.
+            while exists(&self.get_local(&before.key).await?, before.create_revision) {
+                self.wait(&watched).await?;
+            }
+        }
+        // Even without a wait, the key may have been deleted since it was claimed. The local state is at least as new
+        // as the linearizable read above.
+        let own = self.get_local(&entry.key).await?;
+        if exists(&own, entry.create_revision) {
+            Ok(own.header)
+        } else {
+            Err(expired)
+        }
+    }
+
+    async fn get_local(&self, key: &Bytes) -> Result<RangeResponse, Error> {
+        let request = RangeRequest {
+            key: key.clone(),
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        kv::range(&*self.member, request, &self.request_caller()).await
+    }
+
+    /// Returns the key that holds the lock, if any.
+    pub async fn holder(&self, name: &Bytes) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Error> {
+        let reply = kv::range(&*self.member, by_creation(name), &self.request_caller()).await?;
+        Ok(reply.kvs.into_iter().next().map(|first| (reply.header, first)))
+    }
+
+    /// Waits until a watched key changes, renewing this call's own lease meanwhile.
+    pub async fn wait(&mut self, watched: &Watched<M>) -> Result<(), Error> {
+        let mut stopping = self.member.stopping();
+        loop {
+            tokio::select! {
+                () = watched.changed() => return Ok(()),
+                () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => return Err(Error::Stopped),
+                () = sleep_until(self.renew_at), if self.own_lease != 0 => {}
+                () = sleep_until(self.until.unwrap_or(self.renew_at)), if self.until.is_some() => {
+                    return Err(Error::DeadlineExceeded);
+                }
+            }
+            // The TTL leaves time for another attempt if this one fails.
+            drop(
+                self.member
+                    .lease_renew(vec![self.own_lease], self.request_caller().deadline)
+                    .await,
+            );
+            self.renew_at = Instant::now() + RENEW_EVERY;
+        }
+    }
+
+    /// Deletes `key` if its create revision is `create_revision`.
+    pub async fn leave(&self, key: &Bytes, create_revision: i64) -> Result<TxnResponse, Error> {
+        self.if_created_at(key, create_revision, delete(key)).await
+    }
+
+    /// Returns a copy without the client's deadline, for work that outlives the call.
+    fn detached(&self) -> Self {
+        Self {
+            member: Arc::clone(&self.member),
+            caller: self.caller.clone(),
+            until: None,
+            own_lease: 0,
+            renew_at: self.renew_at,
+        }
+    }
+}
+
+/// A guard that withdraws a call's entry from the queue when dropped, where that is safe.
+pub(crate) struct Cleanup<M: Member>(Option<Box<(LockQueue<M>, Entry)>>);
+
+impl<M: Member> Cleanup<M> {
+    /// Keeps the entry. Must be called before the client is told that it holds the lock.
+    pub fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl<M: Member> Drop for Cleanup<M> {
+    fn drop(&mut self) {
+        if let Some((queue, entry)) = self.0.take().map(|armed| *armed) {
+            // If this fails, the key is deleted when its lease ends.
+            tokio::spawn(
+                async move { drop(kv::txn(&*queue.member, withdrawal(&entry), &queue.request_caller()).await) },
+            );
+        }
+    }
+}
+
+/// Returns the transaction that deletes an abandoned entry under the two rules in the module documentation.
+fn withdrawal(entry: &Entry) -> TxnRequest {
+    if ::kv::mutants::is("lock-cleanup-unguarded") {
+        return when(created_at(&entry.key, entry.create_revision), delete(&entry.key));
+    }
+    let is_latest_claim = modified_at(&entry.key, entry.claimed_at);
+    if entry.claimed_at == entry.create_revision {
+        return when(is_latest_claim, delete(&entry.key));
+    }
+    // A comparison over a range holds only if it holds for every key, so "an older key exists" is its failure branch.
+    let RangeRequest { key, range_end, .. } = by_creation(&entry.name);
+    let is_first = Compare {
+        result: CompareResult::Greater as i32,
+        range_end,
+        ..created_at(&key, entry.create_revision - 1)
+    };
+    let unless_first = TxnRequest {
+        compare: vec![is_first],
+        success: Vec::new(),
+        failure: only(delete(&entry.key)),
+    };
+    when(is_latest_claim, Request::RequestTxn(unless_first))
+}
+
+fn when(compare: Compare, then: Request) -> TxnRequest {
+    TxnRequest {
+        compare: vec![compare],
+        success: only(then),
+        failure: Vec::new(),
+    }
+}
+
+fn only(request: Request) -> Vec<RequestOp> {
+    vec![RequestOp { request: Some(request) }]
+}
+
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        target: CompareTarget::Create as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        ..Compare::default()
+    }
+}
+
+fn modified_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        target: CompareTarget::Mod as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Compare::default()
+    }
+}
+
+fn delete(key: &Bytes) -> Request {
+    Request::RequestDeleteRange(DeleteRangeRequest {
+        key: key.clone(),
+        ..DeleteRangeRequest::default()
+    })
+}
+
+/// A watch registration that signals changes in a key range.
+pub(crate) struct Watched<M: Member> {
+    member: Arc<M>,
+    stream: Arc<Stream>,
+    registration: Arc<Registration>,
+}
+
+impl<M: Member> Watched<M> {
+    /// Registers the range. Every later change is signalled.
+    pub fn new(member: &Arc<M>, range: KeyRange) -> Result<Self, Error> {
+        let stream = Arc::new(Stream::on_this_runtime(None));
+        let (registration, _) = member.watchers().register(&stream, 0, range)?;
+        Ok(Self {
+            member: Arc::clone(member),
+            stream,
+            registration,
+        })
+    }
+
+    async fn changed(&self) {
+        self.stream.woken().await;
+        // Clear the marks so that the next change wakes the stream again.
+        self.stream.take_marked();
+        self.registration.take_mark();
+    }
+}
+
+impl<M: Member> Drop for Watched<M> {
+    fn drop(&mut self) {
+        self.member.watchers().unregister(&self.registration);
+    }
+}
+
+fn exists(found: &RangeResponse, create_revision: i64) -> bool {
+    found.kvs.iter().any(|found| found.create_revision == create_revision)
+}
+
+/// Returns the prefix of a queue's keys.
+fn key_prefix(name: &Bytes) -> Bytes {
+    [&name[..], b"/"].concat().into()
+}
+
+/// Returns the range of a queue's keys.
+pub(crate) fn queue_range(name: &Bytes) -> KeyRange {
+    let RangeRequest { key, range_end, .. } = by_creation(name);
+    KeyRange::new(key, range_end)
+}
+
+/// Returns a request for the oldest key of a queue.
+fn by_creation(name: &Bytes) -> RangeRequest {
+    RangeRequest {
+        key: key_prefix(name),
+        // '0' is the byte after '/'.
+        range_end: [&name[..], b"0"].concat().into(),
+        limit: 1,
+        sort_target: SortTarget::Create as i32,
+        sort_order: SortOrder::Ascend as i32,
+        ..RangeRequest::default()
+    }
+}
+
+/// Formats a lease ID like Go's `%x`: a negative ID gets a minus sign.
+fn hex(lease: i64) -> String {
+    let sign = if lease < 0 { "-" } else { "" };
+    format!("{sign}{:x}", lease.unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_those_of_etcds_clients() {
+        assert_eq!((hex(0x694d), hex(-7)), ("694d".to_owned(), "-7".to_owned()));
+        let range = queue_range(&"a".into());
+        assert!(range.contains(b"a/1") && !range.contains(b"a") && !range.contains(b"a0") && !range.contains(b"ab/1"));
+    }
+}

@@ -1,0 +1,152 @@
+//! The Maintenance service: operator requests to a single member. Defragment succeeds immediately because the store
+//! needs no defragmentation. Hash is unsupported because there is no bbolt file. Snapshot is in `snapshot`.
+
+use super::kv::write;
+use crate::{
+    member::Member,
+    rpc::{
+        caller::Caller,
+        response_header::{filled, header},
+    },
+};
+use ::kv::Response as Applied;
+use proto::{
+    Error,
+    etcdserverpb::{
+        AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo,
+        HashKvRequest, HashKvResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
+        alarm_request::AlarmAction,
+    },
+    node::command::Op,
+};
+
+pub fn defragment<M: Member>(_: &M, _: DefragmentRequest) -> DefragmentResponse {
+    DefragmentResponse { header: None }
+}
+
+/// Lists, activates or deactivates alarms. Activating `NONE` is a no-op, so it is not proposed.
+pub async fn alarm<M: Member>(member: &M, request: AlarmRequest, caller: &Caller) -> Result<AlarmResponse, Error> {
+    let none = request.alarm == AlarmType::None as i32;
+    if request.action != AlarmAction::Get as i32 {
+        member.view().auth().may_administer(&caller.principal)?;
+    }
+    if request.action == AlarmAction::Get as i32 {
+        let view = member.read_index(caller.deadline).await?;
+        let is_selected = |alarm: &AlarmMember| {
+            (request.member_id == 0 || request.member_id == alarm.member_id) && (none || request.alarm == alarm.alarm)
+        };
+        let alarms = view
+            .alarms()
+            .iter()
+            .filter(|alarm| is_selected(alarm))
+            .copied()
+            .collect();
+        return Ok(AlarmResponse {
+            header: Some(header(member, view.revision())),
+            alarms,
+        });
+    }
+    if request.action == AlarmAction::Activate as i32 && none {
+        return Ok(AlarmResponse {
+            header: Some(header(member, member.view().revision())),
+            alarms: Vec::new(),
+        });
+    }
+    match write(member, Op::Alarm(request), caller).await? {
+        Applied::Alarm(reply) => Ok(AlarmResponse {
+            header: Some(filled(member, reply.header)),
+            ..reply
+        }),
+        other => panic!("an alarm was applied as {other:?}"),
+    }
+}
+
+pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
+    let (view, cluster) = (member.view(), member.cluster_status());
+    let mut errors = Vec::new();
+    if cluster.leader == 0 {
+        errors.push(Error::NoLeader.text().to_owned());
+    }
+    errors.extend(view.alarms().iter().map(alarm_text));
+    // Size, size in use and quota all count live bytes. etcdctl divides by the size, so it must never be 0.
+    let size = view.live_bytes().max(1) as i64;
+    StatusResponse {
+        header: Some(header(member, view.revision())),
+        version: proto::ETCD_VERSION.to_owned(),
+        db_size: size,
+        leader: cluster.leader,
+        raft_index: cluster.raft_index,
+        raft_term: cluster.term,
+        raft_applied_index: cluster.applied_index,
+        errors,
+        db_size_in_use: size,
+        is_learner: member.is_learner(),
+        storage_version: proto::ETCD_CLUSTER_VERSION.to_owned(),
+        db_size_quota: member.limits().quota_bytes.map_or(-1, |bytes| bytes as i64),
+        downgrade_info: Some(DowngradeInfo::default()),
+    }
+}
+
+/// Formats an alarm as Go's protobuf library does: zero fields are omitted, and each field ends with a space.
+fn alarm_text(alarm: &AlarmMember) -> String {
+    let member = if alarm.member_id == 0 {
+        String::new()
+    } else {
+        format!("memberID:{} ", alarm.member_id)
+    };
+    match alarm.alarm() {
+        AlarmType::None => member,
+        kind => format!("{member}alarm:{} ", kind.as_str_name()),
+    }
+}
+
+pub async fn hash_kv<M: Member>(member: &M, request: HashKvRequest, _: &Caller) -> Result<HashKvResponse, Error> {
+    let view = member.view();
+    let current = view.revision();
+    let found = member.blocking(move || view.hash_kv(request.revision)).await??;
+    Ok(HashKvResponse {
+        header: Some(header(member, current)),
+        // An empty store hashes to 0, which JSON would omit, but clients expect the field.
+        hash: found.hash.max(1),
+        compact_revision: found.compact_revision,
+        hash_revision: found.hash_revision,
+    })
+}
+
+pub async fn move_leader<M: Member>(
+    member: &M,
+    request: MoveLeaderRequest,
+    caller: &Caller,
+) -> Result<MoveLeaderResponse, Error> {
+    let (own, target) = (member.identity().member_id, request.target_id);
+    if member.cluster_status().leader != own {
+        return Err(Error::NotLeader);
+    }
+    let view = member.view();
+    if !view
+        .membership()
+        .members
+        .iter()
+        .any(|other| other.id == target && !other.is_learner)
+    {
+        return Err(Error::BadLeaderTransferee);
+    }
+    if target != own {
+        member.move_leader(target, caller.deadline).await?;
+    }
+    Ok(MoveLeaderResponse { header: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarm_text_matches_go_format() {
+        let alarm = AlarmMember {
+            member_id: 7,
+            alarm: AlarmType::Nospace as i32,
+        };
+        assert_eq!(alarm_text(&alarm), "memberID:7 alarm:NOSPACE ");
+    }
+}

@@ -1,0 +1,127 @@
+//! Membership changes, for the Cluster service and for background tasks.
+//!
+//! ```text
+//! add, promote    one change to the replicated membership
+//! remove          a reachable member first drains its clients to the others, then removes itself
+//! replace         adds a learner that names the old member; the leader finishes once the learner has caught up
+//! ```
+//! The leader decides whether a change is safe now, in `replica/src/change_rules.rs`.
+
+use std::{sync::Arc, time::Duration};
+
+use host::MemberId;
+use kv::Response as Applied;
+use proto::{
+    Error, MEMBERS_CHANGE_FROM,
+    node::{AddMember, DismissMember, Member as NodeMember, Membership, Reconfigure, command::Op, reconfigure::Change},
+};
+use tokio::time::{Instant, sleep};
+
+use super::kv::write;
+use crate::{
+    limits::{CLUSTER_VERSION_TIMEOUT, DRAIN_TIMEOUT},
+    member::Member,
+    rpc::caller::Caller,
+};
+
+/// Polling interval while waiting for the membership to change.
+const POLL_EVERY: Duration = Duration::from_millis(10);
+
+/// Returns the membership without its view. A waiting request must not hold a view, which pins the state's files.
+fn members<M: Member>(member: &M) -> Arc<Membership> {
+    Arc::clone(member.view().membership())
+}
+
+/// Adds a member, and gives it an id.
+pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) -> Result<NodeMember, Error> {
+    new.id = MemberId::random().0;
+    let change = Change::Add(AddMember {
+        member: Some(new.clone()),
+        learners_max: member.limits().learners_max,
+    });
+    reconfigure(member, change, caller).await?;
+    Ok(new)
+}
+
+/// Adds a learner to replace voter `id`. If one has already been added, returns that one.
+pub async fn replace<M: Member>(
+    member: &M,
+    id: u64,
+    peer_urls: Option<Vec<String>>,
+    caller: &Caller,
+) -> Result<NodeMember, Error> {
+    let current = members(member);
+    // Only voters can be replaced. For a learner, remove it and add another.
+    let replaced = current
+        .voters()
+        .find(|voter| voter.id == id)
+        .ok_or(Error::MemberNotFound)?;
+    if let Some(existing) = current.members.iter().find(|other| other.replaces == id) {
+        return Ok(existing.clone());
+    }
+    let new = NodeMember {
+        peer_urls: peer_urls.unwrap_or_else(|| replaced.peer_urls.clone()),
+        is_learner: true,
+        replaces: id,
+        ..NodeMember::default()
+    };
+    member.raise_version_without(id).await?;
+    add(member, new, caller).await
+}
+
+/// Removes a member, and returns once that is committed. A member that is reachable drains its clients first.
+pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(), Error> {
+    let current = members(member);
+    let leaving = current.member(id).ok_or(Error::MemberNotFound)?;
+    member.raise_version_without(id).await?;
+    let own = member.identity().member_id;
+    let is_last = !leaving.is_learner && current.voters().count() == 1;
+    let is_draining = !is_last && leaving.has_served() && (id == own || member.is_reachable(id));
+    if is_draining {
+        change(member, Op::DismissMember(DismissMember { id }), caller).await?;
+        if id == own {
+            return member.leave_cluster(caller.deadline).await;
+        }
+        let until = caller.deadline.min(Instant::now() + DRAIN_TIMEOUT);
+        while Instant::now() < until {
+            if members(member).member(id).is_none() {
+                return Ok(());
+            }
+            sleep(POLL_EVERY).await;
+        }
+    }
+    match reconfigure(member, Change::Remove(id), caller).await {
+        // The member removed itself first.
+        Err(Error::MemberNotFound) if is_draining => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Proposes a Raft configuration change.
+pub async fn reconfigure<M: Member>(member: &M, to: Change, caller: &Caller) -> Result<(), Error> {
+    change(member, Op::Reconfigure(Reconfigure { change: Some(to) }), caller).await
+}
+
+/// Proposes a change to the replicated membership.
+pub async fn change<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<(), Error> {
+    write_since(MEMBERS_CHANGE_FROM, member, op, caller).await.map(drop)
+}
+
+/// Proposes a command that requires cluster version `version`. Retries briefly, because a new cluster is about to reach
+/// that version, and the leader may apply it later than this member. Fails if older members hold the version back.
+pub async fn write_since<M: Member>(version: u32, member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
+    let until = caller
+        .deadline
+        .min(Instant::now() + member.limits().scaled(CLUSTER_VERSION_TIMEOUT));
+    loop {
+        let written = if members(member).version < version {
+            Err(Error::NotCapable)
+        } else {
+            write(member, op.clone(), caller).await
+        };
+        if !matches!(written, Err(Error::NotCapable)) || Instant::now() >= until {
+            return written;
+        }
+        sleep(POLL_EVERY).await;
+    }
+}

@@ -1,0 +1,28 @@
+//! The RPC handlers, one file per gRPC service. Handlers only translate and wait: the `kv` crate defines what a command
+//! does, and the node decides when it runs. The Watch service is in `watch`, and the operations stream in `operations`.
+//!
+//! ```text
+//!   kv, lease, auth, cluster, maintenance, lock, election   etcd's services
+//!   follow, history, overview, usage                        Dipper's own services
+//!
+//!   snapshot     Maintenance.Snapshot
+//!   validate     quota, validity and size checks before a write is proposed
+//!   lock_queue   the queue behind locks and elections
+//!   membership   membership changes, for the Cluster service and for background tasks
+//! ```
+
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod election;
+pub(crate) mod follow;
+pub(crate) mod history;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod lock_queue;
+pub(crate) mod maintenance;
+pub mod membership;
+pub(crate) mod overview;
+pub(crate) mod snapshot;
+pub(crate) mod usage;
+pub(crate) mod validate;

@@ -1,0 +1,102 @@
+//! Maintenance.Snapshot: streams the state as an etcd snapshot file in chunks, followed by its SHA-256.
+//!
+//! If a leader is available, the snapshot contains every write acknowledged before the request. Otherwise it contains
+//! this member's local state, which may be all that is left of the cluster.
+
+use host::backup::{CHECKSUM_BYTES, Outgoing, refused};
+use proto::{
+    ETCD_CLUSTER_VERSION, Error,
+    etcdserverpb::{SnapshotRequest, SnapshotResponse},
+};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::{
+    member::Member,
+    rpc::{
+        call::Context,
+        counters::CallTracker,
+        lazy_stream::Source,
+        request::{Request, decoded},
+        response_body::ResponseBody,
+    },
+};
+
+pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+    let (head, message) = request.message().await?;
+    let _: SnapshotRequest = decoded(message)?;
+    let call = head.begin().await?;
+    let deadline = call.caller.deadline;
+    let tracker = call.into_stream();
+    // Send the response headers immediately. Scanning many keys takes time, and a client that gets no response may try
+    // another member.
+    Ok(ResponseBody::stream(SnapshotStream {
+        context: head.context,
+        tracker,
+        deadline,
+        outgoing: None,
+    }))
+}
+
+struct SnapshotStream<M: Member> {
+    context: Context<M>,
+    tracker: CallTracker,
+    deadline: Instant,
+    outgoing: Option<Outgoing>,
+}
+
+impl<M: Member> SnapshotStream<M> {
+    async fn begin(&self) -> Result<Outgoing, Error> {
+        let member = &self.context.member;
+        // Without a leader there is no read index to wait for.
+        if member.cluster_status().leader != 0
+            && let Err(error) = member.read_index(self.deadline).await
+            && member.cluster_status().leader != 0
+        {
+            // The snapshot would silently lack acknowledged writes, and another member can provide them.
+            return Err(error);
+        }
+        member.back_up(self.deadline).await
+    }
+
+    async fn next_piece(&mut self) -> Result<Option<SnapshotResponse>, Error> {
+        let mut outgoing = match self.outgoing.take() {
+            Some(outgoing) => outgoing,
+            None => self.begin().await?,
+        };
+        let Some(blob) = outgoing.next().await.transpose().map_err(|error| refused(&error))? else {
+            return Ok(None);
+        };
+        let outgoing = self.outgoing.insert(outgoing);
+        Ok(Some(SnapshotResponse {
+            // etcd sends no header either.
+            header: None,
+            // As in etcd, the count excludes the checksum.
+            remaining_bytes: outgoing.bytes_left.saturating_sub(CHECKSUM_BYTES as u64),
+            blob,
+            version: ETCD_CLUSTER_VERSION.to_owned(),
+        }))
+    }
+}
+
+impl<M: Member> Source for SnapshotStream<M> {
+    type Item = SnapshotResponse;
+
+    async fn next(&mut self) -> Option<Result<SnapshotResponse, Status>> {
+        match self.next_piece().await {
+            Ok(Some(piece)) => {
+                self.tracker.sent(1, 0);
+                Some(Ok(piece))
+            }
+            Ok(None) => {
+                self.tracker.end(Code::Ok);
+                None
+            }
+            Err(error) => {
+                let status = self.context.status(&error);
+                self.tracker.end(status.code());
+                Some(Err(status))
+            }
+        }
+    }
+}

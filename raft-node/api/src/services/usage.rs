@@ -1,0 +1,100 @@
+//! The Usage service: streams the request statistics that `crate::usage` collects, from one member or from all. See
+//! `proto/dipper/usage.proto`.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use proto::usage::{Order, TopRequest, TopResponse};
+use tonic::Status;
+
+use crate::{
+    limits::{USAGE_INTERVAL, USAGE_INTERVAL_MIN, USAGE_PEER_ROWS, USAGE_ROWS, USAGE_ROWS_MAX},
+    member::Member,
+    rpc::{
+        call::Context,
+        counters::CallTracker,
+        lazy_stream::Source,
+        request::{Request, decoded},
+        response_body::ResponseBody,
+        stream_shutdown::StreamShutdown,
+    },
+    usage::{self, Subscription},
+};
+
+/// Handles Usage.Top.
+pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+    let (head, message) = request.message().await?;
+    let request: TopRequest = decoded(message)?;
+    let call = head.begin().await?;
+    let tracker = call.into_stream();
+    let interval = match request.interval_ms {
+        0 => USAGE_INTERVAL,
+        given => Duration::from_millis(given.into()).max(USAGE_INTERVAL_MIN),
+    };
+    Ok(ResponseBody::stream(Top {
+        shutdown: StreamShutdown::new(&*head.context.member, false),
+        tracker,
+        interval,
+        rows: match request.rows {
+            0 => USAGE_ROWS,
+            given => (given as usize).min(USAGE_ROWS_MAX),
+        },
+        order: request.order(),
+        everyone: request.everyone,
+        subscriber: Subscription::new(Arc::clone(head.context.counters.usage()), request),
+        context: head.context,
+        since: Instant::now(),
+    }))
+}
+
+struct Top<M: Member> {
+    context: Context<M>,
+    tracker: CallTracker,
+    shutdown: StreamShutdown,
+    subscriber: Subscription,
+    interval: Duration,
+    rows: usize,
+    order: Order,
+    everyone: bool,
+    since: Instant,
+}
+
+impl<M: Member> Source for Top<M> {
+    type Item = TopResponse;
+
+    async fn next(&mut self) -> Option<Result<TopResponse, Status>> {
+        let due = self.since + self.interval;
+        tokio::select! {
+            error = self.shutdown.wait() => {
+                let status = self.context.status(&error);
+                self.tracker.end(status.code());
+                return Some(Err(status));
+            }
+            () = tokio::time::sleep_until(due.into()) => {}
+        }
+        self.tracker.sent(1, 0);
+        Some(Ok(self.sample().await))
+    }
+}
+
+impl<M: Member> Top<M> {
+    async fn sample(&mut self) -> TopResponse {
+        let lists = self.subscriber.take();
+        let now = Instant::now();
+        let micros = (now - std::mem::replace(&mut self.since, now)).as_micros() as u64;
+        let member = &self.context.member;
+        // The top rows of the cluster need not be the top rows of each member, so collect extra rows.
+        let rows = if self.everyone { USAGE_PEER_ROWS } else { self.rows };
+        let own = TopResponse {
+            leases: member.view().leases().len() as u64,
+            ..usage::report(lists, member.watchers(), micros, (rows, self.order))
+        };
+        if !self.everyone {
+            return own;
+        }
+        let others = member.peer_usage(self.subscriber.number(), self.order).await;
+        TopResponse::sum(others.into_iter().chain([own]), self.order, self.rows)
+    }
+}

@@ -1,0 +1,122 @@
+//! Validates requests before they are proposed. The state machine repeats the state-dependent checks at apply time,
+//! because the state may have changed by then.
+//!
+//! Where clients can observe it, the order matches etcd's: quota, then validity, then size.
+
+use crate::member::{Limits, Member};
+use prost::Message;
+use proto::{
+    Error,
+    etcdserverpb::{TxnRequest, request_op},
+    node::{Command, command::Op},
+};
+
+/// Rejects a command that grows the state if it would exceed the quota or the disk is full.
+pub fn quota<M: Member>(member: &M, command: &Command) -> Result<(), Error> {
+    let cost = kv::quota_cost(command);
+    if cost == 0 {
+        return Ok(());
+    }
+    let over = |quota: u64| member.view().live_bytes().saturating_add(cost) >= quota;
+    if member.limits().quota_bytes.is_some_and(over) {
+        member.quota_is_reached();
+        return Err(Error::NoSpace);
+    }
+    if member.cluster_status().disk_full {
+        return Err(Error::NoSpace);
+    }
+    Ok(())
+}
+
+/// Rejects a malformed put, delete or transaction. Other operations need no validation here.
+pub fn validity(limits: &Limits, command: &Command) -> Result<(), Error> {
+    match &command.op {
+        Some(Op::Put(request)) => kv::check_put(request),
+        Some(Op::DeleteRange(request)) => kv::check_delete(request),
+        Some(Op::Txn(request)) => kv::check_txn(request, limits.max_txn_ops),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a command that is too large to replicate.
+pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
+    // `Follow` is exempt because it adds overhead to requests that the source cluster accepted under the same limit.
+    // The gRPC message size limit still bounds it.
+    if command.encoded_len() > limits.max_request_bytes && !matches!(command.op, Some(Op::Follow(_))) {
+        Err(Error::RequestTooLarge)
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether a transaction can be served as a read, and with which consistency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxnRead {
+    /// It may write, so it goes through the Raft log.
+    No,
+    /// It is read-only and must observe every acknowledged write.
+    Linearizable,
+    /// It is read-only and may be served from local state.
+    Serializable,
+}
+
+/// Classifies a transaction as etcd does: a nested one always goes through the log, and one without any
+/// operation is serializable.
+pub fn txn_read(request: &TxnRequest) -> TxnRead {
+    let mut serializable = true;
+    for op in request.success.iter().chain(&request.failure) {
+        match &op.request {
+            Some(request_op::Request::RequestRange(range)) => serializable &= range.serializable,
+            _ => return TxnRead::No,
+        }
+    }
+    if serializable {
+        TxnRead::Serializable
+    } else {
+        TxnRead::Linearizable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
+
+    fn range(serializable: bool) -> RequestOp {
+        let range = RangeRequest {
+            key: "a".into(),
+            serializable,
+            ..RangeRequest::default()
+        };
+        RequestOp {
+            request: Some(request_op::Request::RequestRange(range)),
+        }
+    }
+
+    #[test]
+    fn transactions_are_classified_as_by_etcd() {
+        let txn = |success: Vec<RequestOp>, failure| TxnRequest {
+            compare: vec![],
+            success,
+            failure,
+        };
+        let put = RequestOp {
+            request: Some(request_op::Request::RequestPut(PutRequest::default())),
+        };
+        let nested = RequestOp {
+            request: Some(request_op::Request::RequestTxn(TxnRequest::default())),
+        };
+        assert_eq!(txn_read(&txn(vec![], vec![])), TxnRead::Serializable);
+        assert_eq!(
+            txn_read(&txn(vec![range(true)], vec![range(true)])),
+            TxnRead::Serializable
+        );
+        assert_eq!(
+            txn_read(&txn(vec![range(true)], vec![range(false)])),
+            TxnRead::Linearizable
+        );
+        assert_eq!(txn_read(&txn(vec![range(true)], vec![put])), TxnRead::No);
+        assert_eq!(txn_read(&txn(vec![nested], vec![])), TxnRead::No);
+        assert_eq!(txn_read(&txn(vec![RequestOp::default()], vec![])), TxnRead::No);
+    }
+}

@@ -1,0 +1,266 @@
+//! Repairs requests with an invalid `:authority` header. etcd clients send such values and gRPC-Go's server ignores
+//! them, but the `h2` crate rejects them with a protocol error that no higher layer can intercept:
+//!
+//! ```text
+//!   http://127.0.0.1:2379                               etcdctl 3.4, one endpoint (Status, HashKV, Defragment, ...)
+//!   #initially=[http://127.0.0.1:2379;http://...]       clientv3 3.5.0
+//!   127.0.0.1:2379,127.0.0.1:22379                      gRPC's C core (Python, C++, Ruby, PHP) with several addresses
+//!   run%2Fdipper.sock                                   gRPC's C core over a Unix socket
+//! ```
+//! This filter inspects the client's bytes before `h2` sees them and replaces an invalid authority with a placeholder.
+//! A client sends its authority once and then refers to the HPACK table entry, but a proxy multiplexes many clients on
+//! one connection. Every request is therefore inspected, in place in the read buffer:
+//!
+//! ```text
+//!   read --> preface --> frame --> frame ...       not copied; the header fields of a request are scanned once
+//!                          \--> header block       buffered until it is complete
+//!                                    \--> repaired and emitted as one frame
+//! ```
+//! No other protocol violation is tolerated. Rejected alternatives: patching `h2`, and re-encoding all headers.
+
+mod hpack;
+
+use self::hpack::{Repair, Table};
+use crate::limits::HEADER_BLOCK_BYTES_MAX;
+use std::borrow::Cow;
+use tokio::io::ReadBuf;
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEADER_BYTES: usize = 9;
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_STREAM: u8 = 0x1;
+const END_HEADERS: u8 = 0x4;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
+
+/// Per-connection filter that detects the protocol and repairs invalid authorities.
+#[derive(Default)]
+pub struct AuthorityFilter {
+    /// Bytes read from the socket but not yet passed on.
+    buffered: Vec<u8>,
+    /// Number of leading bytes of `buffered` that are ready to be passed on.
+    ready: usize,
+    next: Next,
+    protocol: Option<Protocol>,
+    table: Table,
+}
+
+/// The protocol of a connection. HTTP/2 is treated as gRPC; probes and scrapers use HTTP/1.1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Grpc,
+    Http1,
+}
+
+/// The input that the parser expects next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Next {
+    /// The connection preface, which distinguishes HTTP/2 from HTTP/1.1.
+    #[default]
+    Preface,
+    Frame,
+    /// The remaining payload bytes of a frame that is not a HEADERS frame.
+    Payload(usize),
+    /// The rest of the connection, which is passed on without inspection.
+    Passthrough,
+}
+
+/// The action to take on the leading bytes of the input.
+enum Step {
+    Pass(usize),
+    /// The input is incomplete; wait for more.
+    Wait,
+    /// Replace this many bytes, a header block that `h2` would reject, with the repaired frame.
+    Replace(usize, Vec<u8>),
+}
+
+impl AuthorityFilter {
+    /// Returns the client's protocol, or `None` if too few bytes have arrived to detect it.
+    pub fn protocol(&self) -> Option<Protocol> {
+        self.protocol
+    }
+
+    /// Inspects the bytes of `buffer` after offset `before`. Incomplete frames and frames that need repair are moved to
+    /// the internal buffer, along with everything after them. An empty read means end of stream.
+    pub fn inspect(&mut self, buffer: &mut ReadBuf<'_>, before: usize) {
+        let read = &buffer.filled()[before..];
+        if read.is_empty() {
+            self.next = Next::Passthrough;
+        }
+        let mut passed = 0;
+        while self.buffered.is_empty() && passed < read.len() {
+            let Step::Pass(bytes) = self.step(&read[passed..]) else {
+                break;
+            };
+            passed += bytes;
+        }
+        self.buffered.extend_from_slice(&read[passed..]);
+        buffer.set_filled(before + passed);
+        let mut buffered = std::mem::take(&mut self.buffered);
+        while self.ready < buffered.len() {
+            match self.step(&buffered[self.ready..]) {
+                Step::Pass(bytes) => self.ready += bytes,
+                Step::Wait => break,
+                // The next iteration inspects the repaired frame and passes it.
+                Step::Replace(bytes, request) => drop(buffered.splice(self.ready..self.ready + bytes, request)),
+            }
+        }
+        self.buffered = buffered;
+    }
+
+    /// Moves buffered bytes that are ready into `buffer`. Returns `false` if none were moved.
+    pub fn release(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
+        let passed = self.ready.min(buffer.remaining());
+        if passed == 0 {
+            return false;
+        }
+        buffer.put_slice(&self.buffered[..passed]);
+        self.buffered.drain(..passed);
+        self.ready -= passed;
+        if self.buffered.is_empty() {
+            self.buffered = Vec::new();
+        }
+        true
+    }
+
+    /// Decides how to handle the start of `bytes`. The parser state advances past the bytes that it passes.
+    fn step(&mut self, bytes: &[u8]) -> Step {
+        match self.next {
+            Next::Preface => self.preface(bytes),
+            Next::Frame => self.frame(bytes),
+            Next::Payload(length) if length > bytes.len() => {
+                self.next = Next::Payload(length - bytes.len());
+                Step::Pass(bytes.len())
+            }
+            Next::Payload(length) => {
+                self.next = Next::Frame;
+                Step::Pass(length)
+            }
+            Next::Passthrough => Step::Pass(bytes.len()),
+        }
+    }
+
+    fn preface(&mut self, bytes: &[u8]) -> Step {
+        let seen = bytes.len().min(PREFACE.len());
+        if bytes[..seen] != PREFACE[..seen] {
+            self.protocol = Some(Protocol::Http1);
+            return self.give_up(bytes);
+        }
+        if seen < PREFACE.len() {
+            return Step::Wait;
+        }
+        self.protocol = Some(Protocol::Grpc);
+        self.next = Next::Frame;
+        Step::Pass(seen)
+    }
+
+    fn frame(&mut self, bytes: &[u8]) -> Step {
+        let Some(header) = Header::of(bytes) else {
+            return Step::Wait;
+        };
+        if header.kind != HEADERS {
+            self.next = Next::Payload(header.length);
+            return Step::Pass(FRAME_HEADER_BYTES);
+        }
+        let Some(block) = Block::of(bytes) else {
+            // `h2` rejects larger header blocks, so there is no point in buffering them.
+            let is_within_limit = bytes.len() <= HEADER_BLOCK_BYTES_MAX;
+            return if is_within_limit {
+                Step::Wait
+            } else {
+                self.give_up(bytes)
+            };
+        };
+        match self.table.read(&block.fields) {
+            Some(Ok(table)) => {
+                self.table = table;
+                Step::Pass(block.bytes)
+            }
+            Some(Err(repair)) => Step::Replace(block.bytes, block.repaired(&repair)),
+            None => self.give_up(bytes),
+        }
+    }
+
+    /// Stops inspecting the connection. Input that cannot be parsed here is left for hyper to handle or reject.
+    fn give_up(&mut self, bytes: &[u8]) -> Step {
+        self.next = Next::Passthrough;
+        Step::Pass(bytes.len())
+    }
+}
+
+/// An HTTP/2 frame header.
+struct Header<'a> {
+    length: usize,
+    kind: u8,
+    flags: u8,
+    stream: &'a [u8],
+}
+
+impl<'a> Header<'a> {
+    fn of(frame: &'a [u8]) -> Option<Self> {
+        let [a, b, c, kind, flags, stream @ ..] = frame.first_chunk::<FRAME_HEADER_BYTES>()?;
+        Some(Self {
+            length: u32::from_be_bytes([0, *a, *b, *c]) as usize,
+            kind: *kind,
+            flags: *flags,
+            stream,
+        })
+    }
+}
+
+/// A header block (request headers or trailers), which may span several frames.
+struct Block<'a> {
+    stream: &'a [u8],
+    /// The `END_STREAM` and `END_HEADERS` flags.
+    flags: u8,
+    bytes: usize,
+    fields: Cow<'a, [u8]>,
+}
+
+impl<'a> Block<'a> {
+    /// Parses the header block at the start of `frames`. Returns `None` if it is incomplete.
+    fn of(frames: &'a [u8]) -> Option<Self> {
+        let first = Header::of(frames)?;
+        let (mut flags, mut bytes) = (first.flags, FRAME_HEADER_BYTES + first.length);
+        let mut fields = Cow::Borrowed(fields(&first, frames.get(FRAME_HEADER_BYTES..bytes)?));
+        while flags & END_HEADERS == 0 {
+            let next = Header::of(&frames[bytes..])?;
+            if (next.kind, next.stream) != (CONTINUATION, first.stream) {
+                // The block lacks `END_HEADERS`, so `h2` will reject it.
+                break;
+            }
+            let from = bytes + FRAME_HEADER_BYTES;
+            (flags, bytes) = (next.flags, from + next.length);
+            fields.to_mut().extend_from_slice(frames.get(from..bytes)?);
+        }
+        Some(Self {
+            stream: first.stream,
+            flags: first.flags & END_STREAM | flags & END_HEADERS,
+            bytes,
+            fields,
+        })
+    }
+
+    /// Returns the repaired block as a single frame. Padding and priority are unused, so they are dropped.
+    fn repaired(&self, Repair { range, replacement }: &Repair) -> Vec<u8> {
+        let fields = [&self.fields[..range.start], replacement, &self.fields[range.end..]].concat();
+        let length = (fields.len() as u32).to_be_bytes();
+        [&length[1..], &[HEADERS, self.flags], self.stream, &fields].concat()
+    }
+}
+
+/// Returns the HPACK part of a HEADERS payload, or an empty slice if the frame is malformed.
+fn fields<'a>(frame: &Header<'_>, payload: &'a [u8]) -> &'a [u8] {
+    let (padding, from) = match payload {
+        [padding, ..] if frame.flags & PADDED != 0 => (usize::from(*padding), 1),
+        _ => (0, 0),
+    };
+    let from = from + if frame.flags & PRIORITY != 0 { PRIORITY_BYTES } else { 0 };
+    let to = payload.len().saturating_sub(padding);
+    payload.get(from..to).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

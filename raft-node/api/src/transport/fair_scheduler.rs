@@ -1,0 +1,190 @@
+//! Schedules requests fairly across connections. A connection's requests run inside its task, a bounded number per
+//! poll, and then the task yields to other connections.
+//!
+//! If each request were its own task, all would share one run queue, and a client with 10,000 concurrent requests would
+//! delay every other client. Here it delays only its own requests. A response is also sent in the poll that produced
+//! it, which saves one wake-up per request.
+
+use std::{
+    cell::RefCell,
+    collections::VecDeque,
+    future::Future,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering, fence},
+    },
+    task::{Context, Poll, Wake, Waker},
+};
+
+use futures_util::{StreamExt as _, stream::FuturesUnordered, task::AtomicWaker};
+use hyper::rt::Executor;
+
+use crate::limits::REQUESTS_PER_POLL;
+
+type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+thread_local! {
+    /// Requests read by the connection that is currently being polled.
+    static NEW_REQUESTS: RefCell<Vec<Request>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A hyper executor that hands each request to its connection's [`FairScheduler`] instead of spawning a task.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ConnectionExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
+    fn execute(&self, request: F) {
+        NEW_REQUESTS.with_borrow_mut(|read| read.push(Box::pin(request)));
+    }
+}
+
+/// Wakes a connection unless it is about to be polled anyway. Otherwise each response would trigger an extra poll.
+#[derive(Default)]
+struct ConnectionWaker {
+    is_next: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for ConnectionWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        // Pairs with the fence in `poll`: if `is_next` is still set, the upcoming poll sees the caller's writes.
+        fence(Ordering::SeqCst);
+        if !self.is_next.load(Ordering::Relaxed) {
+            self.task.wake();
+        }
+    }
+}
+
+/// A future that drives a connection and its requests.
+pub(super) struct FairScheduler<C> {
+    connection: Pin<Box<C>>,
+    connection_waker: Arc<ConnectionWaker>,
+    /// The `Waker` form of `connection_waker`.
+    waker: Waker,
+    /// Requests that have not been started yet.
+    waiting: VecDeque<Request>,
+    running: FuturesUnordered<Request>,
+}
+
+impl<C: Future> FairScheduler<C> {
+    pub(super) fn new(connection: C) -> Self {
+        let connection_waker = Arc::new(ConnectionWaker::default());
+        Self {
+            connection: Box::pin(connection),
+            waker: Arc::clone(&connection_waker).into(),
+            connection_waker,
+            waiting: VecDeque::new(),
+            running: FuturesUnordered::new(),
+        }
+    }
+
+    fn run_requests(&mut self, cx: &mut Context<'_>) {
+        let new = self.waiting.len().min(REQUESTS_PER_POLL);
+        self.running.extend(self.waiting.drain(..new));
+        for _ in 0..REQUESTS_PER_POLL {
+            let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) else {
+                if !self.waiting.is_empty() {
+                    cx.waker().wake_by_ref();
+                }
+                return;
+            };
+        }
+        cx.waker().wake_by_ref();
+    }
+}
+
+impl<C: Future> Future for FairScheduler<C> {
+    type Output = C::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
+        let this = &mut *self;
+        this.connection_waker.task.register(cx.waker());
+        // Run the requests first, so that polling the connection sends their responses.
+        if !this.running.is_empty() {
+            this.connection_waker.is_next.store(true, Ordering::Relaxed);
+            this.run_requests(cx);
+            this.connection_waker.is_next.store(false, Ordering::Relaxed);
+            fence(Ordering::SeqCst);
+        }
+        let end = this.connection.as_mut().poll(&mut Context::from_waker(&this.waker));
+        NEW_REQUESTS.with_borrow_mut(|read| this.waiting.extend(read.drain(..)));
+        if end.is_pending() && !this.waiting.is_empty() {
+            this.run_requests(cx);
+        }
+        end
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::{pending, poll_fn, ready},
+        sync::{
+            Arc,
+            atomic::{AtomicUsize, Ordering},
+        },
+    };
+
+    use futures_util::task::noop_waker_ref;
+
+    use super::*;
+
+    #[test]
+    fn work_per_poll_is_bounded_and_all_requests_finish() {
+        let requests = 10 * REQUESTS_PER_POLL;
+        let done = Arc::new(AtomicUsize::new(0));
+        let mut has_read = false;
+        let connection = poll_fn(|_| {
+            for number in 0..if has_read { 0 } else { requests } {
+                let done = Arc::clone(&done);
+                ConnectionExecutor.execute(async move {
+                    if number % 2 == 0 {
+                        tokio::task::yield_now().await;
+                    }
+                    done.fetch_add(1, Ordering::Relaxed);
+                });
+            }
+            has_read = true;
+            Poll::<()>::Pending
+        });
+        let mut scheduler = FairScheduler::new(connection);
+        let cx = &mut Context::from_waker(noop_waker_ref());
+        let mut before = 0;
+        for _ in 0..20 * REQUESTS_PER_POLL {
+            assert!(Pin::new(&mut scheduler).poll(cx).is_pending());
+            let now = done.load(Ordering::Relaxed);
+            assert!(
+                now - before <= 2 * REQUESTS_PER_POLL,
+                "{} requests completed in one poll",
+                now - before
+            );
+            before = now;
+        }
+        assert_eq!(before, requests);
+    }
+
+    #[test]
+    fn requests_are_dropped_with_their_connection() {
+        let cx = &mut Context::from_waker(noop_waker_ref());
+        let held = Arc::new(());
+        let request = Arc::clone(&held);
+        let mut scheduler = FairScheduler::new(poll_fn(move |_| {
+            let request = Arc::clone(&request);
+            ConnectionExecutor.execute(async move {
+                pending::<()>().await;
+                drop(request);
+            });
+            Poll::<()>::Pending
+        }));
+        assert!(Pin::new(&mut scheduler).poll(cx).is_pending());
+        assert!(Arc::strong_count(&held) > 2);
+        drop(scheduler);
+        assert_eq!(Arc::strong_count(&held), 1);
+        assert!(Pin::new(&mut FairScheduler::new(ready(()))).poll(cx).is_ready());
+    }
+}

@@ -1,0 +1,19 @@
+//! The server on the client port: it accepts connections, runs HTTP/2 and HTTP/1.1 on them, and routes each request.
+//! It uses hyper directly instead of tonic's server.
+//!
+//! ```text
+//!   server           the accept thread and the worker runtimes; startup and shutdown
+//!   connection       one connection: limits, byte counters and lingering close
+//!   authority        repairs the invalid `:authority` headers that some etcd clients send
+//!   fair_scheduler   keeps one connection's requests from delaying other connections
+//!   router           passes a request to `dispatch` or `web`, by its path
+//! ```
+
+mod authority;
+pub(crate) mod connection;
+mod fair_scheduler;
+mod router;
+mod server;
+
+pub use connection::Traffic;
+pub use server::{ServerHandle, serve};

@@ -1,0 +1,128 @@
+//! Routes each request by its path: to the RPC table, the console, the JSON gateway, or a router for everything else.
+
+use crate::{
+    dispatch::{ResponseFuture, dispatch},
+    limits::GRPC_OVERHEAD_BYTES,
+    member::Member,
+    rpc::{
+        call::Context,
+        grpc_go_errors,
+        request::Request,
+        response_body::{HttpResponse, ResponseBody},
+        table::Rpc,
+    },
+    usage,
+    web::{
+        console, gateway,
+        origin_checks::{self, Web},
+    },
+};
+use bytes::Bytes;
+use hyper::{body::Incoming, service::Service};
+use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+use tonic::{
+    body::Body,
+    codegen::{Service as _, http},
+    service::Routes,
+};
+use tonic_health::{pb::health_server::HealthServer, server::HealthService};
+
+/// Everything that the client port serves.
+pub(super) struct RequestRouter<M: Member> {
+    context: Context<M>,
+    request_bytes_max: usize,
+    others: axum::Router,
+    web: Arc<Web>,
+    /// Whether the connection is without TLS. If so, the `Host` header is checked (see `web/origin_checks.rs`).
+    is_plain: bool,
+}
+
+impl<M: Member> Clone for RequestRouter<M> {
+    fn clone(&self) -> Self {
+        Self {
+            context: self.context.clone(),
+            request_bytes_max: self.request_bytes_max,
+            others: self.others.clone(),
+            web: Arc::clone(&self.web),
+            is_plain: self.is_plain,
+        }
+    }
+}
+
+impl<M: Member> RequestRouter<M> {
+    /// Combines the RPC table, the gRPC health service and the `http` routes. `http` must not have a fallback.
+    pub(super) fn new(context: &Context<M>, health: HealthService, http: axum::Router, web: Web) -> Self {
+        let others = Routes::default().add_service(HealthServer::new(health));
+        Self {
+            context: context.clone(),
+            request_bytes_max: context.member.limits().max_request_bytes + GRPC_OVERHEAD_BYTES,
+            others: others
+                .into_axum_router()
+                .fallback(grpc_go_errors::unknown_path)
+                .merge(http),
+            web: Arc::new(web),
+            is_plain: true,
+        }
+    }
+}
+
+impl<M: Member> RequestRouter<M> {
+    /// Binds the services to one connection. `user` comes from the client certificate, if there is one.
+    pub(super) fn for_client(mut self, client: Option<SocketAddr>, user: Option<Bytes>, is_plain: bool) -> Self {
+        (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
+        self.context.client_name = usage::client_label(client).into();
+        self
+    }
+
+    /// Handles a non-gRPC request.
+    async fn handle_http(mut self, request: http::Request<Incoming>) -> HttpResponse {
+        let refusal = self.web.reject_unlisted_host(&request).filter(|_| self.is_plain);
+        if let Some(refusal) = refusal.or_else(|| self.web.reject_cross_origin_websocket(&request)) {
+            return refusal;
+        }
+        if self.web.has_console && console::matches(request.uri().path()) {
+            // Console responses get no CORS headers.
+            return console::reply(
+                self.context,
+                request,
+                (&self.web, self.is_plain),
+                self.request_bytes_max,
+            )
+            .await;
+        }
+        let origin = self.web.allowed_origin(&request);
+        let mut reply = if request.method() == http::Method::OPTIONS {
+            origin_checks::preflight()
+        } else if self.web.has_gateway && gateway::matches(request.uri().path()) {
+            // Ignore the client certificate, which may belong to a proxy. Gateway users authenticate with tokens.
+            self.context.certificate_user = None;
+            gateway::reply(self.context, request, self.request_bytes_max).await
+        } else {
+            let Ok(reply) = self.others.call(request).await;
+            reply.map(|body| ResponseBody::Other(Body::new(body)))
+        };
+        if let Some(origin) = origin {
+            origin_checks::add_cors_headers(&mut reply, origin);
+        }
+        reply
+    }
+}
+
+impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
+    type Response = HttpResponse;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn call(&self, request: http::Request<Incoming>) -> Self::Future {
+        if let Some(rpc) = Rpc::of(request.uri().path()) {
+            let request = |context| Request::new(rpc, context, request, self.request_bytes_max);
+            return dispatch(rpc, self.context.clone(), request);
+        }
+        if !grpc_go_errors::is_grpc(request.headers()) {
+            let handle_http = self.clone().handle_http(request);
+            return Box::pin(async move { Ok(handle_http.await) });
+        }
+        let routed = self.others.clone().call(request);
+        Box::pin(async move { Ok(routed.await?.map(|body| ResponseBody::Other(Body::new(body)))) })
+    }
+}

@@ -1,0 +1,338 @@
+//! The client-serving threads. One thread accepts connections and distributes them round-robin to N current-thread
+//! runtimes.
+//!
+//! A connection and all its requests stay on one thread, which avoids work stealing and contention on HTTP/2's locks
+//! (measured: 8 us of CPU per call, against 13 us on a multi-threaded runtime). One listener per thread was rejected:
+//! the kernel balances a small number of connections unevenly, and Kubernetes opens only a few.
+//!
+//! On shutdown the server stops accepting, asks open connections to finish, and streams end on the member's `stopping`
+//! signal. Connections still open at the deadline are dropped.
+
+use super::{
+    connection::{Connection, ConnectionPermit, Traffic},
+    fair_scheduler::{ConnectionExecutor, FairScheduler},
+    router::RequestRouter,
+};
+use crate::{
+    limits::{
+        ACCEPT_PAUSE, CONNECTION_WINDOW_BYTES, CONNECTIONS_WAITING_MAX, FRAME_BYTES_MAX, HEADER_BLOCK_BYTES_MAX,
+        RESET_STREAMS_MAX, STREAM_WINDOW_BYTES,
+    },
+    member::{Limits, Member},
+    rpc::{call::Context, counters::RpcCounters},
+    tls::{Accepted, Acceptor, Listener},
+    web::origin_checks::Web,
+};
+use bytes::Bytes;
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    server::{conn::auto, graceful::GracefulShutdown},
+};
+use std::{
+    future::Future,
+    io,
+    net::TcpStream as StdTcpStream,
+    os::{fd::OwnedFd, unix::net::UnixListener},
+    pin::pin,
+    sync::Arc,
+    thread::{self, JoinHandle},
+    time::Instant,
+};
+use tokio::{
+    runtime::{Builder, Runtime},
+    sync::{mpsc, watch},
+};
+use tonic_health::{
+    ServingStatus,
+    server::{HealthReporter, HealthService},
+};
+
+/// The service name under which gRPC health checks report the status of the whole member.
+const WHOLE_MEMBER: &str = "";
+
+type Admitted = (Accepted, ConnectionPermit);
+type StopAt = Option<Instant>;
+
+/// Handle to the running server threads.
+pub struct ServerHandle {
+    stop: watch::Sender<StopAt>,
+    threads: Vec<JoinHandle<()>>,
+    traffic: Arc<Traffic>,
+}
+
+impl ServerHandle {
+    /// Returns the counters of the client connections.
+    pub fn traffic(&self) -> &Arc<Traffic> {
+        &self.traffic
+    }
+
+    /// Shuts the server down, letting in-flight requests finish until `deadline`. Blocks until all threads have exited.
+    pub fn stop(self, deadline: Instant) {
+        self.stop.send_replace(Some(deadline));
+        for thread in self.threads {
+            thread.join().expect("a panic on a server thread aborts the process");
+        }
+    }
+}
+
+/// Serves `member`'s gRPC services and the `http` routes on `listeners` and `sockets`. `http` must not have a fallback.
+/// `web` controls which origins and hosts may use the HTTP routes.
+#[allow(clippy::needless_pass_by_value)] // Each runtime gets a clone, and the caller needs none.
+pub fn serve<M: Member>(
+    member: Arc<M>,
+    counters: Arc<RpcCounters>,
+    (listeners, sockets): (Vec<Listener>, Vec<Listener<UnixListener>>),
+    (http, web): (axum::Router, Web),
+    threads: usize,
+) -> io::Result<ServerHandle> {
+    let (stop, stopping) = watch::channel(None);
+    let traffic = Arc::new(Traffic::default());
+    let health = HealthReporter::new();
+    let context = Context {
+        member: Arc::clone(&member),
+        counters,
+        certificate_user: None,
+        client: None,
+        client_name: Bytes::new(),
+        usage_record: None,
+    };
+    let mut handles = Vec::new();
+    let mut workers = Vec::new();
+    for number in 0..threads.max(1) {
+        let (accepted, waiting) = mpsc::channel(CONNECTIONS_WAITING_MAX);
+        let router = RequestRouter::new(
+            &context,
+            HealthService::from_health_reporter(health.clone()),
+            http.clone(),
+            web.clone(),
+        );
+        let stopping = stopping.clone();
+        let flush_inbox = Arc::clone(&member);
+        let http = http2(member.limits());
+        handles.push(spawn(
+            &format!("grpc-{number}"),
+            move || flush_inbox.flush_inbox(),
+            move || work(router, http, waiting, stopping),
+        )?);
+        workers.push(accepted);
+    }
+    let dispatcher = Dispatcher {
+        workers,
+        connections_max: member.limits().connections_max,
+        traffic: Arc::clone(&traffic),
+    };
+    handles.push(spawn(
+        "grpc-accept",
+        || {},
+        move || accept((listeners, sockets), dispatcher, health, member, stopping),
+    )?);
+    Ok(ServerHandle {
+        stop,
+        threads: handles,
+        traffic,
+    })
+}
+
+fn spawn<F: Future<Output = io::Result<()>>>(
+    name: &str,
+    flush_inbox: impl Fn() + Send + Sync + 'static,
+    serve: impl FnOnce() -> F + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    let runtime: Runtime = Builder::new_current_thread()
+        .enable_all()
+        .on_thread_park(flush_inbox)
+        .build()?;
+    let run = move || {
+        runtime
+            .block_on(serve())
+            .expect("listeners and connections were set up by the caller");
+    };
+    thread::Builder::new().name(name.to_owned()).spawn(run)
+}
+
+/// Runs one worker runtime, which serves the connections assigned to it.
+async fn work<M: Member>(
+    router: RequestRouter<M>,
+    http: auto::Builder<ConnectionExecutor>,
+    mut waiting: mpsc::Receiver<Admitted>,
+    stopping: watch::Receiver<StopAt>,
+) -> io::Result<()> {
+    let open = GracefulShutdown::new();
+    let mut stop = pin!(shutdown_requested(stopping));
+    let deadline = loop {
+        tokio::select! {
+            deadline = &mut stop => break deadline,
+            Some((accepted, permit)) = waiting.recv() => {
+                let Ok(connection) = Connection::new(accepted.stream, permit, open.watcher()) else { continue };
+                let router = router.clone().for_client(connection.client(), accepted.user, accepted.is_plain);
+                let socket = connection.socket();
+                let served = http.serve_connection_with_upgrades(TokioIo::new(connection), router);
+                let served = socket.drive(FairScheduler::new(open.watch(served.into_owned())));
+                // Connection errors are ignored: each request and stream has recorded its own outcome.
+                tokio::spawn(async move { drop(served.await) });
+            }
+        }
+    };
+    drop(waiting);
+    tokio::select! {
+        () = open.shutdown() => {}
+        () = tokio::time::sleep_until(deadline.into()) => {}
+    }
+    Ok(())
+}
+
+/// Configures HTTP/2 with Dipper's limits, and HTTP/1.1 for the plain HTTP routes.
+fn http2(limits: &Limits) -> auto::Builder<ConnectionExecutor> {
+    let mut http = auto::Builder::new(ConnectionExecutor);
+    http.http2()
+        .timer(TokioTimer::new())
+        // gRPC does not use the `date` header, which would be encoded into every response.
+        .auto_date_header(false)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_header_list_size(HEADER_BLOCK_BYTES_MAX as u32)
+        .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
+        .max_concurrent_streams(limits.streams_per_connection_max)
+        .keep_alive_interval(limits.keep_alive.map(|(interval, _)| interval));
+    if let Some((_, timeout)) = limits.keep_alive {
+        http.http2().keep_alive_timeout(timeout);
+    }
+    // The timer enables hyper's 30 s timeout for reading request headers.
+    http.http1().timer(TokioTimer::new());
+    http
+}
+
+/// Waits for a shutdown request and returns its deadline.
+async fn shutdown_requested(mut stopping: watch::Receiver<StopAt>) -> Instant {
+    match stopping.wait_for(Option::is_some).await.map(|deadline| *deadline) {
+        Ok(Some(deadline)) => deadline,
+        // The handle was dropped without calling `stop`, so keep serving until the process exits.
+        Ok(None) | Err(_) => std::future::pending().await,
+    }
+}
+
+struct Dispatcher {
+    workers: Vec<mpsc::Sender<Admitted>>,
+    connections_max: usize,
+    traffic: Arc<Traffic>,
+}
+
+async fn accept<M: Member>(
+    (listeners, sockets): (Vec<Listener>, Vec<Listener<UnixListener>>),
+    dispatcher: Dispatcher,
+    health: HealthReporter,
+    member: Arc<M>,
+    stopping: watch::Receiver<StopAt>,
+) -> io::Result<()> {
+    // Set the initial status before accepting any connection.
+    health.set_service_status(WHOLE_MEMBER, ServingStatus::NotServing).await;
+    let dispatcher = Arc::new(dispatcher);
+    let mut tasks = tokio::task::JoinSet::new();
+    for Listener {
+        socket: listener,
+        acceptor,
+    } in listeners
+    {
+        listener.set_nonblocking(true)?;
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        let dispatcher = Arc::clone(&dispatcher);
+        tasks.spawn(async move { dispatcher.accept_from(&listener, &acceptor).await });
+    }
+    for Listener {
+        socket: listener,
+        acceptor,
+    } in sockets
+    {
+        listener.set_nonblocking(true)?;
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        let dispatcher = Arc::clone(&dispatcher);
+        tasks.spawn(async move { dispatcher.accept_from_socket(&listener, &acceptor).await });
+    }
+    drop(dispatcher);
+    tasks.spawn(report_health(health, member));
+    shutdown_requested(stopping).await;
+    tasks.shutdown().await;
+    Ok(())
+}
+
+impl Dispatcher {
+    async fn accept_from(&self, listener: &tokio::net::TcpListener, acceptor: &Acceptor) {
+        let mut next = 0;
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    next = (next + 1) % self.workers.len();
+                    let stream = stream.set_nodelay(true).and_then(|()| stream.into_std());
+                    self.hand_over(stream, acceptor, next);
+                }
+                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            }
+        }
+    }
+
+    async fn accept_from_socket(&self, listener: &tokio::net::UnixListener, acceptor: &Acceptor) {
+        let mut next = 0;
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    next = (next + 1) % self.workers.len();
+                    // Treat the Unix socket as a `TcpStream`: both use the same system calls for I/O.
+                    let stream = stream.into_std().map(|stream| OwnedFd::from(stream).into());
+                    self.hand_over(stream, acceptor, next);
+                }
+                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            }
+        }
+    }
+
+    /// Passes a connection to a worker, or closes it if there are too many connections.
+    fn hand_over(&self, stream: io::Result<StdTcpStream>, acceptor: &Acceptor, worker: usize) {
+        let handed_over = stream.ok().and_then(|stream| self.admit(stream, acceptor, worker));
+        if handed_over.is_none() {
+            self.traffic.count_refused();
+        }
+    }
+
+    fn admit(&self, stream: StdTcpStream, acceptor: &Acceptor, worker: usize) -> Option<()> {
+        let permit = self.traffic.try_acquire(self.connections_max)?;
+        let worker = &self.workers[worker];
+        if acceptor.is_plain() {
+            return worker.try_send((Accepted::plain(stream.into()), permit)).ok();
+        }
+        let (acceptor, worker) = (acceptor.clone(), worker.clone());
+        tokio::spawn(async move {
+            // The acceptor logs why it rejected a connection.
+            if let Ok(accepted) = acceptor.admit(stream).await {
+                drop(worker.send((accepted, permit)).await);
+            }
+        });
+        Some(())
+    }
+}
+
+/// Keeps the gRPC health status up to date. A learner is `NOT_SERVING` because it rejects almost all requests. A member
+/// without a leader stays `SERVING` because its requests wait for the next leader.
+async fn report_health<M: Member>(health: HealthReporter, member: Arc<M>) {
+    let (mut serving, mut stopping, mut members) = (member.serving(), member.stopping(), member.members());
+    loop {
+        // Mark before reading the state, so that no change is missed.
+        members.mark_unchanged();
+        let is_serving = *serving.borrow_and_update() && !*stopping.borrow_and_update() && !member.is_learner();
+        let status = if is_serving {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
+        health.set_service_status(WHOLE_MEMBER, status).await;
+        let changed = tokio::select! {
+            changed = serving.changed() => changed,
+            changed = stopping.changed() => changed,
+            changed = members.changed() => changed,
+        };
+        if changed.is_err() {
+            health.set_service_status(WHOLE_MEMBER, ServingStatus::NotServing).await;
+            return;
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! One watch of a stream: its range, position and options. A cursor stores no events. It turns pages of events into
+//! responses.
+//!
+//! The watcher index *marks* a watch when an event falls into its range, and the watch then pulls the events.
+
+use super::{
+    encoded_events::{Encodings, SharedEvents},
+    events_response::{EventsResponse, Outbox},
+    index::{Registration, Stream, Watchers},
+};
+use kv::{Event, EventsPage, PrevKv};
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse, watch_create_request::FilterType},
+};
+use std::sync::Arc;
+
+/// The state of one watch.
+pub struct Cursor {
+    registration: Arc<Registration>,
+    watch_id: i64,
+    /// The requested start revision. For a watch "from now", the revision at which it was opened.
+    start: i64,
+    phase: Phase,
+    /// The first revision that the watch has not seen. The index may show that later ones had no matching event.
+    next: i64,
+    /// Whether the watch must pull events. If not, it has seen all events except those of a pending mark.
+    lagging: bool,
+    options: Options,
+    /// Whether it had events since the last progress tick.
+    active: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The watch began "from now" and has had no event yet.
+    NoEventYet,
+    /// The watch began at a past revision and has not yet reached the store's revision.
+    CatchingUp,
+    Live,
+}
+
+/// The options from the create request.
+struct Options {
+    events: EventOptions,
+    fragment: bool,
+    progress: bool,
+}
+
+/// A watch's event filters and `prev_kv` option.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EventOptions {
+    puts: bool,
+    deletes: bool,
+    prev_kv: PrevKv,
+}
+
+/// A page of events, filtered and encoded. Watches with the same range, position and `EventOptions` share it.
+#[derive(Clone)]
+pub struct EncodedPage {
+    events: SharedEvents,
+    next_revision: i64,
+    /// The revision of the view that the page was read from.
+    revision: i64,
+}
+
+impl EncodedPage {
+    /// Returns whether the page has no events for the watch.
+    pub fn is_empty(&self) -> bool {
+        self.events.is_empty()
+    }
+}
+
+impl EventOptions {
+    /// Returns whether events include the previous value.
+    pub fn prev_kv(self) -> PrevKv {
+        self.prev_kv
+    }
+
+    /// Filters and encodes a page that was read from a view at `revision`.
+    pub fn encode(self, page: &EventsPage, revision: i64, encodings: &Encodings) -> EncodedPage {
+        let wanted = |event: &&Event| {
+            if event.record.is_some() {
+                self.puts
+            } else {
+                self.deletes
+            }
+        };
+        EncodedPage {
+            events: encodings.of(page.events.iter().filter(wanted), self.prev_kv),
+            next_revision: page.next_revision,
+            revision,
+        }
+    }
+}
+
+/// Returns the range of a create request. Unlike in `Range`, an empty key means the smallest key. The key is copied,
+/// because a slice would keep its whole HTTP/2 frame alive.
+pub fn requested_range(request: &WatchCreateRequest) -> KeyRange {
+    let copy = |bytes: &[u8]| bytes::Bytes::copy_from_slice(bytes);
+    let key = if request.key.is_empty() {
+        copy(&[0])
+    } else {
+        copy(&request.key)
+    };
+    KeyRange::new(key, copy(&request.range_end))
+}
+
+impl Cursor {
+    /// Registers a watch, and returns it with the current revision. No later event is missed: the watch pulls the
+    /// events that are too early for the index to mark.
+    pub fn open(
+        watchers: &Watchers,
+        published: impl FnOnce() -> i64,
+        stream: &Arc<Stream>,
+        watch_id: i64,
+        range: KeyRange,
+        request: &WatchCreateRequest,
+    ) -> Result<(Self, i64), Error> {
+        let (registration, unmarked_to) = watchers.register(stream, watch_id, range)?;
+        // Read after registering, so that it covers every revision that the index will not mark.
+        let revision = published();
+        let event_options = EventOptions {
+            puts: !request.filters.contains(&(FilterType::Noput as i32)),
+            deletes: !request.filters.contains(&(FilterType::Nodelete as i32)),
+            prev_kv: if request.prev_kv { PrevKv::With } else { PrevKv::Without },
+        };
+        let options = Options {
+            events: event_options,
+            fragment: request.fragment,
+            progress: request.progress_notify,
+        };
+        let (phase, start, next) = match request.start_revision {
+            0 => (Phase::NoEventYet, revision, revision + 1),
+            start if start <= revision => (Phase::CatchingUp, start, start),
+            start => (Phase::Live, start, start),
+        };
+        let lagging = next <= unmarked_to;
+        Ok((
+            Self {
+                registration,
+                watch_id,
+                start,
+                phase,
+                next,
+                lagging,
+                options,
+                active: false,
+            },
+            revision,
+        ))
+    }
+
+    /// Removes the watch from the index.
+    pub fn close(&self, watchers: &Watchers) {
+        watchers.unregister(&self.registration);
+    }
+
+    /// Consumes a pending mark, and returns whether the watch has just started to lag. A watch that is already lagging
+    /// ignores the mark, because its last pull uses a view at least as new.
+    pub fn follow_mark(&mut self) -> bool {
+        let Some(revision) = self.registration.take_mark() else {
+            return false;
+        };
+        if self.lagging {
+            return false;
+        }
+        self.next = self.next.max(revision);
+        self.lagging = true;
+        true
+    }
+
+    /// Returns whether the watch has events to pull.
+    pub fn is_lagging(&self) -> bool {
+        self.lagging
+    }
+
+    /// Returns the watched range.
+    pub fn range(&self) -> &KeyRange {
+        self.registration.range()
+    }
+
+    /// Returns the watch's filters and `prev_kv` option.
+    pub fn event_options(&self) -> EventOptions {
+        self.options.events
+    }
+
+    /// Returns the first revision to pull.
+    pub fn next(&self) -> i64 {
+        self.next
+    }
+
+    /// Returns the revision at which a watch "from now" was opened, if it has had no event yet.
+    pub fn without_events_since(&self) -> Option<i64> {
+        (self.phase == Phase::NoEventYet).then_some(self.start)
+    }
+
+    /// Returns whether the client requested periodic progress notifications.
+    pub fn wants_progress(&self) -> bool {
+        self.options.progress
+    }
+
+    /// Returns the revision that the index must reach before progress can be reported, or `None` if events are pending.
+    pub fn progress_from(&self) -> Option<i64> {
+        let caught_up = (!self.lagging && !self.registration.is_marked()) || kv::mutants::is("progress-not-synced");
+        caught_up.then(|| self.start.max(self.next - 1))
+    }
+
+    /// Returns whether the watch has had no events since the last call.
+    pub fn take_quiet(&mut self) -> bool {
+        !std::mem::take(&mut self.active)
+    }
+
+    /// Returns the header revision for the events of `page`.
+    ///
+    /// While the watch catches up this is the store's revision, as in etcd, and events up to it may still follow.
+    /// Clients resume after the last event, and use the header only of responses without events, which a page never
+    /// produces. Once the watch has caught up, the header never passes an unsent event, even when a burst takes several
+    /// pages.
+    pub fn header_revision(&self, page: &EncodedPage) -> i64 {
+        if self.phase == Phase::CatchingUp {
+            page.revision
+        } else {
+            page.next_revision - 1
+        }
+    }
+
+    /// Advances past `page` and queues its responses. Returns whether there is more to pull.
+    pub fn take_page(
+        &mut self,
+        page: &EncodedPage,
+        header: ResponseHeader,
+        bytes_max: usize,
+        out: &mut Outbox,
+    ) -> bool {
+        self.next = page.next_revision;
+        self.lagging = page.next_revision <= page.revision;
+        self.phase = match self.phase {
+            Phase::NoEventYet if page.events.is_empty() => Phase::NoEventYet,
+            Phase::CatchingUp if self.lagging => Phase::CatchingUp,
+            _ => Phase::Live,
+        };
+        if !page.events.is_empty() {
+            self.active = true;
+            let own = WatchResponse {
+                header: Some(header),
+                watch_id: self.watch_id,
+                ..WatchResponse::default()
+            };
+            let reply = EventsResponse::new(own, Arc::clone(&page.events));
+            if self.options.fragment {
+                reply.fragments(bytes_max, out);
+            } else {
+                out.push(reply);
+            }
+        }
+        self.lagging
+    }
+}

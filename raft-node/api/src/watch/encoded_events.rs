@@ -1,0 +1,230 @@
+//! Cache of events encoded as `WatchResponse` fields. Each event is encoded once and shared, so 10,000 streams that
+//! wait for slow clients all reference the same bytes.
+//!
+//! ```text
+//!   alive    weak references to every encoding still in use, keyed by (revision, sub-revision, has previous value)
+//!   recent   strong references to the newest encodings, so that a stream can reuse what another one just sent
+//! ```
+//!
+//! The module also tracks how many bytes all streams have copied but not yet sent. Above a limit, streams copy less and
+//! send more by reference.
+//!
+//! `session` decides which events a watch receives, and `body` sends the bytes.
+
+use crate::limits::{
+    WATCH_CHUNK_BYTES, WATCH_CHUNK_BYTES_MIN, WATCH_COPIED_BYTES, WATCH_RECENT_BYTES, WATCH_RECENT_EVENTS,
+};
+use bytes::{Bytes, BytesMut};
+use kv::{Event, PrevKv};
+use prost::{
+    Message,
+    encoding::{WireType, encode_key},
+};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+/// Field number of `WatchResponse.events`.
+const EVENTS_TAG: u32 = 11;
+/// Minimum size of the `alive` map before it is swept for dead references.
+const SWEEP_FROM: usize = 1024;
+
+/// One event encoded as a `WatchResponse` field: tag, length and message.
+pub struct Encoded(Vec<u8>);
+
+/// A sequence of encoded events, either with or without previous values.
+pub type SharedEvents = Arc<[Arc<Encoded>]>;
+
+/// A member's cache of encoded events.
+#[derive(Default)]
+pub struct Encodings {
+    cache: Mutex<EncodingCache>,
+    /// Bytes copied into stream chunks that HTTP/2 has not sent yet.
+    copied: AtomicUsize,
+}
+
+/// Revision, sub-revision, and whether the encoding includes the previous value. The flag describes what was encoded,
+/// not what was requested, because an event without a previous value has only one encoding.
+type Key = (i64, i64, bool);
+
+#[derive(Default)]
+struct EncodingCache {
+    alive: BTreeMap<Key, Weak<Encoded>>,
+    sweep_at: usize,
+    recent: VecDeque<(Key, Arc<Encoded>)>,
+    recent_bytes: usize,
+}
+
+impl Encoded {
+    fn of(event: &Event, prev_kv: PrevKv) -> Self {
+        let message = event.to_proto(prev_kv);
+        let bytes = message.encoded_len();
+        let mut field = Vec::with_capacity(1 + prost::length_delimiter_len(bytes) + bytes);
+        encode_key(EVENTS_TAG, WireType::LengthDelimited, &mut field);
+        message
+            .encode_length_delimited(&mut field)
+            .expect("a Vec grows as needed");
+        Self(field)
+    }
+
+    /// Returns the encoded bytes.
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Returns the encoded bytes without copying. The result keeps the encoding alive until HTTP/2 has sent it.
+    pub fn shared(self: &Arc<Self>) -> Bytes {
+        struct Owner(Arc<Encoded>);
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                &self.0.0
+            }
+        }
+        Bytes::from_owner(Owner(Arc::clone(self)))
+    }
+}
+
+impl Encodings {
+    /// Returns the encodings of `events`, encoding those that are not cached.
+    pub fn of<'a>(&self, events: impl Iterator<Item = &'a Event>, prev_kv: PrevKv) -> SharedEvents {
+        let mut cache = self
+            .cache
+            .lock()
+            .expect("a panic aborts, so the lock is never poisoned");
+        events.map(|event| cache.encoding(event, prev_kv)).collect()
+    }
+
+    /// Returns the maximum size that a stream may copy into one chunk. Larger events are sent by reference.
+    pub fn chunk_bytes(&self) -> usize {
+        if self.copied.load(Ordering::Relaxed) < WATCH_COPIED_BYTES {
+            WATCH_CHUNK_BYTES
+        } else {
+            WATCH_CHUNK_BYTES_MIN
+        }
+    }
+
+    /// Wraps a chunk for HTTP/2 and counts its size as unsent until it is dropped.
+    pub fn copied(self: &Arc<Self>, chunk: BytesMut) -> Bytes {
+        struct Copied(BytesMut, Arc<Encodings>);
+        impl AsRef<[u8]> for Copied {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        impl Drop for Copied {
+            fn drop(&mut self) {
+                self.1.copied.fetch_sub(self.0.len(), Ordering::Relaxed);
+            }
+        }
+        self.copied.fetch_add(chunk.len(), Ordering::Relaxed);
+        Bytes::from_owner(Copied(chunk, Arc::clone(self)))
+    }
+}
+
+impl EncodingCache {
+    fn encoding(&mut self, event: &Event, prev_kv: PrevKv) -> Arc<Encoded> {
+        let has_prev = prev_kv == PrevKv::With && event.prev.is_some();
+        let key = (event.revision, event.sub, has_prev);
+        if let Some(cached) = self.alive.get(&key).and_then(Weak::upgrade) {
+            return cached;
+        }
+        let encoded = Arc::new(Encoded::of(event, prev_kv));
+        if self.alive.len() >= self.sweep_at {
+            self.alive.retain(|_, weak| weak.strong_count() > 0);
+            self.sweep_at = SWEEP_FROM.max(2 * self.alive.len());
+        }
+        self.alive.insert(key, Arc::downgrade(&encoded));
+        self.keep(key, Arc::clone(&encoded));
+        encoded
+    }
+
+    fn keep(&mut self, key: Key, encoded: Arc<Encoded>) {
+        self.recent_bytes += encoded.0.len();
+        self.recent.push_back((key, encoded));
+        while self.recent_bytes > WATCH_RECENT_BYTES || self.recent.len() > WATCH_RECENT_EVENTS {
+            let (key, oldest) = self.recent.pop_front().expect("a queue over its limit is not empty");
+            self.recent_bytes -= oldest.0.len();
+            // Usually the encoding has been sent by now, so remove it here instead of waiting for a sweep.
+            if Arc::into_inner(oldest).is_some() {
+                self.alive.remove(&key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kv::{Record, Revision};
+    use proto::etcdserverpb::WatchResponse;
+
+    fn event(revision: i64, value_bytes: usize, prev: bool) -> Event {
+        let record = |main| Record {
+            create_revision: 1,
+            modified: Revision { main, sub: 0 },
+            version: main,
+            lease: 0,
+            value: vec![7; value_bytes].into(),
+        };
+        Event {
+            revision,
+            sub: 0,
+            key: "k".into(),
+            record: Some(record(revision)),
+            prev: prev.then(|| record(revision - 1)),
+            before: None,
+        }
+    }
+
+    #[test]
+    fn an_event_is_encoded_once_for_each_form() {
+        let encodings = Encodings::default();
+        let one = |event: &Event, prev_kv| Arc::clone(&encodings.of([event].into_iter(), prev_kv)[0]);
+        let (first, again) = (event(5, 10, true), event(5, 10, true));
+        let without = one(&first, PrevKv::Without);
+        assert!(Arc::ptr_eq(&without, &one(&again, PrevKv::Without)));
+        let with = one(&first, PrevKv::With);
+        assert!(!Arc::ptr_eq(&without, &with));
+        // The previous value has been compacted in the meantime.
+        assert!(Arc::ptr_eq(&without, &one(&event(5, 10, false), PrevKv::With)));
+        for (encoded, prev_kv) in [(without, PrevKv::Without), (with, PrevKv::With)] {
+            let response = WatchResponse::decode(encoded.bytes()).expect("the bytes are a WatchResponse field");
+            assert_eq!(response.events, [first.to_proto(prev_kv)]);
+        }
+    }
+
+    #[test]
+    fn cache_is_bounded_and_finds_encodings_in_use() {
+        let encodings = Encodings::default();
+        let held = encodings.of([&event(1, 100_000, false)].into_iter(), PrevKv::Without);
+        for revision in 2..4_000 {
+            let size = if revision % 10 == 0 { 100_000 } else { 10 };
+            encodings.of([&event(revision, size, false)].into_iter(), PrevKv::Without);
+        }
+        let again = encodings.of([&event(1, 100_000, false)].into_iter(), PrevKv::Without);
+        assert!(Arc::ptr_eq(&held[0], &again[0]));
+        let cache = encodings.cache.lock().expect("the lock is not poisoned");
+        let alive = cache.alive.values().filter_map(Weak::upgrade);
+        let bytes: usize = alive.map(|encoded| encoded.0.len()).sum();
+        assert!(bytes <= WATCH_RECENT_BYTES + 2 * 100_100, "{bytes} bytes");
+        assert!(
+            cache.alive.len() <= 2 * SWEEP_FROM.max(cache.recent.len() + 2),
+            "{}",
+            cache.alive.len()
+        );
+    }
+
+    #[test]
+    fn streams_copy_less_when_much_is_unsent() {
+        let encodings = Arc::new(Encodings::default());
+        assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES);
+        let unsent = encodings.copied(BytesMut::zeroed(WATCH_COPIED_BYTES));
+        assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES_MIN);
+        drop(unsent);
+        assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES);
+    }
+}

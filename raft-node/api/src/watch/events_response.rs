@@ -1,0 +1,349 @@
+//! Encodes watch responses for HTTP/2. A response has its own fields (header, watch id, flags), and events that it
+//! shares with all other streams that receive them.
+//!
+//! ```text
+//!   on the wire    0, length | header, watch_id, ...  | event | event | ...
+//!                  own bytes, copied                    shared bytes
+//! ```
+//! A protobuf message is the concatenation of its fields, so the events can be appended without a copy.
+
+use super::encoded_events::{Encoded, SharedEvents};
+use crate::limits::WATCH_ITERATION_BYTES;
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message;
+use proto::etcdserverpb::WatchResponse;
+use std::{collections::VecDeque, mem, ops::Range, sync::Arc};
+use tonic::Status;
+
+/// Size of gRPC's message prefix: compression flag and length.
+const PREFIX_BYTES: usize = 5;
+
+/// A watch response with shared events.
+pub struct EventsResponse {
+    /// All fields except the events.
+    own: WatchResponse,
+    events: SharedEvents,
+    /// The part of `events` that belongs to this response.
+    range: Range<usize>,
+    bytes: usize,
+}
+
+impl From<WatchResponse> for EventsResponse {
+    fn from(own: WatchResponse) -> Self {
+        Self::new(own, Arc::default())
+    }
+}
+
+impl EventsResponse {
+    /// Creates a response with all of `events`.
+    pub fn new(own: WatchResponse, events: SharedEvents) -> Self {
+        let range = 0..events.len();
+        Self::with_range(own, events, range)
+    }
+
+    fn with_range(own: WatchResponse, events: SharedEvents, range: Range<usize>) -> Self {
+        assert!(own.events.is_empty(), "events are shared, not a response's own");
+        let shared: usize = events[range.clone()].iter().map(|event| event.bytes().len()).sum();
+        let bytes = own.encoded_len() + shared;
+        Self {
+            own,
+            events,
+            range,
+            bytes,
+        }
+    }
+
+    /// Returns the number of events.
+    pub fn events(&self) -> usize {
+        self.range.len()
+    }
+
+    /// Returns the encoded message, as a client receives it.
+    pub fn message(&self) -> Vec<u8> {
+        let mut message = self.own.encode_to_vec();
+        for event in &self.events[self.range.clone()] {
+            message.extend_from_slice(event.bytes());
+        }
+        message
+    }
+
+    /// Splits the response between events into fragments below `bytes_max`, unless a single event is larger. All but
+    /// the last have `fragment` set.
+    pub fn fragments(self, bytes_max: usize, out: &mut Outbox) {
+        if self.bytes < bytes_max || self.range.len() < 2 {
+            out.push(self);
+            return;
+        }
+        let piece = WatchResponse {
+            fragment: true,
+            ..self.own.clone()
+        };
+        let own_bytes = piece.encoded_len();
+        let (mut from, mut bytes) = (self.range.start, own_bytes);
+        for (i, event) in self.events.iter().enumerate().take(self.range.end).skip(from) {
+            if i > from && bytes + event.bytes().len() >= bytes_max {
+                out.push(Self::with_range(piece.clone(), Arc::clone(&self.events), from..i));
+                (from, bytes) = (i, own_bytes);
+            }
+            bytes += event.bytes().len();
+        }
+        let rest = from..self.range.end;
+        out.push(Self::with_range(self.own, self.events, rest));
+    }
+}
+
+/// A stream's responses that have not been passed to its body yet.
+#[derive(Default)]
+pub struct Outbox {
+    replies: VecDeque<EventsResponse>,
+    bytes: usize,
+}
+
+impl Outbox {
+    /// Adds a response.
+    pub fn push(&mut self, reply: impl Into<EventsResponse>) {
+        let reply = reply.into();
+        self.bytes += reply.bytes;
+        self.replies.push_back(reply);
+    }
+
+    /// Returns whether the byte limit of one iteration is reached.
+    pub fn is_full(&self) -> bool {
+        self.bytes >= WATCH_ITERATION_BYTES
+    }
+
+    /// Returns whether no response is queued.
+    pub fn is_empty(&self) -> bool {
+        self.replies.is_empty()
+    }
+
+    /// Removes and returns all responses, in order.
+    pub fn take(&mut self) -> VecDeque<EventsResponse> {
+        self.bytes = 0;
+        mem::take(&mut self.replies)
+    }
+}
+
+/// A piece of the response body.
+pub enum Chunk {
+    /// Small pieces, copied into one buffer.
+    Copied(BytesMut),
+    /// One large event, passed by reference.
+    Shared(Bytes),
+}
+
+/// Converts queued responses into chunks.
+#[derive(Default)]
+pub struct Chunks {
+    replies: VecDeque<EventsResponse>,
+    /// Events of the first response that have been written; `None` until its own fields have been.
+    sent: Option<usize>,
+    copied: BytesMut,
+}
+
+impl Chunks {
+    /// Appends responses to the queue.
+    pub fn extend(&mut self, replies: VecDeque<EventsResponse>) {
+        if self.replies.is_empty() {
+            self.replies = replies;
+        } else {
+            self.replies.extend(replies);
+        }
+    }
+
+    /// Returns the next full chunk: `chunk_bytes` of copied data, or one event of at least that size. Returns `None` if
+    /// the current chunk has space for more responses; see [`Chunks::rest`].
+    pub fn next_full(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, Status> {
+        while let Some(reply) = self.replies.front() {
+            if self.copied.len() >= chunk_bytes {
+                return Ok(self.rest());
+            }
+            if self.sent.is_none() {
+                if self.copied.capacity() == 0 {
+                    self.copied.reserve(capacity(&self.replies, chunk_bytes));
+                }
+                put_own(reply, &mut self.copied)?;
+                self.sent = Some(0);
+                continue;
+            }
+            let sent = self.sent.unwrap_or_default();
+            let Some(event) = reply.events[reply.range.clone()].get(sent) else {
+                self.replies.pop_front();
+                self.sent = None;
+                continue;
+            };
+            if event.bytes().len() < chunk_bytes {
+                self.copied.extend_from_slice(event.bytes());
+            } else if self.copied.is_empty() {
+                self.sent = Some(sent + 1);
+                return Ok(Some(Chunk::Shared(Encoded::shared(event))));
+            } else {
+                return Ok(self.rest());
+            }
+            self.sent = Some(sent + 1);
+        }
+        Ok(if self.copied.len() >= chunk_bytes {
+            self.rest()
+        } else {
+            None
+        })
+    }
+
+    /// Returns the partly filled chunk, if any.
+    pub fn rest(&mut self) -> Option<Chunk> {
+        (!self.copied.is_empty()).then(|| Chunk::Copied(mem::take(&mut self.copied)))
+    }
+}
+
+/// Returns the exact capacity for the next chunk, so that an unsent chunk holds no more memory than its length.
+fn capacity(replies: &VecDeque<EventsResponse>, chunk_bytes: usize) -> usize {
+    let mut capacity = 0;
+    for reply in replies {
+        capacity += PREFIX_BYTES + reply.own.encoded_len();
+        for event in &reply.events[reply.range.clone()] {
+            if capacity >= chunk_bytes || event.bytes().len() >= chunk_bytes {
+                return capacity;
+            }
+            capacity += event.bytes().len();
+        }
+        if capacity >= chunk_bytes {
+            return capacity;
+        }
+    }
+    capacity
+}
+
+fn put_own(reply: &EventsResponse, copied: &mut BytesMut) -> Result<(), Status> {
+    let Ok(length) = u32::try_from(reply.bytes) else {
+        let text = format!(
+            "Cannot return body with more than 4GB of data but got {} bytes",
+            reply.bytes
+        );
+        return Err(Status::resource_exhausted(text));
+    };
+    copied.put_u8(0);
+    copied.put_u32(length);
+    reply.own.encode(copied).expect("the buffer grows as needed");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::watch::encoded_events::Encodings;
+    use kv::{Event, PrevKv, Record, Revision};
+    use proto::etcdserverpb::ResponseHeader;
+
+    fn events(value_sizes: &[usize]) -> SharedEvents {
+        let event = |(sub, size): (usize, &usize)| Event {
+            revision: 9,
+            sub: sub as i64,
+            key: "k".into(),
+            record: Some(Record {
+                create_revision: 9,
+                modified: Revision {
+                    main: 9,
+                    sub: sub as i64,
+                },
+                version: 1,
+                lease: 0,
+                value: vec![7; *size].into(),
+            }),
+            prev: None,
+            before: None,
+        };
+        let events: Vec<_> = value_sizes.iter().enumerate().map(event).collect();
+        Encodings::default().of(events.iter(), PrevKv::Without)
+    }
+
+    fn own(watch_id: i64) -> WatchResponse {
+        let header = Some(ResponseHeader {
+            revision: 9,
+            ..ResponseHeader::default()
+        });
+        WatchResponse {
+            header,
+            watch_id,
+            ..WatchResponse::default()
+        }
+    }
+
+    fn decoded(reply: &EventsResponse) -> WatchResponse {
+        WatchResponse::decode(reply.message().as_slice()).expect("a response")
+    }
+
+    const SIZES: [&[usize]; 7] = [
+        &[300, 300, 300, 300],
+        &[10; 50],
+        &[2000, 1, 1],
+        &[1, 2000],
+        &[2000],
+        &[400, 590, 1],
+        &[],
+    ];
+
+    #[test]
+    fn fragments_are_below_the_limit_and_add_up() {
+        for sizes in SIZES {
+            let whole = decoded(&EventsResponse::new(own(3), events(sizes)));
+            assert_eq!(whole.events.len(), sizes.len());
+            let mut outbox = Outbox::default();
+            EventsResponse::new(own(3), events(sizes)).fragments(1000, &mut outbox);
+            let pieces: Vec<_> = outbox.take().iter().map(decoded).collect();
+            let events: Vec<_> = pieces.iter().flat_map(|piece| piece.events.clone()).collect();
+            assert_eq!(events, whole.events);
+            for (i, piece) in pieces.iter().enumerate() {
+                assert_eq!(piece.fragment, i + 1 < pieces.len());
+                assert_eq!(piece.header, whole.header);
+                assert!(piece.events.len() <= 1 || piece.encoded_len() < 1000);
+            }
+        }
+    }
+
+    #[test]
+    fn chunks_concatenate_to_the_messages() {
+        let replies = || {
+            SIZES
+                .iter()
+                .enumerate()
+                .map(|(i, sizes)| EventsResponse::new(own(i as i64), events(sizes)))
+        };
+        let mut expected = BytesMut::new();
+        for reply in replies() {
+            expected.put_u8(0);
+            expected.put_u32(reply.message().len() as u32);
+            expected.put_slice(&reply.message());
+        }
+        for chunk_bytes in [1, 50, 350, 1000, 1 << 20] {
+            let mut chunks = Chunks::default();
+            let mut sent = BytesMut::new();
+            let mut shared = 0;
+            for reply in replies() {
+                chunks.extend([reply].into());
+                while let Some(chunk) = chunks.next_full(chunk_bytes).expect("below 4 GB") {
+                    if let Chunk::Copied(copied) = &chunk {
+                        assert!(copied.capacity() < 2 * chunk_bytes + 100, "chunks of {chunk_bytes}");
+                    }
+                    shared += usize::from(matches!(chunk, Chunk::Shared(_)));
+                    put(&mut sent, chunk);
+                }
+            }
+            if let Some(rest) = chunks.rest() {
+                put(&mut sent, rest);
+            }
+            assert_eq!(sent, expected, "chunks of {chunk_bytes}");
+            let large = SIZES
+                .iter()
+                .flat_map(|sizes| sizes.iter())
+                .filter(|size| **size > chunk_bytes);
+            assert!(shared >= large.count(), "chunks of {chunk_bytes}: {shared} shared");
+        }
+    }
+
+    fn put(sent: &mut BytesMut, chunk: Chunk) {
+        match chunk {
+            Chunk::Copied(bytes) => sent.extend_from_slice(&bytes),
+            Chunk::Shared(bytes) => sent.extend_from_slice(&bytes),
+        }
+    }
+}

@@ -1,0 +1,487 @@
+//! The Watch service. Each client stream has one session, which the connection polls. Live tailing, catching up and
+//! recovering from lag use the same code, and no events are queued per watch.
+//!
+//! ```text
+//! iteration   waits for a request, mark, tick or shutdown, then pulls one page for each lagging watch
+//! outbox      the responses of one iteration. It is empty before the next one starts, so a page's fragments are
+//!             contiguous, `created` precedes the first event, and a client that does not read responses has no
+//!             further requests read
+//! ```
+//!
+//! Progress is reported at the index's `notified` revision, after every marked watch has pulled; see `index`.
+
+use super::{
+    authorization::{self, WatchAuth},
+    body::WatchBody,
+    cursor::{Cursor, EncodedPage, EventOptions, requested_range},
+    encoded_events::Encodings,
+    events_response::{EventsResponse, Outbox},
+    index::Stream,
+};
+use crate::{
+    limits::{
+        BLOCKING_RETRY, GRPC_OVERHEAD_BYTES, LOGIN_SLOTS, LOGIN_SPACING, WATCH_CATCH_UP_BYTES, WATCH_PAGE_BYTES,
+        WATCH_PAGES_PER_ITERATION, WATCHES_MAX,
+    },
+    member::Member,
+    rpc::{
+        call::Context,
+        counters::CallTracker,
+        grpc_go_errors::{self, grpc_go_status},
+        lazy_stream::Source,
+        request::Request,
+        response_body::ResponseBody,
+        response_header::header,
+        stream_shutdown::StreamShutdown,
+    },
+    tracing::{self, Trace},
+};
+use kv::Compacted;
+use proto::{
+    Error, KeyRange,
+    etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
+};
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    future::ready,
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::{Instant, Sleep, sleep};
+use tonic::{Status, Streaming, body::Body};
+
+/// The watch id of a response that refers to no single watch: a failed creation, or stream-wide progress.
+const NO_WATCH: i64 = -1;
+
+/// Handles a `Watch` stream.
+pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
+    let (head, requests) = request.messages()?;
+    let member = &*head.context.member;
+    let call = head.begin().await?;
+    // On a member that has just restarted, a watch "from now" could repeat events that the client has seen.
+    if let Err(error) = member.settled_view(call.caller.deadline).await {
+        return Err(call.refuse(&error));
+    }
+    let auth = WatchAuth::new(&head.context, &head.metadata);
+    let shutdown = StreamShutdown::new(member, call.caller.requires_leader);
+    let trace = call.caller.trace.clone();
+    let encodings = Arc::clone(member.watchers().encodings());
+    let tracker = call.into_stream();
+    let session = Session::new(head.context, (tracker, trace), requests, (shutdown, auth));
+    Ok(ResponseBody::Other(Body::new(WatchBody::new(session, encodings))))
+}
+
+/// One client stream with its watches.
+pub struct Session<M: Member> {
+    context: Context<M>,
+    tracker: CallTracker,
+    trace: Trace,
+    /// `None` once the client has half-closed. Its watches continue.
+    requests: Option<Streaming<WatchRequest>>,
+    shutdown: StreamShutdown,
+    auth: WatchAuth,
+    /// The number of streams when this one opened. Used to stagger the streams' timers.
+    number: usize,
+    stream: Arc<Stream>,
+    cursors: HashMap<i64, Cursor>,
+    /// Watches that a compaction canceled. As in etcd, their ids stay in use until the client cancels them.
+    compacted: HashSet<i64>,
+    /// Ids of watches with events to pull. Entries that have since caught up or closed are skipped.
+    lagging: VecDeque<i64>,
+    outbox: Outbox,
+    next_id: i64,
+    /// The revision at which the client asked for progress.
+    progress_requested_at: Option<i64>,
+    /// The progress timer. It is reused, because creating a timer costs more than the rest of an iteration.
+    tick: Pin<Box<Sleep>>,
+    tick_interval: Duration,
+}
+
+impl<M: Member> Source for Session<M> {
+    type Item = VecDeque<EventsResponse>;
+
+    /// Runs iterations until one produces responses, and returns those.
+    async fn next(&mut self) -> Option<Result<VecDeque<EventsResponse>, Status>> {
+        let mut result = Ok(());
+        while result.is_ok() && self.outbox.is_empty() {
+            result = self.run_iteration().await;
+        }
+        self.tracker.end_on_error(&result);
+        let replies = self.outbox.take();
+        self.tracker
+            .sent(replies.len(), replies.iter().map(EventsResponse::events).sum());
+        Some(result.map(|()| replies))
+    }
+}
+
+impl<M: Member> Drop for Session<M> {
+    fn drop(&mut self) {
+        let watchers = self.context.member.watchers();
+        self.cursors.values().for_each(|cursor| cursor.close(watchers));
+        watchers.stream_closed();
+    }
+}
+
+impl<M: Member> Session<M> {
+    fn new(
+        context: Context<M>,
+        (tracker, trace): (CallTracker, Trace),
+        requests: Streaming<WatchRequest>,
+        (shutdown, auth): (StreamShutdown, WatchAuth),
+    ) -> Self {
+        context.member.watchers().stream_opened();
+        let stream = Arc::new(Stream::on_this_runtime(context.client));
+        let number = context.member.watchers().streams();
+        let tick_interval = spread(context.member.limits().progress_interval, number);
+        Self {
+            context,
+            tracker,
+            trace,
+            requests: Some(requests),
+            shutdown,
+            auth,
+            number,
+            stream,
+            cursors: HashMap::new(),
+            compacted: HashSet::new(),
+            lagging: VecDeque::new(),
+            outbox: Outbox::default(),
+            next_id: 0,
+            progress_requested_at: None,
+            tick: Box::pin(sleep(tick_interval)),
+            tick_interval,
+        }
+    }
+
+    async fn run_iteration(&mut self) -> Result<(), Status> {
+        if self.auth.must_log_in() {
+            return Err(self.close_for_login().await);
+        }
+        let has_pending_work = !self.lagging.is_empty();
+        let request = next_request(&mut self.requests);
+        tokio::select! {
+            biased;
+            error = self.shutdown.wait() => return Err(self.context.status(&error)),
+            request = request => match request {
+                Ok(Some(request)) => self.take_request(request),
+                Ok(None) => self.requests = None,
+                Err(status) => return Err(grpc_go_status(status)),
+            },
+            () = self.stream.woken() => {}
+            () = &mut self.tick => self.notify_idle_watches(),
+            () = ready(()), if has_pending_work => {}
+        }
+        if self.auth.refresh_auth(&self.context) {
+            if self.auth.must_log_in() {
+                self.send_resume_revisions();
+                return Ok(());
+            }
+            self.cancel_denied();
+        }
+        // Check in every iteration: a request may have won the `select!` over a pending wakeup.
+        self.follow_marks();
+        self.pull().await;
+        self.respond_to_progress();
+        Ok(())
+    }
+
+    fn take_request(&mut self, request: WatchRequest) {
+        self.tracker.received(1);
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(&create),
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.progress_requested_at = Some(self.context.member.view().revision());
+            }
+            // An unknown request from a newer client. etcd also ignores it.
+            None => {}
+        }
+    }
+
+    fn create(&mut self, request: &WatchCreateRequest) {
+        let _step = self.trace.step(|| tracing::of_watch(request));
+        let response = match self.open(request) {
+            Ok((watch_id, revision)) => self.response(watch_id, revision),
+            Err(reason) => WatchResponse {
+                canceled: true,
+                cancel_reason: reason,
+                ..self.response(NO_WATCH, self.context.member.view().revision())
+            },
+        };
+        self.outbox.push(WatchResponse {
+            created: true,
+            ..response
+        });
+    }
+
+    /// Opens a watch. Returns its id and the current revision, or the reason for canceling it.
+    fn open(&mut self, request: &WatchCreateRequest) -> Result<(i64, i64), String> {
+        if request.start_revision < 0 {
+            return Err(Error::Compacted.text().to_owned());
+        }
+        if self.compacted.len() >= WATCHES_MAX {
+            return Err(Error::RequestTooManyRequests.text().to_owned());
+        }
+        let range = requested_range(request);
+        if range.is_empty() {
+            return Err("mvcc: watcher range is empty".to_owned());
+        }
+        self.auth
+            .may_begin(&range)
+            .map_err(|error| grpc_go_errors::grpc_go_text(&error))?;
+        let watch_id = match request.watch_id {
+            0 => self.unused_id(),
+            requested if self.is_taken(requested) => {
+                return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+            }
+            requested => requested,
+        };
+        let member = &*self.context.member;
+        let published = || member.view().revision();
+        let (cursor, revision) = Cursor::open(member.watchers(), published, &self.stream, watch_id, range, request)
+            .map_err(|error| error.text().to_owned())?;
+        if cursor.is_lagging() {
+            self.lagging.push_back(watch_id);
+        }
+        self.cursors.insert(watch_id, cursor);
+        Ok((watch_id, revision))
+    }
+
+    /// Cancels the watches whose keys the user may no longer read.
+    fn cancel_denied(&mut self) {
+        let revision = self.context.member.view().revision();
+        let denied = |(id, cursor): (&i64, &Cursor)| (!self.auth.may_continue(cursor.range())).then_some(*id);
+        for watch_id in self.cursors.iter().filter_map(denied).collect::<Vec<_>>() {
+            if let Some(cursor) = self.cursors.remove(&watch_id) {
+                cursor.close(self.context.member.watchers());
+            }
+            let response = self.response(watch_id, revision);
+            self.outbox.push(WatchResponse {
+                canceled: true,
+                cancel_reason: grpc_go_errors::grpc_go_text(&Error::PermissionDenied),
+                ..response
+            });
+        }
+    }
+
+    /// Closes a stream whose client must log in. The delay differs per stream, to spread out the logins.
+    async fn close_for_login(&mut self) -> Status {
+        let slot = self.number % LOGIN_SLOTS;
+        let error = tokio::select! {
+            error = self.shutdown.wait() => error,
+            () = sleep(LOGIN_SPACING * slot as u32) => authorization::LOG_IN,
+        };
+        self.context.status(&error)
+    }
+
+    fn send_resume_revisions(&mut self) {
+        for (watch_id, revision) in authorization::resumed_too_early(&self.context.member.view(), &self.cursors) {
+            self.outbox.push(self.response(watch_id, revision));
+        }
+    }
+
+    fn unused_id(&mut self) -> i64 {
+        while self.is_taken(self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    fn is_taken(&self, watch_id: i64) -> bool {
+        self.cursors.contains_key(&watch_id) || self.compacted.contains(&watch_id)
+    }
+
+    /// Cancels a watch. An unknown id gets no response.
+    fn cancel(&mut self, watch_id: i64) {
+        let cursor = self.cursors.remove(&watch_id);
+        if let Some(cursor) = &cursor {
+            cursor.close(self.context.member.watchers());
+        }
+        if cursor.is_some() || self.compacted.remove(&watch_id) {
+            let response = self.response(watch_id, self.context.member.view().revision());
+            self.outbox.push(WatchResponse {
+                canceled: true,
+                ..response
+            });
+        }
+    }
+
+    fn follow_marks(&mut self) {
+        for watch_id in self.stream.take_marked() {
+            if self.cursors.get_mut(&watch_id).is_some_and(Cursor::follow_mark) {
+                self.lagging.push_back(watch_id);
+            }
+        }
+    }
+
+    /// Pulls one page for each lagging watch, longest waiting first, until the outbox is full or a pull is slow.
+    async fn pull(&mut self) {
+        // This view is at least as new as every consumed mark, so a watch that reaches its revision has caught up.
+        let view = self.context.member.view();
+        let mut last = None;
+        for _ in 0..WATCH_PAGES_PER_ITERATION {
+            let Some(watch_id) = self.lagging.pop_front() else {
+                return;
+            };
+            let Some(cursor) = self.cursors.get(&watch_id).filter(|cursor| cursor.is_lagging()) else {
+                continue;
+            };
+            let key = PageKey::of(cursor);
+            let page = if let Some((_, page)) = last.take().filter(|(previous, _)| *previous == key) {
+                page
+            } else {
+                let prev_kv = key.event_options.prev_kv();
+                match view.events_in_memory(&key.range, key.from, WATCH_PAGE_BYTES, prev_kv) {
+                    Some(Ok(page)) => key.event_options.encode(&page, view.revision(), self.encodings()),
+                    Some(Err(compacted)) => return self.cancel_compacted(watch_id, compacted),
+                    None => return self.catch_up(watch_id).await,
+                }
+            };
+            self.take_page(watch_id, &page);
+            // An empty page may have scanned many events, so end the iteration.
+            if page.is_empty() || self.outbox.is_full() {
+                return;
+            }
+            last = Some((key, page));
+        }
+    }
+
+    /// Reads one page from disk.
+    async fn catch_up(&mut self, watch_id: i64) {
+        let Some(cursor) = self.cursors.get(&watch_id) else {
+            return;
+        };
+        let (view, key) = (self.context.member.view(), PageKey::of(cursor));
+        let encodings = Arc::clone(self.context.member.watchers().encodings());
+        // Encode on the blocking pool, so that the result already uses shared events while it waits for this stream.
+        let read = move || {
+            let page = view.events(&key.range, key.from, WATCH_CATCH_UP_BYTES, key.event_options.prev_kv())?;
+            Ok(key.event_options.encode(&page, view.revision(), &encodings))
+        };
+        match self.context.member.blocking(read).await {
+            Ok(Ok(page)) => self.take_page(watch_id, &page),
+            Ok(Err(compacted)) => self.cancel_compacted(watch_id, compacted),
+            // The pool is full. Retry later instead of failing the watch.
+            Err(_) => {
+                self.lagging.push_back(watch_id);
+                sleep(BLOCKING_RETRY).await;
+            }
+        }
+    }
+
+    fn take_page(&mut self, watch_id: i64, page: &EncodedPage) {
+        let member = &*self.context.member;
+        let Some(cursor) = self.cursors.get_mut(&watch_id) else {
+            return;
+        };
+        let bytes_max = member.limits().max_request_bytes + GRPC_OVERHEAD_BYTES;
+        let header = header(member, cursor.header_revision(page));
+        if cursor.take_page(page, header, bytes_max, &mut self.outbox) {
+            self.lagging.push_back(watch_id);
+        }
+    }
+
+    fn encodings(&self) -> &Encodings {
+        self.context.member.watchers().encodings()
+    }
+
+    /// Cancels a compacted watch. This is a separate response after `created`, with revision 0, by which clients
+    /// distinguish it from an error.
+    fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
+        if let Some(cursor) = self.cursors.remove(&watch_id) {
+            cursor.close(self.context.member.watchers());
+            self.compacted.insert(watch_id);
+        }
+        let response = self.response(watch_id, 0);
+        self.outbox.push(WatchResponse {
+            canceled: true,
+            compact_revision,
+            ..response
+        });
+    }
+
+    /// Responds to a progress request once all events up to the revision of that request have been sent.
+    fn respond_to_progress(&mut self) {
+        let Some(requested) = self.progress_requested_at else {
+            return;
+        };
+        if self.cursors.is_empty() {
+            self.progress_requested_at = None;
+            return;
+        }
+        if !self.lagging.is_empty() {
+            return;
+        }
+        // Read before checking the marks, so that they are complete up to this revision.
+        let notified = self.context.member.watchers().notified();
+        let needed = self
+            .cursors
+            .values()
+            .try_fold(requested, |needed, cursor| Some(needed.max(cursor.progress_from()?)));
+        match needed {
+            Some(needed) if needed <= notified => {
+                self.progress_requested_at = None;
+                self.outbox.push(self.response(NO_WATCH, notified));
+            }
+            Some(needed) => self.context.member.watchers().wake_after(&self.stream, needed),
+            // A watch has a pending mark, which has also woken the stream.
+            None => {}
+        }
+    }
+
+    fn notify_idle_watches(&mut self) {
+        self.tick.as_mut().reset(Instant::now() + self.tick_interval);
+        let notified = self.context.member.watchers().notified();
+        let mut quiet = Vec::new();
+        for (&watch_id, cursor) in self.cursors.iter_mut().filter(|(_, cursor)| cursor.wants_progress()) {
+            let has_seen_all = cursor.progress_from().is_some_and(|needed| needed <= notified);
+            if cursor.take_quiet() && has_seen_all {
+                quiet.push(watch_id);
+            }
+        }
+        for watch_id in quiet {
+            self.outbox.push(self.response(watch_id, notified));
+        }
+    }
+
+    fn response(&self, watch_id: i64, revision: i64) -> WatchResponse {
+        let header = Some(header(&*self.context.member, revision));
+        WatchResponse {
+            header,
+            watch_id,
+            ..WatchResponse::default()
+        }
+    }
+}
+
+/// The inputs that determine which page a watch gets from a view.
+#[derive(PartialEq, Eq)]
+struct PageKey {
+    range: KeyRange,
+    from: i64,
+    event_options: EventOptions,
+}
+
+impl PageKey {
+    fn of(cursor: &Cursor) -> Self {
+        Self {
+            range: cursor.range().clone(),
+            from: cursor.next(),
+            event_options: cursor.event_options(),
+        }
+    }
+}
+
+async fn next_request(requests: &mut Option<Streaming<WatchRequest>>) -> Result<Option<WatchRequest>, Status> {
+    match requests {
+        Some(requests) => requests.message().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Adds up to 10% of jitter that depends on the stream's number, so that streams do not all tick together.
+fn spread(interval: Duration, stream: usize) -> Duration {
+    interval + interval * u32::try_from(stream % 11).expect("it is below 11") / 100
+}

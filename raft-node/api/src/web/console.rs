@@ -1,0 +1,128 @@
+//! Serves the web console: its static files and its RPC endpoint.
+//!
+//! ```text
+//!   GET  /console/                      the page, its styles and scripts
+//!   POST /console/rpc/SERVICE/METHOD    any RPC in the JSON gateway's format, authorized by the request's token
+//! ```
+//! Browsers send client certificates automatically and can reach anything on their network, so a malicious site could
+//! make changes on a visitor's behalf (CSRF). To prevent that, RPCs require a custom header that cross-origin scripts
+//! cannot send, regardless of `--cors`, and the page cannot be framed. A site that points its own DNS name at this
+//! member would count as same-origin (DNS rebinding), so without TLS the host name must be a known one.
+
+use hyper::body::Incoming;
+use tonic::{
+    Status,
+    codegen::http::{self, HeaderName, HeaderValue, Method, StatusCode, header},
+};
+
+use super::{
+    gateway,
+    origin_checks::{PLAIN, Web, page},
+};
+use crate::{
+    member::Member,
+    rpc::{call::Context, response_body::HttpResponse, table::Rpc},
+};
+
+const PATH: &str = "/console";
+const RPC: &str = "rpc";
+/// Header required on console RPCs. Cross-origin scripts cannot send it.
+const FROM_CONSOLE: &str = "x-dipper-console";
+
+const HTML: &str = "text/html; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// Static files: name relative to `PATH`, content type, and content.
+const FILES: [(&str, &str, &str); 10] = [
+    ("", HTML, include_str!("../../console/index.html")),
+    (
+        "style.css",
+        "text/css; charset=utf-8",
+        include_str!("../../console/style.css"),
+    ),
+    ("icon.svg", "image/svg+xml", include_str!("../../console/icon.svg")),
+    ("main.js", SCRIPT, include_str!("../../console/main.js")),
+    ("member.js", SCRIPT, include_str!("../../console/member.js")),
+    ("page.js", SCRIPT, include_str!("../../console/page.js")),
+    ("overview.js", SCRIPT, include_str!("../../console/overview.js")),
+    ("requests.js", SCRIPT, include_str!("../../console/requests.js")),
+    ("keys.js", SCRIPT, include_str!("../../console/keys.js")),
+    ("values.js", SCRIPT, include_str!("../../console/values.js")),
+];
+
+const HEADERS: [(HeaderName, &str); 5] = [
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::REFERRER_POLICY, "no-referrer"),
+    // The scripts change between releases.
+    (header::CACHE_CONTROL, "no-store"),
+    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+];
+
+/// Returns whether `path` belongs to the console.
+pub(crate) fn matches(path: &str) -> bool {
+    relative_path(path).is_some()
+}
+
+fn relative_path(path: &str) -> Option<&str> {
+    path.strip_prefix(PATH)
+        .filter(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Handles a console request. `bytes_max` limits the size of an RPC message.
+pub(crate) async fn reply<M: Member>(
+    context: Context<M>,
+    request: http::Request<Incoming>,
+    (web, is_plain): (&Web, bool),
+    bytes_max: usize,
+) -> HttpResponse {
+    let mut reply = match reject_unknown_host(&context, &request, web).filter(|_| is_plain) {
+        Some(refusal) => refusal,
+        None => route(context, request, bytes_max).await,
+    };
+    for (name, value) in HEADERS {
+        reply.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    reply
+}
+
+fn reject_unknown_host<M: Member, B>(
+    context: &Context<M>,
+    request: &http::Request<B>,
+    web: &Web,
+) -> Option<HttpResponse> {
+    let view = context.member.view();
+    let members = &view.membership().members;
+    let urls = members.iter().flat_map(|member| &member.client_urls);
+    web.reject_unknown_host(request, urls.map(String::as_str))
+}
+
+async fn route<M: Member>(mut context: Context<M>, request: http::Request<Incoming>, bytes_max: usize) -> HttpResponse {
+    let path = request.uri().path().to_owned();
+    let Some(name) = relative_path(&path).and_then(|rest| rest.strip_prefix('/')) else {
+        let mut moved = page(StatusCode::TEMPORARY_REDIRECT, PLAIN, "");
+        // The redirect is relative, so it also works behind a proxy that adds a path prefix.
+        let to = HeaderValue::from_static("console/");
+        moved.headers_mut().insert(header::LOCATION, to);
+        return moved;
+    };
+    if let Some(rpc) = name.strip_prefix(RPC).and_then(Rpc::of) {
+        if request.method() != Method::POST || !request.headers().contains_key(FROM_CONSOLE) {
+            let why =
+                format!("only scripts of the console may call this endpoint: use POST with the {FROM_CONSOLE} header");
+            return gateway::error_response(&Status::permission_denied(why));
+        }
+        // As in the gateway, ignore the client certificate because it may belong to a proxy.
+        context.certificate_user = None;
+        return gateway::handle_post(context, rpc, request, bytes_max).await;
+    }
+    match FILES.iter().find(|(file, ..)| *file == name) {
+        Some((_, kind, content)) if request.method() == Method::GET => page(StatusCode::OK, kind, *content),
+        Some(_) => page(StatusCode::METHOD_NOT_ALLOWED, PLAIN, "Method Not Allowed\n"),
+        None => page(StatusCode::NOT_FOUND, PLAIN, "The console has no such file.\n"),
+    }
+}

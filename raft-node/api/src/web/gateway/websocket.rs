@@ -1,0 +1,208 @@
+//! The JSON gateway over WebSocket, which lets a browser script send and receive concurrently. Each request object and
+//! each response line is one WebSocket message. As in etcd, every gateway path supports it.
+//!
+//! Browser scripts cannot set WebSocket headers, so the auth token is passed either as the subprotocol after `Bearer`
+//! or in the `token` cookie.
+
+use super::{call_rpc, error_response, metadata, objects::TEXT_FACTOR};
+use crate::{
+    limits::{LINGER_TIMEOUT, WEBSOCKET_BUFFER_BYTES},
+    member::Member,
+    rpc::{
+        call::Context,
+        response_body::{HttpResponse, ResponseBody},
+        stream_shutdown::StreamShutdown,
+        table::Rpc,
+    },
+    transport::connection::Connection,
+};
+use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt};
+use http_body::Body as _;
+use hyper::{body::Incoming, upgrade::OnUpgrade};
+use hyper_util::{rt::TokioIo, server::conn::auto::upgrade};
+use std::{
+    convert::Infallible,
+    future::{Future, poll_fn},
+    pin::Pin,
+};
+use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        self, Error, Message, Utf8Bytes,
+        handshake::server::create_response_with_body,
+        protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
+    },
+};
+use tonic::{
+    Status,
+    body::Body,
+    codegen::http::{self, HeaderMap, HeaderValue, header},
+    metadata::{Ascii, MetadataValue},
+};
+
+const BEARER: &str = "Bearer";
+const TOKEN_COOKIE: &str = "token=";
+
+/// Returns whether the client requests a WebSocket upgrade.
+pub fn is_upgrade(headers: &HeaderMap) -> bool {
+    let to = headers.get(header::UPGRADE);
+    to.is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+/// Accepts the upgrade and spawns a task that serves the WebSocket once the response has been sent.
+pub fn open<M: Member>(
+    context: Context<M>,
+    rpc: Rpc,
+    mut request: http::Request<Incoming>,
+    bytes_max: usize,
+) -> HttpResponse {
+    let mut reply = match create_response_with_body(&request, ResponseBody::default) {
+        Ok(reply) => reply,
+        Err(error) => {
+            return error_response(&Status::invalid_argument(format!(
+                "invalid WebSocket handshake: {error}"
+            )));
+        }
+    };
+    let mut metadata = metadata(request.headers());
+    if let Some(token) = token(request.headers()) {
+        metadata.insert("authorization", token);
+    }
+    if protocols(request.headers()).is_some_and(|protocols| protocols.starts_with(BEARER)) {
+        let bearer = HeaderValue::from_static(BEARER);
+        reply.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, bearer);
+    }
+    let (objects, texts) = mpsc::channel(1);
+    let texts = ReceiverStream::new(texts).map(Ok::<Bytes, Infallible>);
+    let body = Body::new(axum::body::Body::from_stream(texts));
+    let session = Session {
+        shutdown: StreamShutdown::new(&*context.member, false),
+        text_bytes_max: TEXT_FACTOR * bytes_max,
+        objects,
+        lines: Lines::new(async move { call_rpc(context, rpc, metadata, body, bytes_max).await }),
+    };
+    tokio::spawn(session.serve(hyper::upgrade::on(&mut request)));
+    reply
+}
+
+fn protocols(headers: &HeaderMap) -> Option<&str> {
+    headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()
+}
+
+/// Returns the auth token from the cookie or, failing that, from the subprotocol list.
+fn token(headers: &HeaderMap) -> Option<MetadataValue<Ascii>> {
+    let cookies = headers.get_all(header::COOKIE).iter();
+    let mut cookies = cookies
+        .filter_map(|cookies| cookies.to_str().ok())
+        .flat_map(|cookies| cookies.split(';'));
+    let in_cookie = cookies.find_map(|cookie| cookie.trim().strip_prefix(TOKEN_COOKIE));
+    let token = in_cookie.or_else(|| protocols(headers)?.strip_prefix(BEARER)?.trim_start().strip_prefix(','))?;
+    token.trim().parse().ok()
+}
+
+/// Connects a WebSocket client to an RPC.
+struct Session {
+    objects: mpsc::Sender<Bytes>,
+    lines: Lines,
+    text_bytes_max: usize,
+    shutdown: StreamShutdown,
+}
+
+impl Session {
+    async fn serve(mut self, opening: OnUpgrade) {
+        // The client disconnected before the upgrade completed.
+        let Ok(upgraded) = opening.await else { return };
+        let Ok(parts) = upgrade::downcast::<TokioIo<Connection>>(upgraded) else {
+            return;
+        };
+        let config = WebSocketConfig::default()
+            .read_buffer_size(WEBSOCKET_BUFFER_BYTES)
+            .write_buffer_size(0)
+            .max_message_size(Some(self.text_bytes_max))
+            .max_frame_size(Some(self.text_bytes_max));
+        let connection = parts.io.into_inner();
+        let socket = connection.socket();
+        let conversation = async {
+            let read = parts.read_buf.into();
+            let mut client = WebSocketStream::from_partially_read(connection, read, Role::Server, Some(config)).await;
+            let why = match self.relay(&mut client).await {
+                Err(Error::Capacity(error)) => Some(CloseFrame {
+                    code: CloseCode::Size,
+                    reason: error.to_string().into(),
+                }),
+                _ => None,
+            };
+            // Closing is best effort: the client may already be gone.
+            drop(client.close(why).await);
+            drop(timeout(LINGER_TIMEOUT, async { while let Some(Ok(_)) = client.next().await {} }).await);
+            drop(client.get_mut().shutdown().await);
+        };
+        socket.drive(conversation).await;
+    }
+
+    /// Relays requests and responses until the response ends or the client disconnects.
+    async fn relay(&mut self, client: &mut WebSocketStream<Connection>) -> tungstenite::Result<()> {
+        let mut has_request = false;
+        loop {
+            tokio::select! {
+                line = self.lines.next() => match line {
+                    Some(line) => client.send(Message::Text(line)).await?,
+                    None => return Ok(()),
+                },
+                (slot, read) = next(client, &self.objects) => match read.unwrap_or(Err(Error::ConnectionClosed))? {
+                    Message::Close(_) => return Err(Error::ConnectionClosed),
+                    message if message.is_text() || message.is_binary() => {
+                        has_request = true;
+                        // No channel slot means that the RPC has stopped reading requests.
+                        if let Some(slot) = slot {
+                            slot.send(message.into_data());
+                        }
+                    }
+                    // tungstenite responds to pings itself.
+                    _ => {}
+                },
+                // Once the client has sent a request, the RPC's response reports the shutdown.
+                _ = self.shutdown.wait(), if !has_request => return Ok(()),
+            }
+        }
+    }
+}
+
+/// Reads the next message once the RPC has consumed the previous one, which applies backpressure to the client.
+async fn next<'a>(
+    client: &mut WebSocketStream<Connection>,
+    objects: &'a mpsc::Sender<Bytes>,
+) -> (Option<mpsc::Permit<'a, Bytes>>, Option<tungstenite::Result<Message>>) {
+    let slot = objects.reserve().await.ok();
+    (slot, client.next().await)
+}
+
+/// The RPC's response, line by line.
+struct Lines {
+    pending: Option<Pin<Box<dyn Future<Output = HttpResponse> + Send>>>,
+    body: ResponseBody,
+}
+
+impl Lines {
+    fn new(response: impl Future<Output = HttpResponse> + Send + 'static) -> Self {
+        Self {
+            pending: Some(Box::pin(response)),
+            body: ResponseBody::default(),
+        }
+    }
+
+    /// Returns the next line. This method is cancel safe.
+    async fn next(&mut self) -> Option<Utf8Bytes> {
+        if let Some(response) = &mut self.pending {
+            self.body = response.await.into_body();
+            self.pending = None;
+        }
+        let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await?;
+        let mut line = frame.ok()?.into_data().ok()?;
+        line.truncate(line.trim_ascii_end().len());
+        line.try_into().ok()
+    }
+}

@@ -1,0 +1,279 @@
+//! Origin and host checks for the JSON gateway and the other HTTP routes on the client port, following etcd's rules for
+//! `--cors` and `--host-whitelist`. They do not apply to gRPC, which browsers cannot use.
+
+use std::net::IpAddr;
+
+use crate::rpc::response_body::{HttpResponse, ResponseBody};
+use tonic::{
+    body::Body,
+    codegen::http::{self, HeaderName, HeaderValue, StatusCode, header},
+};
+
+pub(crate) const PLAIN: &str = "text/plain; charset=utf-8";
+
+/// Wildcard that matches any origin or host.
+const ANY: &str = "*";
+
+/// CORS response headers that list the allowed request headers and methods.
+const ALLOWED: [(HeaderName, &str); 2] = [
+    (
+        header::ACCESS_CONTROL_ALLOW_HEADERS,
+        "accept, content-type, authorization",
+    ),
+    (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE"),
+];
+
+/// Settings for the non-gRPC routes on the client port.
+#[derive(Clone, Debug)]
+pub struct Web {
+    /// Whether the JSON gateway is served.
+    pub has_gateway: bool,
+    /// Whether the console is served.
+    pub has_console: bool,
+    /// Origins whose scripts may read responses (`--cors`), or `*`.
+    pub origins: Vec<String>,
+    /// Host names accepted on connections without TLS (`--host-whitelist`), or `*`.
+    pub hosts: Vec<String>,
+}
+
+impl Default for Web {
+    fn default() -> Self {
+        Self {
+            has_gateway: true,
+            has_console: true,
+            origins: vec![ANY.to_owned()],
+            hosts: vec![ANY.to_owned()],
+        }
+    }
+}
+
+impl Web {
+    /// Rejects a request whose host is not in `--host-whitelist`. This protects against DNS rebinding.
+    pub(crate) fn reject_unlisted_host<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+        if self.hosts.is_empty() || self.hosts.iter().any(|host| host == ANY) {
+            return None;
+        }
+        let host = host(request).unwrap_or_default();
+        if self.hosts.iter().any(|known| known.eq_ignore_ascii_case(host)) {
+            return None;
+        }
+        let text = format!(
+            "Host {host:?} is not allowed. Add it to --host-whitelist, or connect with TLS.\n\
+             This check protects against DNS rebinding.\n"
+        );
+        Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
+    }
+
+    /// Rejects a request unless its host is an IP address, `localhost`, named in `--host-whitelist`, or the host of one
+    /// of `urls`. The `*` wildcard does not count, because any site can point its own name at this member.
+    pub(crate) fn reject_unknown_host<'a, B>(
+        &self,
+        request: &http::Request<B>,
+        mut urls: impl Iterator<Item = &'a str>,
+    ) -> Option<HttpResponse> {
+        let host = host(request).unwrap_or_default();
+        let is_same = |known: &str| known.eq_ignore_ascii_case(host);
+        let is_ip_or_localhost = is_same("localhost") || host.parse::<IpAddr>().is_ok();
+        let is_listed = || self.hosts.iter().any(|known| is_same(known));
+        let mut is_advertised =
+            || urls.any(|url| http::Uri::try_from(url).is_ok_and(|url| url.host().is_some_and(is_same)));
+        if is_ip_or_localhost || is_listed() || is_advertised() {
+            return None;
+        }
+        let text = format!(
+            "Without TLS the console accepts only IP addresses, localhost, and names in --advertise-client-urls and \
+             --host-whitelist. Host {host:?} is not allowed.\nTo allow it: --host-whitelist='*,{host}'\n"
+        );
+        Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
+    }
+
+    /// Rejects a WebSocket upgrade from an origin that `--cors` does not allow. Browsers do not enforce CORS for
+    /// WebSockets, but they do send the token cookie.
+    pub(crate) fn reject_cross_origin_websocket<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+        let headers = request.headers();
+        let origin = headers
+            .get(header::ORIGIN)
+            .filter(|_| headers.contains_key(header::UPGRADE))?;
+        let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+        let is_own = site.is_some_and(|(_, site)| headers.get(header::HOST).is_some_and(|host| host == site));
+        if is_own || self.allowed_origin(request).is_some() {
+            return None;
+        }
+        let text = format!("WebSocket connections from origin {origin:?} are not allowed. Add it to --cors.\n");
+        Some(reply(StatusCode::FORBIDDEN, text))
+    }
+
+    /// Returns the `Access-Control-Allow-Origin` value for the request, or `None` if its origin is not allowed.
+    pub(crate) fn allowed_origin<B>(&self, request: &http::Request<B>) -> Option<HeaderValue> {
+        if self.origins.iter().any(|origin| origin == ANY) {
+            return Some(HeaderValue::from_static(ANY));
+        }
+        let origin = request.headers().get(header::ORIGIN)?;
+        let is_known =
+            |known: &String| without_default_port(known) == without_default_port(origin.to_str().unwrap_or_default());
+        self.origins.iter().any(is_known).then(|| origin.clone())
+    }
+}
+
+/// Returns the response to a CORS preflight request.
+pub(crate) fn preflight() -> HttpResponse {
+    reply(StatusCode::OK, String::new())
+}
+
+/// Adds the CORS headers that let scripts from `origin` read the response.
+pub(crate) fn add_cors_headers(reply: &mut HttpResponse, origin: HeaderValue) {
+    let headers = reply.headers_mut();
+    for (name, value) in ALLOWED {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+}
+
+fn reply(status: StatusCode, text: String) -> HttpResponse {
+    page(status, PLAIN, text)
+}
+
+/// Builds a response with content type `kind`.
+pub(crate) fn page(status: StatusCode, kind: &'static str, content: impl Into<axum::body::Body>) -> HttpResponse {
+    let mut reply = http::Response::new(ResponseBody::Other(Body::new(content.into())));
+    *reply.status_mut() = status;
+    reply
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    reply
+}
+
+/// Returns the host name that the request is addressed to, without the port.
+fn host<B>(request: &http::Request<B>) -> Option<&str> {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = host.or_else(|| request.uri().authority().map(http::uri::Authority::as_str))?;
+    let without_port = host
+        .rsplit_once(':')
+        .filter(|(name, _)| !name.contains(':') || name.ends_with(']'));
+    Some(without_port.map_or(host, |(name, _)| name).trim_matches(['[', ']']))
+}
+
+/// Strips the scheme's default port. etcd requires a port in each `--cors` origin, but browsers omit the default.
+fn without_default_port(origin: &str) -> &str {
+    let port = if origin.starts_with("https:") { ":443" } else { ":80" };
+    origin.strip_suffix(port).unwrap_or(origin)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request_with(name: HeaderName, value: &str) -> http::Request<()> {
+        http::Request::builder().header(name, value).body(()).unwrap()
+    }
+
+    #[test]
+    fn only_known_hosts_are_served() {
+        let web = Web {
+            hosts: vec!["good.example".to_owned(), "::1".to_owned()],
+            ..Web::default()
+        };
+        for (host, is_supported_suite) in [
+            ("good.example", true),
+            ("GOOD.example:2379", true),
+            ("[::1]:2379", true),
+            ("::1", true),
+            ("bad.example", false),
+            ("good.example.bad", false),
+            ("", false),
+        ] {
+            assert_eq!(
+                web.reject_unlisted_host(&request_with(header::HOST, host)).is_none(),
+                is_supported_suite,
+                "{host}"
+            );
+        }
+        assert!(
+            Web::default()
+                .reject_unlisted_host(&request_with(header::HOST, "any"))
+                .is_none()
+        );
+    }
+
+    #[test]
+    fn console_accepts_only_known_hosts() {
+        let web = Web {
+            hosts: vec!["*".to_owned(), "proxy.example".to_owned()],
+            ..Web::default()
+        };
+        let urls = ["http://a.example:2379", "https://b.example"];
+        for (host, is_supported_suite) in [
+            ("127.0.0.1:2379", true),
+            ("[::1]:2379", true),
+            ("localhost:1", true),
+            ("A.example:2379", true),
+            ("b.example", true),
+            ("proxy.example", true),
+            ("bad.example:2379", false),
+            ("a.example.bad", false),
+            ("", false),
+        ] {
+            let refusal = web.reject_unknown_host(&request_with(header::HOST, host), urls.into_iter());
+            assert_eq!(refusal.is_none(), is_supported_suite, "{host}");
+        }
+    }
+
+    #[test]
+    fn websocket_requires_an_allowed_origin() {
+        let web = Web {
+            origins: vec!["http://a.example".to_owned()],
+            ..Web::default()
+        };
+        let build = |upgrade: bool, origin: Option<&str>| {
+            let mut request = request_with(header::HOST, "m.example:2379");
+            let headers = request.headers_mut();
+            if let Some(origin) = origin {
+                headers.insert(header::ORIGIN, origin.parse().unwrap());
+            }
+            if upgrade {
+                headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+            }
+            request
+        };
+        for (upgrade, origin, is_refused) in [
+            (true, Some("http://b.example"), true),
+            (true, Some("null"), true),
+            (false, Some("http://b.example"), false),
+            (true, Some("http://a.example"), false),
+            (true, Some("http://m.example:2379"), false),
+            (true, None, false),
+        ] {
+            let refusal = web.reject_cross_origin_websocket(&build(upgrade, origin));
+            assert_eq!(refusal.is_some(), is_refused, "{upgrade} {origin:?}");
+        }
+        assert!(
+            Web::default()
+                .reject_cross_origin_websocket(&build(true, Some("null")))
+                .is_none()
+        );
+    }
+
+    #[test]
+    fn cors_allows_only_listed_origins() {
+        let web = Web {
+            origins: vec!["http://a.example:80".to_owned(), "https://b.example:8443".to_owned()],
+            ..Web::default()
+        };
+        for (origin, is_known) in [
+            ("http://a.example", true),
+            ("http://a.example:80", true),
+            ("http://a.example:8080", false),
+            ("https://b.example:8443", true),
+            ("https://b.example", false),
+        ] {
+            let shared = web.allowed_origin(&request_with(header::ORIGIN, origin));
+            assert_eq!(shared.is_some(), is_known, "{origin}");
+        }
+        assert_eq!(
+            Web::default()
+                .allowed_origin(&request_with(header::HOST, "any"))
+                .unwrap(),
+            ANY
+        );
+    }
+}
