@@ -32,9 +32,9 @@ use std::time::Duration;
 use ::archive::Archive;
 use api::{
     auth::Signing,
-    grpc::Web,
     tls::{Side, TlsSettings},
     tracing,
+    web::Web,
 };
 use host::{
     ClusterId, Discovery, InitialMember, ListenSocket, ListenUrl, MemberId, StartError, Url,

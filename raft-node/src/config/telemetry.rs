@@ -1,8 +1,8 @@
 //! The flags for HTTP access, slow-request logging and tracing.
 
 use api::{
-    grpc::Web,
     tracing::{self, Settings},
+    web::Web,
 };
 use host::StartError;
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use api::tls::{Allowed, Shown, Side, TlsSettings, is_served};
+use api::tls::{Allowed, OwnCertificate, Side, TlsSettings, is_supported_suite};
 use host::{Cause, StartError};
 use proto::tls::VERSIONS;
 use rustls::{CipherSuite, SupportedProtocolVersion};
@@ -47,8 +47,8 @@ pub fn terms(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartEr
     );
     let (needs_certificate, authorities) = (values.read(auth, switch)?, file(ca));
     let shown = match given {
-        Some((certificate, key)) => Shown::Files { certificate, key },
-        None if values.read(auto, switch)? => Shown::Made {
+        Some((certificate, key)) => OwnCertificate::Files { certificate, key },
+        None if values.read(auto, switch)? => OwnCertificate::SelfSigned {
             hosts: hosts(values, listen)?,
             years: values.bounded("self-signed-cert-validity", 1, 100)? as u32,
         },
@@ -69,13 +69,13 @@ pub fn terms(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartEr
     }
     Ok(Some(TlsSettings {
         side,
-        shown,
-        shown_when_dialling: match side {
+        certificate: shown,
+        outgoing_certificate: match side {
             Side::Clients => None,
             Side::Peers => pair("peer-client-cert-file", "peer-client-key-file")?,
         },
-        authorities,
-        names_users: needs_certificate && side == Side::Clients,
+        trusted_ca_file: authorities,
+        common_name_is_user: needs_certificate && side == Side::Clients,
         revoked: file(flag("client-crl-file", "peer-crl-file")),
         allowed: allowed(values, side)?,
         checks_address: side == Side::Peers && !values.read("peer-skip-client-san-verification", switch)?,
@@ -136,7 +136,7 @@ fn allowed(values: &Values, side: Side) -> Result<Allowed, StartError> {
     };
     let (names, hosts) = (list(values.text(names_flag)), list(values.text(hosts_flag)));
     match (names.is_empty(), hosts.is_empty()) {
-        (true, true) => Ok(Allowed::Everybody),
+        (true, true) => Ok(Allowed::Any),
         (false, true) => Ok(Allowed::Names(names)),
         (true, false) => Ok(Allowed::Hosts(hosts)),
         (false, false) => Err(bad(&format!(
@@ -169,9 +169,9 @@ fn suites(values: &Values) -> Result<Vec<String>, StartError> {
         };
         let names: Vec<String> = list(text).into_iter().map(of_etcd).collect();
         let exists = |name: &&String| (0..=u16::MAX).any(|id| CipherSuite::from(id).as_str() == Some(name));
-        let refused = match names.iter().find(|name| !is_served(name) && !exists(name)) {
+        let refused = match names.iter().find(|name| !is_supported_suite(name) && !exists(name)) {
             Some(name) => format!("unexpected TLS cipher suite {name:?}"),
-            None if names.is_empty() || names.iter().any(|name| is_served(name)) => return Ok(names),
+            None if names.is_empty() || names.iter().any(|name| is_supported_suite(name)) => return Ok(names),
             None => "none of these TLS cipher suites is safe".to_owned(),
         };
         let served = proto::tls::provider().cipher_suites;

@@ -24,7 +24,7 @@ use std::{
 
 use api::{
     status::SlowHistogram,
-    tracing::{Times, Tracer},
+    tracing::{PhaseTimes, Tracer},
 };
 use host::{data_dir::FormatFile, disks::owed_bytes, state_directory::StateDirectory};
 use kv::{Applied, LogEntry, RocksEngine, Store};
@@ -286,17 +286,17 @@ impl ApplyThread {
             members: self.new_members(),
         };
         self.raft.push_quietly(applied);
-        let times = |index, asked| Times {
+        let times = |index, asked| PhaseTimes {
             index,
-            asked,
+            received: asked,
             synced: self.published.syncs.of(index),
             committed: committed_at,
             applying: began,
             applied: self.applied_at,
-            answered: Instant::now(),
+            responded: Instant::now(),
         };
         for (trace, index, asked) in traced {
-            self.tracer.tell(&trace, &times(index, asked));
+            self.tracer.emit_phases(&trace, &times(index, asked));
         }
         if let Some((since, index)) = oldest.filter(|(since, _)| since.elapsed() >= self.slow.request) {
             self.warn_of_slow(&times(index, Some(since)), since);
@@ -304,7 +304,7 @@ impl ApplyThread {
     }
 
     /// Logs a slow request's latency by phase, with the phase names of its trace.
-    fn warn_of_slow(&self, times: &Times, since: Instant) {
+    fn warn_of_slow(&self, times: &PhaseTimes, since: Instant) {
         let mut took = BTreeMap::new();
         for (phase, from, to) in times.phases() {
             took.insert(phase, (to - from).as_millis() as u64);

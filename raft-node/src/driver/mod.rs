@@ -32,7 +32,7 @@ use std::{
 use api::{
     status::{Status, Timings},
     tracing::Tracer,
-    watchers::Watchers,
+    watch::Watchers,
     work::Work,
 };
 use arc_swap::ArcSwap;

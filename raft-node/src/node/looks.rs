@@ -9,8 +9,8 @@ use std::{
 };
 
 use api::{
-    http::variables,
     metrics::{exposition, process::Process, render},
+    web::http::variables,
 };
 use doctor::{Cluster, Metrics, Status, Told, unix_ms};
 use proto::node::Member;

@@ -7,9 +7,9 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
-    grpc::{ClusterStatus, Identity, Limits, Member},
     mailbox::Mailbox,
-    watchers::Watchers,
+    member::{ClusterStatus, Identity, Limits, Member},
+    watch::Watchers,
 };
 use host::backup::Outgoing;
 use kv::{Response, RocksEngine};
@@ -187,7 +187,7 @@ impl Member for Node {
             && has_no_vote(self.latest().membership(), self.identity.member_id)
     }
 
-    fn is_here(&self, member: u64) -> bool {
+    fn is_reachable(&self, member: u64) -> bool {
         self.peers.connected_for(member).is_some()
     }
 
@@ -200,11 +200,11 @@ impl Member for Node {
         left.unwrap_or(Err(Error::Timeout))
     }
 
-    async fn look(&self) -> Arc<doctor::Cluster> {
+    async fn cluster_overview(&self) -> Arc<doctor::Cluster> {
         self.everyone().await
     }
 
-    async fn usage_of_others(&self, looker: u64, order: Order) -> Vec<TopResponse> {
+    async fn peer_usage(&self, looker: u64, order: Order) -> Vec<TopResponse> {
         self.ask_for_usage(looker, order).await
     }
 

@@ -6,10 +6,10 @@ use std::{
 };
 
 use api::{
-    grpc::Member as _,
-    http::HealthSource,
-    metrics::{ClientBytes, Facts, PeerFacts, RoundTrips, StoreFacts, WatchFacts},
+    member::Member as _,
+    metrics::{ClientBytes, MetricsSnapshot, PeerMetrics, RoundTrips, StoreMetrics, WatchMetrics},
     status::Status,
+    web::http::HealthSource,
 };
 use host::MemberId;
 use proto::{
@@ -75,7 +75,7 @@ impl HealthSource for Source {
         self.0.flags.clone()
     }
 
-    fn facts(&self) -> Facts {
+    fn metrics(&self) -> MetricsSnapshot {
         self.0.facts()
     }
 }
@@ -95,10 +95,10 @@ impl Node {
     }
 
     /// Collects the values of the member's metrics.
-    pub fn facts(&self) -> Facts {
+    pub fn facts(&self) -> MetricsSnapshot {
         let view = self.latest();
         let stats = self.peers.stats();
-        let peers = stats.peers.into_iter().map(|(id, counts)| PeerFacts {
+        let peers = stats.peers.into_iter().map(|(id, counts)| PeerMetrics {
             id,
             connected: counts.connected,
             disconnects: counts.disconnects,
@@ -115,18 +115,18 @@ impl Node {
             snapshot_receives: counts.snapshot_receives,
             snapshot_syncs: counts.snapshot_syncs,
         });
-        Facts {
+        MetricsSnapshot {
             status: self.status(),
             store: self.store(&view),
             peers: peers.collect(),
-            rpcs: self.counters.facts(),
+            rpcs: self.counters.per_rpc(),
             requests: self.counters.requests(),
             work: self.published.work(),
             client_bytes: self.traffic.load().as_ref().map(|traffic| ClientBytes {
                 received: traffic.received_bytes(),
                 sent: traffic.sent_bytes(),
             }),
-            watches: Some(WatchFacts {
+            watches: Some(WatchMetrics {
                 streams: self.published.watchers.streams() as u64,
                 watchers: self.published.watchers.watches() as u64,
             }),
@@ -136,7 +136,7 @@ impl Node {
             certificates: self
                 .certificates
                 .iter()
-                .map(|tls| (tls.side().name(), tls.ends()))
+                .map(|tls| (tls.side().name(), tls.expires_at()))
                 .collect(),
         }
     }
@@ -165,9 +165,9 @@ impl Running {
 }
 
 impl Node {
-    fn store(&self, view: &View) -> StoreFacts {
+    fn store(&self, view: &View) -> StoreMetrics {
         let alarms = view.alarms();
-        StoreFacts {
+        StoreMetrics {
             revision: view.revision(),
             compact_revision: view.compact_revision(),
             keys: view.keys_total(),

@@ -35,8 +35,10 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
-    grpc::{Identity, Limits, RpcCounters, ServerHandle, Traffic},
+    member::{Identity, Limits},
+    rpc::RpcCounters,
     tls::{Handshakes, Tls, TlsSettings},
+    transport::{ServerHandle, Traffic},
 };
 use arc_swap::ArcSwapOption;
 use host::{Cause, StartError, backup::Backups, data_dir::DataDirLock, open_files::Shares};
@@ -288,7 +290,7 @@ impl Certificates {
             ("listen-client-urls", &config.listen_client_urls, &config.client_tls),
             ("listen-peer-urls", &config.listen_peer_urls, &config.peer_tls),
         ] {
-            let asks = terms.as_ref().is_some_and(|terms| terms.authorities.is_some());
+            let asks = terms.as_ref().is_some_and(|terms| terms.trusted_ca_file.is_some());
             if asks && urls.iter().any(|listen| !listen.url.is_tls()) {
                 warn!(logger, "nobody is asked for a certificate at http:// URLs"; "flag" => flag);
             }

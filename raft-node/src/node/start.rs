@@ -12,11 +12,13 @@ use std::{
 
 use api::{
     auth::{Passwords, Tokens},
-    grpc::{CallObservers, Identity, RpcCounters, ServerHandle, Web, serve},
-    http,
+    member::Identity,
+    rpc::{CallObservers, RpcCounters},
     status::Status,
     tls::Listener,
     tracing::Tracer,
+    transport::{ServerHandle, serve},
+    web::{Web, http},
 };
 use arc_swap::ArcSwapOption;
 use host::{

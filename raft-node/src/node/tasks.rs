@@ -116,7 +116,13 @@ async fn publish_member(node: Arc<Node>, publish: PublishMember, listening: Vec<
     let listening: Vec<_> = listening.iter().map(ToString::to_string).collect();
     info!(node.logger, "ready to serve client requests"; "name" => &publish.name,
         "client_urls" => publish.client_urls.join(","), "listening" => listening.join(","));
-    if node.latest().auth().is_enabled() && !node.certificates.peers.as_ref().is_some_and(|tls| tls.knows_others()) {
+    if node.latest().auth().is_enabled()
+        && !node
+            .certificates
+            .peers
+            .as_ref()
+            .is_some_and(|tls| tls.requires_certificate())
+    {
         warn!(
             node.logger,
             "users count for clients only: whoever reaches the peer port can do everything"

@@ -8,8 +8,8 @@ use std::{
 };
 
 use api::{
-    limits::USAGE_ROWS_OF_OTHERS,
-    usage::{self, Looker},
+    limits::USAGE_PEER_ROWS,
+    usage::{self, Subscription},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use prost::Message as _;
@@ -24,7 +24,7 @@ pub const PAGE: &str = "/usage/";
 
 /// The subscribers on other members, each with the time of its last report.
 #[derive(Debug, Default)]
-pub struct Lookers(Mutex<BTreeMap<SubscriberId, (Looker, Instant)>>);
+pub struct Lookers(Mutex<BTreeMap<SubscriberId, (Subscription, Instant)>>);
 
 /// A subscriber's member id, and its number on that member.
 type SubscriberId = (u64, u64);
@@ -35,7 +35,7 @@ impl Lookers {
             .retain(|_, (_, since)| since.elapsed() < limits::LOOKER_SILENCE);
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<SubscriberId, (Looker, Instant)>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<SubscriberId, (Subscription, Instant)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -55,14 +55,14 @@ pub fn page(node: &Node, view: &View, path: &str) -> Option<String> {
     let now = Instant::now();
     let (looker, since) = lookers.entry(asks).or_insert_with(|| {
         (
-            Looker::new(Arc::clone(node.counters.usage()), TopRequest::default()),
+            Subscription::new(Arc::clone(node.counters.usage()), TopRequest::default()),
             now,
         )
     });
     let micros = (now - std::mem::replace(since, now)).as_micros() as u64;
     let lists = looker.take();
     drop(lookers);
-    let told = usage::told(lists, &node.published.watchers, micros, (USAGE_ROWS_OF_OTHERS, order));
+    let told = usage::report(lists, &node.published.watchers, micros, (USAGE_PEER_ROWS, order));
     Some(STANDARD.encode(told.encode_to_vec()))
 }
 

@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use api::tls::{Allowed, Shown};
+use api::tls::{Allowed, OwnCertificate};
 use host::{Cause, StartError};
 use raft_node::config::{Config, LogNote, Parsed};
 use tempfile::TempDir;
@@ -89,13 +89,13 @@ fn tls_settings_are_read_from_two_maps() {
          tls-min-version: TLS1.3\n",
     );
     let (clients, peers) = (config.client_tls.unwrap(), config.peer_tls.unwrap());
-    let shown = Shown::Files {
+    let shown = OwnCertificate::Files {
         certificate: "c".into(),
         key: "k".into(),
     };
-    assert_eq!((clients.shown, clients.names_users), (shown, true));
+    assert_eq!((clients.certificate, clients.common_name_is_user), (shown, true));
     assert_eq!(clients.allowed, Allowed::Names(vec!["x".to_owned(), "y".to_owned()]));
-    assert!(matches!(peers.shown, Shown::Made { .. }) && !peers.checks_address);
+    assert!(matches!(peers.certificate, OwnCertificate::SelfSigned { .. }) && !peers.checks_address);
     assert_eq!(peers.allowed, Allowed::Hosts(vec!["h".to_owned()]));
     assert_eq!((clients.versions.len(), peers.versions.len()), (1, 1));
 }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::grpc::Rpc;
+use api::rpc::Rpc;
 use serde_json::{Value, json};
 use testkit::{
     Cluster, Kind,

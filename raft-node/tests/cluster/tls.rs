@@ -402,7 +402,7 @@ fn insecure_cipher_suites_are_skipped() {
     let log = cluster.member(0).log_text();
     let left_out: Vec<_> = log
         .lines()
-        .filter(|line| line.contains("a cipher suite of etcd is not served"))
+        .filter(|line| line.contains("ignoring unsupported cipher suite"))
         .collect();
     assert_eq!(left_out.len(), 1, "{log}");
     assert!(left_out[0].contains("TLS_RSA_WITH_AES_256_GCM_SHA384"), "{log}");

@@ -127,7 +127,7 @@ fn every_error_is_tested_or_listed_as_pending() {
         .filter(|(path, _)| {
             !path.starts_with("raft-node/tests/rules/")
                 && *path != "proto/src/error.rs"
-                && !path.starts_with("raft-node/api/src/http/")
+                && !path.starts_with("raft-node/api/src/web/http/")
         })
         .map(|(path, text)| {
             if ends_in(path, "rs") && !is_test(path) {

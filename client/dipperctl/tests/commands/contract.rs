@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path, process::Command};
 
 use super::members::{DIPPERCTL, Members, http::ask};
-use api::grpc::Rpc;
+use api::rpc::Rpc;
 use raft_node::config::{Effect, FLAGS};
 
 const COMMANDS: &str = include_str!("contract/commands");
@@ -35,7 +35,7 @@ fn calls(page: &mut String, members: &Members) {
     for rpc in Rpc::ALL.iter().filter(|rpc| !rpc.service().starts_with("dipper.")) {
         // Skip streams, locks and elections: they are supported, and would block. An unsupported RPC returns its
         // reason.
-        let is_unary = !rpc.gives_stream() && rpc.service().starts_with("etcdserverpb.");
+        let is_unary = !rpc.has_response_stream() && rpc.service().starts_with("etcdserverpb.");
         let response = rpc
             .paths()
             .first()

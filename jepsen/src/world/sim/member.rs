@@ -9,7 +9,7 @@ use super::{
     swarm::{MS, US},
     world::{Event, Index, Node, OpId, World, id_of, index_of, tell},
 };
-use api::watchers::Watchers;
+use api::watch::Watchers;
 use kv::{Flush, Store, StoreOptions};
 use proto::node::Membership;
 use replica::{

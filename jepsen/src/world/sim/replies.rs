@@ -24,7 +24,7 @@ pub fn failed(asked: &RequestKind, error: &Error) -> Outcome {
     }
 }
 
-/// Returns `None` if the transaction writes, otherwise whether it is serializable. Mirrors grpc/check.rs.
+/// Returns `None` if the transaction writes, otherwise whether it is serializable. Mirrors services/validate.rs.
 pub fn read_only(txn: &TxnRequest) -> Option<bool> {
     let mut any_state = true;
     for op in txn.success.iter().chain(&txn.failure) {

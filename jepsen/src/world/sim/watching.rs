@@ -1,4 +1,4 @@
-//! Simulated watchers. Each is a stream with one watch, served as in `grpc/watch.rs` with the real watch index and
+//! Simulated watchers. Each is a stream with one watch, served as in `watch/session.rs` with the real watch index and
 //! cursor. Request handling, waiting and the socket are modelled: a stream polls for notifications, and a client whose
 //! member dies resumes on another member.
 
@@ -11,13 +11,7 @@ use crate::{
     history::{Record, Watch, WatchRequest, WatchStep},
     world::messages,
 };
-use api::{
-    grpc::{
-        cursor::{Cursor, requested_range},
-        events_response::Outbox,
-    },
-    watchers::Stream,
-};
+use api::watch::{Cursor, Outbox, Stream, requested_range};
 use prost::Message;
 use proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use std::sync::Arc;
@@ -163,7 +157,7 @@ impl World {
             for _ in open.stream.take_marked() {
                 open.cursor.follow_mark();
             }
-            if !open.cursor.is_behind() || !self.pull(number) {
+            if !open.cursor.is_lagging() || !self.pull(number) {
                 break;
             }
         }
@@ -184,7 +178,7 @@ impl World {
             open.cursor.range(),
             open.cursor.next(),
             PAGE_BYTES,
-            open.cursor.form().prev_kv(),
+            open.cursor.event_options().prev_kv(),
         ) {
             Ok(page) => page,
             Err(compacted) => {
@@ -192,7 +186,7 @@ impl World {
                 return false;
             }
         };
-        let encoded = open.cursor.form().encode(&page, view.revision(), &encodings);
+        let encoded = open.cursor.event_options().encode(&page, view.revision(), &encodings);
         let header = ResponseHeader {
             revision: open.cursor.header_revision(&encoded),
             ..ResponseHeader::default()

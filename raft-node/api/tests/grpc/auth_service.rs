@@ -6,7 +6,8 @@ use crate::{
 };
 use api::{
     auth::{Signing, TOO_MANY, Tokens},
-    grpc::{Member, Rpc},
+    member::Member,
+    rpc::Rpc,
 };
 use bytes::{Buf, BufMut, Bytes};
 use dipper_client::{Client, ConnectOptions, Writes};
@@ -385,7 +386,7 @@ async fn check_matrix(served: &Served, certified: impl IntoIterator<Item = Serve
         change(served, Change::Disable(AuthDisableRequest {}));
         enable_with(served, key);
         let tokens = Tokens::new(&Signing::Simple, ttl).unwrap();
-        tokens.make(served.fake.view().auth(), "root").unwrap()
+        tokens.issue(served.fake.view().auth(), "root").unwrap()
     };
     let forged = with_key(&[8; 32], Duration::from_mins(5));
     // From here on, the token key is the one that `enable` uses.

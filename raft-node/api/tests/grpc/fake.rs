@@ -3,10 +3,12 @@
 
 use api::{
     auth::{Passwords, Signing, Tokens},
-    grpc::{ClusterStatus, Identity, Limits, Member, RpcCounters, ServerHandle, serve},
     mailbox::{Mailbox, Written},
+    member::{ClusterStatus, Identity, Limits, Member},
+    rpc::RpcCounters,
     tls::{Acceptor, Listener},
-    watchers::Watchers,
+    transport::{ServerHandle, serve},
+    watch::Watchers,
 };
 use host::backup::{Backups, Outgoing};
 use kv::{LogEntry, MemoryEngine, Response, Store, StoreOptions, View};
@@ -225,11 +227,11 @@ impl Fake {
 }
 
 impl Member for Fake {
-    async fn look(&self) -> Arc<doctor::Cluster> {
+    async fn cluster_overview(&self) -> Arc<doctor::Cluster> {
         Arc::default()
     }
 
-    async fn usage_of_others(&self, _: u64, _: Order) -> Vec<TopResponse> {
+    async fn peer_usage(&self, _: u64, _: Order) -> Vec<TopResponse> {
         Vec::new()
     }
 
@@ -244,7 +246,7 @@ impl Member for Fake {
         self.is_learner.load(Ordering::SeqCst)
     }
 
-    fn is_here(&self, _: u64) -> bool {
+    fn is_reachable(&self, _: u64) -> bool {
         false
     }
 
@@ -435,7 +437,7 @@ impl Served {
                 }],
                 Vec::new(),
             ),
-            (http, api::grpc::Web::default()),
+            (http, api::web::Web::default()),
             2,
         )
         .unwrap();

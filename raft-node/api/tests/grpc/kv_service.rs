@@ -1,7 +1,7 @@
 //! KV, and the checks, headers and errors that all services share.
 
 use crate::fake::{CLUSTER, OWN, Served, TERM, get, limits, nested, put, refusal, row};
-use api::grpc::{Limits, Rpc};
+use api::{member::Limits, rpc::Rpc};
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use prost::Message;
@@ -207,7 +207,7 @@ async fn write_and_read_only_transactions_are_served() {
     assert_eq!(refusal(kv.txn(read_only).await), row(&Error::Timeout));
     kv.txn(TxnRequest::default()).await.unwrap();
     // As in etcd's metrics, read-only transactions are counted separately.
-    let txn = &served.counters.facts()[Rpc::Txn as usize];
+    let txn = &served.counters.per_rpc()[Rpc::Txn as usize];
     let counts = |took: &[_; 2]| took.each_ref().map(api::histogram::Histogram::<1000, 14>::count);
     assert_eq!(counts(&txn.took), [2, 2]);
     assert_eq!(counts(&served.counters.requests().read_only_txns), [1, 2]);

@@ -4,7 +4,7 @@ use crate::{
     authority::{Authority, Certified},
     fake::{Served, limits},
 };
-use api::tls::{Acceptor, Allowed, Handshakes, Shown, Side, Tls, TlsSettings};
+use api::tls::{Acceptor, Allowed, Handshakes, OwnCertificate, Side, Tls, TlsSettings};
 use hyper_util::rt::TokioIo;
 use proto::tls::{Trust, VERSIONS, certificates, client_config, key, provider, server_name};
 use rustls::ClientConfig;
@@ -34,15 +34,15 @@ impl OverTls {
         let own = authority.certify("member", 1);
         let settings = TlsSettings {
             side: Side::Clients,
-            shown: Shown::Files {
+            certificate: OwnCertificate::Files {
                 certificate: own.certificate,
                 key: own.key,
             },
-            shown_when_dialling: None,
-            authorities: is_mutual.then(|| authority.file()),
-            names_users: is_mutual,
+            outgoing_certificate: None,
+            trusted_ca_file: is_mutual.then(|| authority.file()),
+            common_name_is_user: is_mutual,
             revoked: None,
-            allowed: Allowed::Everybody,
+            allowed: Allowed::Any,
             checks_address: false,
             versions: VERSIONS.to_vec(),
             suites: Vec::new(),

@@ -1,6 +1,6 @@
 //! Checks the RPC table against the protos that clients are generated from.
 
-use api::grpc::Rpc;
+use api::rpc::Rpc;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 

@@ -1,7 +1,7 @@
 //! Tests the Cluster, Maintenance and health services, unsupported RPCs, HTTP/1.1 on the gRPC port, and shutdown.
 
 use crate::fake::{OTHER, OWN, Served, TERM, limits, refusal, row};
-use api::grpc::{Limits, Rpc};
+use api::{member::Limits, rpc::Rpc};
 use proto::{
     Error,
     etcdserverpb::{

@@ -1,7 +1,7 @@
 //! Tests Maintenance.Snapshot over the wire: message contents, learners, and clients that disconnect.
 
 use super::fake::{Served, put};
-use api::grpc::Rpc;
+use api::rpc::Rpc;
 use host::{
     backup::CHECKSUM_BYTES,
     limits::{BACKUP_PIECE_BYTES, BACKUPS_MAX},

@@ -2,7 +2,7 @@
 //! response on the stream instead of waiting.
 
 use crate::fake::{CLUSTER, OWN, Served, TERM, limits, refusal, row};
-use api::grpc::{Limits, Rpc};
+use api::{member::Limits, rpc::Rpc};
 use proto::{
     Error, ReplicatedTxn,
     etcdserverpb::{
@@ -143,7 +143,7 @@ fn compact(served: &Served, revision: i64) {
 }
 
 fn revision(served: &Served) -> i64 {
-    api::grpc::Member::view(&*served.fake).revision()
+    api::member::Member::view(&*served.fake).revision()
 }
 
 fn header_revision(response: &WatchResponse) -> i64 {
@@ -280,7 +280,7 @@ async fn watch_ids_are_assigned_and_invalid_watches_rejected() {
 
 impl Served {
     fn fake_watches(&self) -> usize {
-        api::grpc::Member::watchers(&*self.fake).watches()
+        api::member::Member::watchers(&*self.fake).watches()
     }
 
     async fn wait_for_watches(&self, count: usize) {

@@ -1,7 +1,7 @@
 //! Writes backups: a dedicated thread exports the state in etcd's file format, to a client or to a directory. The
 //! thread never blocks client writes and runs at low CPU priority.
 //!
-//! See `kv::backup` for the file's content, `grpc::snapshot` for the RPC and `node::tasks::backups` for scheduling.
+//! See `kv::backup` for the file's content, `api::services::snapshot` for the RPC and `node::tasks::backups` for scheduling.
 
 mod file;
 mod new_file;

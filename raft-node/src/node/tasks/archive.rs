@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use api::{grpc::Member as _, metrics::BackupFacts};
+use api::{member::Member as _, metrics::BackupMetrics};
 use archive::{Archive, Error, Line};
 use doctor::unix_ms;
 use kv::backup::Gap;
@@ -49,9 +49,9 @@ impl Progress {
     }
 
     /// Returns the metrics, if an archive is configured.
-    pub fn facts(&self) -> Option<BackupFacts> {
+    pub fn facts(&self) -> Option<BackupMetrics> {
         let since = self.behind_since_ms.load(Ordering::Relaxed);
-        self.is_kept.then(|| BackupFacts {
+        self.is_kept.then(|| BackupMetrics {
             age_seconds: if since == 0 {
                 0
             } else {

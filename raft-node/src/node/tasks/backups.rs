@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use api::metrics::BackupFacts;
+use api::metrics::BackupMetrics;
 use host::{
     backup::{Head, Schedule},
     disks::room_beside,
@@ -47,8 +47,8 @@ impl History {
     }
 
     /// Returns the metrics, if scheduled backups are configured.
-    pub fn facts(&self) -> Option<BackupFacts> {
-        self.is_kept.then(|| BackupFacts {
+    pub fn facts(&self) -> Option<BackupMetrics> {
+        self.is_kept.then(|| BackupMetrics {
             age_seconds: self.age_seconds(),
             failures: self.failures.load(Ordering::Relaxed),
         })

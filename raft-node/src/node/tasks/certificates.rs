@@ -23,8 +23,8 @@ pub async fn watch(node: Arc<Node>) {
         drop(spawn_blocking(move || looked.certificates.iter().for_each(|tls| tls.refresh())).await);
         if warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARN_EVERY) {
             for tls in node.certificates.iter() {
-                let left = tls.ends() - seconds_since_1970();
-                if left < api::limits::CERTIFICATE_ENDS_SOON {
+                let left = tls.expires_at() - seconds_since_1970();
+                if left < api::limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS {
                     warn!(node.logger, "a certificate ends soon: replace its files, which are read again by themselves";
                         "side" => tls.side().name(), "hours_left" => left / 3600);
                     warned_at = Some(Instant::now());

@@ -10,9 +10,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use api::grpc::{
-    Caller,
-    membership::{reconfigure, remove},
+use api::{
+    rpc::Caller,
+    services::membership::{reconfigure, remove},
 };
 use host::MemberId;
 use proto::{

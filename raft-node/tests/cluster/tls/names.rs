@@ -75,7 +75,7 @@ fn peers_connect_with_only_a_wildcard_name() {
 fn peer_whose_address_matches_no_certificate_name_is_rejected() {
     let openssl = Openssl::new();
     let cluster = start(&openssl, "*.y.test");
-    let refusal = r#"127.0.0.1 is not among what its certificate names: [] ["*.y.test"]"#;
+    let refusal = r#"127.0.0.1 does not match any name in its certificate: [] ["*.y.test"]"#;
     let began = std::time::Instant::now();
     while !(0..3).all(|i| cluster.member(i).log_text().replace('\\', "").contains(refusal)) {
         assert!(
