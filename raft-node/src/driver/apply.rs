@@ -24,7 +24,7 @@ use std::time::Duration;
 use std::time::Instant;
 
 use api::status::SlowHistogram;
-use api::tracing::Times;
+use api::tracing::PhaseTimes;
 use api::tracing::Tracer;
 use host::data_dir::FormatFile;
 use host::disks::owed_bytes;
@@ -289,17 +289,17 @@ impl ApplyThread {
             members: self.new_members(),
         };
         self.raft.push(applied, Unbounded, Wake::Now(Quiet));
-        let times = |index, submitted| Times {
+        let times = |index, submitted| PhaseTimes {
             index,
-            asked: submitted,
+            received: submitted,
             synced: self.published.fsync_times.of(index),
             committed: committed_at,
             applying: began,
             applied: self.applied_at,
-            answered: Instant::now(),
+            responded: Instant::now(),
         };
         for (trace, index, submitted) in traced {
-            self.tracer.tell(&trace, &times(index, submitted));
+            self.tracer.emit_phases(&trace, &times(index, submitted));
         }
         if let Some((since, index)) = oldest.filter(|(since, _)| since.elapsed() >= self.slow.request) {
             self.log_slow_request(&times(index, Some(since)), since);
@@ -307,7 +307,7 @@ impl ApplyThread {
     }
 
     /// Logs a slow request's latency by phase, with the phase names of its trace.
-    fn log_slow_request(&self, times: &Times, since: Instant) {
+    fn log_slow_request(&self, times: &PhaseTimes, since: Instant) {
         let mut took = BTreeMap::new();
         for (phase, from, to) in times.phases() {
             took.insert(phase, (to - from).as_millis() as u64);

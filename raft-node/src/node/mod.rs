@@ -22,67 +22,53 @@ mod status_samples;
 mod tasks;
 mod usage;
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
+    thread,
+    time::{Duration, Instant},
+};
 
-use api::auth::Passwords;
-use api::auth::Tokens;
-use api::grpc::Identity;
-use api::grpc::Limits;
-use api::grpc::RpcCounters;
-use api::grpc::ServerHandle;
-use api::grpc::Traffic;
-use api::tls::Handshakes;
-use api::tls::Tls;
-use api::tls::TlsSettings;
+use api::{
+    auth::{Passwords, Tokens},
+    member::{Identity, Limits},
+    rpc::RpcCounters,
+    tls::{Handshakes, Tls, TlsSettings},
+    transport::{ServerHandle, Traffic},
+};
 use arc_swap::ArcSwapOption;
-use host::Cause;
-use host::StartError;
-use host::backup::Backups;
-use host::data_dir::DataDirLock;
-use host::open_files::Shares;
+use host::{Cause, StartError, backup::Backups, data_dir::DataDirLock, open_files::Shares};
 use kv::Principal;
 use lookups::Lookups;
-use proto::Error;
-use proto::node::Command;
-use replica::Answer;
-use replica::Input;
-use replica::Time;
-use slog::Logger;
-use slog::info;
-use slog::warn;
+use proto::{Error, node::Command};
+use replica::{Answer, Input, Time};
+use slog::{Logger, info, warn};
 use status_samples::StatusSamples;
 use tasks::integrity;
-use tokio::sync::Semaphore;
-use tokio::sync::SetOnce;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, SetOnce, watch};
 use usage::UsageSubscribers;
 
-use crate::config::Config;
-use crate::driver::Driver;
-use crate::driver::Outcome;
-use crate::driver::Published;
-use crate::driver::RaftInbox;
-use crate::driver::View;
-use crate::driver::Waiter;
-use crate::inbox::Bounded;
-use crate::inbox::Priority::Urgent;
-use crate::inbox::Priority::Weight;
-use crate::inbox::Unbounded;
-use crate::inbox::Wake;
-use crate::limits;
-use crate::peer::PeerNet;
+use crate::{
+    config::Config,
+    driver::{Driver, Outcome, Published, RaftInbox, View, Waiter},
+    inbox::{
+        Bounded,
+        Priority::{Urgent, Weight},
+        Unbounded, Wake,
+    },
+    limits,
+    peer::PeerNet,
+};
 
-pub use self::members::ExitReason;
-pub use self::metrics_source::Progress;
-pub use self::start::Prepared;
-pub use self::start::prepare;
+pub use self::{
+    members::ExitReason,
+    metrics_source::Progress,
+    start::{Prepared, prepare},
+};
 
 /// The member state that request handlers and background tasks share.
 pub struct Node {
@@ -311,7 +297,9 @@ impl Certificates {
             ("listen-client-urls", &config.listen_client_urls, &config.client_tls),
             ("listen-peer-urls", &config.listen_peer_urls, &config.peer_tls),
         ] {
-            let requires_certificate = settings.as_ref().is_some_and(|settings| settings.authorities.is_some());
+            let requires_certificate = settings
+                .as_ref()
+                .is_some_and(|settings| settings.trusted_ca_file.is_some());
             if requires_certificate && urls.iter().any(|listen| !listen.url.is_tls()) {
                 warn!(logger, "nobody is asked for a certificate at http:// URLs"; "flag" => flag);
             }

@@ -9,8 +9,8 @@ use std::{
 };
 
 use api::{
-    http::variables,
     metrics::{exposition, process::Process, render},
+    web::http::variables,
 };
 use doctor::{Cluster, MemberReport, Metrics, Status, unix_ms};
 use proto::node::Member;

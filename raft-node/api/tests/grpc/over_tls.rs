@@ -1,11 +1,11 @@
 //! Test helpers that serve the fake member over TLS and connect to it with client certificates.
 
-use crate::fake::{Served, limits};
-use api::tls::{Acceptor, Allowed, Handshakes, Shown, Side, Tls, TlsSettings};
+use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::Arc, task};
+
+use api::tls::{Acceptor, Allowed, Handshakes, OwnCertificate, Side, Tls, TlsSettings};
 use hyper_util::rt::TokioIo;
 use proto::tls::{Trust, VERSIONS, certificates, client_config, key, provider, server_name};
 use rustls::ClientConfig;
-use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::Arc, task};
 use testkit::ca::{Authority, Certified};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -16,6 +16,8 @@ use tonic::{
     codegen::{Service, http::Uri},
     transport::{Channel, Endpoint},
 };
+
+use crate::fake::{Served, limits};
 
 /// A fake member served over TLS, and the CA that signs its clients' certificates.
 pub struct OverTls {
@@ -32,15 +34,15 @@ impl OverTls {
         let own = authority.certify("member", 1);
         let settings = TlsSettings {
             side: Side::Clients,
-            shown: Shown::Files {
+            certificate: OwnCertificate::Files {
                 certificate: own.certificate,
                 key: own.key,
             },
-            shown_when_dialling: None,
-            authorities: is_mutual.then(|| authority.file()),
-            names_users: is_mutual,
+            outgoing_certificate: None,
+            trusted_ca_file: is_mutual.then(|| authority.file()),
+            common_name_is_user: is_mutual,
             revoked: None,
-            allowed: Allowed::Everybody,
+            allowed: Allowed::Any,
             checks_address: false,
             versions: VERSIONS.to_vec(),
             suites: Vec::new(),
