@@ -44,6 +44,24 @@ impl Archive {
         })
     }
 
+    /// Wraps a store that is already open, such as a simulated one.
+    pub fn with_store(store: Arc<dyn ObjectStore>, name: &str) -> Self {
+        Self {
+            store,
+            name: name.to_owned(),
+        }
+    }
+
+    /// Checks that the storage refuses to create an object twice. Returns [`Error::Unsupported`] if it does not.
+    pub async fn probe(&self) -> Result<(), Error> {
+        let path = Path::from("probe");
+        self.create(&path, Bytes::new()).await?;
+        if self.create(&path, Bytes::new()).await? {
+            return Err(Error::Unsupported(format!("{} ignores conditional writes", self.name)));
+        }
+        Ok(())
+    }
+
     /// Returns the location as it was given.
     pub fn name(&self) -> &str {
         &self.name
@@ -62,17 +80,45 @@ impl Archive {
         }
     }
 
+    /// Reads an object into memory. Returns [`Error::Missing`] if it does not exist.
     pub(crate) async fn read(&self, path: &Path) -> Result<Bytes, Error> {
-        let read = async { self.store.get(path).await?.bytes().await };
-        read.await.map_err(|error| self.failed("read", path, &error))
+        let mut bytes = Vec::new();
+        let append = |chunk: Bytes| {
+            bytes.extend_from_slice(&chunk);
+            Ok(())
+        };
+        self.read_chunks(path, append).await?;
+        Ok(bytes.into())
+    }
+
+    /// Passes an object to `each` in order. Returns [`Error::Missing`] if it does not exist.
+    pub(crate) async fn read_chunks(
+        &self,
+        path: &Path,
+        mut each: impl FnMut(Bytes) -> Result<(), Error> + Send,
+    ) -> Result<(), Error> {
+        let failed = |error| match error {
+            object_store::Error::NotFound { .. } => Error::Missing(format!("{path} is missing from {}", self.name)),
+            error => self.failed("read", path, &error),
+        };
+        let mut chunks = self.store.get(path).await.map_err(failed)?.into_stream();
+        while let Some(chunk) = chunks.try_next().await.map_err(failed)? {
+            each(chunk)?;
+        }
+        Ok(())
+    }
+
+    /// Returns an object's size and modification time, or `None` if it does not exist.
+    pub(crate) async fn head(&self, path: &Path) -> Result<Option<ObjectMeta>, Error> {
+        match self.store.head(path).await {
+            Ok(object) => Ok(Some(object)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed("read", path, &error)),
+        }
     }
 
     pub(crate) async fn exists(&self, path: &Path) -> Result<bool, Error> {
-        match self.store.head(path).await {
-            Ok(_) => Ok(true),
-            Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.failed("read", path, &error)),
-        }
+        Ok(self.head(path).await?.is_some())
     }
 
     /// Lists the objects under `prefix`, sorted by name, starting after `offset` if given.
