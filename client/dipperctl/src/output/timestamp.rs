@@ -1,18 +1,31 @@
 //! Parses and formats timestamps. Times are UTC unless a zone is given.
+//!
+//! Every time on the command line selects a past state, so the future and ambiguous input are refused. Unix seconds,
+//! durations and IANA zone names are handled here. Dates and clock times go to `parse_datetime`, which implements the
+//! grammar of `date --date`, after the inputs that it would misread have been refused.
 
-use jiff::{Timestamp, tz::TimeZone};
+use jiff::{
+    SignedDuration, Span, Timestamp, ZonedDateTime,
+    tz::{AmbiguousOffset, Offset, TimeZone, TimeZoneDatabase},
+};
 use parse_datetime::parse_datetime_at_date;
 
-/// Parses `10 minutes ago`, `2026-12-20 10:00:00Z`, or anything else that `date --date` accepts, into Unix
+const TEXT_BYTES_MAX: usize = 200;
+const INVALID: &str =
+    "is not a valid time: try \"10m ago\", \"2026-12-20 10:00:00Z\" or \"2026-12-20 18:00 Asia/Shanghai\"";
+
+/// Parses a past time, such as `10m`, `1 hour ago`, `1766224800` or `2026-12-20 10:00 Asia/Shanghai`, into Unix
 /// milliseconds.
 pub fn parse(text: &str) -> Result<u64, String> {
-    let now = Timestamp::now().to_zoned_datetime(TimeZone::UTC);
-    let example = "try \"10 minutes ago\" or \"2026-12-20 10:00:00Z\"";
-    // The parser fills in omitted fields from the current time, so it would accept an empty string.
-    let given = Some(text).filter(|text| !text.trim().is_empty());
-    let time = given.and_then(|text| parse_datetime_at_date(now, text).ok()?.into_zoned());
-    let time = time.ok_or_else(|| format!("{text:?} is not a valid time: {example}"))?;
-    u64::try_from(time.timestamp().as_millisecond()).map_err(|_| format!("{text:?} is before 1970"))
+    parse_at(text, Timestamp::now())
+}
+
+/// Returns whether the meaning of `text` depends on when it is parsed, as that of `10m` or `yesterday` does.
+pub fn is_relative(text: &str) -> bool {
+    let now = Timestamp::now();
+    // More than a year, so that a date without a year counts too.
+    let later = now + SignedDuration::from_hours(400 * 24);
+    interpret(text, now) != interpret(text, later)
 }
 
 /// Formats Unix milliseconds as `2026-12-20T10:00:00.123Z`.
@@ -23,13 +36,219 @@ pub fn format(ms: u64) -> String {
     time.map_or_else(|| format!("{ms} ms after 1970"), |time| format!("{time:.3}"))
 }
 
+fn parse_at(text: &str, now: Timestamp) -> Result<u64, String> {
+    if text.len() > TEXT_BYTES_MAX {
+        return Err(format!("a text of more than {TEXT_BYTES_MAX} bytes {INVALID}"));
+    }
+    let time = interpret(text, now).map_err(|reason| format!("{text:?} {reason}"))?;
+    if time > now {
+        return Err(format!(
+            "{text:?} is in the future: it means {time:.3}, and this host's clock shows {now:.3}. Times are UTC unless \
+             a zone such as +08:00 or Asia/Shanghai follows, and a past duration is written \"10 minutes ago\""
+        ));
+    }
+    u64::try_from(time.as_millisecond()).map_err(|_| format!("{text:?} is before 1970"))
+}
+
+/// Returns the instant that `text` names. An error is the rest of a sentence that starts with the quoted text.
+fn interpret(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    let (text, zone) = split_zone(text.trim())?;
+    // The date parser fills in omitted fields from the current time, so it would accept an empty string.
+    if !text.contains(|char: char| char.is_ascii_alphanumeric()) {
+        return Err(INVALID.to_owned());
+    }
+    if let Some(time) = unix_seconds(&text).or_else(|| duration_before(&text, now)) {
+        return time;
+    }
+    refuse_ambiguous_words(&text.to_ascii_lowercase())?;
+    match zone {
+        Some(zone) => date_in_zone(&text, &zone, now),
+        None => Ok(date(&text, now.to_zoned_datetime(TimeZone::UTC))?.timestamp()),
+    }
+}
+
+/// Removes a zone name, written as `Asia/Shanghai` or as a leading `TZ="Asia/Shanghai"`, and looks it up.
+fn split_zone(text: &str) -> Result<(String, Option<TimeZone>), String> {
+    // The bundled database serves hosts that have none, such as minimal containers.
+    let find = |name: &str| TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name));
+    let unknown = |name: &str| format!("has an unknown time zone, {name:?}: use a name such as Asia/Shanghai");
+    if let Some((rule, rest)) = text.strip_prefix("TZ=\"").and_then(|rest| rest.split_once('"')) {
+        // The date parser would take an unknown name for UTC.
+        let name = Some(rule.trim_start_matches(':')).filter(|name| !name.is_empty());
+        let zone = find(name.unwrap_or("UTC")).or_else(|_| TimeZone::posix(rule));
+        return Ok((rest.trim().to_owned(), Some(zone.map_err(|_| unknown(rule))?)));
+    }
+    let is_zone = |word: &&str| word.contains('/') && word.starts_with(|char: char| char.is_ascii_alphabetic());
+    let (zones, rest): (Vec<_>, Vec<_>) = text.split_whitespace().partition(is_zone);
+    match zones[..] {
+        [] => Ok((text.to_owned(), None)),
+        [name] => Ok((rest.join(" "), Some(find(name).map_err(|_| unknown(name))?))),
+        _ => Err("has more than one time zone".to_owned()),
+    }
+}
+
+/// Parses `1766224800` or `@1766224800.5`. Returns `None` if `text` is not a number, or is a date such as `20251220`.
+fn unix_seconds(text: &str) -> Option<Result<Timestamp, String>> {
+    let number = text.strip_prefix(['@', '-', '+']).unwrap_or(text);
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_digits(whole) || !is_digits(fraction) || (text == whole && whole.len() == 8) {
+        return None;
+    }
+    if whole.len() > 11 {
+        let (seconds, rest) = whole.split_at(10);
+        return Some(Err(format!(
+            "is too large for Unix seconds: if it counts milliseconds or a smaller unit, write @{seconds}.{rest}"
+        )));
+    }
+    if !text.starts_with('@') && (text != number || whole.len() < 9) {
+        return Some(Err(format!(
+            "is ambiguous: add a unit, as in {whole}m, or write a clock time as 10:00. A revision has its own flag"
+        )));
+    }
+    let nanoseconds = format!("{fraction:0<9.9}").parse().ok()?;
+    Some(Timestamp::new(whole.parse().ok()?, nanoseconds).map_err(|_| INVALID.to_owned()))
+}
+
+/// Parses `10m`, `-1h30m` or `1 hour 10 minutes ago`. Returns `None` if `text` is not a duration.
+fn duration_before(text: &str, now: Timestamp) -> Option<Result<Timestamp, String>> {
+    let lower = text.to_ascii_lowercase();
+    let unsigned = lower.strip_prefix('-').unwrap_or(&lower);
+    let terms = unsigned.strip_suffix("ago").unwrap_or(unsigned);
+    let (has_minus, has_ago) = (unsigned.len() < lower.len(), terms.len() < unsigned.len());
+    let (mut rest, mut months, mut seconds, mut is_compact) = (terms.trim(), 0.0, 0.0, true);
+    loop {
+        let (number, after) = match rest.strip_prefix("a ").or_else(|| rest.strip_prefix("an ")) {
+            Some(after) => ("1", &rest[rest.len() - after.len() - 1..]),
+            None => split_while(rest, |char| char.is_ascii_digit() || char == '.'),
+        };
+        is_compact &= !after.starts_with(char::is_whitespace);
+        let (name, after) = split_while(after.trim_start(), |char| char.is_ascii_alphabetic());
+        let count: f64 = number.parse().ok()?;
+        match unit(name)? {
+            Unit::Seconds(length) => seconds += count * length,
+            Unit::Months(length) => months += count * length,
+        }
+        rest = after.trim_start_matches([' ', ',']);
+        rest = rest.strip_prefix("and ").unwrap_or(rest);
+        if rest.is_empty() {
+            break;
+        }
+    }
+    if has_minus && has_ago {
+        return Some(Err("is ambiguous: use either \"-\" or \"ago\"".to_owned()));
+    }
+    if text
+        .split(|char: char| !char.is_ascii_alphabetic())
+        .any(|word| word == "M")
+    {
+        return Some(Err("is ambiguous: write m for minutes, or \"months\"".to_owned()));
+    }
+    // `date` reads "10 minutes" as a time in the future.
+    let sign = if has_minus || has_ago || is_compact { -1.0 } else { 1.0 };
+    Some(shift(now, sign * months, sign * seconds).ok_or_else(|| INVALID.to_owned()))
+}
+
+fn split_while(text: &str, is_wanted: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|char| !is_wanted(char)).unwrap_or(text.len()))
+}
+
+/// The length of a unit of time. Months vary in length, so they are counted on the calendar.
+enum Unit {
+    Seconds(f64),
+    Months(f64),
+}
+
+fn unit(name: &str) -> Option<Unit> {
+    Some(match name {
+        "ms" => Unit::Seconds(0.001),
+        "s" | "sec" | "secs" | "second" | "seconds" => Unit::Seconds(1.0),
+        "m" | "min" | "mins" | "minute" | "minutes" => Unit::Seconds(60.0),
+        "h" | "hr" | "hrs" | "hour" | "hours" => Unit::Seconds(3_600.0),
+        "d" | "day" | "days" => Unit::Seconds(86_400.0),
+        "w" | "week" | "weeks" => Unit::Seconds(604_800.0),
+        "month" | "months" => Unit::Months(1.0),
+        "y" | "year" | "years" => Unit::Months(12.0),
+        _ => return None,
+    })
+}
+
+/// Returns `None` for a fraction of a month and on overflow.
+fn shift(now: Timestamp, months: f64, seconds: f64) -> Option<Timestamp> {
+    let months = Span::new().try_months(months.to_string().parse::<i64>().ok()?).ok()?;
+    let day = now.to_zoned_datetime(TimeZone::UTC).checked_add(months).ok()?;
+    let duration = SignedDuration::try_from_secs_f64(seconds).ok()?;
+    day.timestamp().checked_add(duration).ok()
+}
+
+/// Refuses lowercase text that the date parser accepts with a meaning that the user is unlikely to intend.
+fn refuse_ambiguous_words(text: &str) -> Result<(), String> {
+    let text = text.replace("a.m.", "am").replace("p.m.", "pm");
+    let words: Vec<_> = text.split(|char: char| !char.is_ascii_alphabetic()).collect();
+    // Any other single letter is a military time zone: "yesterday 10h" would be 10:00 at UTC+8.
+    if words.iter().any(|word| word.len() == 1 && !["t", "z"].contains(word)) || words.ends_with(&["t"]) {
+        return Err(INVALID.to_owned());
+    }
+    if words.iter().any(|word| ["cst", "ist"].contains(word)) {
+        let advice = "use an offset such as +08:00, or a name such as Asia/Shanghai or America/Chicago";
+        return Err(format!(
+            "is ambiguous, because several time zones share that abbreviation: {advice}"
+        ));
+    }
+    // The date parser applies "ago" only to the term before it.
+    let agos = words.iter().filter(|word| **word == "ago").count();
+    if agos > 0 && words.iter().filter(|word| unit(word).is_some()).count() > agos {
+        return Err("is ambiguous: give either a date or a duration".to_owned());
+    }
+    Ok(())
+}
+
+fn date(text: &str, now: ZonedDateTime) -> Result<ZonedDateTime, String> {
+    let parsed = parse_datetime_at_date(now, text).ok();
+    parsed
+        .and_then(parse_datetime::ParsedDateTime::into_zoned)
+        .ok_or_else(|| INVALID.to_owned())
+}
+
+/// Parses a wall-clock time of `zone`, refusing one that a clock change skips or repeats.
+fn date_in_zone(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Timestamp, String> {
+    // A fixed offset keeps the date parser from resolving a clock change. No text can name an offset of 1 second, so
+    // any other offset in the result comes from the text.
+    let marker = Offset::from_seconds(1).expect("1 second is a valid offset");
+    let wall_clock = zone.to_datetime(now).to_zoned_datetime(TimeZone::fixed(marker));
+    let parsed = date(text, wall_clock.map_err(|_| INVALID)?)?;
+    if parsed.offset() != marker {
+        let agrees = zone.to_offset(parsed.timestamp()) == parsed.offset();
+        let conflict = || "has an offset that contradicts its time zone".to_owned();
+        return agrees.then(|| parsed.timestamp()).ok_or_else(conflict);
+    }
+    let time = zone.to_ambiguous_timestamp(parsed.datetime());
+    match time.offset() {
+        AmbiguousOffset::Unambiguous { .. } => time.unambiguous().map_err(|_| INVALID.to_owned()),
+        AmbiguousOffset::Gap { before, after } => Err(format!(
+            "does not exist: clocks skipped it when the offset changed from {before} to {after}"
+        )),
+        AmbiguousOffset::Fold { before, after } => Err(format!(
+            "is ambiguous: clocks showed it twice. Add the offset {before} for the first, or {after} for the second"
+        )),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    /// 2025-12-20T10:00:00Z.
+    const TEN: u64 = 1_766_224_800_000;
+
+    fn parse_at_ten(text: &str) -> Result<u64, String> {
+        parse_at(text, Timestamp::from_millisecond(TEN as i64).unwrap())
+    }
 
     #[test]
     fn time_zone_defaults_to_utc() {
-        let ten = 1_766_224_800_000;
         for text in [
             "2025-12-20 10:00:00",
             "2025-12-20 10:00:00Z",
@@ -38,17 +257,87 @@ mod tests {
             "2025-12-20 05:00 EST",
             " 2025-12-20 10:00\r\n",
             "@1766224800",
+            "1766224800",
+            "20251220 10:00",
+            "Sat Dec 20 10:00:00 UTC 2025",
+            "2025-12-20 18:00 Asia/Shanghai",
+            "2025-12-20 18:00 +08:00 Asia/Shanghai",
+            "TZ=\"Asia/Shanghai\" 2025-12-20 18:00",
+            "TZ=\"CST-8\" 2025-12-20 18:00",
         ] {
-            assert_eq!(parse(text), Ok(ten), "{text}");
+            assert_eq!(parse(text), Ok(TEN), "{text}");
+            assert!(!is_relative(text), "{text}");
         }
-        assert_eq!(format(ten + 7), "2025-12-20T10:00:00.007Z");
+        assert_eq!(parse("@1766224800.007"), Ok(TEN + 7));
+        assert_eq!(format(TEN + 7), "2025-12-20T10:00:00.007Z");
     }
 
     #[test]
     fn rejects_invalid_times() {
-        for text in ["", " ", "soon", "1969-12-31", "2025-13-01"] {
+        for text in ["", " ", "soon", "1969-12-31", "2025-13-01", "Asia/Shanghai", "ago", "-"] {
             assert!(parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn relative_times_count_back() {
+        for (text, minutes) in [
+            ("now", 0),
+            ("10m", 10),
+            ("-10m", 10),
+            ("10m ago", 10),
+            ("-10 minutes", 10),
+            ("600s", 10),
+            ("1h ago", 60),
+            ("an hour ago", 60),
+            ("1h30m", 90),
+            ("1.5h", 90),
+            ("1 hour 10 minutes ago", 70),
+            ("1 Hour and 10 Minutes ago", 70),
+            ("1 hour ago 10 minutes ago", 70),
+            ("09:00", 60),
+            ("17:00 Asia/Shanghai", 60),
+            ("yesterday", 24 * 60),
+            ("2 days ago 09:00", 49 * 60),
+            ("1 month ago", 30 * 24 * 60),
+        ] {
+            assert_eq!(parse_at_ten(text), Ok(TEN - minutes * 60_000), "{text}");
+            assert!(is_relative(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn refuses_future_and_ambiguous_times() {
+        for (text, reason) in [
+            ("10 minutes", "in the future: it means 2025-12-20T10:10:00.000Z"),
+            ("2025-12-20 18:00", "in the future: it means 2025-12-20T18:00:00.000Z"),
+            ("tomorrow", "in the future"),
+            ("+10m", "not a valid time"),
+            ("yesterday 10h", "not a valid time"),
+            ("99999999999999999999999d", "not a valid time"),
+            ("9", "ambiguous"),
+            ("-10", "ambiguous"),
+            ("10M", "ambiguous"),
+            ("-10m ago", "ambiguous"),
+            ("yesterday 1 hour 10 minutes ago", "ambiguous"),
+            ("2025-12-19 10:00 CST", "ambiguous"),
+            ("1766224800123", "write @1766224800.123"),
+            ("2025-03-30 02:30 Europe/Berlin", "does not exist"),
+            ("2025-10-26 02:30 Europe/Berlin", "twice"),
+            ("2025-12-19 10:00Z Asia/Shanghai", "contradicts"),
+            ("2025-12-19 10:00 Asia/Shanghia", "unknown time zone"),
+            ("TZ=\"Asia/Shanghia\" 2025-12-19 10:00", "unknown time zone"),
+        ] {
+            let error = parse_at_ten(text).expect_err(text);
+            assert!(error.contains(reason), "{error}");
+        }
+        let second = parse_at_ten("2025-10-26 02:30 +01 Europe/Berlin").unwrap();
+        assert_eq!(format(second), "2025-10-26T01:30:00.000Z");
+    }
+
+    #[test]
+    fn time_zone_database_is_bundled() {
+        assert!(TimeZoneDatabase::bundled().get("Asia/Shanghai").is_ok());
     }
 
     #[test]
@@ -57,5 +346,27 @@ mod tests {
         let ago = |text| Timestamp::now().as_millisecond() as u64 - parse(text).expect("a valid time");
         assert!((600_000..601_000).contains(&ago("10 minutes ago")));
         assert!(ago("now") < 1_000);
+    }
+
+    proptest! {
+        #[test]
+        fn formatted_times_round_trip(ms in 0..=TEN) {
+            prop_assert_eq!(parse_at_ten(&format(ms)), Ok(ms));
+            prop_assert_eq!(parse_at_ten(&format!("@{}.{:03}", ms / 1000, ms % 1000)), Ok(ms));
+        }
+
+        #[test]
+        fn all_terms_of_a_duration_count_back(hours in 0..9_999_u64, minutes in 0..9_999_u64) {
+            let expected = Ok(TEN - (hours * 60 + minutes) * 60_000);
+            prop_assert_eq!(&parse_at_ten(&format!("{hours}h{minutes}m")), &expected);
+            prop_assert_eq!(&parse_at_ten(&format!("{hours} hours {minutes} minutes ago")), &expected);
+        }
+
+        #[test]
+        fn no_text_panics_or_yields_the_future(
+            text in r#"([0-9]{1,14}|[-+@.:, "TZ=]|[a-z]|an? |ago|hours|months|now|Asia/Tokyo|2025-10-26|\PC){0,8}"#
+        ) {
+            prop_assert!(parse_at_ten(&text).unwrap_or(0) <= TEN);
+        }
     }
 }
