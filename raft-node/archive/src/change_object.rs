@@ -3,25 +3,98 @@
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
 use prost::Message;
-use proto::node::{Piece, Place};
+use proto::node::{ArchivedEntry, ArchiverState, Journal, Piece, Place};
 
-/// Encodes an object. Returns its bytes, which end with the checksum, and the checksum itself.
-pub fn encode(object: &Piece) -> (Bytes, Bytes) {
-    let mut bytes = object.encode_to_vec();
+/// Encodes a message. Returns its bytes, which end with the checksum, and the checksum itself.
+pub fn encode(message: &impl Message) -> (Bytes, Bytes) {
+    let mut bytes = message.encode_to_vec();
     let checksum = digest(&SHA256, &bytes);
     bytes.extend_from_slice(checksum.as_ref());
     (bytes.into(), Bytes::copy_from_slice(checksum.as_ref()))
 }
 
-/// Verifies and decodes an object. Returns it with its checksum, or `None` if it is corrupt.
-pub fn decode(mut bytes: Bytes) -> Option<(Piece, Bytes)> {
+/// Verifies and decodes a message. Returns it with its checksum, or `None` if it is corrupt.
+pub fn decode<M: Message + Default>(mut bytes: Bytes) -> Option<(M, Bytes)> {
     let checksum = bytes.split_off(bytes.len().checked_sub(SHA256_OUTPUT_LEN)?);
     let is_intact = digest(&SHA256, &bytes).as_ref() == checksum;
-    let object = is_intact.then(|| Piece::decode(bytes).ok()).flatten()?;
-    Some((object, checksum))
+    let message = is_intact.then(|| M::decode(bytes).ok()).flatten()?;
+    Some((message, checksum))
 }
 
-/// Returns the position at which an object ends.
-pub fn end(object: &Piece) -> Option<Place> {
-    object.entries.last().map_or(object.from, |entry| entry.place)
+/// Returns the digest by which a member recognizes an archived entry as part of its own history.
+pub fn journal_digest(journal: &Journal) -> Bytes {
+    encode(journal).1
+}
+
+/// Returns the timestamp of an entry, or 0 if its leader recorded none.
+pub fn time_ms(entry: &ArchivedEntry) -> u64 {
+    entry.journal.as_ref().map_or(0, |journal| journal.time_ms)
+}
+
+/// Moves the end of `state` to `entry`.
+pub fn advance(state: &mut ArchiverState, entry: &ArchivedEntry) {
+    state.to = entry.place;
+    state.journal_digest = entry.journal.as_ref().map(journal_digest).unwrap_or_default();
+    state.last_change_ms = time_ms(entry);
+}
+
+/// A change object whose checksum is correct.
+#[derive(Clone, Debug)]
+pub struct ChangeObject {
+    pub piece: Piece,
+    pub checksum: Bytes,
+    /// Size in the storage.
+    pub bytes: u64,
+}
+
+impl ChangeObject {
+    /// Returns the position before the first entry.
+    pub fn from(&self) -> Place {
+        self.piece.from.unwrap_or_default()
+    }
+
+    /// Returns the position after the last entry.
+    pub fn to(&self) -> Place {
+        let recorded = self.piece.state.as_ref().and_then(|state| state.to);
+        let last_entry = || self.piece.entries.last()?.place;
+        recorded.or_else(last_entry).unwrap_or(self.from())
+    }
+
+    /// Returns the archiver's state. For the first archive format, returns the part that the entries imply.
+    pub fn state(&self) -> ArchiverState {
+        self.piece.state.clone().unwrap_or_else(|| {
+            let mut state = ArchiverState {
+                to: self.piece.from,
+                ..ArchiverState::default()
+            };
+            if let Some(entry) = self.piece.entries.last() {
+                advance(&mut state, entry);
+            }
+            state
+        })
+    }
+
+    /// Returns whether this object directly continues `previous`.
+    pub fn follows(&self, previous: &Link) -> bool {
+        self.piece.before == previous.checksum && self.from() == previous.to
+    }
+
+    pub fn link(&self) -> Link {
+        Link {
+            checksum: self.checksum.clone(),
+            to: self.to(),
+        }
+    }
+}
+
+/// The fields of an object that its successor repeats.
+#[derive(Clone, Debug)]
+pub struct Link {
+    checksum: Bytes,
+    to: Place,
+}
+
+/// Returns the newest time that the objects up to the one with `state` can restore.
+pub fn newest_ms(state: &ArchiverState) -> u64 {
+    state.complete_ms.max(state.last_change_ms)
 }

@@ -2,34 +2,57 @@
 //! bucket.
 //!
 //! ```text
-//!   <cluster id>/changes/00000000000000000017              the changes of some entries, in log order
-//!   <cluster id>/snapshots/00000000000000000015-...db      a snapshot in etcd's format, continued by 15, 16, ...
+//!   <timeline>/claim, <timeline>/owners/...             the data directories whose history this is
+//!   <timeline>/changes/00000000000000000017             the changes of some entries, in log order, or a heartbeat
+//!   <timeline>/snapshots/00000000000000000015-...db     a snapshot in etcd's format, continued by 15, 16, ...
 //! ```
 //! Objects are immutable. If two members both act as leader, one finds the next number taken and continues after it.
 //! Both would have archived the same changes, because entries are identical on all members. Each object holds the
-//! checksum of its predecessor. A skipped number marks a gap: those changes were compacted before they could be
-//! archived.
+//! checksum of its predecessor and the archiver's whole state, so a restart or an election loses nothing. A skipped
+//! number marks a gap, after which a snapshot starts a new span.
 //!
-//! `kv::backup` defines the changes, and the server decides when to write them.
+//! | side | modules |
+//! |---|---|
+//! | writing | `archiver` decides; `ownership` finds the timeline, `head` its end; `snapshots`, `retention`, `health` |
+//! | reading | `target` and `time_search` select a position, `replay` reads up to it; `spans`, `tail` |
+//! | both | `timeline`, `change_object`, `names`, `encryption`, `storage` |
+//!
+//! `kv::backup` defines the changes. The server provides them through [`Source`].
 
+mod archiver;
 mod change_object;
+mod encryption;
 mod error;
+mod head;
+mod health;
 mod names;
-mod reader;
+mod ownership;
+mod replay;
+mod retention;
+#[cfg(test)]
+mod simulation;
 mod snapshots;
+mod source;
 mod spans;
 mod storage;
 mod tail;
+mod target;
 #[cfg(test)]
 mod tests;
-mod writer;
+mod time_search;
+mod timeline;
 
 pub use self::{
+    archiver::{Archiver, HEARTBEAT_INTERVAL, Settings},
+    encryption::{Encryptor, Identities, KeyKind, KeyPair, Recipients, is_encrypted},
     error::Error,
-    reader::{Changes, Until},
-    snapshots::{Snapshot, Upload},
+    health::{Health, Restorable},
+    replay::{Changes, Entries},
+    snapshots::Snapshot,
+    source::{Clock, Compacted, Event, Export, Incarnation, Source},
     spans::Span,
     storage::Archive,
     tail::Tail,
-    writer::ChangeWriter,
+    target::{Target, Until},
+    timeline::Timeline,
 };

@@ -3,18 +3,40 @@
 use object_store::path::Path;
 use proto::node::Place;
 
-/// Returns the prefix of a cluster's change objects.
-pub fn changes(cluster: u64) -> Path {
-    Path::from(format!("{cluster:016x}/changes"))
+use crate::Incarnation;
+
+/// Returns the prefix of a timeline's change objects.
+pub fn changes(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/changes"))
 }
 
 /// Returns the path of one change object.
-pub fn change_object(cluster: u64, number: u64) -> Path {
-    Path::from(format!("{cluster:016x}/changes/{number:020}"))
+pub fn change_object(timeline: u64, number: u64) -> Path {
+    Path::from(format!("{timeline:016x}/changes/{number:020}"))
 }
 
-pub fn snapshots(cluster: u64) -> Path {
-    Path::from(format!("{cluster:016x}/snapshots"))
+pub fn snapshots(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/snapshots"))
+}
+
+pub fn snapshot(timeline: u64, file_name: &str) -> Path {
+    Path::from(format!("{timeline:016x}/snapshots/{file_name}"))
+}
+
+pub fn claim(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/claim"))
+}
+
+pub fn owners(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/owners"))
+}
+
+pub fn owner(timeline: u64, owner: &Incarnation) -> Path {
+    Path::from(format!("{timeline:016x}/owners/{:032x}", u128::from_be_bytes(*owner)))
+}
+
+pub fn parse_owner(path: &Path) -> Option<Incarnation> {
+    Some(u128::from_str_radix(path.filename()?, 16).ok()?.to_be_bytes())
 }
 
 /// The fields of a snapshot's name. The changes after the snapshot are in the objects from `number` on.
@@ -24,24 +46,30 @@ pub struct SnapshotName {
     pub position: Place,
     /// Start time of the snapshot, in Unix milliseconds.
     pub time_ms: u64,
+    /// The timeline's `elapsed_ms` at that time. 0 in the first archive format.
+    pub elapsed_ms: u64,
+    pub is_encrypted: bool,
 }
 
 impl SnapshotName {
-    /// Returns the snapshot's path. `random` distinguishes snapshots that started at the same time.
-    pub fn path(&self, cluster: u64, random: u32) -> Path {
+    /// Returns the file name. `writer` distinguishes snapshots that two members started at the same time.
+    ///
+    /// The first archive format ignores the fifth field, so earlier releases can read the name.
+    pub fn file_name(&self, writer: u32) -> String {
         let Self {
             number,
-            position,
+            position: Place { revision, index },
             time_ms,
+            elapsed_ms,
+            is_encrypted,
         } = self;
-        let Place { revision, index } = position;
-        Path::from(format!(
-            "{cluster:016x}/snapshots/{number:020}-{revision}-{index}-{time_ms}-{random:08x}.db"
-        ))
+        let suffix = if *is_encrypted { ".age" } else { "" };
+        format!("{number:020}-{revision}-{index}-{time_ms}-{writer:08x}_{elapsed_ms}.db{suffix}")
     }
 
-    pub fn parse(path: &Path) -> Option<Self> {
-        let mut parts = path.filename()?.strip_suffix(".db")?.split('-');
+    pub fn parse(file_name: &str) -> Option<Self> {
+        let encrypted = file_name.strip_suffix(".age");
+        let mut parts = encrypted.unwrap_or(file_name).strip_suffix(".db")?.split('-');
         let name = Self {
             number: parts.next()?.parse().ok()?,
             position: Place {
@@ -49,8 +77,13 @@ impl SnapshotName {
                 index: parts.next()?.parse().ok()?,
             },
             time_ms: parts.next()?.parse().ok()?,
+            elapsed_ms: match parts.next()?.split_once('_') {
+                Some((_, elapsed)) => elapsed.parse().ok()?,
+                None => 0,
+            },
+            is_encrypted: encrypted.is_some(),
         };
-        (parts.count() == 1).then_some(name)
+        parts.next().is_none().then_some(name)
     }
 }
 
@@ -59,8 +92,8 @@ pub fn number(path: &Path) -> Option<u64> {
     path.filename()?.parse().ok()
 }
 
-/// Parses the cluster ID from a directory name.
-pub fn cluster(name: &str) -> Option<u64> {
+/// Parses the timeline ID from a directory name.
+pub fn timeline(name: &str) -> Option<u64> {
     (name.len() == 16).then(|| u64::from_str_radix(name, 16).ok())?
 }
 
@@ -70,26 +103,33 @@ mod tests {
 
     #[test]
     fn names_round_trip() {
-        let name = SnapshotName {
+        let mut name = SnapshotName {
             number: 7,
             position: Place {
                 revision: 12,
                 index: 34,
             },
             time_ms: 56,
+            elapsed_ms: 0,
+            is_encrypted: false,
         };
-        let path = name.path(0xab, 9);
-        assert_eq!(SnapshotName::parse(&path), Some(name));
+        let first_format = "00000000000000000007-12-34-56-00000009.db";
+        assert_eq!(SnapshotName::parse(first_format), Some(name));
+        name.elapsed_ms = 78;
+        assert_eq!(SnapshotName::parse(&name.file_name(9)), Some(name));
+        name.is_encrypted = true;
+        assert_eq!(SnapshotName::parse(&name.file_name(9)), Some(name));
         assert_eq!(number(&change_object(0xab, 7)), Some(7));
+        assert_eq!(parse_owner(&owner(0xab, &[3; 16])), Some([3; 16]));
         for other in [
             "00000000000000000007-12-34-56-00000009.db.part",
             "7-1-2.db",
             "a-1-2-3-4.db",
             "notes",
         ] {
-            assert_eq!(SnapshotName::parse(&Path::from(other)), None, "{other}");
+            assert_eq!(SnapshotName::parse(other), None, "{other}");
         }
-        assert_eq!(cluster("00000000000000ab"), Some(0xab));
-        assert_eq!(cluster("lost+found"), None);
+        assert_eq!(timeline("00000000000000ab"), Some(0xab));
+        assert_eq!(timeline("lost+found"), None);
     }
 }

@@ -1,15 +1,19 @@
-//! Lists the time ranges that can be restored from an archive.
+//! Lists the time ranges that can be restored from a timeline.
+//!
+//! This takes a few requests per snapshot. It finds the gaps that the archiver has marked, but not an object that was
+//! lost or damaged in the middle of an older span: `dipperctl snapshot verify` reads everything.
 
-use proto::node::Place;
-
-use crate::{Archive, Error, change_object};
+use crate::{
+    Error, Snapshot, Timeline, change_object,
+    timeline::{bisect, if_intact},
+};
 
 /// A time range without gaps. A cluster can be restored to any point in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// Start of the range, in Unix milliseconds.
     pub from_ms: u64,
-    /// Time of the last change in the range, in Unix milliseconds.
+    /// End of the range, in Unix milliseconds.
     pub to_ms: u64,
     /// First revision that can be restored.
     pub from_revision: i64,
@@ -19,48 +23,46 @@ pub struct Span {
     pub snapshots: usize,
 }
 
-impl Archive {
-    /// Returns a cluster's restorable ranges, oldest first.
-    pub async fn spans(&self, cluster: u64) -> Result<Vec<Span>, Error> {
-        let numbers = self.list_change_objects(cluster, 0).await?;
-        let numbers: Vec<u64> = numbers.into_iter().map(|(number, _)| number).collect();
-        let snapshots = self.snapshots(cluster).await?;
-        let mut spans: Vec<Span> = Vec::new();
-        let mut end = None;
-        for snapshot in snapshots {
-            let (from, position) = (snapshot.name.number, snapshot.position());
-            if let (Some(span), Some(end)) = (spans.last_mut(), end)
-                && from <= end
-            {
-                span.snapshots += 1;
-                continue;
-            }
-            // The range extends as long as the object numbers are consecutive.
-            let following = numbers.iter().copied().skip_while(|number| *number < from);
-            let consecutive = following
-                .zip(from..)
-                .take_while(|(number, expected)| number == expected);
-            let last = consecutive.last().map(|(number, _)| number);
-            end = Some(last.map_or(from, |last| last + 1));
-            let (to, to_ms) = match last {
-                Some(last) => self.end_of(cluster, last).await?,
-                None => (position, 0),
+impl Timeline {
+    /// Returns the restorable ranges, oldest first.
+    pub async fn spans(&self) -> Result<Vec<Span>, Error> {
+        let snapshots = self.snapshots().await?;
+        let (mut spans, mut first) = (Vec::new(), 0);
+        for (position, snapshot) in snapshots.iter().enumerate() {
+            let from = snapshot.name.number;
+            let end = if let Some(next) = snapshots.get(position + 1).map(|next| next.name.number) {
+                if next == from || self.exists(next - 1).await? {
+                    continue;
+                }
+                bisect(from, next - 1, |number| self.exists(number)).await?
+            } else {
+                let listed = self.list_from(from).await?;
+                let consecutive = listed.iter().zip(from..).take_while(|(listed, n)| listed.number == *n);
+                from + consecutive.count() as u64
             };
-            spans.push(Span {
-                from_ms: snapshot.time_ms(),
-                to_ms: to_ms.max(snapshot.time_ms()),
-                from_revision: position.revision,
-                to_revision: to.revision.max(position.revision),
-                snapshots: 1,
-            });
+            spans.push(self.span(&snapshots[first..=position], end).await?);
+            first = position + 1;
         }
         Ok(spans)
     }
 
-    async fn end_of(&self, cluster: u64, number: u64) -> Result<(Place, u64), Error> {
-        let (object, _) = self.read_change_object(cluster, number).await?;
-        let journal = object.entries.last().and_then(|entry| entry.journal.as_ref());
-        let time_ms = journal.map_or(0, |journal| journal.time_ms);
-        Ok((change_object::end(&object).unwrap_or_default(), time_ms))
+    /// Returns the span that has `snapshots`, and whose objects end before number `end`.
+    async fn span(&self, snapshots: &[Snapshot], end: u64) -> Result<Span, Error> {
+        let (oldest, newest) = (&snapshots[0], &snapshots[snapshots.len() - 1]);
+        let mut span = Span {
+            from_ms: oldest.time_ms(),
+            to_ms: newest.time_ms(),
+            from_revision: oldest.position().revision,
+            to_revision: newest.position().revision,
+            snapshots: snapshots.len(),
+        };
+        for number in (newest.name.number..end).rev() {
+            if let Some(object) = if_intact(self.read(number).await)? {
+                span.to_ms = span.to_ms.max(change_object::newest_ms(&object.state()));
+                span.to_revision = span.to_revision.max(object.to().revision);
+                break;
+            }
+        }
+        Ok(span)
     }
 }

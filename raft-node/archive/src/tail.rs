@@ -1,9 +1,12 @@
-//! Tails an archive for a cluster that follows it. The next object is polled by number, because listing a month of
-//! objects is too slow to do every second.
+//! Tails a timeline for a cluster that follows it. The next object is polled by number, because listing is too slow to
+//! do every second.
 
 use proto::node::{ArchivedEntry, Place};
 
-use crate::{Archive, Error, names};
+use crate::{
+    Error, Timeline,
+    timeline::{if_intact, partition_point},
+};
 
 /// Number of empty polls after which the objects are listed, to detect a gap in the numbers.
 const LIST_EVERY_POLLS: u32 = 100;
@@ -11,8 +14,7 @@ const LIST_EVERY_POLLS: u32 = 100;
 /// A reader that returns new entries as they are archived.
 #[derive(Debug)]
 pub struct Tail {
-    archive: Archive,
-    cluster: u64,
+    timeline: Timeline,
     position: Place,
     /// The number of the next object, once one is known.
     number: Option<u64>,
@@ -21,65 +23,66 @@ pub struct Tail {
 
 impl Tail {
     /// Creates a reader that starts after `position`, the last entry that the follower has applied.
-    pub fn after(archive: Archive, cluster: u64, position: Place) -> Self {
+    pub fn after(timeline: Timeline, position: Place) -> Self {
         Self {
-            archive,
-            cluster,
+            timeline,
             position,
             number: None,
             empty_polls: 0,
         }
     }
 
-    /// Returns the new entries of the next object, or none if it does not exist yet. May be retried after
-    /// [`Error::Storage`].
+    /// Returns the next entries, or none if there are none yet. May be retried after [`Error::Storage`].
     pub async fn next(&mut self) -> Result<Vec<ArchivedEntry>, Error> {
-        let Some(number) = self.next_number().await? else {
-            return Ok(Vec::new());
-        };
-        let (object, _) = self.archive.read_change_object(self.cluster, number).await?;
-        let mut entries = object.entries;
-        entries.retain(|entry| entry.place.is_some_and(|position| position.index > self.position.index));
-        let first = entries.first().and_then(|entry| entry.journal.as_ref());
-        let is_next = first.is_none_or(|journal| journal.first == self.position.revision + 1);
-        if object.from.unwrap_or_default().index > self.position.index || !is_next {
-            return Err(Error::Missing(format!(
-                "the archive {} does not continue after revision {}: it has a gap there, its retention has passed, \
-                 or it belongs to another cluster. Restore the destination again",
-                self.archive.name(),
-                self.position.revision
-            )));
+        while let Some(number) = self.next_number().await? {
+            let object = self.timeline.read(number).await?;
+            let starts_later = object.from().index > self.position.index;
+            let mut entries = self.timeline.entries(object)?;
+            entries.retain(|entry| entry.place.is_some_and(|position| position.index > self.position.index));
+            let first = entries.first().and_then(|entry| entry.journal.as_ref());
+            if starts_later || first.is_some_and(|journal| journal.first != self.position.revision + 1) {
+                return Err(Error::Missing(format!(
+                    "the archive {} does not continue after revision {}: it has a gap there, its retention has passed, \
+                     or it belongs to another cluster. Restore the destination again",
+                    self.timeline.archive.name(),
+                    self.position.revision
+                )));
+            }
+            (self.number, self.empty_polls) = (Some(number + 1), 0);
+            if let Some(position) = entries.last().and_then(|entry| entry.place) {
+                self.position = position;
+                return Ok(entries);
+            }
         }
-        self.position = entries.last().and_then(|entry| entry.place).unwrap_or(self.position);
-        (self.number, self.empty_polls) = (Some(number + 1), 0);
-        Ok(entries)
+        Ok(Vec::new())
     }
 
     async fn next_number(&mut self) -> Result<Option<u64>, Error> {
-        let Some(number) = self.number else {
-            return self.first_number().await;
+        let number = match self.number {
+            Some(number) => number,
+            None => *self.number.insert(self.first_number().await?),
         };
-        if self.archive.exists(&names::change_object(self.cluster, number)).await? {
+        if self.timeline.exists(number).await? {
             return Ok(Some(number));
         }
         self.empty_polls = (self.empty_polls + 1) % LIST_EVERY_POLLS;
         if self.empty_polls > 0 {
             return Ok(None);
         }
-        let later = self.archive.list_change_objects(self.cluster, number).await?;
-        Ok(later.first().map(|(number, _)| *number))
+        let later = self.timeline.list_from(number).await?;
+        Ok(later.first().map(|object| object.number))
     }
 
-    /// Finds the last object that starts at or before `self.position`, or else the first object, by binary search.
-    async fn first_number(&self) -> Result<Option<u64>, Error> {
-        let numbers = self.archive.list_change_objects(self.cluster, 0).await?;
-        let mut rest = &numbers[..];
-        while rest.len() > 1 {
-            let (earlier, later) = rest.split_at(rest.len() / 2);
-            let (object, _) = self.archive.read_change_object(self.cluster, later[0].0).await?;
-            let starts_at_or_before = object.from.unwrap_or_default().index <= self.position.index;
-            rest = if starts_at_or_before { later } else { earlier };
-        }
-        Ok(rest.first().map(|(number, _)| *number))
+    /// Finds the last object that starts at or before `self.position`, or else the first object.
+    async fn first_number(&self) -> Result<u64, Error> {
+        let (snapshots, index) = (self.timeline.snapshots().await?, self.position.index);
+        let start = snapshots.iter().rfind(|start| start.position().index <= index);
+        let first = start.or(snapshots.first()).map_or(1, |start| start.name.number);
+        let starts_at_or_before = |number| async move {
+            let object = if_intact(self.timeline.read(number).await)?;
+            Ok(object.is_some_and(|object| object.from().index <= index))
+        };
+        let after = partition_point(first, starts_at_or_before).await?;
+        Ok(after.saturating_sub(1).max(first))
     }
 }

@@ -1,0 +1,350 @@
+//! The archiver, which runs on every member that has `--backup-to`. The leader writes; followers only check the
+//! storage, so that they can report its health and release their history.
+//!
+//! ```text
+//!   find the timeline --> read its head --> restorable, and the history continues it? --yes--> append changes
+//!          ^                                         | no                                      or a heartbeat
+//!          +-- periodic audit, or a surprise         +--> upload a snapshot, start a new span
+//! ```
+//! All state that matters is in the last change object. What this type holds is a cache of it, timers, and background
+//! jobs, and any of that may be lost at any moment. Given the same clock readings and responses, it makes the same
+//! decisions.
+
+mod jobs;
+
+use std::{sync::Arc, time::Duration};
+
+use prost::Message;
+
+use self::jobs::Jobs;
+use crate::{
+    Archive, Compacted, Error, Event, Health, Recipients, Source,
+    head::Head,
+    ownership::{Claim, Relation, relation},
+};
+
+/// Maximum time that the leader buffers a change. With the upload time this stays below the documented 5 s.
+const WRITE_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval of the empty objects with which an idle leader records that nothing has changed.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which a follower checks the storage.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a member lists the objects since the base snapshot, to find missing and truncated ones.
+const AUDIT_INTERVAL_MS: u64 = 300_000;
+/// Time without a new object after which a follower looks for a new span or timeline.
+const STALL_MS: u64 = 25_000;
+/// Delays after consecutive failures. They stay short, because a request is cheap and unarchived changes are at risk.
+const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(5)];
+
+/// The configuration of an [`Archiver`].
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The ID of the member's cluster.
+    pub cluster_id: u64,
+    /// How far back the archive must be able to restore. `None` keeps everything.
+    pub retention: Option<Duration>,
+    /// The public keys to encrypt to.
+    pub recipients: Option<Recipients>,
+    /// Target size of a change object. Remaining changes go into the next object immediately.
+    pub object_bytes: usize,
+    /// Minimum size of the changes that make a snapshot due, however small the last snapshot was.
+    pub snapshot_bytes_min: u64,
+    /// Maximum interval between snapshots.
+    pub snapshot_interval: Duration,
+}
+
+impl Settings {
+    fn fingerprint(&self) -> u64 {
+        self.recipients.as_ref().map_or(0, Recipients::fingerprint)
+    }
+}
+
+/// The timeline of this member's history.
+struct Open {
+    claim: Claim,
+    head: Head,
+    /// Monotonic time at which the head was last read in full.
+    audited_ms: u64,
+    /// Monotonic time at which the head last moved.
+    moved_ms: u64,
+    /// Monotonic time that corresponds to the head's `elapsed_ms`.
+    elapsed_since_ms: u64,
+    /// Whether the member's history no longer continues the head.
+    is_compacted: bool,
+    /// Whether an object must be written even if there are no changes.
+    is_heartbeat_due: bool,
+}
+
+impl Open {
+    fn elapsed_ms(&self, monotonic_ms: u64) -> u64 {
+        self.head.state.elapsed_ms + monotonic_ms.saturating_sub(self.elapsed_since_ms)
+    }
+
+    fn needs_new_span(&self) -> bool {
+        self.head.defect.is_some() || self.is_compacted
+    }
+}
+
+/// Keeps an archive up to date with a member's state.
+pub struct Archiver<S> {
+    archive: Archive,
+    source: Arc<S>,
+    settings: Settings,
+    open: Option<Open>,
+    jobs: Jobs,
+    health: Health,
+    failures: usize,
+    was_leader: bool,
+    has_probed: bool,
+}
+
+impl<S: Source> Archiver<S> {
+    /// Creates an archiver. It does nothing until [`Self::step`] is called.
+    pub fn new(archive: Archive, source: Arc<S>, settings: Settings) -> Self {
+        Self {
+            health: Health::new(source.clock()),
+            archive,
+            source,
+            settings,
+            open: None,
+            jobs: Jobs::default(),
+            failures: 0,
+            was_leader: false,
+            has_probed: false,
+        }
+    }
+
+    /// Returns the result of the latest step.
+    pub fn health(&self) -> Health {
+        self.health
+    }
+
+    /// Does the next piece of work, and returns the delay until the next call. Spawns long jobs on the Tokio runtime.
+    pub async fn step(&mut self) -> Duration {
+        let is_leader = self.source.is_leader();
+        let result = if is_leader { self.write().await } else { self.check().await };
+        self.was_leader = is_leader;
+        let error = match result {
+            Ok(delay) => {
+                self.failures = 0;
+                return delay;
+            }
+            Err(error) => error,
+        };
+        self.health.invalidate();
+        self.failures += 1;
+        // A single conflict is normal after an election or a lost response.
+        if error == Error::Conflict && self.failures == 1 {
+            return Duration::ZERO;
+        }
+        self.source.report(if is_leader {
+            Event::WriteFailed(error)
+        } else {
+            Event::CheckFailed(error)
+        });
+        RETRY_DELAYS[(self.failures - 1).min(RETRY_DELAYS.len() - 1)]
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.source.clock().monotonic_ms
+    }
+
+    /// A follower's step.
+    async fn check(&mut self) -> Result<Duration, Error> {
+        self.synchronize(false).await?;
+        let Some(open) = &self.open else {
+            self.health.update(self.source.clock(), None, false);
+            return Ok(CHECK_INTERVAL);
+        };
+        let to = open.head.to();
+        match relation(&open.head, &*self.source).await {
+            // The member cannot tell yet whether the newest changes are its own.
+            Relation::Ahead => {}
+            Relation::Different => {
+                self.open = None;
+                self.health.update(self.source.clock(), None, false);
+            }
+            Relation::Same | Relation::Unknown => {
+                let is_current = self.source.changes_after(to, 1).await.is_ok_and(|rest| rest.is_empty());
+                self.record_health(is_current);
+            }
+        }
+        Ok(CHECK_INTERVAL)
+    }
+
+    /// The leader's step.
+    async fn write(&mut self) -> Result<Duration, Error> {
+        if !self.has_probed {
+            self.archive.probe().await?;
+            self.has_probed = true;
+        }
+        self.synchronize(true).await?;
+        // Writes that were acknowledged before this reading are applied once `catch_up` returns.
+        let complete_ms = self.source.clock().wall_ms;
+        let Some(open) = self.open.as_mut() else {
+            return Ok(WRITE_INTERVAL);
+        };
+        if !self.source.catch_up().await {
+            return Ok(WRITE_INTERVAL);
+        }
+        if let Relation::Ahead | Relation::Different = relation(&open.head, &*self.source).await {
+            self.open = None;
+            self.health.update(self.source.clock(), None, false);
+            return Err(Error::Conflict);
+        }
+        let incarnations = self.source.incarnations().await?;
+        open.claim.add_owners(&incarnations).await?;
+        if self.settings.recipients.is_none() && open.head.base().is_some_and(|base| base.is_encrypted) {
+            return Err(Error::Key(
+                "the archive is encrypted, but this member has no --backup-recipients. Set the flag, or archive to \
+                 another location"
+                    .to_owned(),
+            ));
+        }
+        self.jobs.finish(open, &*self.source);
+        let is_current = self.append(complete_ms).await?;
+        self.record_health(is_current);
+        let Some(open) = &self.open else {
+            return Ok(WRITE_INTERVAL);
+        };
+        self.jobs.start(open, &self.source, &self.settings, &incarnations);
+        Ok(if is_current || open.needs_new_span() {
+            WRITE_INTERVAL
+        } else {
+            Duration::ZERO
+        })
+    }
+
+    /// Archives the next changes, or a heartbeat if one is due. Returns whether no changes are left.
+    async fn append(&mut self, complete_ms: u64) -> Result<bool, Error> {
+        let Some(open) = self.open.as_mut().filter(|open| !open.needs_new_span()) else {
+            return Ok(false);
+        };
+        let (to, bytes_max) = (open.head.to(), self.settings.object_bytes);
+        let entries = match self.source.changes_after(to, bytes_max).await {
+            Ok(entries) => entries,
+            Err(Compacted) => {
+                open.is_compacted = true;
+                self.source.report(Event::HistoryCompacted { revision: to.revision });
+                return Ok(false);
+            }
+        };
+        let is_whole = entries.iter().map(Message::encoded_len).sum::<usize>() < bytes_max;
+        let clock = self.source.clock();
+        let idle = Duration::from_millis(clock.monotonic_ms - open.moved_ms);
+        if entries.is_empty() && !open.is_heartbeat_due && idle < HEARTBEAT_INTERVAL {
+            return Ok(true);
+        }
+        let (has_changes, elapsed_ms) = (!entries.is_empty(), open.elapsed_ms(clock.monotonic_ms));
+        let recipients = self.settings.recipients.as_ref();
+        let append = open.head.append(&open.claim.timeline, entries, recipients, |state| {
+            state.complete_ms = if is_whole { complete_ms } else { 0 };
+            (state.written_ms, state.elapsed_ms) = (clock.wall_ms, elapsed_ms);
+        });
+        append.await?;
+        (open.moved_ms, open.elapsed_since_ms) = (clock.monotonic_ms, clock.monotonic_ms);
+        // An early heartbeat makes the seconds after the last change restorable without waiting for the interval.
+        open.is_heartbeat_due = has_changes;
+        self.jobs.reset_snapshot_backoff();
+        Ok(is_whole)
+    }
+
+    fn record_health(&mut self, is_current: bool) {
+        let Some(open) = &self.open else { return };
+        let restorable = open.head.restorable();
+        if restorable.is_some() {
+            self.source.release_through(open.head.to().revision);
+        }
+        self.health.update(self.source.clock(), restorable, is_current);
+    }
+
+    /// Brings the cached head up to date with the storage.
+    async fn synchronize(&mut self, is_leader: bool) -> Result<(), Error> {
+        let now_ms = self.now_ms();
+        if let Some(open) = &mut self.open {
+            let next = open.head.next;
+            let is_valid = open.head.refresh(&open.claim.timeline).await?;
+            let has_moved = open.head.next != next;
+            if has_moved {
+                (open.moved_ms, open.is_compacted) = (now_ms, false);
+            }
+            // Only the writer counts time. Otherwise two members could disagree about the same interval.
+            if has_moved || !is_leader || !self.was_leader {
+                open.elapsed_since_ms = self.source.clock().monotonic_ms;
+            }
+            let is_stalled = open.head.defect.is_some() || now_ms - open.moved_ms > STALL_MS;
+            // Waiting 1 ms per listed object keeps a stalled follower from listing a long timeline all the time.
+            let interval_ms = match (is_leader, self.was_leader) {
+                (false, _) if is_stalled => AUDIT_INTERVAL_MS.min(open.head.listed as u64),
+                (true, false) => 0,
+                _ => AUDIT_INTERVAL_MS,
+            };
+            if is_valid && now_ms - open.audited_ms < interval_ms {
+                return Ok(());
+            }
+            if !is_valid {
+                // The next step reads the head again even if this attempt fails.
+                self.open = None;
+                self.health.update(self.source.clock(), None, false);
+            }
+        }
+        let current = self.open.as_ref().filter(|_| is_leader && self.was_leader);
+        let found = self.find(is_leader, current.map(|open| open.claim.timeline.id)).await?;
+        let (previous, now_ms) = (self.open.take(), self.now_ms());
+        self.open = found.map(|(claim, head)| {
+            let unmoved = previous.filter(|open| open.claim.timeline.id == claim.timeline.id);
+            let unmoved = unmoved.filter(|open| open.head.next == head.next);
+            if let Some(defect) = head.defect.clone().filter(|_| is_leader && !head.is_empty()) {
+                self.source.report(Event::Damaged(defect));
+            }
+            Open {
+                claim,
+                head,
+                audited_ms: now_ms,
+                moved_ms: unmoved.as_ref().map_or(now_ms, |open| open.moved_ms),
+                elapsed_since_ms: unmoved.as_ref().map_or(now_ms, |open| open.elapsed_since_ms),
+                is_compacted: false,
+                is_heartbeat_due: true,
+            }
+        });
+        Ok(())
+    }
+
+    /// Finds the timeline of this member's history, trying `preferred` first. If there is none, a leader creates one.
+    async fn find(&self, is_leader: bool, preferred: Option<u64>) -> Result<Option<(Claim, Head)>, Error> {
+        let cluster_id = self.settings.cluster_id;
+        let mut claims = Claim::list(&self.archive, cluster_id).await?;
+        claims.sort_by_key(|claim| Some(claim.timeline.id) != preferred);
+        let incarnations = self.source.incarnations().await?;
+        for claim in &claims {
+            let is_owned = claim.is_owned_by(&incarnations);
+            if !is_owned && claim.generation.is_some() {
+                continue;
+            }
+            let head = Head::read(&claim.timeline).await?;
+            // After this, a head that is ahead of the member cannot be of the member's history.
+            if is_leader && !self.source.catch_up().await {
+                return Ok(None);
+            }
+            match relation(&head, &*self.source).await {
+                Relation::Same if !is_owned && is_leader => {
+                    let claim = Claim::take(claim.timeline.clone(), cluster_id, 0, &incarnations).await?;
+                    return Ok(Some((claim, head)));
+                }
+                Relation::Same => return Ok(Some((claim.clone(), head))),
+                Relation::Unknown if is_owned => return Ok(Some((claim.clone(), head))),
+                Relation::Ahead if !is_leader => return Ok(Some((claim.clone(), head))),
+                Relation::Unknown | Relation::Ahead | Relation::Different => {}
+            }
+        }
+        if !is_leader || !self.source.catch_up().await {
+            return Ok(None);
+        }
+        let claim = Claim::create(&self.archive, cluster_id, &claims, &incarnations).await?;
+        self.source.report(Event::TimelineCreated { id: claim.timeline.id });
+        let mut head = Head::read(&claim.timeline).await?;
+        // An unclaimed directory without snapshots may hold changes of another history.
+        head.state = proto::node::ArchiverState::default();
+        Ok(Some((claim, head)))
+    }
+}

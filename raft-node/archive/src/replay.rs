@@ -1,0 +1,164 @@
+//! Reads a timeline's entries in order: from a snapshot up to a target, or across gaps.
+
+use std::ops::Range;
+
+use futures_util::{StreamExt, stream::BoxStream};
+use proto::node::{ArchivedEntry, Place};
+
+use crate::{
+    Error, Snapshot, Target, Timeline,
+    change_object::{ChangeObject, Link},
+    target::gap_after,
+};
+
+/// A reader of the entries between a snapshot and a target. It fails rather than skip one.
+pub struct Changes {
+    timeline: Timeline,
+    objects: BoxStream<'static, Result<ChangeObject, Error>>,
+    /// The number of the next object.
+    number: u64,
+    previous: Option<Link>,
+    position: Place,
+    target: Target,
+    /// Whether an object has shown that no further entry precedes the target.
+    is_complete: bool,
+}
+
+impl Timeline {
+    /// Returns a reader of the changes after `snapshot`, up to `target`.
+    pub fn changes(&self, snapshot: &Snapshot, target: Target) -> Changes {
+        Changes {
+            timeline: self.clone(),
+            objects: self.read_from(snapshot.name.number),
+            number: snapshot.name.number,
+            previous: None,
+            position: snapshot.position(),
+            target,
+            is_complete: snapshot.position().index >= target.index,
+        }
+    }
+
+    /// Returns a reader of all entries that reach `revision` or a later one.
+    pub async fn entries_from(&self, revision: i64) -> Result<Entries, Error> {
+        let mut snapshots = self.snapshots().await?;
+        let start = snapshots.iter().rposition(|start| start.position().revision < revision);
+        snapshots.drain(..start.unwrap_or(0));
+        snapshots.reverse();
+        Ok(Entries {
+            timeline: self.clone(),
+            snapshots,
+            changes: None,
+            revision,
+            gaps: Vec::new(),
+        })
+    }
+}
+
+impl Changes {
+    /// Returns the position of the last entry returned.
+    pub fn position(&self) -> Place {
+        self.position
+    }
+
+    /// Returns the next entries to replay, or `None` once the target is reached.
+    pub async fn next(&mut self) -> Result<Option<Vec<ArchivedEntry>>, Error> {
+        while !self.is_complete || self.number < self.target.end {
+            let has_revision = self.position.revision >= self.target.revision;
+            let object = match self.objects.next().await {
+                Some(Ok(object)) => object,
+                // The target is a snapshot, whose log index need not belong to an archived entry.
+                Some(Err(Error::Missing(_))) if has_revision && self.number >= self.target.end => break,
+                Some(Err(Error::Missing(_))) | None => return Err(gap_after(self.position.revision)),
+                Some(Err(error)) => return Err(error),
+            };
+            let is_next = match self.previous.replace(object.link()) {
+                Some(previous) => object.follows(&previous),
+                None => object.from().index <= self.position.index,
+            };
+            if !is_next {
+                return Err(gap_after(self.position.revision));
+            }
+            let (to, complete_ms) = (object.to(), object.state().complete_ms);
+            self.number += 1;
+            self.is_complete |= to.index >= self.target.index
+                || (self.number > self.target.end
+                    && to.revision >= self.target.revision
+                    && complete_ms >= self.target.time_ms);
+            if to.index <= self.position.index {
+                continue;
+            }
+            let wanted = self.position.index + 1..=self.target.index;
+            let mut entries = self.timeline.entries(object)?;
+            entries.retain(|entry| entry.place.is_some_and(|position| wanted.contains(&position.index)));
+            if let Some(position) = entries.last().and_then(|entry| entry.place) {
+                self.position = position;
+                return Ok(Some(entries));
+            }
+        }
+        if self.position.revision < self.target.revision {
+            return Err(gap_after(self.position.revision));
+        }
+        Ok(None)
+    }
+}
+
+/// A reader of entries that continues after gaps, and records them.
+pub struct Entries {
+    timeline: Timeline,
+    /// The snapshots at which reading can resume, newest first.
+    snapshots: Vec<Snapshot>,
+    changes: Option<Changes>,
+    /// The next revision that the caller expects.
+    revision: i64,
+    gaps: Vec<Range<i64>>,
+}
+
+impl Entries {
+    /// Returns the revisions that were skipped so far.
+    pub fn gaps(&self) -> &[Range<i64>] {
+        &self.gaps
+    }
+
+    /// Returns the next entries, or `None` at the end of the archive.
+    pub async fn next(&mut self) -> Result<Option<Vec<ArchivedEntry>>, Error> {
+        loop {
+            let Some(changes) = &mut self.changes else {
+                let Some(snapshot) = self.snapshots.pop() else {
+                    return Ok(None);
+                };
+                self.skip_to(snapshot.position().revision + 1);
+                let unbounded = Place {
+                    revision: i64::MAX,
+                    index: u64::MAX,
+                };
+                self.changes = Some(self.timeline.changes(&snapshot, Target::at(unbounded, 0, 0)));
+                continue;
+            };
+            match changes.next().await {
+                Ok(Some(mut entries)) => {
+                    let reached = changes.position.revision;
+                    entries.retain(|entry| entry.place.is_some_and(|position| position.revision >= self.revision));
+                    self.revision = self.revision.max(reached + 1);
+                    return Ok(Some(entries));
+                }
+                Ok(None) | Err(Error::Missing(_) | Error::Corrupt(_)) => {
+                    let number = changes.number;
+                    self.changes = None;
+                    self.snapshots.retain(|snapshot| snapshot.name.number > number);
+                    if self.snapshots.is_empty() && !self.timeline.list_from(number + 1).await?.is_empty() {
+                        self.skip_to(i64::MAX);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn skip_to(&mut self, revision: i64) {
+        // Revision 1 is the empty store, which no entry creates.
+        if self.revision.max(2) < revision {
+            self.gaps.push(self.revision..revision);
+            self.revision = revision;
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Finds the position that was current at a given time, or refuses if the clocks leave it in doubt.
+//!
+//! Entries, heartbeats and snapshots carry timestamps by the members' clocks. The storage's modification time of each
+//! object is a second opinion. The search reads timestamps in the order of the history:
+//!
+//! ```text
+//!   timestamps   11:58   11:59   13:01   13:02   12:03   12:04      13:01 and 13:02 are later than their object
+//!   12:00        before  before  doubt   doubt   after              refused: it may be any of three positions
+//!   12:03:30     before  before  doubt   doubt   before  after      exact: everything before 12:03 precedes it too
+//! ```
+//! A gap also leaves doubt, and so does the end of the archive: more may have happened afterwards.
+
+use crate::{
+    Error, Snapshot, Target, Timeline,
+    change_object::{self, ChangeObject},
+    names,
+    target::gap_after,
+    timeline::{if_intact, partition_point, stored_ms},
+};
+
+/// Largest difference between a member's clock and the storage's that counts as agreement. It includes the upload.
+const SKEW_MAX_MS: u64 = 60_000;
+/// Largest step backwards between consecutive timestamps that is not a sign of a wrong clock.
+const STEP_BACK_MAX_MS: u64 = 1_000;
+/// S3 truncates modification times to seconds.
+const STORED_PRECISION_MS: u64 = 1_000;
+
+/// When an object was written, by both clocks.
+#[derive(Clone, Copy)]
+struct Written {
+    /// By the writer's clock; 0 if unknown.
+    writer_ms: u64,
+    stored_ms: u64,
+}
+
+struct Search {
+    time_ms: u64,
+    /// False for a copy of an archive that has reset the modification times.
+    has_storage_times: bool,
+    /// The last position that is known to precede the time.
+    found: Target,
+    /// A lower bound for the real time of everything that follows.
+    floor_ms: u64,
+    /// Whether changes after `found` may precede the time as well.
+    has_doubt: bool,
+    /// Whether that doubt is due to a gap.
+    is_in_gap: bool,
+    /// Whether a reliable timestamp after the time has been seen.
+    is_done: bool,
+}
+
+impl Search {
+    fn is_stored_before(&self, stored_ms: u64) -> bool {
+        stored_ms + STORED_PRECISION_MS <= self.time_ms
+    }
+
+    /// Considers that the history was at `at` at `stamp_ms`.
+    fn visit(&mut self, at: Target, stamp_ms: u64, written: Written) {
+        if self.is_done {
+            return;
+        }
+        let is_writer_behind =
+            self.has_storage_times && written.writer_ms > 0 && written.writer_ms + SKEW_MAX_MS < written.stored_ms;
+        let is_reliable = stamp_ms > 0
+            && !is_writer_behind
+            && stamp_ms <= written.stored_ms + SKEW_MAX_MS
+            && stamp_ms + STEP_BACK_MAX_MS >= self.floor_ms;
+        if is_reliable && stamp_ms > self.time_ms {
+            self.is_done = true;
+        } else if stamp_ms <= self.time_ms && (is_reliable || self.is_stored_before(written.stored_ms)) {
+            // Objects may repeat changes that the snapshot before them already has.
+            if at.index > self.found.index {
+                self.found = at;
+            }
+            (self.has_doubt, self.is_in_gap) = (false, false);
+            if is_reliable {
+                self.floor_ms = self.floor_ms.max(stamp_ms);
+            } else if is_writer_behind {
+                self.floor_ms = self.floor_ms.max(written.stored_ms - SKEW_MAX_MS);
+            }
+        } else if at.index > self.found.index {
+            self.has_doubt = true;
+        }
+    }
+
+    fn visit_snapshot(&mut self, snapshot: &Snapshot) {
+        let written = Written {
+            writer_ms: snapshot.time_ms(),
+            stored_ms: snapshot.stored_ms,
+        };
+        self.visit(Target::of_snapshot(snapshot), snapshot.time_ms(), written);
+    }
+
+    fn visit_object(&mut self, timeline: &Timeline, object: ChangeObject, stored_ms: u64) -> Result<(), Error> {
+        let (state, end) = (object.state(), object.piece.number + 1);
+        let written = Written {
+            writer_ms: state.written_ms,
+            stored_ms,
+        };
+        for entry in timeline.entries(object)? {
+            let stamp_ms = change_object::time_ms(&entry);
+            self.visit(Target::at(entry.place.unwrap_or_default(), stamp_ms, end), stamp_ms, written);
+        }
+        if state.complete_ms > 0 {
+            let at = Target::at(state.to.unwrap_or_default(), state.last_change_ms, end);
+            self.visit(at, state.complete_ms, written);
+        }
+        Ok(())
+    }
+
+    fn doubt(&self) -> Error {
+        let revision = self.found.revision;
+        if self.is_in_gap {
+            return gap_after(revision);
+        }
+        Error::Missing(format!(
+            "the clock of a member or of the storage was wrong around that time, so it does not identify a revision. \
+             The nearest earlier revision is {revision}; choose one with --revision"
+        ))
+    }
+}
+
+impl Timeline {
+    /// Returns the position that was current at `time_ms`. `snapshots` is not empty.
+    pub(crate) async fn resolve_time(&self, snapshots: &[Snapshot], time_ms: u64) -> Result<Target, Error> {
+        let (mut search, mut number) = self.start_search(snapshots, time_ms).await?;
+        let mut previous = None;
+        while !search.is_done {
+            let stored = self.head(number).await?.as_ref().map(stored_ms);
+            let object = match stored {
+                Some(_) => if_intact(self.read(number).await)?,
+                None => None,
+            };
+            let (Some(object), Some(stored_ms)) = (object, stored) else {
+                // The time is exactly that of the last timestamp in a span.
+                if !search.has_doubt && search.floor_ms == time_ms {
+                    break;
+                }
+                let Some(next) = snapshots.iter().find(|next| next.name.number > number) else {
+                    return Err(self.end_of_search(&search, number).await?);
+                };
+                (search.has_doubt, search.is_in_gap) = (true, true);
+                search.visit_snapshot(next);
+                (number, previous) = (next.name.number, None);
+                continue;
+            };
+            if previous.replace(object.link()).is_some_and(|link| !object.follows(&link)) {
+                (search.has_doubt, search.is_in_gap) = (true, true);
+            }
+            search.visit_object(self, object, stored_ms)?;
+            // Giving up early is safe, and spares reading everything that a wrong clock has stamped.
+            if search.has_doubt && search.has_storage_times && stored_ms > time_ms.saturating_add(60 * SKEW_MAX_MS) {
+                break;
+            }
+            number += 1;
+        }
+        if search.has_doubt {
+            return Err(search.doubt());
+        }
+        Ok(search.found)
+    }
+
+    /// Starts at a position that precedes the time. Also returns the number of the first object to read.
+    async fn start_search(&self, snapshots: &[Snapshot], time_ms: u64) -> Result<(Search, u64), Error> {
+        let claim = self.archive.head(&names::claim(self.id)).await?;
+        let first_stored_ms = claim.as_ref().map_or(u64::MAX, stored_ms).min(snapshots[0].stored_ms);
+        let mut search = Search {
+            time_ms,
+            has_storage_times: first_stored_ms <= time_ms.saturating_add(SKEW_MAX_MS),
+            found: Target::of_snapshot(&snapshots[0]),
+            floor_ms: 0,
+            has_doubt: true,
+            is_in_gap: false,
+            is_done: false,
+        };
+        let by_both_clocks = |start: &&Snapshot| start.time_ms() <= time_ms && search.is_stored_before(start.stored_ms);
+        let start = snapshots.iter().rfind(by_both_clocks).or_else(|| {
+            // Going back one more snapshot reveals whether the clock was behind during the last one.
+            let earlier = snapshots.iter().take_while(|start| start.time_ms() <= time_ms).count();
+            let first_if_stored_before = search.is_stored_before(snapshots[0].stored_ms).then_some(0);
+            let position = earlier.checked_sub(1).or(first_if_stored_before)?;
+            Some(&snapshots[position.saturating_sub(1)])
+        });
+        let Some(start) = start else {
+            let first = snapshots[0].position().revision;
+            let text = format!("the archive starts after the requested time, at revision {first}");
+            return Err(Error::Missing(text));
+        };
+        search.found = Target::of_snapshot(start);
+        search.visit_snapshot(start);
+        let is_earlier = |number| async move {
+            let object = self.head(number).await?;
+            Ok(object.is_some_and(|object| stored_ms(&object) + SKEW_MAX_MS + STORED_PRECISION_MS <= time_ms))
+        };
+        let first = start.name.number;
+        let number = partition_point(first, is_earlier).await?.saturating_sub(1).max(first);
+        if number > first {
+            // The skipped objects may hold changes. Any timestamp before the time clears this doubt.
+            search.has_doubt = true;
+        } else if let Some(object) = if_intact(self.read(first).await)? {
+            search.is_in_gap = object.from().index > start.position().index;
+            search.has_doubt |= search.is_in_gap;
+        }
+        Ok((search, number))
+    }
+
+    /// Returns the error for a search that has found no intact object `number`, and no later snapshot.
+    async fn end_of_search(&self, search: &Search, number: u64) -> Result<Error, Error> {
+        let revision = search.found.revision;
+        Ok(if search.has_doubt {
+            search.doubt()
+        } else if self.list_from(number).await?.is_empty() {
+            Error::Missing(format!(
+                "the archive ends before the requested time, at revision {revision}, and later changes may be \
+                 missing. To restore that revision, give no time"
+            ))
+        } else {
+            gap_after(revision)
+        })
+    }
+}

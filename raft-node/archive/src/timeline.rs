@@ -1,0 +1,197 @@
+//! A handle to one timeline of an archive, and the reads of its change objects.
+//!
+//! A month of changes is over a million objects. Their numbers are consecutive, so they are found by number and by
+//! binary search. Only the objects after the newest snapshots are ever listed.
+
+use std::future::Future;
+
+use futures_util::{StreamExt, stream, stream::BoxStream};
+use object_store::ObjectMeta;
+use prost::Message;
+use proto::node::{ArchivedEntry, Piece};
+
+use crate::{
+    Archive, Error, Identities, Snapshot,
+    change_object::{self, ChangeObject},
+    names,
+};
+
+/// Number of objects that are read concurrently.
+const CONCURRENT_READS: usize = 8;
+
+/// One history of a cluster in an archive.
+#[derive(Clone, Debug)]
+pub struct Timeline {
+    pub(crate) archive: Archive,
+    pub(crate) id: u64,
+    pub(crate) identities: Identities,
+}
+
+/// The listing of a change object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listed {
+    pub number: u64,
+    pub bytes: u64,
+}
+
+/// Returns when an object was written, by the storage's clock.
+pub fn stored_ms(object: &ObjectMeta) -> u64 {
+    object.last_modified.timestamp_millis().max(0) as u64
+}
+
+/// Maps a missing or corrupt object to `None`. Other errors say nothing about the object.
+pub fn if_intact<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+    match read {
+        Ok(value) => Ok(Some(value)),
+        Err(Error::Missing(_) | Error::Corrupt(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the first number from `from` on for which `holds` is false, in logarithmically many calls. If `holds` is true
+/// again for later numbers, returns any false number that follows a true one.
+pub async fn partition_point<F: Future<Output = Result<bool, Error>>>(
+    from: u64,
+    holds: impl Fn(u64) -> F,
+) -> Result<u64, Error> {
+    let (mut low, mut step) = (from, 1);
+    while holds(low + step - 1).await? {
+        (low, step) = (low + step, step * 2);
+    }
+    bisect(low, low + step - 1, holds).await
+}
+
+/// Like [`partition_point`], within `low..high`. Returns `high` if `holds` is true throughout.
+pub async fn bisect<F: Future<Output = Result<bool, Error>>>(
+    mut low: u64,
+    mut high: u64,
+    holds: impl Fn(u64) -> F,
+) -> Result<u64, Error> {
+    while low < high {
+        let middle = low.midpoint(high);
+        if holds(middle).await? {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    Ok(low)
+}
+
+impl Archive {
+    /// Returns a handle to a timeline, which may be empty. The ID of a cluster's first timeline is its cluster ID.
+    pub fn timeline(&self, id: u64) -> Timeline {
+        Timeline {
+            archive: self.clone(),
+            id,
+            identities: Identities::default(),
+        }
+    }
+
+    /// Returns the timelines that have a snapshot.
+    pub async fn timelines(&self) -> Result<Vec<Timeline>, Error> {
+        let mut found = Vec::new();
+        for id in self.timeline_ids().await? {
+            let timeline = self.timeline(id);
+            if !timeline.snapshots().await?.is_empty() {
+                found.push(timeline);
+            }
+        }
+        Ok(found)
+    }
+
+    pub(crate) async fn timeline_ids(&self) -> Result<Vec<u64>, Error> {
+        let names = self.directories().await?;
+        let mut ids: Vec<u64> = names.iter().filter_map(|name| names::timeline(name)).collect();
+        ids.sort_unstable();
+        Ok(ids)
+    }
+}
+
+impl Timeline {
+    /// Returns the ID, which is also the name of the timeline's directory.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Sets the private keys for reading encrypted changes.
+    #[must_use]
+    pub fn with_identities(self, identities: Identities) -> Self {
+        Self { identities, ..self }
+    }
+
+    /// Lists the change objects numbered `from` or higher.
+    pub(crate) async fn list_from(&self, from: u64) -> Result<Vec<Listed>, Error> {
+        let offset = from.checked_sub(1).map(|number| names::change_object(self.id, number));
+        let listed = self.archive.list(&names::changes(self.id), offset.as_ref()).await?;
+        let parse = |object: ObjectMeta| {
+            Some(Listed {
+                number: names::number(&object.location)?,
+                bytes: object.size,
+            })
+        };
+        Ok(listed.into_iter().filter_map(parse).collect())
+    }
+
+    /// Lists the last change objects: at least the last one, and all that continue the newest of `snapshots`.
+    pub(crate) async fn list_last(&self, snapshots: &[Snapshot]) -> Result<Vec<Listed>, Error> {
+        // The object before a snapshot has the preceding number, or the one before that if there is a gap.
+        let starts = snapshots.iter().map(|snapshot| snapshot.name.number.saturating_sub(2));
+        let mut starts: Vec<u64> = [0].into_iter().chain(starts).collect();
+        starts.dedup();
+        for from in starts.into_iter().rev() {
+            let listed = self.list_from(from).await?;
+            if !listed.is_empty() {
+                return Ok(listed);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the metadata of a change object, if it exists.
+    pub(crate) async fn head(&self, number: u64) -> Result<Option<ObjectMeta>, Error> {
+        self.archive.head(&names::change_object(self.id, number)).await
+    }
+
+    pub(crate) async fn exists(&self, number: u64) -> Result<bool, Error> {
+        Ok(self.head(number).await?.is_some())
+    }
+
+    /// Reads one change object, without decrypting it.
+    pub(crate) async fn read(&self, number: u64) -> Result<ChangeObject, Error> {
+        let path = names::change_object(self.id, number);
+        let stored = self.archive.read(&path).await?;
+        let bytes = stored.len() as u64;
+        match change_object::decode::<Piece>(stored) {
+            Some((piece, checksum)) if piece.number == number => Ok(ChangeObject { piece, checksum, bytes }),
+            _ => Err(self.corrupt(number, "has a checksum mismatch")),
+        }
+    }
+
+    /// Reads the objects from `number` on, concurrently. The stream has no end: it continues with [`Error::Missing`].
+    pub(crate) fn read_from(&self, number: u64) -> BoxStream<'static, Result<ChangeObject, Error>> {
+        let timeline = self.clone();
+        let read = move |number| {
+            let timeline = timeline.clone();
+            async move { timeline.read(number).await }
+        };
+        stream::iter(number..).map(read).buffered(CONCURRENT_READS).boxed()
+    }
+
+    /// Returns an object's entries, decrypted if necessary.
+    pub(crate) fn entries(&self, object: ChangeObject) -> Result<Vec<ArchivedEntry>, Error> {
+        let piece = object.piece;
+        if piece.encrypted.is_empty() {
+            return Ok(piece.entries);
+        }
+        match Piece::decode(self.identities.decrypt(&piece.encrypted)?) {
+            Ok(inner) if inner.number == piece.number => Ok(inner.entries),
+            _ => Err(self.corrupt(piece.number, "holds the encrypted changes of another object")),
+        }
+    }
+
+    fn corrupt(&self, number: u64, how: &str) -> Error {
+        let path = names::change_object(self.id, number);
+        Error::Corrupt(format!("{path} in {} {how}", self.archive.name()))
+    }
+}
