@@ -58,5 +58,6 @@ pub use store::{
         follow::NOT_FOLLOWING,
         tally::Tally,
     },
+    hold::HistoryHold,
     integrity::IndexedHash,
 };

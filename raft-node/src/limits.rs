@@ -16,6 +16,9 @@ pub const SETTLE_AFTER: Duration = Duration::from_secs(4);
 pub const FLUSHED_POLL_EVERY: Duration = Duration::from_secs(1);
 /// Applied bytes that trigger an earlier poll, so that the log truncates obsolete entries before it flushes them.
 pub const FLUSHED_POLL_BYTES: usize = 8 << 20;
+/// Maximum size of the compacted history that a member keeps until it is archived. At 10 MB/s of changes, that covers
+/// 100 s. The limit is lower while the disk has less space left for writes.
+pub const HELD_HISTORY_BYTES_MAX: u64 = 1 << 30;
 /// Delay before a failed checkpoint is retried. A full disk needs a moment to free space.
 pub const CHECKPOINT_RETRY: Duration = Duration::from_secs(1);
 /// Time within which sending a new checkpoint starts. Raft requests it with the next heartbeats.

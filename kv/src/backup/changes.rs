@@ -5,11 +5,11 @@
 //!   events    4: a     5: b, c         6: a is deleted    the keys that its revisions changed
 //! ```
 //! Each journal record starts at the revision after the previous record's last. If one does not, history is missing: it
-//! was compacted, or applied by an earlier release.
+//! was applied by an earlier release, or compacted. A `HistoryHold` keeps compacted history readable here.
 
 use bytes::Bytes;
 use prost::Message;
-use proto::node::{ArchivedEntry, ArchivedEvent, Membership, Place};
+use proto::node::{ArchivedEntry, ArchivedEvent, Journal, Membership, Place};
 
 use super::Imported;
 use crate::{
@@ -39,19 +39,28 @@ impl<E: Engine> View<E> {
 
     /// Returns whether an archived entry belongs to this store's history.
     pub fn has_entry(&self, entry: &ArchivedEntry) -> bool {
-        let Some(Place { revision, index }) = entry.place else {
-            return false;
-        };
+        let journal = entry.place.and_then(|place| self.journal_at(place).ok().flatten());
+        journal.is_some() && journal == entry.journal
+    }
+
+    /// Returns the journal record of the entry at `place`, or `None` if the history up to this view has no such entry.
+    /// Fails if a compaction may have removed the record. May read the disk.
+    pub fn journal_at(&self, place: Place) -> Result<Option<Journal>, Gap> {
         let at = Revision {
-            main: revision,
-            sub: index as i64,
+            main: place.revision,
+            sub: place.index as i64,
         };
-        let row = self.snapshot.get(Family::Meta, &layout::journal(at));
-        row.is_some_and(|row| Some(journal::read(&row)) == entry.journal)
+        match self.snapshot.get(Family::Meta, &layout::journal(at)) {
+            None if self.is_history_lost_after(place.revision) => Err(Gap),
+            row => Ok(row.as_ref().map(journal::read)),
+        }
     }
 
     /// Returns the changes of the entries after `place`, up to this view or about `bytes_max` bytes. May read the disk.
     pub fn changes_after(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
+        if self.is_history_lost_after(place.revision) {
+            return Err(Gap);
+        }
         let after = layout::journal(Revision {
             main: place.revision,
             sub: place.index as i64 + 1,
@@ -86,9 +95,8 @@ impl<E: Engine> View<E> {
             revision = at.main;
             entries.push(entry);
         }
-        // Compaction removes events even from open snapshots, and also the journal records of entries without a
-        // revision.
-        if (is_whole && revision != self.revision()) || self.is_compacted_by_now(place.revision) {
+        // Check again, because a concurrent compaction removes events even from open snapshots.
+        if (is_whole && revision != self.revision()) || self.is_history_lost_after(place.revision) {
             return Err(Gap);
         }
         Ok(entries)

@@ -66,8 +66,9 @@ impl<E: Engine> Export<E> {
             let mut changes = Sorter::new(directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
-            // A later compaction removes those deletes even from an open snapshot. Retry with a newer view.
-            if view.is_compacted_by_now(view.revision()) {
+            // A later compaction removes those deletes even from an open snapshot, unless they are held for the
+            // archive. Retry with a newer view. Nothing after this point depends on the history.
+            if view.is_compacted_by_now(view.revision()) && view.is_history_lost_after(view.revision() - 1) {
                 continue;
             }
             puts(&view, &mut changes, &mut keys, pace)?;

@@ -15,6 +15,7 @@ pub mod memory;
 mod out_of_line;
 pub mod rocks;
 
+pub(crate) use self::out_of_line::value_bytes;
 pub use self::{
     checkpoint::{checkpoint, flushed, members},
     file_error::FileError,

@@ -19,6 +19,13 @@ pub fn value_key(name: &[u8], value_bytes: usize) -> Bytes {
     [name, &(value_bytes as u32).to_be_bytes()].concat().into()
 }
 
+/// Returns the length of the out-of-line value that is stored under `value_key`.
+pub(crate) fn value_bytes(value_key: &[u8]) -> usize {
+    value_key
+        .last_chunk()
+        .map_or(0, |length| u32::from_be_bytes(*length) as usize)
+}
+
 /// Encodes a record that references the out-of-line value stored under `value_key` in `val`.
 pub fn encode_reference(before: &[u8], value_key: &[u8], after: &[u8]) -> Bytes {
     let mut row = BytesMut::with_capacity(1 + 2 * 5 + before.len() + value_key.len() + after.len());
@@ -61,10 +68,7 @@ pub(super) fn value_key_in(row: &[u8]) -> &[u8] {
 /// Expands a record to its full length without reading its out-of-line value, whose bytes are left unspecified.
 pub(super) fn padded_to_length<'a>(row: &[u8], buffer: &'a mut Vec<u8>) -> &'a [u8] {
     let [before, value_key, after] = split_fields(row);
-    let length = value_key
-        .last_chunk()
-        .map_or(0, |length| u32::from_be_bytes(*length) as usize);
-    let (start, end) = (before.len(), before.len() + length);
+    let (start, end) = (before.len(), before.len() + value_bytes(value_key));
     buffer.resize(buffer.len().max(end + after.len()), 0);
     buffer[..start].copy_from_slice(before);
     buffer[end..end + after.len()].copy_from_slice(after);

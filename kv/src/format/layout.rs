@@ -8,10 +8,11 @@
 //!       l lease (8)                          its TTL
 //!       k lease (8) key                      the key is attached to the lease
 //!       g main (8) sub (8)                   the key whose tombstone in `gone` has this revision
+//!       g 0 (8) floor (8)                    the floor of the history that is held for the archive: see `hold`
 //!       v main (8) sub (8)                   the row in `val` of the large value that this change replaced
 //!       j main (8) entry (8)                 an entry's journal row, by the revision after it: see `journal`
 //!       f low key                            a block of the count index: see `count_index`
-//!       r                                    the revision of the stored count index
+//!       r                                    the revision of the stored count index, and a mark: see `hold`
 //!       n                                    deletes that reference events outside the window: see `reference_window`
 //!       e                                    whether authentication is enabled, and its settings
 //!       u name                               a user

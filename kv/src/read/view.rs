@@ -352,6 +352,12 @@ impl<E: Engine> View<E> {
         revision < self.shared.read().compact_revision
     }
 
+    /// Returns whether some changes after a revision may be deleted by now: they are compacted and not held.
+    pub(crate) fn is_history_lost_after(&self, revision: i64) -> bool {
+        let recent = self.shared.read();
+        revision < recent.hold_floor.unwrap_or(recent.compact_revision)
+    }
+
     fn refuse_if_corrupt(&self) -> Result<(), Error> {
         if self.is_stopped() { Err(Error::Corrupt) } else { Ok(()) }
     }

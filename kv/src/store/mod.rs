@@ -16,11 +16,13 @@
 //! | `shared` | the caches and the count index that the store shares with its views |
 //! | `recovery` | crash recovery when the store opens |
 //! | `sweep` | deletes obsolete rows after a compaction |
+//! | `hold` | keeps compacted history until the archive has it |
 //! | `integrity` | corruption checks |
 //! | `options` | cache sizes and other limits |
 
 pub(crate) mod apply;
 mod entry;
+pub(crate) mod hold;
 pub(crate) mod integrity;
 mod options;
 mod recovery;
@@ -33,6 +35,7 @@ pub use self::options::StoreOptions;
 
 use self::{
     apply::{LeaseChange, Response, members, tally::Tally},
+    hold::{FLUSH_MARK, HeldHistory},
     integrity::{Hashes, IndexedHash},
     registry::Registry,
     shared::{Recent, Shared},
@@ -135,8 +138,9 @@ pub struct Store<E: Engine> {
     is_swept: bool,
     /// The last swept row of each kind. Resuming there avoids scanning over the rows that are already deleted.
     swept: [Bytes; 3],
-    /// The last compacted revision whose files were reclaimed.
+    /// The last compacted revision whose files were reclaimed. Reset when the hold releases more of them.
     reclaimed: i64,
+    held: Option<HeldHistory>,
 }
 
 impl<E: Engine> Store<E> {
@@ -178,6 +182,7 @@ impl<E: Engine> Store<E> {
             swept: [layout::TOMBSTONE_AT, layout::REPLACED_AT, layout::JOURNAL]
                 .map(|kind| Bytes::copy_from_slice(&[kind])),
             reclaimed: -1,
+            held: None,
         }
     }
 
@@ -266,7 +271,8 @@ impl<E: Engine> Store<E> {
                 None => batch.delete(Family::Meta, layout::count_index(&low)),
             }
         }
-        let revision = Bytes::copy_from_slice(&self.state.revision.to_be_bytes());
+        let mark = if self.held.is_some() { FLUSH_MARK } else { &[] };
+        let revision = [&self.state.revision.to_be_bytes()[..], mark].concat().into();
         batch.put(Family::Meta, Bytes::from_static(layout::COUNT_INDEX_REVISION), revision);
         self.engine.write(&batch);
         let compacted = self.state.compact_revision;
@@ -283,7 +289,7 @@ impl<E: Engine> Store<E> {
     }
 
     /// Returns the oldest revision whose events a compaction must keep: the compacted revision, or an older one that
-    /// later events may reference.
+    /// later events may reference or that is held for the archive.
     fn first_needed(&self, compacted: i64) -> i64 {
         let after = layout::revision_key(compacted + 1);
         let first = self.view.snapshot.scan(Family::Ev, &after, None).next();
@@ -291,7 +297,8 @@ impl<E: Engine> Store<E> {
             EventRef::read(&row).floor()
         });
         let far = self.reference_rules.far.and_then(|far| far.needed(compacted));
-        floor.into_iter().chain(far).fold(compacted, i64::min)
+        let kept = compacted.min(self.history_floor() + 1);
+        floor.into_iter().chain(far).fold(kept, i64::min)
     }
 
     /// Applies the entries that follow the last applied one, and publishes a view with their changes. Builds no

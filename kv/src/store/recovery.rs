@@ -107,6 +107,7 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, event_cache_bytes: usize) 
                 count_index: rescanned(rows),
                 revision,
                 compact_revision,
+                hold_floor: None,
                 hashes: Hashes::default(),
             });
             return checked(shared, state);
@@ -117,6 +118,7 @@ pub(crate) fn shared<R: Rows>(rows: &R, state: State, event_cache_bytes: usize) 
         count_index,
         revision,
         compact_revision,
+        hold_floor: None,
         hashes: Hashes::default(),
     });
     let deltas = since(rows, &shared, counted_at.unwrap_or_default());

@@ -27,6 +27,8 @@ pub struct Recent {
     pub revision: i64,
     /// The latest published compaction.
     pub compact_revision: i64,
+    /// The floor of the store's history hold, if it has one.
+    pub hold_floor: Option<i64>,
     /// State hashes, for comparison with other members.
     pub hashes: Hashes,
 }

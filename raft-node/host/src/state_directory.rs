@@ -20,7 +20,7 @@ use std::{
 };
 
 use kv::{
-    RocksEngine, RocksOptions, Store, StoreOptions,
+    HistoryHold, RocksEngine, RocksOptions, Store, StoreOptions,
     engine::{FileError, ObsoleteFiles},
 };
 use replica::log::EntryId;
@@ -38,6 +38,7 @@ const VOID: &str = "void-";
 pub struct StateDirectory {
     root: PathBuf,
     options: RocksOptions,
+    history_hold: HistoryHold,
 }
 
 impl StateDirectory {
@@ -68,10 +69,23 @@ impl StateDirectory {
         let directory = Self {
             root: root.to_owned(),
             options,
+            history_hold: HistoryHold::default(),
         };
         let prepared = directory.prepare(arriving);
         prepared.map_err(|error| Self::error(root, "preparing it", &error))?;
         Ok(directory)
+    }
+
+    /// Applies `hold` to every state that is opened from now on, including installed snapshots.
+    #[must_use]
+    pub fn with_history_hold(mut self, hold: HistoryHold) -> Self {
+        self.history_hold = hold;
+        self
+    }
+
+    /// Returns the hold on the compacted history of the states.
+    pub fn history_hold(&self) -> &HistoryHold {
+        &self.history_hold
     }
 
     /// Classifies an error. One without an OS error code was created in this module and reports damage.
@@ -114,7 +128,9 @@ impl StateDirectory {
             },
             ..default
         };
-        Ok(Store::open(engine, options))
+        let mut store = Store::open(engine, options);
+        store.hold_history(&self.history_hold);
+        Ok(store)
     }
 
     /// Returns the minimum delay before a flush that would only free memory or disk space. Like the memtable size, it

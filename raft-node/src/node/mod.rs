@@ -78,6 +78,8 @@ pub struct Node {
     inbox: Arc<RaftInbox>,
     clock: Instant,
     published: Arc<Published>,
+    /// Keeps compacted history until it is archived. Inactive without `--backup-to`.
+    history_hold: kv::HistoryHold,
     stopping: watch::Sender<bool>,
     /// Set once the member list has this member's name and client URLs. As in etcd, reads wait for that.
     introduced: SetOnce<()>,

@@ -16,7 +16,7 @@ use host::{
         StateDirectory, {self},
     },
 };
-use kv::{RocksEngine, Store, engine::FileError};
+use kv::{HistoryHold, RocksEngine, Store, engine::FileError};
 use proto::node::Membership;
 use replica::{
     Replica, ReplicaConfig, initial_membership,
@@ -29,6 +29,7 @@ use super::{force_new_cluster, joining, tasks::integrity};
 use crate::{
     config::{ClusterState, Config, look_up},
     driver::Waiter,
+    limits,
     peer::PeerUrls,
 };
 
@@ -59,6 +60,11 @@ impl Storage {
     pub(super) fn open(config: &Config, data_dir: DataDir, logger: &Logger) -> Result<Self, StartError> {
         let disks = free_space(&data_dir)?;
         let (log, state_directory) = open_files(config, &data_dir, disks.shares(), logger)?;
+        let hold = config
+            .archive
+            .as_ref()
+            .map(|_| HistoryHold::new(limits::HELD_HISTORY_BYTES_MAX));
+        let state_directory = state_directory.with_history_hold(hold.unwrap_or_default());
         let store = state_directory.open_store().map_err(StartError::of_state)?;
         Ok(Self {
             data_dir,

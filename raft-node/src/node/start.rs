@@ -132,6 +132,7 @@ impl Prepared {
             unused: _,
         } = self;
         let (log, has_founded) = (opened.log.reader(), opened.has_founded);
+        let history_hold = opened.state_directory.history_hold().clone();
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
         let inbox = Arc::clone(&core.inbox);
         let background = tokio::runtime::Builder::new_multi_thread()
@@ -142,7 +143,7 @@ impl Prepared {
             .enable_all()
             .build()
             .map_err(|error| unusable("threads", &error))?;
-        let node = Arc::new(core.node(config, identity, &background, logger)?);
+        let node = Arc::new(core.node(config, identity, history_hold, &background, logger)?);
         drop(core.node_slot.set(Arc::downgrade(&node)));
         let addresses = listeners
             .client
@@ -303,6 +304,7 @@ impl Core {
         &self,
         config: &Config,
         identity: Identity,
+        history_hold: kv::HistoryHold,
         background: &Runtime,
         logger: &Logger,
     ) -> Result<Node, StartError> {
@@ -314,6 +316,7 @@ impl Core {
             inbox: Arc::clone(&self.inbox),
             clock: self.clock,
             published: Arc::clone(&self.published),
+            history_hold,
             stopping: watch::Sender::new(false),
             introduced: SetOnce::new(),
             disk_full: watch::Sender::new(false),

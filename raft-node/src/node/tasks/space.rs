@@ -19,6 +19,9 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
     loop {
         let owed_bytes = node.published.owed_bytes.load(Ordering::Relaxed);
         let left = disks.left(owed_bytes, pending_bytes(&node));
+        // Held history gives way as the disk fills, so that it is released before writes are rejected.
+        node.history_hold
+            .set_bytes_max(left.min(limits::HELD_HISTORY_BYTES_MAX));
         node.disk_full
             .send_if_modified(|is_full| std::mem::replace(is_full, left == 0) != (left == 0));
         if disks.want_change() {
