@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_types, reason = "a test may inspect state that is in use")]
 
+mod held;
 mod model;
 
 use bytes::Bytes;

@@ -1,0 +1,42 @@
+//! A data directory that holds compacted history for the archive stays usable by the last release.
+
+use std::time::Duration;
+
+use proto::etcdserverpb::{CompactionRequest, RangeRequest};
+use testkit::{
+    Cluster, Kind, programs,
+    rpc::{Rpc, block_on, within},
+};
+
+#[test]
+#[ignore = "make test-compat: needs an earlier release"]
+fn last_release_opens_a_state_with_held_history() {
+    let archive = tempfile::tempdir().unwrap();
+    let flag = format!("--backup-to={}", archive.path().display());
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[&flag]);
+    for (round, next) in [programs::last_release(), Kind::Dipper.binary()]
+        .into_iter()
+        .enumerate()
+    {
+        let rpc = Rpc::connect(cluster.client_url(0));
+        let value = vec![round as u8; 10_000];
+        rpc.put(b"k", &value).unwrap();
+        let revision = rpc.put(b"k", &value).unwrap().header.unwrap().revision;
+        let (mut kv, physical) = (rpc.kv.clone(), true);
+        block_on(within(async move {
+            kv.compact(CompactionRequest { revision, physical }).await
+        }))
+        .unwrap();
+        assert!(cluster.stop(0, Duration::from_secs(20)).success());
+
+        cluster.member_mut(0).binary = next;
+        cluster.restart_ready(0);
+        let request = RangeRequest {
+            key: "k".into(),
+            revision,
+            ..RangeRequest::default()
+        };
+        let found = Rpc::connect(cluster.client_url(0)).range(request).unwrap();
+        assert!(found.kvs[0].value == value, "wrong value in round {round}");
+    }
+}
