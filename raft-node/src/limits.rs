@@ -207,17 +207,13 @@ pub const SNAPSHOT_ATTEMPTS_MAX: u32 = 10;
 /// Interval between checks for replaced certificates. It is short because an operator is waiting for the new one.
 pub const CERTIFICATES_EVERY: Duration = Duration::from_secs(1);
 
-/// Maximum time that the leader buffers a change before archiving it. With the upload time this stays below the
-/// documented 5 s.
-pub const ARCHIVE_EVERY: Duration = Duration::from_secs(2);
+/// Interval at which a standby checks whether it has stopped following, and may begin to archive.
+pub const ARCHIVE_STANDBY_POLL: Duration = Duration::from_secs(2);
 /// Target size of an archive object. Remaining changes go into the next object immediately.
 pub const ARCHIVE_OBJECT_BYTES: usize = 8 << 20;
-/// Delay after a failed archive operation. The storage client has already retried for minutes.
-pub const ARCHIVE_RETRY: Duration = Duration::from_secs(5);
 /// Minimum bytes of archived changes that trigger a new snapshot, however small the last snapshot was.
-pub const ARCHIVE_SNAPSHOT_BYTES_MIN: usize = 64 << 20;
-/// Maximum interval between archive snapshots while there are changes, so that `--backup-retention` can delete old
-/// data.
+pub const ARCHIVE_SNAPSHOT_BYTES_MIN: u64 = 64 << 20;
+/// Maximum interval between archive snapshots, so that `--backup-retention` can delete old data.
 pub const ARCHIVE_SNAPSHOT_EVERY: Duration = Duration::from_hours(24);
 /// Maximum time that an archive snapshot waits for another backup to finish.
 pub const ARCHIVE_SNAPSHOT_WAITS_MAX: Duration = Duration::from_hours(1);

@@ -37,12 +37,6 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// Returns whether an archived entry belongs to this store's history.
-    pub fn has_entry(&self, entry: &ArchivedEntry) -> bool {
-        let journal = entry.place.and_then(|place| self.journal_at(place).ok().flatten());
-        journal.is_some() && journal == entry.journal
-    }
-
     /// Returns the journal record of the entry at `place`, or `None` if the history up to this view has no such entry.
     /// Fails if a compaction may have removed the record. May read the disk.
     pub fn journal_at(&self, place: Place) -> Result<Option<Journal>, Gap> {

@@ -662,7 +662,8 @@ proptest! {
                 Ok(page) if page.is_empty() => break,
                 Ok(page) => {
                     place = page.last().unwrap().place.unwrap();
-                    prop_assert!(view.has_entry(page.last().unwrap()));
+                    let last = page.last().unwrap();
+ prop_assert_eq!(view.journal_at(last.place.unwrap()), Ok(last.journal.clone()));
                     changes.extend(page);
                 }
                 Err(Gap) => {

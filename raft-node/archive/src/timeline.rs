@@ -14,6 +14,7 @@ use crate::{
     Archive, Error, Identities, Snapshot,
     change_object::{self, ChangeObject},
     names,
+    ownership::Claim,
 };
 
 /// Number of objects that are read concurrently.
@@ -95,6 +96,18 @@ impl Archive {
             let timeline = self.timeline(id);
             if !timeline.snapshots().await?.is_empty() {
                 found.push(timeline);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the timelines of one cluster ID that have a snapshot, newest first. A cluster that was wiped or restored
+    /// twice has several, and only their content tells which one is a running cluster's.
+    pub async fn timelines_of(&self, cluster_id: u64) -> Result<Vec<Timeline>, Error> {
+        let mut found = Vec::new();
+        for claim in Claim::list(self, cluster_id).await? {
+            if !claim.timeline.snapshots().await?.is_empty() {
+                found.push(claim.timeline);
             }
         }
         Ok(found)

@@ -132,7 +132,7 @@ impl Node {
             }),
             quota_bytes: self.limits.quota_bytes,
             backups: self.backup_history.facts(),
-            archive: self.archive_progress.facts(),
+            archive: self.archive_progress.metrics(),
             certificates: self
                 .certificates
                 .iter()

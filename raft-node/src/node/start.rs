@@ -133,6 +133,7 @@ impl Prepared {
         } = self;
         let (log, has_founded) = (opened.log.reader(), opened.has_founded);
         let history_hold = opened.state_directory.history_hold().clone();
+        let incarnation = opened.data_dir.incarnation.0;
         let core = Core::start(config, identity, opened, (listeners.peer, certificates), logger)?;
         let inbox = Arc::clone(&core.inbox);
         let background = tokio::runtime::Builder::new_multi_thread()
@@ -160,6 +161,7 @@ impl Prepared {
             log,
             has_founded,
             client_addresses,
+            incarnation,
         };
         tasks::start(&background, &node, config, found);
         let (driver, peers) = (core.driver, core.peers);

@@ -54,6 +54,8 @@ pub struct StartupResults {
     pub has_founded: bool,
     /// The bound client addresses. They differ from the flags if those specify port 0.
     pub client_addresses: Vec<SocketAddr>,
+    /// The incarnation of the data directory.
+    pub incarnation: [u8; 16],
 }
 
 /// Starts all tasks. They stop with the runtime.
@@ -63,6 +65,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
         log,
         has_founded,
         client_addresses,
+        incarnation,
     } = found;
     let publish = PublishMember {
         id: node.identity.member_id,
@@ -99,7 +102,7 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
         runtime.spawn(backups::write(Arc::clone(node), schedule));
     }
     if let Some((archive, retention)) = config.archive.clone() {
-        runtime.spawn(archive::write(Arc::clone(node), archive, retention));
+        runtime.spawn(archive::run(Arc::clone(node), archive, archive::Options::of(config, retention, incarnation)));
     }
 }
 

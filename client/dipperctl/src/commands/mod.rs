@@ -3,6 +3,7 @@
 //!
 //! Doc comments on the types that derive clap's traits, and on their fields and variants, are the `--help` text.
 
+mod archive;
 pub mod alarm;
 pub mod auth;
 pub mod bench;

@@ -1,4 +1,4 @@
-//! The `snapshot` commands: etcdctl's `save`, etcdutl's `status` and `restore`, and listing and restoring archives.
+//! The `snapshot` commands: etcdctl's `save`, and etcdutl's `status` and `restore`, which also restores from an archive.
 
 use std::{
     io::{self, Write},
@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use dipper_client::Client;
 use futures_util::future::select_ok;
 use host::{
-    InitialMember, NewMember, StartError, Url,
+    Cause, InitialMember, NewMember, StartError, Url,
     backup::{Import, Imported, NewFile, SnapshotFile, Status},
     data_dir, initial_cluster, restore,
     url::parse_peers,
@@ -21,13 +21,16 @@ use host::{
 use kv::{RocksEngine, Store};
 use tokio::time::timeout;
 
-use super::offline;
+use super::{
+    archive::{List, Verify},
+    offline,
+};
 use crate::{
     args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
     output::{Format, json, print_line, progress::bar, timestamp},
     support::{
-        archive::{self, Reader},
+        archive::{Location, Reader},
         member_clients::cause,
     },
 };
@@ -45,13 +48,8 @@ pub enum Snapshot {
     Restore(Box<Restore>),
     /// List the time ranges that can be restored from an archive (`dipper --backup-to`)
     List(List),
-}
-
-#[derive(Debug, Args)]
-pub struct List {
-    /// The archive's directory or bucket URL, as given to --backup-to
-    #[arg(long)]
-    from: String,
+    /// Restore a whole archive in scratch space, compare checksums and list gaps
+    Verify(Verify),
 }
 
 #[derive(Debug, Args)]
@@ -76,19 +74,14 @@ pub struct FileArgument {
 pub struct Restore {
     /// The snapshot file
     args: Vec<PathBuf>,
-    /// Restore from an archive (--backup-to) instead of a file, such as s3://bucket/prefix
-    #[arg(long)]
-    from: Option<String>,
-    /// With --from: restore to this time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is
-    /// given)
-    #[arg(long, requires = "from")]
+    #[command(flatten)]
+    location: Location,
+    /// With --from: restore to this time, such as "10m ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    #[arg(long, requires = "from", allow_hyphen_values = true)]
     at: Option<String>,
     /// With --from: restore to this revision
     #[arg(long, requires = "from", conflicts_with = "at")]
     revision: Option<i64>,
-    /// With --from: the cluster ID, if the archive holds several clusters
-    #[arg(long, requires = "from")]
-    cluster: Option<String>,
     /// Path to the output data directory [default: NAME.dipper]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -133,7 +126,7 @@ impl Snapshot {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Save(save) => save.run(global).await,
-            Self::Status(_) | Self::Restore(_) | Self::List(_) => unreachable!("`run_offline` runs these"),
+            _ => unreachable!("`run_offline` runs these"),
         }
     }
 
@@ -142,7 +135,8 @@ impl Snapshot {
         match self {
             Self::Status(status) => status.run(global),
             Self::Restore(restore) => restore.run(),
-            Self::List(List { from }) => list(&from, global),
+            Self::List(list) => list.run(global),
+            Self::Verify(verify) => verify.run(global),
             Self::Save(save) => {
                 let data_dir = save.data_dir.expect("without --data-dir it needs a cluster");
                 let wal_dir = save.wal_dir.filter(|path| !path.as_os_str().is_empty());
@@ -150,39 +144,6 @@ impl Snapshot {
             }
         }
     }
-}
-
-/// Runs `snapshot list`.
-fn list(location: &str, global: &Global) -> Result<(), Failure> {
-    let output = global.output()?;
-    let (archive, runtime) = (archive::open(location)?, archive::runtime()?);
-    let (mut rows, mut objects) = (Vec::new(), Vec::new());
-    for cluster in runtime.block_on(archive.clusters())? {
-        for span in runtime.block_on(archive.spans(cluster))? {
-            let (from, to) = (timestamp::format(span.from_ms), timestamp::format(span.to_ms));
-            let id = format!("{cluster:016x}");
-            objects.push(
-                json::Object::new()
-                    .raw("cluster", json::string(&id))
-                    .raw("from", json::string(&from))
-                    .raw("to", json::string(&to))
-                    .raw("from_revision", span.from_revision)
-                    .raw("to_revision", span.to_revision)
-                    .raw("snapshots", span.snapshots)
-                    .end(),
-            );
-            let revisions = format!("{} to {}", span.from_revision, span.to_revision);
-            rows.push(vec![id, from, to, revisions, span.snapshots.to_string()]);
-        }
-    }
-    if rows.is_empty() && output.format != Format::Json {
-        return print_line("the archive has no restorable snapshot yet");
-    }
-    output.rows(
-        &["cluster", "from", "to", "revisions", "snapshots"],
-        &rows,
-        &json::array(&objects),
-    )
 }
 
 impl Save {
@@ -324,8 +285,8 @@ impl Restore {
             members: &members,
             follows: self.follow,
         };
-        let (restored, last_change) = match &self.from {
-            Some(location) => self.restore_archive(location, until, &member)?,
+        let (restored, last_change) = match &self.location.from {
+            Some(_) => self.restore_archive(until, &member)?,
             None => (self.restore_file(&member)?, String::new()),
         };
         for member in &members {
@@ -346,7 +307,7 @@ impl Restore {
     }
 
     fn until(&self) -> Result<Until, Failure> {
-        if self.from.is_some() && !self.args.is_empty() {
+        if self.location.from.is_some() && !self.args.is_empty() {
             return Err(Failure::arguments(
                 "snapshot restore takes either a file or --from, not both",
             ));
@@ -380,27 +341,38 @@ impl Restore {
     }
 
     /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
-    fn restore_archive(
-        &self,
-        location: &str,
-        until: Until,
-        member: &NewMember<'_>,
-    ) -> Result<(Imported, String), Failure> {
-        let reader = Reader::open(location, self.cluster.as_deref())?;
-        let (snapshot, copy) = reader.fetch(until, member.data_dir)?;
+    fn restore_archive(&self, until: Until, member: &NewMember<'_>) -> Result<(Imported, String), Failure> {
+        let reader = Reader::open(&self.location)?;
+        let target = reader.resolve(until)?;
+        if let Until::Time(time_ms) = until {
+            eprintln!("Restoring to {}: revision {}", timestamp::format(time_ms), target.revision);
+        }
+        let is_repeatable = until != Until::End && !self.at.as_deref().is_some_and(timestamp::is_relative);
+        if !is_repeatable && member.members.len() > 1 {
+            let exact = match until {
+                Until::Time(time_ms) => time_ms,
+                _ => target.time_ms,
+            };
+            eprintln!(
+                "All members must be restored to the same state. On the other hosts, use these flags instead:\n  \
+                 dipperctl snapshot restore --from {} --cluster {:016x} --at {} ...",
+                reader.location(),
+                reader.id(),
+                timestamp::format(exact)
+            );
+        }
+        let (base, copy) = reader.fetch(&target, member.data_dir)?;
         let file = SnapshotFile::find(copy.part())?;
         let bar = bar(file.bytes(), "restoring");
-        let mut last_change = 0;
         let mut replay = |store: &mut Store<RocksEngine>| {
-            let position;
-            (position, last_change) = reader.replay(&snapshot, until, store)?;
-            Ok(position)
+            let replayed = reader.replay(&base, &target, store);
+            replayed.map_err(|error| StartError::new(Cause::Unusable, format!("cannot use the archive: {error}")))
         };
         let restored = restore(member, &file, (self.import(), Some(&mut replay)), |bytes| {
             bar.inc(bytes as u64);
         });
         bar.finish_and_clear();
-        Ok((restored?, format!(" of {}", timestamp::format(last_change))))
+        Ok((restored?, format!(" of {}", timestamp::format(target.time_ms))))
     }
 
     /// Returns the members of the new cluster, parsing the flags as the server does.

@@ -3,7 +3,7 @@
 //!
 //! Values for which etcd has a metric are exported elsewhere, under etcd's name.
 
-use super::{BackupMetrics, exposition::Page};
+use super::{ArchiveMetrics, BackupMetrics, exposition::Page};
 use crate::status::{Queue, Status};
 
 /// Writes the metrics that are derived from `Status`.
@@ -107,16 +107,26 @@ pub(super) fn certificates(page: &mut Page, certificates: &[(&'static str, i64)]
 }
 
 /// Writes the age and failure count of the archive and of automatic backups.
-pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: Option<BackupMetrics>) {
+pub(super) fn backups(page: &mut Page, backups: Option<BackupMetrics>, archive: Option<ArchiveMetrics>) {
     if let Some(archive) = archive {
         page.gauge(
             "dipper_archive_age_seconds",
-            "Age of the oldest change not yet archived to --backup-to; 0 unless this member is the leader.",
+            "Age of the newest state that --backup-to can restore; 0 if that is this member's current state.",
             archive.age_seconds,
+        );
+        page.gauge(
+            "dipper_archive_restorable_revision",
+            "Newest revision that --backup-to can restore; 0 if there is none.",
+            archive.restorable_revision,
+        );
+        page.gauge(
+            "dipper_archive_restorable_timestamp_seconds",
+            "Newest moment that --backup-to can restore, as Unix time; 0 if there is none.",
+            archive.restorable_seconds,
         );
         page.counter(
             "dipper_archive_failures_total",
-            "Number of failed attempts to write to --backup-to.",
+            "Number of failed attempts to write, read or clean up --backup-to.",
             archive.failures,
         );
     }

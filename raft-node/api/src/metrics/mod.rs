@@ -54,14 +54,27 @@ pub struct MetricsSnapshot {
     pub certificates: Vec<(&'static str, i64)>,
     /// Automatic backups, if they are configured.
     pub backups: Option<BackupMetrics>,
-    /// The change archive, if it is configured. The age is that of the oldest change not yet archived.
-    pub archive: Option<BackupMetrics>,
+    /// The archive, if it is configured.
+    pub archive: Option<ArchiveMetrics>,
 }
 
-/// Statistics of [`MetricsSnapshot::backups`] or [`MetricsSnapshot::archive`].
+/// The health of the archive, as this member last read it from the storage.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ArchiveMetrics {
+    /// 0 if this member's current state can be restored; otherwise the age of the newest restorable state.
+    pub age_seconds: u64,
+    /// The newest restorable revision, or 0 if there is none.
+    pub restorable_revision: i64,
+    /// The newest restorable moment as Unix time, or 0 if there is none.
+    pub restorable_seconds: u64,
+    /// Number of failed attempts to write, read or clean up.
+    pub failures: u64,
+}
+
+/// Statistics of scheduled backups.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupMetrics {
-    /// For backups, the time since the last successful one, or since startup if there is none.
+    /// The time since the last successful backup, or since startup if there is none.
     pub age_seconds: u64,
     /// Number of attempts that failed to write or to verify.
     pub failures: u64,

@@ -128,7 +128,9 @@ fn busy_member() -> MetricsSnapshot {
         watches: Some(WatchMetrics::default()),
         quota_bytes: Some(2 << 30),
         certificates: vec![("client", 7)],
-        archive: Some(BackupMetrics {
+        archive: Some(ArchiveMetrics {
+            restorable_revision: 3,
+            restorable_seconds: 4,
             age_seconds: 2,
             failures: 1,
         }),

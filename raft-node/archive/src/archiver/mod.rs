@@ -15,6 +15,7 @@ mod jobs;
 use std::{sync::Arc, time::Duration};
 
 use prost::Message;
+use proto::node::ArchiverState;
 
 use self::jobs::Jobs;
 use crate::{
@@ -123,7 +124,6 @@ impl<S: Source> Archiver<S> {
     pub async fn step(&mut self) -> Duration {
         let is_leader = self.source.is_leader();
         let result = if is_leader { self.write().await } else { self.check().await };
-        self.was_leader = is_leader;
         let error = match result {
             Ok(delay) => {
                 self.failures = 0;
@@ -151,6 +151,7 @@ impl<S: Source> Archiver<S> {
 
     /// A follower's step.
     async fn check(&mut self) -> Result<Duration, Error> {
+        self.was_leader = false;
         self.synchronize(false).await?;
         let Some(open) = &self.open else {
             self.health.update(self.source.clock(), None, false);
@@ -179,6 +180,7 @@ impl<S: Source> Archiver<S> {
             self.has_probed = true;
         }
         self.synchronize(true).await?;
+        self.was_leader = true;
         // Writes that were acknowledged before this reading are applied once `catch_up` returns.
         let complete_ms = self.source.clock().wall_ms;
         let Some(open) = self.open.as_mut() else {
@@ -344,7 +346,7 @@ impl<S: Source> Archiver<S> {
         self.source.report(Event::TimelineCreated { id: claim.timeline.id });
         let mut head = Head::read(&claim.timeline).await?;
         // An unclaimed directory without snapshots may hold changes of another history.
-        head.state = proto::node::ArchiverState::default();
+        (head.state, head.defect) = (ArchiverState::default(), Some("it is new".to_owned()));
         Ok(Some((claim, head)))
     }
 }

@@ -5,8 +5,6 @@ use crate::{Cluster, units::bytes, unix_ms};
 
 const QUOTA_RATIO_MAX: f64 = 0.9;
 const CERTIFICATE_LEFT_MIN_DAYS: f64 = 14.0;
-/// Maximum archive lag, which allows for brief storage slowdowns.
-const ARCHIVE_AGE_MAX_SECONDS: f64 = 60.0;
 const BACKUP_AGE_MAX_HOURS: f64 = 26.0;
 
 pub fn space(cluster: &Cluster) -> Vec<Finding> {
@@ -68,17 +66,8 @@ pub fn backups(cluster: &Cluster) -> Vec<Finding> {
     let check = "backups";
     let ages: Vec<_> = series_values(cluster, "dipper_backup_age_seconds").collect();
     let save = "dipperctl snapshot save FILE";
-    let archive_lag = series_values(cluster, "dipper_archive_age_seconds").max_by(|(_, a), (_, b)| a.total_cmp(b));
-    if let Some((member, age)) = archive_lag {
-        if age > ARCHIVE_AGE_MAX_SECONDS {
-            let text = format!("changes of {age:.0} s are missing in the archive of --backup-to");
-            let fix = format!(
-                "journalctl -u dipper | grep archive  # where {} is: why they are not written",
-                member.name
-            );
-            return vec![bad(check, text, [fix])];
-        }
-        return vec![ok(check, "the archive of --backup-to has every change".to_owned())];
+    if series_values(cluster, "dipper_archive_age_seconds").next().is_some() {
+        return super::archive::findings(cluster);
     }
     let Some((member, age)) = ages.iter().min_by(|(_, a), (_, b)| a.total_cmp(b)) else {
         let is_known = reachable(cluster).any(|(_, report)| report.config.is_some());

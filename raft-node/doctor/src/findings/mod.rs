@@ -3,6 +3,7 @@
 //! Thresholds match the alerts in `deploy/prometheus/dipper.rules.yml`. The fsync threshold is stricter, to warn before
 //! a slow disk forces the leader to step down.
 
+mod archive;
 mod consensus;
 mod hosts;
 mod maintenance;

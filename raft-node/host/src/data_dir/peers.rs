@@ -53,6 +53,11 @@ impl KnownPeers {
         })
     }
 
+    /// Reads the incarnations that the member in `data_dir` has recorded. The member may be running.
+    pub fn read_all(data_dir: &Path) -> Result<Vec<Incarnation>, StartError> {
+        Ok(Self::open(&data_dir.join("PEERS"))?.by_member.into_values().collect())
+    }
+
     /// Returns a peer's recorded incarnation.
     pub fn incarnation(&self, member: MemberId) -> Option<Incarnation> {
         self.by_member.get(&member).copied()

@@ -1,225 +1,216 @@
-//! The continuous archive (`--backup-to`), which copies every change to a directory or bucket shortly after it is
-//! applied. The leader writes it, and the next leader continues at its end. Clients never wait for it: changes are read
-//! from the state, which keeps them until they are compacted.
-//!
-//! ```text
-//! changes    1   2   3   .   5   6   7      4 is missing: it was compacted while the storage was unavailable
-//! snapshots  ^               ^              any second outside that gap can be restored
-//! ```
+//! Runs the archiver (`--backup-to`) on this member: gives it the member's state and clocks, and turns its events into
+//! log lines and metrics. The crate `archive` makes all decisions. Clients never wait for it.
 
 use std::{
+    path::PathBuf,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use api::{member::Member as _, metrics::BackupMetrics};
-use archive::{Archive, ChangeWriter, Error};
-use doctor::unix_ms;
-use kv::backup::Gap;
-use proto::node::Place;
-use slog::{info, warn};
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, sleep},
+use api::{member::Member as _, metrics::ArchiveMetrics};
+use archive::{
+    Archive, Archiver, Clock, Compacted, Error, Event, Export, Health, Incarnation, Recipients, Settings, Source,
 };
+use doctor::unix_ms;
+use host::data_dir::KnownPeers;
+use kv::backup::Gap;
+use proto::node::{ArchivedEntry, Journal, Place};
+use slog::{info, warn};
+use tokio::time::{Instant, sleep};
 
 use super::{blocking, wait_until_serving};
-use crate::{limits, node::Node};
+use crate::{config::Config, limits, node::Node};
 
-/// The archive's lag and failure count.
+/// The archive's health and failure count.
 #[derive(Debug)]
 pub struct Progress {
-    is_kept: bool,
-    /// Unix time in ms of the oldest change that is not archived yet; 0 if there is none.
-    behind_since_ms: AtomicU64,
+    /// The origin of the monotonic clock.
+    started: Instant,
+    /// `None` while this member does not use an archive.
+    health: Mutex<Option<Health>>,
     failures: AtomicU64,
 }
 
 impl Progress {
-    /// Creates the initial progress. `is_kept` is whether an archive is configured.
-    pub fn new(is_kept: bool) -> Self {
-        Self {
-            is_kept,
-            behind_since_ms: AtomicU64::new(0),
+    /// Creates the initial progress. `is_configured` is whether the member has `--backup-to`.
+    pub fn new(is_configured: bool) -> Self {
+        let progress = Self {
+            started: Instant::now(),
+            health: Mutex::new(None),
             failures: AtomicU64::new(0),
-        }
+        };
+        progress.set(is_configured.then(|| Health::new(progress.clock())));
+        progress
     }
 
-    /// Returns the metrics, if an archive is configured.
-    pub fn facts(&self) -> Option<BackupMetrics> {
-        let since = self.behind_since_ms.load(Ordering::Relaxed);
-        self.is_kept.then(|| BackupMetrics {
-            age_seconds: if since == 0 {
-                0
-            } else {
-                now_ms().saturating_sub(since) / 1000
-            },
+    /// Returns the metrics, if this member uses an archive.
+    pub fn metrics(&self) -> Option<ArchiveMetrics> {
+        let health = (*self.health.lock().unwrap_or_else(PoisonError::into_inner))?;
+        Some(ArchiveMetrics {
+            age_seconds: health.age_seconds(self.clock()),
+            restorable_revision: health.restorable.map_or(0, |point| point.revision),
+            restorable_seconds: health.restorable.map_or(0, |point| point.time_ms / 1000),
             failures: self.failures.load(Ordering::Relaxed),
         })
     }
 
-    fn is_behind_since(&self, ms: u64) {
-        self.behind_since_ms.store(ms, Ordering::Relaxed);
+    fn set(&self, health: Option<Health>) {
+        *self.health.lock().unwrap_or_else(PoisonError::into_inner) = health;
     }
-}
 
-fn now_ms() -> u64 {
-    unix_ms() as u64
-}
-
-/// Writes the archive whenever this member is the leader.
-pub async fn write(node: Arc<Node>, archive: Archive, retention: Option<Duration>) {
-    let mut leader = node.published.leader.subscribe();
-    loop {
-        let own = node.identity.member_id;
-        if leader.wait_for(|leader| *leader == own).await.is_err() || !wait_until_serving(&node).await {
-            return;
-        }
-        let began = now_ms();
-        if let Err(error) = lead(&node, &archive, retention).await {
-            let progress = &node.archive_progress;
-            progress.failures.fetch_add(1, Ordering::Relaxed);
-            if progress.behind_since_ms.load(Ordering::Relaxed) == 0 {
-                progress.is_behind_since(began);
-            }
-            warn!(node.logger, "cannot write to the archive, trying again"; "error" => %error);
-            sleep(limits::ARCHIVE_RETRY).await;
+    fn clock(&self) -> Clock {
+        Clock {
+            wall_ms: unix_ms() as u64,
+            monotonic_ms: self.started.elapsed().as_millis() as u64,
         }
     }
 }
 
-/// Writes the archive until this member loses leadership.
-async fn lead(node: &Arc<Node>, archive: &Archive, retention: Option<Duration>) -> Result<(), Error> {
-    // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
-    if node.latest().membership().follows {
-        sleep(limits::ARCHIVE_EVERY).await;
-        return Ok(());
-    }
-    let mut line = ChangeWriter::find(archive, node.identity.cluster_id).await?;
-    let mut snapshots = Snapshots::behind(&line);
-    // Wait for everything that the previous leader committed.
-    let Ok(view) = node.read_index(Instant::now() + node.limits.request_timeout).await else {
-        sleep(limits::ARCHIVE_EVERY).await;
-        return Ok(());
-    };
-    // This happens after `--force-new-cluster`.
-    let is_of_another_history = line.last().is_some_and(|last| !view.has_entry(last));
-    if line.position().is_none() || is_of_another_history {
-        begin_anew(node, &mut line, &mut snapshots);
-    }
-    while *node.published.leader.borrow() == node.identity.member_id {
-        let (view, place) = (node.latest(), line.position().unwrap_or_default());
-        match blocking(move || view.changes_after(&place, limits::ARCHIVE_OBJECT_BYTES)).await {
-            Ok(entries) if entries.is_empty() => node.archive_progress.is_behind_since(0),
-            Ok(entries) => {
-                let first = entries[0].journal.as_ref();
-                let since = first.map(|journal| journal.time_ms).filter(|ms| *ms > 0);
-                node.archive_progress.is_behind_since(since.unwrap_or_else(now_ms));
-                let bytes = match line.append(entries).await {
-                    Err(Error::Conflict) => return Ok(()),
-                    appended => appended?,
-                };
-                snapshots.change_bytes += bytes;
-                if bytes >= limits::ARCHIVE_OBJECT_BYTES {
-                    continue;
-                }
-            }
-            Err(Gap) => {
-                warn!(node.logger, "history was compacted before it was archived: there is a gap in the archive";
-                    "revision" => place.revision);
-                begin_anew(node, &mut line, &mut snapshots);
-            }
-        }
-        snapshots.start_if_due(node, archive, &line, retention).await;
-        sleep(limits::ARCHIVE_EVERY).await;
-    }
-    node.archive_progress.is_behind_since(0);
-    Ok(())
+/// The parts of the configuration that the archiver needs.
+pub struct Options {
+    retention: Option<Duration>,
+    recipients: Option<Recipients>,
+    data_dir: PathBuf,
+    incarnation: Incarnation,
 }
 
-fn begin_anew(node: &Node, line: &mut ChangeWriter, snapshots: &mut Snapshots) {
-    line.restart_after(node.latest().place());
-    snapshots.is_wanted = true;
-}
-
-/// Schedules the archive's snapshots. One is due when the changes since the last snapshot exceed its size, because a
-/// restore must read them all.
-struct Snapshots {
-    is_wanted: bool,
-    last_bytes: usize,
-    change_bytes: usize,
-    begun_at: Instant,
-    in_progress: Option<JoinHandle<Result<usize, String>>>,
-}
-
-impl Snapshots {
-    fn behind(line: &ChangeWriter) -> Self {
+impl Options {
+    pub fn of(config: &Config, retention: Option<Duration>, incarnation: Incarnation) -> Self {
         Self {
-            is_wanted: !line.has_snapshot(),
-            last_bytes: 0,
-            change_bytes: 0,
-            begun_at: Instant::now(),
-            in_progress: None,
-        }
-    }
-
-    async fn start_if_due(
-        &mut self,
-        node: &Arc<Node>,
-        archive: &Archive,
-        line: &ChangeWriter,
-        retention: Option<Duration>,
-    ) {
-        if let Some(done) = self.in_progress.take_if(|task| task.is_finished()) {
-            match done.await {
-                Ok(Ok(bytes)) => self.last_bytes = bytes,
-                Ok(Err(why)) => {
-                    node.archive_progress.failures.fetch_add(1, Ordering::Relaxed);
-                    warn!(node.logger, "cannot write a snapshot to the archive, trying again"; "error" => why);
-                    self.is_wanted = true;
-                }
-                // The runtime is shutting down.
-                Err(_) => return,
-            }
-        }
-        let is_much = self.change_bytes > self.last_bytes.max(limits::ARCHIVE_SNAPSHOT_BYTES_MIN);
-        let is_old = self.begun_at.elapsed() > limits::ARCHIVE_SNAPSHOT_EVERY && self.change_bytes > 0;
-        let may_begin = self.in_progress.is_none();
-        if may_begin && (self.is_wanted || is_much || is_old) {
-            (self.is_wanted, self.change_bytes, self.begun_at) = (false, 0, Instant::now());
-            let task = save(Arc::clone(node), archive.clone(), line.next(), retention);
-            self.in_progress = Some(tokio::spawn(task));
+            retention,
+            recipients: config.backup_recipients.clone(),
+            data_dir: config.data_dir.clone(),
+            incarnation,
         }
     }
 }
 
-/// Uploads and verifies a snapshot, then removes objects older than `retention`.
-async fn save(node: Arc<Node>, archive: Archive, number: u64, retention: Option<Duration>) -> Result<usize, String> {
-    let (cluster, published) = (node.identity.cluster_id, Arc::clone(&node.published));
-    let deadline = Instant::now() + limits::ARCHIVE_SNAPSHOT_WAITS_MAX;
-    let begun = node.backups.begin(move || published.view.load_full(), deadline).await;
-    let mut outgoing = begun.map_err(|error| error.to_string())?;
-    let (place, bytes): (Place, _) = (outgoing.place, outgoing.bytes_left);
-    let upload = archive.begin_snapshot(cluster, (number, place, now_ms()), bytes).await;
-    let mut upload = upload.map_err(|error| error.to_string())?;
-    while let Some(piece) = outgoing.next().await {
-        let written = match piece {
-            Ok(piece) => upload.write(piece).await.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        if let Err(error) = written {
-            upload.abort().await;
-            return Err(error);
+/// Runs the archiver until the member stops.
+pub async fn run(node: Arc<Node>, archive: Archive, options: Options) {
+    if !wait_until_serving(&node).await {
+        return;
+    }
+    // A standby's changes are in the archive of the cluster that it follows. Its own starts when it accepts writes.
+    while node.latest().membership().follows {
+        node.archive_progress.set(None);
+        node.history_hold.release_through(node.latest().revision());
+        sleep(limits::ARCHIVE_STANDBY_POLL).await;
+    }
+    let settings = Settings {
+        cluster_id: node.identity.cluster_id,
+        retention: options.retention,
+        recipients: options.recipients,
+        object_bytes: limits::ARCHIVE_OBJECT_BYTES,
+        snapshot_bytes_min: limits::ARCHIVE_SNAPSHOT_BYTES_MIN,
+        snapshot_interval: limits::ARCHIVE_SNAPSHOT_EVERY,
+    };
+    let source = Arc::new(NodeSource {
+        node: Arc::clone(&node),
+        data_dir: options.data_dir,
+        incarnation: options.incarnation,
+    });
+    let mut archiver = Archiver::new(archive, source, settings);
+    let mut leader = node.published.leader.subscribe();
+    node.archive_progress.set(Some(archiver.health()));
+    loop {
+        leader.mark_unchanged();
+        let delay = archiver.step().await;
+        node.archive_progress.set(Some(archiver.health()));
+        tokio::select! {
+            () = sleep(delay) => {}
+            // A new leader takes over immediately.
+            changed = leader.changed() => if changed.is_err() {
+                return;
+            },
         }
     }
-    upload.finish().await.map_err(|error| error.to_string())?;
-    info!(node.logger, "wrote a snapshot to the archive and verified it"; "revision" => place.revision, "bytes" => bytes);
-    if let Some(age) = retention {
-        let forgotten = archive.delete_expired(cluster, now_ms(), age).await;
-        forgotten.map_err(|error| error.to_string())?;
+}
+
+struct NodeSource {
+    node: Arc<Node>,
+    data_dir: PathBuf,
+    incarnation: Incarnation,
+}
+
+impl Source for NodeSource {
+    fn clock(&self) -> Clock {
+        self.node.archive_progress.clock()
     }
-    Ok(bytes as usize)
+
+    fn is_leader(&self) -> bool {
+        *self.node.published.leader.borrow() == self.node.identity.member_id
+    }
+
+    fn position(&self) -> Place {
+        self.node.latest().place()
+    }
+
+    async fn incarnations(&self) -> Result<Vec<Incarnation>, Error> {
+        let data_dir = self.data_dir.clone();
+        let peers = blocking(move || KnownPeers::read_all(&data_dir)).await;
+        let peers = peers.map_err(|error| Error::Storage(error.to_string()))?;
+        Ok([self.incarnation].into_iter().chain(peers.iter().map(|peer| peer.0)).collect())
+    }
+
+    async fn catch_up(&self) -> bool {
+        let deadline = Instant::now() + self.node.limits.request_timeout;
+        self.node.read_index(deadline).await.is_ok()
+    }
+
+    async fn journal_at(&self, position: Place) -> Result<Option<Journal>, Compacted> {
+        let view = self.node.latest();
+        blocking(move || view.journal_at(position)).await.map_err(|Gap| Compacted)
+    }
+
+    async fn changes_after(&self, position: Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Compacted> {
+        let view = self.node.latest();
+        let changes = blocking(move || view.changes_after(&position, bytes_max)).await;
+        changes.map_err(|Gap| Compacted)
+    }
+
+    async fn export(&self) -> Result<Export, String> {
+        let published = Arc::clone(&self.node.published);
+        let deadline = Instant::now() + limits::ARCHIVE_SNAPSHOT_WAITS_MAX;
+        let begun = self.node.backups.begin(move || published.view.load_full(), deadline);
+        let outgoing = begun.await.map_err(|error| error.to_string())?;
+        Ok(Export {
+            position: outgoing.place,
+            bytes: outgoing.bytes_left,
+            chunks: Box::pin(futures_util::stream::unfold(outgoing, |mut outgoing| async {
+                let chunk = outgoing.next().await?;
+                Some((chunk.map_err(|error| error.to_string()), outgoing))
+            })),
+        })
+    }
+
+    fn release_through(&self, revision: i64) {
+        self.node.history_hold.release_through(revision);
+    }
+
+    fn report(&self, event: Event) {
+        let logger = &self.node.logger;
+        let (message, error) = match event {
+            Event::TimelineCreated { id } => {
+                return info!(logger, "started a timeline in the archive"; "timeline" => format!("{id:016x}"));
+            }
+            Event::SnapshotWritten { revision, bytes } => {
+                return info!(logger, "wrote a snapshot to the archive and verified it";
+                    "revision" => revision, "bytes" => bytes);
+            }
+            Event::HistoryCompacted { revision } => {
+                return warn!(logger, "history was compacted before it was archived: there is a gap in the archive";
+                    "revision" => revision);
+            }
+            Event::Damaged(why) => ("the archive is damaged, continuing with a new snapshot", why),
+            Event::WriteFailed(error) => ("cannot write to the archive, trying again", error.to_string()),
+            Event::CheckFailed(error) => ("cannot read the archive, trying again", error.to_string()),
+            Event::SnapshotFailed(error) => ("cannot write a snapshot to the archive, trying again", error.to_string()),
+            Event::CleanupFailed(error) => ("cannot delete expired objects from the archive", error.to_string()),
+        };
+        self.node.archive_progress.failures.fetch_add(1, Ordering::Relaxed);
+        warn!(logger, "{}", message; "error" => error);
+    }
 }

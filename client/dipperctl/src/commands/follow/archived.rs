@@ -10,20 +10,18 @@ use super::{Progress, target::Target};
 use crate::{
     failure::{Exit, Failure},
     output::timestamp,
-    support::archive::{open, select_cluster},
+    support::archive::Location,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Replays new archive entries at the destination until an error occurs.
 pub async fn follow(
-    location: &str,
-    cluster: Option<&str>,
+    source: &Location,
     destination: Client,
     progress: &mut Progress,
 ) -> Result<(), Failure> {
-    let archive = open(location)?;
-    let cluster = select_cluster(&archive, location, cluster).await?;
+    let (timeline, location) = (source.timeline().await?, source.from.as_deref().unwrap_or_default());
     let mut target = Target::find(destination).await?;
     let Some(from) = target.archive_position() else {
         let text = format!(
@@ -32,7 +30,7 @@ pub async fn follow(
         );
         return Err(Failure::new(Exit::Error, text));
     };
-    let mut tail = Tail::after(archive, cluster, from);
+    let mut tail = Tail::after(timeline, from);
     loop {
         let entries = match tail.next().await {
             Err(Error::Storage(why)) => {

@@ -31,6 +31,7 @@ use crate::{
     },
     failure::{Exit, Failure},
     output::print_line,
+    support::archive::Location,
 };
 
 /// Interval between progress lines when standard error is not a terminal.
@@ -38,13 +39,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct Follow {
-    /// Follow the archive at this --backup-to location, such as s3://bucket/prefix, instead of the cluster at
-    /// --endpoints
-    #[arg(long)]
-    from: Option<String>,
-    /// Cluster ID, if the archive at --from contains several clusters
-    #[arg(long, requires = "from")]
-    cluster: Option<String>,
+    #[command(flatten)]
+    archive: Location,
     /// Stop following and enable writes on the destination in its current state; use this when the source is lost
     #[arg(long, conflicts_with = "from")]
     end: bool,
@@ -89,8 +85,8 @@ impl Follow {
             return print_line(&format!("the destination now accepts writes after revision {revision}"));
         }
         let mut progress = Progress::new();
-        if let Some(location) = &self.from {
-            return archived::follow(location, self.cluster.as_deref(), destination, &mut progress).await;
+        if self.archive.from.is_some() {
+            return archived::follow(&self.archive, destination, &mut progress).await;
         }
         let mut link = Link::open(global.client()?, destination).await?;
         loop {
