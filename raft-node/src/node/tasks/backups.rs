@@ -1,5 +1,5 @@
 //! Scheduled backups (`--backup-interval`). Each is verified before it gets its final name, and then the oldest ones
-//! are removed.
+//! are removed. With `--backup-recipients` they are encrypted.
 //!
 //! The schedule and the age metric use the monotonic clock. Only a restart has to estimate the newest backup's age from
 //! wall time. `files` names, orders and prunes the backups.
@@ -16,8 +16,10 @@ use std::{
 };
 
 use api::metrics::BackupMetrics;
+use archive::{Encryptor, Recipients};
+use bytes::Bytes;
 use host::{
-    backup::{Head, Schedule},
+    backup::{Cipher, Head, Schedule},
     disks::available_bytes_beside,
 };
 use slog::{error, info, warn};
@@ -65,11 +67,14 @@ impl History {
 }
 
 /// Writes backups as long as the member runs. A restart does not make them more frequent.
-pub async fn write(node: Arc<Node>, schedule: Schedule) {
+pub async fn write(node: Arc<Node>, schedule: Schedule, recipients: Option<Recipients>) {
     if !wait_until_serving(&node).await {
         return;
     }
-    let files = BackupFiles::new(schedule.directory.clone(), node.identity.member_id);
+    let mut files = BackupFiles::new(schedule.directory.clone(), node.identity.member_id);
+    if recipients.is_some() {
+        files = files.encrypted();
+    }
     let newest = on_disk(&files, BackupFiles::prepare).await.unwrap_or_else(|error| {
         warn!(node.logger, "cannot list earlier backups"; "directory" => %schedule.directory.display(),
             "error" => %error);
@@ -82,7 +87,7 @@ pub async fn write(node: Arc<Node>, schedule: Schedule) {
     }
     loop {
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
-        match back_up(&node, path.clone()).await {
+        match back_up(&node, path.clone(), recipients.as_ref()).await {
             Ok(Head { revision, bytes, .. }) => {
                 node.backup_history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
@@ -103,7 +108,7 @@ pub async fn write(node: Arc<Node>, schedule: Schedule) {
     }
 }
 
-async fn back_up(node: &Node, path: PathBuf) -> Result<Head, String> {
+async fn back_up(node: &Node, path: PathBuf, recipients: Option<&Recipients>) -> Result<Head, String> {
     let published = Arc::clone(&node.published);
     let (directory, state) = (path.parent().map(Path::to_owned), node.state_root.clone());
     let admit = move |head: Head| {
@@ -120,7 +125,23 @@ async fn back_up(node: &Node, path: PathBuf) -> Result<Head, String> {
             _ => Ok(()),
         }
     };
-    node.backups.save(move || published.view.load_full(), path, admit).await
+    let latest = move || published.view.load_full();
+    match recipients.map(Recipients::encryptor) {
+        Some(encryptor) => node.backups.save_encrypted(latest, path, admit, Age(encryptor)).await,
+        None => node.backups.save(latest, path, admit).await,
+    }
+}
+
+struct Age(Encryptor);
+
+impl Cipher for Age {
+    fn update(&mut self, plaintext: &[u8]) -> Bytes {
+        self.0.update(plaintext)
+    }
+
+    fn finish(self) -> Bytes {
+        self.0.finish()
+    }
 }
 
 async fn on_disk<T: Send + 'static>(files: &BackupFiles, work: impl FnOnce(&BackupFiles) -> T + Send + 'static) -> T {

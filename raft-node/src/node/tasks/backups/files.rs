@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   dipper-<member id>-20261220T020304Z.db    a verified backup, named after the wall time at which it began
+//!   dipper-<member id>-...db.age              the same, encrypted
 //!   dipper-<member id>-...db.part             a backup that is being written, or was interrupted
 //!   .dipper-<member id>-order                 the backups' names, oldest first
 //! ```
@@ -22,18 +23,32 @@ use host::backup::NewFile;
 use crate::log_output::rfc3339;
 
 const SUFFIX: &str = ".db";
+const ENCRYPTED_SUFFIX: &str = ".db.age";
 
 /// One member's backups in a directory.
 #[derive(Clone)]
 pub struct BackupFiles {
     directory: PathBuf,
     prefix: String,
+    /// The suffix of new backups.
+    suffix: &'static str,
 }
 
 impl BackupFiles {
     pub fn new(directory: PathBuf, member_id: u64) -> Self {
         let prefix = format!("dipper-{member_id:x}-");
-        Self { directory, prefix }
+        Self {
+            directory,
+            prefix,
+            suffix: SUFFIX,
+        }
+    }
+
+    /// Names new backups `.db.age`, and prunes those together with plaintext ones. Without this call such files are
+    /// ignored, because an operator's own script may have encrypted them.
+    pub fn encrypted(mut self) -> Self {
+        self.suffix = ENCRYPTED_SUFFIX;
+        self
     }
 
     /// Creates the directory, removes unfinished backups, and returns the time in the name of the newest backup. Unlike
@@ -55,9 +70,8 @@ impl BackupFiles {
     /// repeat the name of an existing backup.
     pub fn unused_path(&self, mut now: SystemTime) -> PathBuf {
         loop {
-            let path = self
-                .directory
-                .join(format!("{}{}{SUFFIX}", self.prefix, format_time(now)));
+            let name = format!("{}{}{}", self.prefix, format_time(now), self.suffix);
+            let path = self.directory.join(name);
             if !path.exists() {
                 return path;
             }
@@ -113,7 +127,8 @@ impl BackupFiles {
 
     /// Returns the time in a backup's name, or `None` for any other file, such as a backup that an operator renamed.
     fn time_of(&self, name: &str) -> Option<SystemTime> {
-        parse_time(name.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?)
+        let rest = name.strip_prefix(&self.prefix)?;
+        parse_time(rest.strip_suffix(self.suffix).or_else(|| rest.strip_suffix(SUFFIX))?)
     }
 }
 
@@ -196,6 +211,20 @@ mod tests {
             // The names are in order again, so the order file is gone.
             assert_eq!(fs::read_dir(directory.path()).unwrap().count(), KEEP, "{days:?}");
         }
+    }
+
+    #[test]
+    fn encrypted_backups_are_pruned_only_while_encryption_is_enabled() {
+        let directory = tempfile::tempdir().unwrap();
+        let plain = BackupFiles::new(directory.path().to_owned(), 0xa);
+        let encrypted = plain.clone().encrypted();
+        let mut written = vec![back_up(&plain, day(1), 2), back_up(&encrypted, day(2), 2)];
+        assert!(written[1].ends_with("dipper-a-19700103T000000Z.db.age"));
+        assert_eq!(encrypted.prepare().unwrap(), Some(day(2)));
+        written.extend([3, 4].map(|number| back_up(&encrypted, day(number), 2)));
+        written.push(back_up(&plain, day(5), 1));
+        let kept: Vec<_> = written.iter().map(|path| path.exists()).collect();
+        assert_eq!(kept, [false, false, true, true, true]);
     }
 
     #[test]
