@@ -104,7 +104,10 @@ impl Claim {
             None => true,
         };
         let mut generation = existing.iter().filter_map(|claim| claim.generation).max().unwrap_or(0) + 1;
-        while existing.iter().any(|c| c.timeline.id == derived_id(cluster_id, generation)) {
+        while existing
+            .iter()
+            .any(|c| c.timeline.id == derived_id(cluster_id, generation))
+        {
             generation += 1;
         }
         let id = if is_first_free {

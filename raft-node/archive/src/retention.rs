@@ -50,7 +50,9 @@ impl Timeline {
     async fn delete_objects(&self, mut numbers: Range<u64>) -> Result<(), Error> {
         while !numbers.is_empty() {
             let start = numbers.end.saturating_sub(BATCH).max(numbers.start);
-            let paths = (start..numbers.end).rev().map(|number| names::change_object(self.id, number));
+            let paths = (start..numbers.end)
+                .rev()
+                .map(|number| names::change_object(self.id, number));
             self.archive.remove(paths.collect()).await?;
             numbers.end = start;
         }

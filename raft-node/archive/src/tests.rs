@@ -1,23 +1,20 @@
-//! Tests an archive in a local directory, including writers that are unaware of each other.
+//! Tests reading and continuing a directory in the first archive format. `simulation` tests the archiver.
 
 use std::{
     fs::{self, File},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    path::PathBuf,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
-use proto::node::{ArchivedEntry, Journal, Place};
+use proto::node::{ArchivedEntry, Journal, Piece, Place};
 
-use crate::{Archive, ChangeWriter, Error, Tail, Until};
+use crate::{Archive, Error, Tail, Timeline, Until, change_object, head::Head};
 
 const CLUSTER: u64 = 0xab;
 const HOUR: u64 = 3_600_000;
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.expect("the clock is after 1970").as_millis() as u64
-}
+const BEGIN: u64 = 1_700_000_000_000;
 
 fn position(number: u64) -> Place {
     Place {
@@ -39,57 +36,71 @@ fn entry(number: u64, time_ms: u64) -> ArchivedEntry {
     }
 }
 
+/// Writes a timeline in the first archive format, which has no claim, heartbeats or archiver state.
 struct Fixture {
-    archive: Archive,
+    timeline: Timeline,
     directory: tempfile::TempDir,
+    /// The next object, without entries.
+    next: Piece,
 }
 
 impl Fixture {
-    fn new() -> Self {
+    fn new(start: u64) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let archive = Archive::open(&directory.path().display().to_string()).expect("the archive opens");
-        Self { archive, directory }
-    }
-
-    async fn writer(&self) -> ChangeWriter {
-        ChangeWriter::find(&self.archive, CLUSTER)
-            .await
-            .expect("the read succeeds")
-    }
-
-    async fn snapshot(&self, writer: &ChangeWriter, number: u64, time_ms: u64) {
-        let body = Bytes::from(vec![7; 100_000]);
-        let begun = self
-            .archive
-            .begin_snapshot(CLUSTER, (writer.next(), position(number), time_ms), 100_032);
-        let mut upload = begun.await.expect("the write succeeds");
-        upload.write(body.clone()).await.expect("the write succeeds");
-        let checksum = Bytes::copy_from_slice(digest(&SHA256, &body).as_ref());
-        upload.write(checksum).await.expect("the write succeeds");
-        upload.finish().await.expect("the checksum matches");
-    }
-
-    /// Sets the times at which the storage says that the snapshots were written, oldest snapshot first.
-    fn set_storage_times(&self, times_ms: &[u64]) {
-        let directory = self.directory.path().join(format!("{CLUSTER:016x}/snapshots"));
-        let entries = fs::read_dir(directory).expect("the listing succeeds");
-        let mut paths: Vec<_> = entries
-            .map(|entry| entry.expect("the listing succeeds").path())
-            .collect();
-        paths.sort();
-        assert_eq!(paths.len(), times_ms.len());
-        for (path, ms) in paths.iter().zip(times_ms) {
-            let file = File::open(path).expect("the file opens");
-            let time = UNIX_EPOCH + Duration::from_millis(*ms);
-            file.set_modified(time).expect("the test owns the file");
+        Self {
+            timeline: archive.timeline(CLUSTER),
+            directory,
+            next: Piece {
+                number: 1,
+                from: Some(position(start)),
+                ..Piece::default()
+            },
         }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(format!("{CLUSTER:016x}/{name}"))
+    }
+
+    /// Writes a file whose modification time is `stored_ms`.
+    fn store(&self, name: &str, bytes: &[u8], stored_ms: u64) {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("the directory is writable");
+        fs::write(&path, bytes).expect("the write succeeds");
+        let file = File::open(path).expect("the file opens");
+        let time = UNIX_EPOCH + Duration::from_millis(stored_ms);
+        file.set_modified(time).expect("the test owns the file");
+    }
+
+    fn append(&mut self, entries: Vec<ArchivedEntry>, stored_ms: u64) {
+        let to = entries.last().and_then(|entry| entry.place);
+        let (bytes, checksum) = change_object::encode(&Piece {
+            entries,
+            ..self.next.clone()
+        });
+        self.store(&format!("changes/{:020}", self.next.number), &bytes, stored_ms);
+        (self.next.number, self.next.before, self.next.from) = (self.next.number + 1, checksum, to);
+    }
+
+    fn skip_to(&mut self, number: u64) {
+        (self.next.number, self.next.before, self.next.from) =
+            (self.next.number + 1, Bytes::new(), Some(position(number)));
+    }
+
+    /// Writes a snapshot at the position `number`, which the objects from `first_object` on continue.
+    fn snapshot(&self, first_object: u64, number: u64, time_ms: u64) -> String {
+        let name = format!("snapshots/{first_object:020}-{number}-{number}-{time_ms}-00000000.db");
+        let body = vec![7; 100_000];
+        self.store(&name, &[&body, digest(&SHA256, &body).as_ref()].concat(), time_ms);
+        name
     }
 
     /// Returns the indexes of the entries that a restore to `until` replays after its snapshot.
     async fn replayed(&self, until: Until) -> Result<Vec<u64>, Error> {
-        let snapshot = self.archive.snapshot_before(CLUSTER, until).await?;
-        let mut changes = self.archive.changes(CLUSTER, &snapshot, until).await?;
-        let mut found = Vec::new();
+        let target = self.timeline.resolve(until).await?;
+        let base = self.timeline.bases(&target).await?.remove(0);
+        let (mut changes, mut found) = (self.timeline.changes(&base, target), Vec::new());
         while let Some(entries) = changes.next().await? {
             found.extend(entries.iter().filter_map(|entry| Some(entry.place?.index)));
         }
@@ -99,207 +110,140 @@ impl Fixture {
 
 #[tokio::test]
 async fn stale_writer_cannot_fork_the_archive() {
-    let fixture = Fixture::new();
-    let mut first = fixture.writer().await;
-    assert_eq!(first.position(), None);
-    first.restart_after(position(10));
-    first
-        .append(vec![entry(11, 1), entry(12, 2)])
-        .await
-        .expect("the first append succeeds");
-    let (mut paused, mut second) = (fixture.writer().await, fixture.writer().await);
-    second.append(vec![entry(13, 3)]).await.expect("the new leader appends");
-    assert_eq!(
-        paused.append(vec![entry(13, 3), entry(14, 4)]).await,
-        Err(Error::Conflict)
-    );
-    // Appending identical content again is treated as a retry after a lost response.
-    assert!(paused.append(vec![entry(13, 3)]).await.is_ok());
-    assert_eq!(fixture.writer().await.position(), Some(position(13)));
-    assert_eq!(fixture.writer().await.last(), Some(&entry(13, 3)));
+    let mut fixture = Fixture::new(10);
+    fixture.snapshot(1, 10, BEGIN);
+    fixture.append(vec![entry(11, 1), entry(12, 2)], BEGIN);
+    let timeline = &fixture.timeline;
+    let read = async || Head::read(timeline).await.expect("the read succeeds");
+    let (mut paused, mut second) = (read().await, read().await);
+    assert_eq!(second.append(timeline, vec![entry(13, 3)], None, |_| {}).await, Ok(()));
+    let late = paused.append(timeline, vec![entry(13, 3), entry(14, 4)], None, |_| {});
+    assert_eq!(late.await, Err(Error::Conflict));
+    assert_eq!(paused.refresh(timeline).await, Ok(true));
+    assert_eq!(paused.append(timeline, vec![entry(14, 4)], None, |_| {}).await, Ok(()));
+    assert_eq!((read().await.to(), read().await.defect), (position(14), None));
+    assert_eq!(fixture.replayed(Until::End).await, Ok(vec![11, 12, 13, 14]));
 }
 
 #[tokio::test]
 async fn restore_selects_entries_up_to_the_target() {
-    let fixture = Fixture::new();
-    let mut writer = fixture.writer().await;
-    let begin = now_ms();
-    writer.restart_after(position(1));
-    writer
-        .append(vec![entry(2, begin + 2)])
-        .await
-        .expect("the write succeeds");
+    let mut fixture = Fixture::new(1);
+    for number in 2..=4 {
+        fixture.append(vec![entry(number, BEGIN + number)], BEGIN + number);
+    }
     // The snapshot starts before entry 3 is archived and completes after entry 4.
-    let at_snapshot_start = fixture.writer().await;
-    writer
-        .append(vec![entry(3, begin + 3)])
-        .await
-        .expect("the write succeeds");
-    writer
-        .append(vec![entry(4, begin + 4)])
-        .await
-        .expect("the write succeeds");
-    fixture.snapshot(&at_snapshot_start, 3, begin + 3).await;
+    fixture.snapshot(2, 3, BEGIN + 3);
     // The next leader's clock is 1 hour ahead, and is then corrected.
-    writer
-        .append(vec![entry(5, begin + HOUR), entry(6, begin + HOUR + 1)])
-        .await
-        .expect("the write succeeds");
-    writer
-        .append(vec![entry(7, begin + 7), entry(8, begin + 8)])
-        .await
-        .expect("the write succeeds");
+    fixture.append(vec![entry(5, BEGIN + HOUR), entry(6, BEGIN + HOUR + 1)], BEGIN + 6);
+    fixture.append(vec![entry(7, BEGIN + 7), entry(8, BEGIN + 8)], BEGIN + 8);
     for (until, expected) in [
         (Until::End, vec![4, 5, 6, 7, 8]),
-        (Until::Time(begin + 3), vec![]),
-        (Until::Time(begin + 4), vec![4]),
-        (Until::Time(begin + 7), vec![4, 5, 6, 7]),
-        (Until::Time(begin + 2 * HOUR), vec![4, 5, 6, 7, 8]),
+        (Until::Time(BEGIN + 3), vec![]),
+        (Until::Time(BEGIN + 7), vec![4, 5, 6, 7]),
+        (Until::Time(BEGIN + 8), vec![4, 5, 6, 7, 8]),
         (Until::Revision(6), vec![4, 5, 6]),
     ] {
         assert_eq!(fixture.replayed(until).await, Ok(expected), "{until:?}");
     }
-    let too_early = fixture.replayed(Until::Time(begin + 2)).await;
-    assert!(matches!(too_early, Err(Error::Missing(_))), "{too_early:?}");
-    let too_late = fixture.replayed(Until::Revision(9)).await;
-    assert!(matches!(too_late, Err(Error::Missing(_))), "{too_late:?}");
+    for (until, reason) in [
+        (Until::Time(BEGIN + 2), "starts after"),
+        (Until::Time(BEGIN + 5), "clock"),
+        (Until::Time(BEGIN + 2 * HOUR), "ends before"),
+        (Until::Revision(2), "starts after"),
+        (Until::Revision(9), "ends at revision 8"),
+    ] {
+        let refused = fixture.replayed(until).await;
+        assert!(
+            matches!(&refused, Err(Error::Missing(text)) if text.contains(reason)),
+            "{until:?}: {refused:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn copy_with_new_modification_times_restores_by_time() {
+    let mut fixture = Fixture::new(1);
+    let name = fixture.snapshot(1, 1, BEGIN);
+    fixture.store(
+        &name,
+        &fs::read(fixture.path(&name)).expect("it exists"),
+        BEGIN + 99 * HOUR,
+    );
+    for number in 2..=5 {
+        fixture.append(vec![entry(number, BEGIN + number * HOUR)], BEGIN + 99 * HOUR);
+    }
+    assert_eq!(
+        fixture.replayed(Until::Time(BEGIN + 3 * HOUR + 1)).await,
+        Ok(vec![2, 3])
+    );
 }
 
 #[tokio::test]
 async fn gaps_are_reported_and_expired_objects_are_deleted() {
-    let fixture = Fixture::new();
-    let begin = now_ms() - 10 * HOUR;
-    let mut writer = fixture.writer().await;
-    writer.restart_after(position(1));
-    fixture.snapshot(&writer, 1, begin).await;
-    writer
-        .append(vec![entry(2, begin + HOUR)])
-        .await
-        .expect("the write succeeds");
-    writer.restart_after(position(50));
-    writer
-        .append(vec![entry(51, begin + 3 * HOUR)])
-        .await
-        .expect("the write succeeds");
-    let lost = fixture.replayed(Until::Time(begin + 4 * HOUR)).await;
-    assert!(
-        matches!(&lost, Err(Error::Missing(text)) if text.contains("gap after revision 2")),
-        "{lost:?}"
-    );
-    fixture.snapshot(&writer, 51, begin + 4 * HOUR).await;
-    writer
-        .append(vec![entry(52, begin + 5 * HOUR)])
-        .await
-        .expect("the write succeeds");
-    let spans = fixture.archive.spans(CLUSTER).await.expect("the read succeeds");
+    let mut fixture = Fixture::new(1);
+    fixture.snapshot(1, 1, BEGIN);
+    fixture.append(vec![entry(2, BEGIN + HOUR)], BEGIN + HOUR);
+    fixture.skip_to(50);
+    fixture.append(vec![entry(51, BEGIN + 3 * HOUR)], BEGIN + 3 * HOUR);
+    for until in [Until::Time(BEGIN + 4 * HOUR), Until::Revision(20), Until::End] {
+        let lost = fixture.replayed(until).await;
+        assert!(
+            matches!(&lost, Err(Error::Missing(text)) if text.contains("gap after revision 2")),
+            "{lost:?}"
+        );
+    }
+    fixture.snapshot(3, 51, BEGIN + 4 * HOUR);
+    fixture.append(vec![entry(52, BEGIN + 5 * HOUR)], BEGIN + 5 * HOUR);
+    let timeline = &fixture.timeline;
+    let spans = timeline.spans().await.expect("the read succeeds");
     let shown: Vec<_> = spans
         .iter()
         .map(|span| (span.from_revision, span.to_revision))
         .collect();
     assert_eq!(shown, [(1, 2), (51, 52)]);
-    assert_eq!(fixture.archive.clusters().await, Ok(vec![CLUSTER]));
-
-    fixture.snapshot(&writer, 52, now_ms()).await;
-    fixture.set_storage_times(&[begin, begin + 4 * HOUR, now_ms()]);
-    let age = |hours: u64| Duration::from_millis(hours * HOUR);
-    fixture
-        .archive
-        .delete_expired(CLUSTER, now_ms(), age(7))
-        .await
-        .expect("the cleanup succeeds");
-    assert_eq!(
-        fixture.replayed(Until::Time(begin + HOUR)).await,
-        Ok(vec![2]),
-        "still within the retention period"
-    );
-    fixture
-        .archive
-        .delete_expired(CLUSTER, now_ms(), age(5))
-        .await
-        .expect("the cleanup succeeds");
-    assert!(fixture.replayed(Until::Time(begin + HOUR)).await.is_err());
-    assert_eq!(fixture.replayed(Until::Time(begin + 5 * HOUR)).await, Ok(vec![52]));
-}
-
-#[tokio::test]
-async fn one_wrong_clock_does_not_shorten_the_retention() {
-    const YEAR: u64 = 365 * 24 * HOUR;
-    let now = now_ms();
-    // With a retention of 10 hours only the first snapshot can go: the second is the base for the oldest state.
-    let right = [30, 20, 5, 2, 0].map(|hours| now - hours * HOUR);
-    let wrong = |index: usize, time_ms: u64| {
-        let mut times = right;
-        times[index] = time_ms;
-        times
-    };
-    for (case, by_members, by_storage) in [
-        ("all clocks are right", right, right),
-        ("the leader is ahead", wrong(4, now + YEAR), right),
-        ("an earlier leader was behind", wrong(3, now - YEAR), right),
-        ("an earlier leader was ahead", wrong(0, now + YEAR), right),
-        ("the storage is ahead", right, wrong(4, now + YEAR)),
-        ("the storage was behind", right, wrong(3, now - YEAR)),
-    ] {
-        let fixture = Fixture::new();
-        let mut writer = fixture.writer().await;
-        writer.restart_after(position(0));
-        for (number, time_ms) in (1..).zip(by_members) {
-            writer
-                .append(vec![entry(number, time_ms)])
-                .await
-                .expect("the write succeeds");
-            fixture.snapshot(&writer, number, time_ms).await;
-        }
-        fixture.set_storage_times(&by_storage);
-        let deleted = fixture
-            .archive
-            .delete_expired(CLUSTER, by_members[4], Duration::from_hours(10));
-        deleted.await.expect("the cleanup succeeds");
-        let left = fixture.archive.snapshots(CLUSTER).await.expect("the read succeeds");
-        let left: Vec<_> = left.iter().map(|snapshot| snapshot.position().index).collect();
-        assert_eq!(left, [2, 3, 4, 5], "{case}");
+    let mut entries = timeline.entries_from(0).await.expect("the read succeeds");
+    let mut count = 0;
+    while let Some(batch) = entries.next().await.expect("the read succeeds") {
+        count += batch.len();
     }
+    assert_eq!((count, entries.gaps()), (2, std::slice::from_ref(&(3..52))));
+
+    let snapshots = timeline.snapshots().await.expect("the read succeeds");
+    assert_eq!(timeline.delete_expired(0, snapshots[0].name).await, Ok(()));
+    assert_eq!(
+        fixture.replayed(Until::Time(BEGIN + HOUR)).await,
+        Ok(vec![2]),
+        "the base stays"
+    );
+    assert_eq!(timeline.delete_expired(0, snapshots[1].name).await, Ok(()));
+    assert!(fixture.replayed(Until::Time(BEGIN + HOUR)).await.is_err());
+    assert!(!fixture.path("changes/00000000000000000001").exists());
+    assert_eq!(fixture.replayed(Until::Time(BEGIN + 5 * HOUR)).await, Ok(vec![52]));
 }
 
 #[tokio::test]
 async fn corrupt_objects_are_detected() {
-    let fixture = Fixture::new();
-    let mut writer = fixture.writer().await;
-    writer.restart_after(position(1));
-    fixture.snapshot(&writer, 1, 5).await;
-    writer.append(vec![entry(2, 6)]).await.expect("the write succeeds");
-    let damage = |path: std::path::PathBuf| {
-        let mut bytes = std::fs::read(&path).expect("the path exists");
+    let mut fixture = Fixture::new(1);
+    let snapshot = fixture.snapshot(1, 1, 5);
+    fixture.append(vec![entry(2, 6)], 6);
+    let damage = |name: &str| {
+        let mut bytes = fs::read(fixture.path(name)).expect("the path exists");
         bytes[10] ^= 1;
-        std::fs::write(&path, bytes).expect("the write succeeds");
+        fixture.store(name, &bytes, 6);
     };
-    let directory = fixture.directory.path().join(format!("{CLUSTER:016x}"));
-    damage(directory.join("changes/00000000000000000001"));
+    damage("changes/00000000000000000001");
     assert!(matches!(fixture.replayed(Until::End).await, Err(Error::Corrupt(_))));
-    let snapshot = std::fs::read_dir(directory.join("snapshots"))
-        .expect("the path exists")
-        .next();
-    damage(snapshot.expect("a snapshot exists").expect("the read succeeds").path());
-    let found = fixture
-        .archive
-        .snapshots(CLUSTER)
-        .await
-        .expect("the read succeeds")
-        .remove(0);
-    let copied = fixture.archive.download(&found, &mut std::io::sink(), |_| {}).await;
+    damage(&snapshot);
+    let found = fixture.timeline.snapshots().await.expect("the read succeeds").remove(0);
+    let copied = fixture.timeline.download(&found, &mut std::io::sink(), |_| {}).await;
     assert!(matches!(copied, Err(Error::Corrupt(_))), "{copied:?}");
 }
 
 #[tokio::test]
 async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
-    let fixture = Fixture::new();
-    let mut writer = fixture.writer().await;
-    writer.restart_after(position(1));
+    let mut fixture = Fixture::new(1);
     for first in [2, 4, 6, 8] {
-        writer
-            .append(vec![entry(first, 1), entry(first + 1, 1)])
-            .await
-            .expect("the write succeeds");
+        fixture.append(vec![entry(first, 1), entry(first + 1, 1)], 1);
     }
     let read = async |tail: &mut Tail| {
         let mut found = Vec::new();
@@ -308,7 +252,8 @@ async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
         }
         Ok::<_, Error>(found)
     };
-    let after = |position| Tail::after(fixture.archive.clone(), CLUSTER, position);
+    let timeline = fixture.timeline.clone();
+    let after = |position| Tail::after(timeline.clone(), position);
     for from in 1..=9 {
         assert_eq!(read(&mut after(position(from))).await, Ok((from + 1..=9).collect()));
     }
@@ -317,9 +262,9 @@ async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
 
     let mut tail = after(position(9));
     assert_eq!(read(&mut tail).await, Ok(vec![]));
-    writer.append(vec![entry(10, 1)]).await.expect("the write succeeds");
+    fixture.append(vec![entry(10, 1)], 1);
     assert_eq!(read(&mut tail).await, Ok(vec![10]));
-    writer.restart_after(position(50));
-    writer.append(vec![entry(51, 1)]).await.expect("the write succeeds");
+    fixture.skip_to(50);
+    fixture.append(vec![entry(51, 1)], 1);
     assert!(matches!(read(&mut tail).await, Err(Error::Missing(_))));
 }

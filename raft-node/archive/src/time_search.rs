@@ -99,7 +99,11 @@ impl Search {
         };
         for entry in timeline.entries(object)? {
             let stamp_ms = change_object::time_ms(&entry);
-            self.visit(Target::at(entry.place.unwrap_or_default(), stamp_ms, end), stamp_ms, written);
+            self.visit(
+                Target::at(entry.place.unwrap_or_default(), stamp_ms, end),
+                stamp_ms,
+                written,
+            );
         }
         if state.complete_ms > 0 {
             let at = Target::at(state.to.unwrap_or_default(), state.last_change_ms, end);
@@ -144,7 +148,10 @@ impl Timeline {
                 (number, previous) = (next.name.number, None);
                 continue;
             };
-            if previous.replace(object.link()).is_some_and(|link| !object.follows(&link)) {
+            if previous
+                .replace(object.link())
+                .is_some_and(|link| !object.follows(&link))
+            {
                 (search.has_doubt, search.is_in_gap) = (true, true);
             }
             search.visit_object(self, object, stored_ms)?;

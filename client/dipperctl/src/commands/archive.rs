@@ -163,19 +163,28 @@ impl Report {
             print_line(&object.end())?;
         } else {
             for (after, before) in &self.gaps {
-                print_line(&format!("gap: nothing between revisions {after} and {before} can be restored"))?;
+                print_line(&format!(
+                    "gap: nothing between revisions {after} and {before} can be restored"
+                ))?;
             }
             for problem in &self.problems {
                 print_line(&format!("problem: {problem}"))?;
             }
-            let Self { snapshots, revision, .. } = self;
+            let Self {
+                snapshots, revision, ..
+            } = self;
             let gaps = self.gaps.len();
-            print_line(&format!("restored up to revision {revision}; intact snapshots: {snapshots}; gaps: {gaps}"))?;
+            print_line(&format!(
+                "restored up to revision {revision}; intact snapshots: {snapshots}; gaps: {gaps}"
+            ))?;
         }
         if self.problems.is_empty() {
             return Ok(());
         }
-        Err(Failure::new(Exit::Error, "the archive has problems; take a backup with `dipperctl snapshot save`"))
+        Err(Failure::new(
+            Exit::Error,
+            "the archive has problems; take a backup with `dipperctl snapshot save`",
+        ))
     }
 }
 

@@ -3,8 +3,8 @@
 //!
 //! Doc comments on the types that derive clap's traits, and on their fields and variants, are the `--help` text.
 
-mod archive;
 pub mod alarm;
+mod archive;
 pub mod auth;
 pub mod bench;
 pub mod check;

@@ -345,7 +345,11 @@ impl Restore {
         let reader = Reader::open(&self.location)?;
         let target = reader.resolve(until)?;
         if let Until::Time(time_ms) = until {
-            eprintln!("Restoring to {}: revision {}", timestamp::format(time_ms), target.revision);
+            eprintln!(
+                "Restoring to {}: revision {}",
+                timestamp::format(time_ms),
+                target.revision
+            );
         }
         let is_repeatable = until != Until::End && !self.at.as_deref().is_some_and(timestamp::is_relative);
         if !is_repeatable && member.members.len() > 1 {

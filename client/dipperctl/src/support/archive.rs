@@ -52,8 +52,9 @@ impl Location {
         };
         let (archive, identities) = (open(location)?, Identities::load(&self.identity)?);
         if let Some(text) = &self.cluster {
-            let id = u64::from_str_radix(text.trim(), 16)
-                .map_err(|_| Failure::arguments(format!("--cluster {text}: expected an ID of 16 hexadecimal digits")))?;
+            let id = u64::from_str_radix(text.trim(), 16).map_err(|_| {
+                Failure::arguments(format!("--cluster {text}: expected an ID of 16 hexadecimal digits"))
+            })?;
             return Ok(archive.timeline(id).with_identities(identities));
         }
         match &archive.timelines().await?[..] {
@@ -146,8 +147,15 @@ impl Reader {
     /// Downloads the newest intact snapshot from which `target` can be reached, to a file next to `beside`. Dropping the
     /// returned `NewFile` deletes the file.
     pub fn fetch(&self, target: &Target, beside: &Path) -> Result<(Snapshot, NewFile), Failure> {
-        let mut failure = Error::Missing(format!("the archive has no snapshot before revision {}", target.revision));
-        let mut bases = self.runtime.block_on(self.timeline.bases(target))?.into_iter().peekable();
+        let mut failure = Error::Missing(format!(
+            "the archive has no snapshot before revision {}",
+            target.revision
+        ));
+        let mut bases = self
+            .runtime
+            .block_on(self.timeline.bases(target))?
+            .into_iter()
+            .peekable();
         while let Some(base) = bases.next() {
             match self.download(&base, beside) {
                 Ok(file) => return Ok((base, file)),
@@ -170,9 +178,15 @@ impl Reader {
             let created = NewFile::create(Path::new(&path));
             created.map_err(|error| Error::Storage(format!("cannot create {}: {error}", path.display())))
         };
-        let mut file = create(if snapshot.is_encrypted() { ".snapshot.age" } else { ".snapshot" })?;
+        let mut file = create(if snapshot.is_encrypted() {
+            ".snapshot.age"
+        } else {
+            ".snapshot"
+        })?;
         let progress = bar(snapshot.bytes(), "fetching");
-        let download = self.timeline.download(snapshot, &mut file, |bytes| progress.inc(bytes as u64));
+        let download = self
+            .timeline
+            .download(snapshot, &mut file, |bytes| progress.inc(bytes as u64));
         let done = self.runtime.block_on(download);
         progress.finish_and_clear();
         done?;
@@ -182,7 +196,9 @@ impl Reader {
         let ciphertext = File::open(file.part()).map_err(|error| Error::Storage(error.to_string()))?;
         let (mut plaintext, progress) = (create(".snapshot")?, bar(snapshot.bytes(), "decrypting"));
         let report = |bytes| progress.inc(bytes as u64);
-        let done = self.identities.decrypt_stream(BufReader::new(ciphertext), &mut plaintext, report);
+        let done = self
+            .identities
+            .decrypt_stream(BufReader::new(ciphertext), &mut plaintext, report);
         progress.finish_and_clear();
         done.map(|()| plaintext)
     }
@@ -234,8 +250,15 @@ pub fn scratch_directory(parent: Option<&Path>) -> Result<TempDir, Failure> {
     use std::os::unix::fs::PermissionsExt as _;
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
     let mut builder = tempfile::Builder::new();
-    builder.prefix("dipper-").permissions(std::fs::Permissions::from_mode(0o700));
-    let failed = |error| Failure::new(Exit::Io, format!("cannot create a directory in {}: {error}", parent.display()));
+    builder
+        .prefix("dipper-")
+        .permissions(std::fs::Permissions::from_mode(0o700));
+    let failed = |error| {
+        Failure::new(
+            Exit::Io,
+            format!("cannot create a directory in {}: {error}", parent.display()),
+        )
+    };
     builder.tempdir_in(&parent).map_err(failed)
 }
 

@@ -49,7 +49,8 @@ impl Jobs {
             return;
         };
         // The backoff grows until a snapshot is recorded, whatever keeps that from happening.
-        self.snapshot_backoff_ms = (2 * self.snapshot_backoff_ms).clamp(SNAPSHOT_BACKOFF_MIN_MS, SNAPSHOT_BACKOFF_MAX_MS);
+        self.snapshot_backoff_ms =
+            (2 * self.snapshot_backoff_ms).clamp(SNAPSHOT_BACKOFF_MIN_MS, SNAPSHOT_BACKOFF_MAX_MS);
         self.snapshot_after_ms = now_ms + self.snapshot_backoff_ms;
         self.is_base_unrecorded = false;
         let (start, snapshot) = match finished {
@@ -121,7 +122,8 @@ impl Jobs {
             self.cleanup_after_ms = now_ms + (retention_ms / 10).clamp(CLEANUP_INTERVAL_MIN_MS, CLEANUP_INTERVAL_MS);
             if let Some(expired_ms) = open.head.state.elapsed_ms.checked_sub(retention_ms) {
                 let timeline = open.claim.timeline.clone();
-                self.cleanup.spawn(async move { timeline.delete_expired(expired_ms, base).await });
+                self.cleanup
+                    .spawn(async move { timeline.delete_expired(expired_ms, base).await });
             }
         }
     }

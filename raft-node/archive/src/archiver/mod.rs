@@ -123,7 +123,11 @@ impl<S: Source> Archiver<S> {
     /// Does the next piece of work, and returns the delay until the next call. Spawns long jobs on the Tokio runtime.
     pub async fn step(&mut self) -> Duration {
         let is_leader = self.source.is_leader();
-        let result = if is_leader { self.write().await } else { self.check().await };
+        let result = if is_leader {
+            self.write().await
+        } else {
+            self.check().await
+        };
         let error = match result {
             Ok(delay) => {
                 self.failures = 0;

@@ -15,7 +15,10 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     for (member, report) in reachable(cluster) {
         if !report.now.is_empty() && report.now.get("dipper_archive_age_seconds").is_none() {
             let text = format!("{} has no --backup-to: nothing is archived while it leads", member.name);
-            let fix = format!("sudoedit /etc/default/dipper  # on {}: set ETCD_BACKUP_TO, then restart it", member.name);
+            let fix = format!(
+                "sudoedit /etc/default/dipper  # on {}: set ETCD_BACKUP_TO, then restart it",
+                member.name
+            );
             findings.push(bad(CHECK, text, [fix]));
         }
     }
@@ -23,7 +26,10 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     let Some((member, age)) = ages.max_by(|(_, a), (_, b)| a.total_cmp(b)) else {
         return findings;
     };
-    let fix = format!("journalctl -u dipper | grep archive  # on {} and on the leader: shows the cause", member.name);
+    let fix = format!(
+        "journalctl -u dipper | grep archive  # on {} and on the leader: shows the cause",
+        member.name
+    );
     let newest = |series| series_values(cluster, series).map(|(_, value)| value).reduce(f64::max);
     let revision = newest("dipper_archive_restorable_revision");
     let seconds = newest("dipper_archive_restorable_timestamp_seconds");

@@ -152,7 +152,10 @@ impl Source for NodeSource {
         let data_dir = self.data_dir.clone();
         let peers = blocking(move || KnownPeers::read_all(&data_dir)).await;
         let peers = peers.map_err(|error| Error::Storage(error.to_string()))?;
-        Ok([self.incarnation].into_iter().chain(peers.iter().map(|peer| peer.0)).collect())
+        Ok([self.incarnation]
+            .into_iter()
+            .chain(peers.iter().map(|peer| peer.0))
+            .collect())
     }
 
     async fn catch_up(&self) -> bool {
@@ -162,7 +165,9 @@ impl Source for NodeSource {
 
     async fn journal_at(&self, position: Place) -> Result<Option<Journal>, Compacted> {
         let view = self.node.latest();
-        blocking(move || view.journal_at(position)).await.map_err(|Gap| Compacted)
+        blocking(move || view.journal_at(position))
+            .await
+            .map_err(|Gap| Compacted)
     }
 
     async fn changes_after(&self, position: Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Compacted> {
@@ -207,7 +212,10 @@ impl Source for NodeSource {
             Event::Damaged(why) => ("the archive is damaged, continuing with a new snapshot", why),
             Event::WriteFailed(error) => ("cannot write to the archive, trying again", error.to_string()),
             Event::CheckFailed(error) => ("cannot read the archive, trying again", error.to_string()),
-            Event::SnapshotFailed(error) => ("cannot write a snapshot to the archive, trying again", error.to_string()),
+            Event::SnapshotFailed(error) => (
+                "cannot write a snapshot to the archive, trying again",
+                error.to_string(),
+            ),
             Event::CleanupFailed(error) => ("cannot delete expired objects from the archive", error.to_string()),
         };
         self.node.archive_progress.failures.fetch_add(1, Ordering::Relaxed);

@@ -16,11 +16,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Replays new archive entries at the destination until an error occurs.
-pub async fn follow(
-    source: &Location,
-    destination: Client,
-    progress: &mut Progress,
-) -> Result<(), Failure> {
+pub async fn follow(source: &Location, destination: Client, progress: &mut Progress) -> Result<(), Failure> {
     let (timeline, location) = (source.timeline().await?, source.from.as_deref().unwrap_or_default());
     let mut target = Target::find(destination).await?;
     let Some(from) = target.archive_position() else {

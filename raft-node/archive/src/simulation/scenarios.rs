@@ -1,0 +1,359 @@
+//! One simulated scenario for each way in which an archive must not fail.
+
+use std::time::Duration;
+
+use super::{
+    CLUSTER_ID, DAY_MS, World,
+    cluster::{self, SECRET},
+    storage::Request,
+};
+use crate::{Error, Event, Tail, Until, encryption};
+
+/// Returns a world that has archived writes for 20 s.
+async fn started(configure: impl FnOnce(&mut crate::Settings)) -> World {
+    let mut world = World::new(1, configure);
+    world.run(20, true).await;
+    world
+}
+
+impl World {
+    fn revision(&self) -> i64 {
+        self.cluster.state().revision()
+    }
+
+    /// Runs without writes until all members have seen the last one, and checks that it restores.
+    async fn assert_recovers(&mut self, seconds: u64) {
+        self.run(seconds, false).await;
+        assert_eq!([0, 1, 2].map(|member| self.age_seconds(member)), [0; 3]);
+        assert_eq!(self.restore(Until::End).await, Ok(self.revision()));
+    }
+
+    fn count(&self, is_match: impl Fn(&Event) -> bool) -> usize {
+        self.cluster
+            .state()
+            .events
+            .iter()
+            .filter(|event| is_match(event))
+            .count()
+    }
+
+    fn drop_history(&self) {
+        let mut cluster = self.cluster.state();
+        cluster.dropped = cluster.revision();
+    }
+
+    fn refuse(&self, requests: &[Request]) {
+        self.storage.state().refused = requests.to_vec();
+    }
+
+    /// Loses history during a storage outage. Returns a time within the gap.
+    async fn make_gap(&mut self) -> u64 {
+        self.refuse(&[Request::Put, Request::Upload]);
+        self.run(10, true).await;
+        let within_ms = self.now_ms();
+        self.run(10, true).await;
+        self.drop_history();
+        within_ms
+    }
+
+    async fn other_timeline(&self) -> crate::Timeline {
+        let ids = self
+            .timeline()
+            .archive
+            .timeline_ids()
+            .await
+            .expect("the listing succeeds");
+        assert_eq!(ids.len(), 2, "{ids:x?}");
+        let other = ids.into_iter().find(|id| *id != CLUSTER_ID);
+        self.timeline_in(&self.frozen(), other.expect("a second timeline"))
+    }
+}
+
+#[tokio::test]
+async fn archive_is_unhealthy_and_backs_off_while_snapshots_are_refused() {
+    let mut world = World::new(1, |_| {});
+    world.refuse(&[Request::Upload]);
+    world.run(600, true).await;
+    for member in 0..3 {
+        assert!(world.age_seconds(member) >= 590);
+    }
+    assert!((5..=10).contains(&world.count(|event| matches!(event, Event::SnapshotFailed(_)))));
+    world.refuse(&[]);
+    world.assert_recovers(330).await;
+}
+
+#[tokio::test]
+async fn emptied_archive_is_noticed_and_rebuilt() {
+    let mut world = started(|_| {}).await;
+    world.refuse(&[Request::Upload]);
+    world.storage.state().objects.clear();
+    world.run(10, false).await;
+    for member in 0..3 {
+        assert_eq!(world.health(member).and_then(|health| health.restorable), None);
+        assert!(world.age_seconds(member) > 0);
+    }
+    world.refuse(&[]);
+    world.assert_recovers(60).await;
+}
+
+#[tokio::test]
+async fn followers_report_a_leader_that_does_not_archive() {
+    let mut world = started(|_| {}).await;
+    world.running[0] = None;
+    world.run(70, true).await;
+    assert!(world.age_seconds(1) > 60);
+    // A clock that is behind must not hide it.
+    world.cluster.state().members[1].clock_offset_ms = -DAY_MS;
+    assert!(world.age_seconds(1) > 60);
+}
+
+#[tokio::test]
+async fn restart_does_not_forget_the_snapshot_after_a_gap() {
+    let mut world = started(|_| {}).await;
+    let within_ms = world.make_gap().await;
+    world.refuse(&[Request::Upload]);
+    world.run(10, true).await;
+    world.restart_all();
+    world.run(70, true).await;
+    assert!(world.age_seconds(0) > 60);
+    assert!(world.restore(Until::Time(within_ms)).await.is_err());
+    world.refuse(&[]);
+    world.assert_recovers(120).await;
+    let refused = world.restore(Until::Time(within_ms)).await;
+    assert!(
+        matches!(&refused, Err(Error::Missing(text)) if text.contains("gap")),
+        "{refused:?}"
+    );
+    assert_eq!(world.timeline().spans().await.map(|spans| spans.len()), Ok(2));
+}
+
+#[tokio::test]
+async fn time_after_the_end_is_refused_but_an_idle_period_restores() {
+    let mut world = started(|_| {}).await;
+    world.run(100, false).await;
+    let now_ms = world.now_ms();
+    assert_eq!(world.restore(Until::Time(now_ms - 15_000)).await, Ok(world.revision()));
+    let refused = world.restore(Until::Time(now_ms + 1)).await;
+    assert!(
+        matches!(&refused, Err(Error::Missing(text)) if text.contains("ends before")),
+        "{refused:?}"
+    );
+}
+
+#[tokio::test]
+async fn snapshots_and_retention_keep_their_schedule_across_restarts() {
+    let mut world = started(|settings| settings.retention = Some(Duration::from_mins(5))).await;
+    let first_ms = world.now_ms();
+    for round in 0..30 {
+        world.restart_all();
+        world.cluster.state().leader = Some(round % 3);
+        world.run(40, true).await;
+    }
+    // Every 2 minutes for 20 minutes, although no process ran that long.
+    assert!((8..=11).contains(&world.storage.state().uploads));
+    assert!((3..=5).contains(&world.paths("/snapshots/").len()));
+    assert!(world.restore(Until::Time(first_ms)).await.is_err());
+    assert!(world.restore(Until::Time(world.now_ms() - 300_000)).await.is_ok());
+}
+
+#[tokio::test]
+async fn wiped_cluster_with_the_same_id_gets_its_own_timeline() {
+    let mut world = started(|_| {}).await;
+    world.assert_recovers(10).await;
+    let old = world.cluster.state().clone();
+    *world.cluster.state() = cluster::State::new(old.now_ms, 2);
+    // It outgrows the old history and compacts before it reaches the storage, so only the incarnations differ.
+    world.refuse(&[Request::Read]);
+    world.restart_all();
+    world.run(100, true).await;
+    world.drop_history();
+    world.refuse(&[]);
+    world.run(30, false).await;
+    let other = world.other_timeline().await;
+    assert_eq!(world.restore_from(&other, Until::End).await, Ok(world.revision()));
+    *world.cluster.state() = old;
+    assert_eq!(world.restore(Until::End).await, Ok(world.revision()));
+}
+
+#[tokio::test]
+async fn two_live_clusters_from_one_state_do_not_share_a_timeline() {
+    // Two restores have new incarnations. Copied disks and `--force-new-cluster` keep them.
+    for has_new_incarnations in [true, false] {
+        let mut first = started(|_| {}).await;
+        let mut second = World::new(2, |_| {});
+        let members = second.cluster.state().members.clone();
+        *second.cluster.state() = first.cluster.state().clone();
+        if has_new_incarnations {
+            second.cluster.state().members = members;
+        }
+        second.storage = first.storage.clone();
+        second.restart_all();
+        for second_number in 0..700 {
+            first.tick(second_number < 680).await;
+            second.tick(second_number < 680).await;
+        }
+        let other = first.other_timeline().await;
+        assert_eq!(first.restore(Until::End).await, Ok(first.revision()));
+        assert_eq!(second.restore_from(&other, Until::End).await, Ok(second.revision()));
+    }
+}
+
+#[tokio::test]
+async fn timeline_outlives_the_replacement_of_every_member() {
+    let mut world = started(|_| {}).await;
+    for member in 0..3 {
+        world.cluster.state().members[member].incarnation = [member as u8 + 7; 16];
+        world.restart(member);
+        world.run(10, true).await;
+    }
+    world.restart_all();
+    world.assert_recovers(10).await;
+}
+
+#[tokio::test]
+async fn one_wrong_clock_does_not_shorten_the_retention() {
+    // The last case is a directory on the leader's disk, where both times come from one clock.
+    for (leader, storage) in [(-60, 0), (400, 0), (0, 400), (0, -60), (400, 400)] {
+        let mut world = started(|settings| settings.retention = Some(Duration::from_mins(10))).await;
+        let (time_ms, revision) = (world.now_ms() - 5_000, world.revision());
+        world.run(5, true).await;
+        world.cluster.state().members[0].clock_offset_ms = leader * DAY_MS;
+        world.storage_offset_ms = storage * DAY_MS;
+        world.restart_all();
+        world.run(150, true).await;
+        let during_ms = world.now_ms();
+        world.run(100, true).await;
+        (
+            world.cluster.state().members[0].clock_offset_ms,
+            world.storage_offset_ms,
+        ) = (0, 0);
+        world.run(250, true).await;
+        assert_eq!(world.restore(Until::Revision(revision)).await, Ok(revision));
+        assert!(world.restore(Until::Time(time_ms)).await.is_ok());
+        assert!(world.restore(Until::Time(world.now_ms() - 10_000)).await.is_ok());
+        if leader != storage {
+            // Exact or refused, which `restore` checks.
+            drop(world.restore(Until::Time(during_ms)).await);
+        }
+        world.run(600, true).await;
+        assert!(
+            world.restore(Until::Revision(revision)).await.is_err(),
+            "it expires on time"
+        );
+    }
+}
+
+#[tokio::test]
+async fn compaction_makes_no_gap_and_a_standby_keeps_following() {
+    let mut world = started(|_| {}).await;
+    let start = world.cluster.state().last().clone();
+    for round in 0..100 {
+        world.cluster.state().leader = Some(round / 10 % 3);
+        world.tick(true).await;
+        let mut cluster = world.cluster.state();
+        cluster.compacted = cluster.revision();
+    }
+    world.assert_recovers(10).await;
+    let (mut tail, mut state) = (Tail::after(world.timeline(), start.position()), start.state);
+    for _ in 0..200 {
+        state = tail.next().await.expect("no gap").iter().fold(state, cluster::apply);
+    }
+    let cluster = world.cluster.state();
+    assert_eq!(state, cluster.last().state);
+    assert!(
+        cluster
+            .members
+            .iter()
+            .all(|member| member.released == cluster.revision())
+    );
+}
+
+#[tokio::test]
+async fn refused_deletes_cause_no_further_snapshots() {
+    let mut world = started(|settings| settings.retention = Some(Duration::from_secs(2))).await;
+    world.refuse(&[Request::Delete]);
+    world.run(600, true).await;
+    assert!(world.storage.state().uploads <= 6);
+    assert_eq!(world.count(|event| matches!(event, Event::CleanupFailed(_))), 1);
+    world.assert_recovers(10).await;
+}
+
+#[tokio::test]
+async fn damage_starts_a_new_span_and_keeps_the_earlier_one() {
+    for (part, from_end) in [("/changes/", 0), ("/changes/", 3), ("/snapshots/", 0)] {
+        let mut world = started(|settings| settings.snapshot_interval = Duration::from_hours(24)).await;
+        let revision = world.revision();
+        world.run(30, true).await;
+        let paths = world.paths(part);
+        world.truncate(&paths[paths.len() - 1 - from_end]);
+        world.run(310, true).await;
+        world.assert_recovers(10).await;
+        assert_eq!(world.count(|event| matches!(event, Event::Damaged(_))), 1);
+        assert_eq!(
+            world.restore(Until::Revision(revision)).await.is_ok(),
+            part == "/changes/"
+        );
+    }
+}
+
+#[tokio::test]
+async fn restore_falls_back_to_the_snapshot_before_a_damaged_one() {
+    let mut world = started(|_| {}).await;
+    world.run(130, true).await;
+    world.run(5, false).await;
+    let snapshots = world.paths("/snapshots/");
+    assert_eq!(snapshots.len(), 2);
+    world.truncate(&snapshots[1]);
+    assert_eq!(world.restore(Until::End).await, Ok(world.revision()));
+}
+
+#[tokio::test]
+async fn encrypted_archive_continues_without_a_private_key() {
+    let (recipients, identities) = encryption::generate();
+    let mut world = started(|settings| settings.recipients = Some(recipients)).await;
+    world.restart_all();
+    world.cluster.state().leader = Some(1);
+    world.run(20, true).await;
+    assert!(matches!(world.restore(Until::End).await, Err(Error::Key(_))));
+    world.identities = identities;
+    world.assert_recovers(10).await;
+    // A member that lacks the flag must not add plaintext.
+    world.settings.recipients = None;
+    world.restart(1);
+    world.run(20, true).await;
+    assert!(world.age_seconds(1) > 0);
+    let has_secret = |bytes: &[u8]| bytes.windows(SECRET.len()).any(|window| window == SECRET);
+    assert!(
+        !world
+            .storage
+            .state()
+            .objects
+            .values()
+            .any(|(bytes, _)| has_secret(bytes))
+    );
+    // After a rotation, the new key alone restores the newest state.
+    let (recipients, identities) = encryption::generate();
+    (world.settings.recipients, world.identities) = (Some(recipients), identities);
+    world.restart_all();
+    world.assert_recovers(20).await;
+}
+
+#[tokio::test]
+async fn listing_and_restoring_read_only_a_part_of_a_long_archive() {
+    let mut world = started(|settings| settings.snapshot_interval = Duration::from_mins(5)).await;
+    world.run(9_000, true).await;
+    let (frozen, objects) = (world.frozen(), world.paths("/changes/").len());
+    let timeline = world.timeline_in(&frozen, CLUSTER_ID);
+    assert_eq!(timeline.spans().await.map(|spans| spans.len()), Ok(1));
+    let list_cost = std::mem::take(&mut frozen.state().cost);
+    assert!(list_cost < objects / 10, "{list_cost} for {objects} objects");
+    for until in [
+        Until::End,
+        Until::Revision(500),
+        Until::Time(world.now_ms() - 8_000_000),
+    ] {
+        world.restore_from(&timeline, until).await.expect("it restores");
+        let cost = std::mem::take(&mut frozen.state().cost);
+        assert!(cost < objects / 10, "{until:?}: {cost} for {objects} objects");
+    }
+}

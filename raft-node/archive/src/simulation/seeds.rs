@@ -1,0 +1,243 @@
+//! Random runs with elections, restarts, compactions, clock jumps, storage faults and damage.
+//!
+//! Every restore is exact or refused; [`World::restore`] checks that. Whatever a member reports as restorable restores.
+//! Once the faults stop, the archive becomes current. `DIPPER_SEED=7` runs one seed.
+
+use std::{ops::Range, time::Duration};
+
+use super::{CLUSTER_ID, DAY_MS, START_MS, World, cluster::MEMBERS, storage::Request};
+use crate::{Event, Until};
+
+const FAULTY_SECONDS: u64 = 600;
+/// Covers an audit and the longest snapshot backoff.
+const HEALING_SECONDS: u64 = 660;
+const RETENTION: Duration = Duration::from_mins(5);
+/// Time within which every member notices damage.
+const DAMAGE_NOTICED_MS: u64 = 320_000;
+
+/// The kinds of faults that a seed uses. Each one weakens what the run can assert.
+#[derive(Clone, Copy, Debug)]
+struct Faults {
+    clocks: bool,
+    damage: bool,
+    lost_history: bool,
+}
+
+struct Run {
+    world: World,
+    faults: Faults,
+    damaged_ms: Option<u64>,
+    /// Real time from which every moment was restorable.
+    first_restorable_ms: Option<u64>,
+}
+
+impl Run {
+    fn inject(&mut self) {
+        let world = &mut self.world;
+        let member = world.random.below(MEMBERS as u64) as usize;
+        match world.random.below(200) {
+            0..4 => world.restart(member),
+            4 => world.restart_all(),
+            5..9 => {
+                let mut cluster = world.cluster.state();
+                if let Some(deposed) = cluster.leader.replace(member) {
+                    cluster.members[deposed].is_stale_leader = world.random.below(2) == 0;
+                }
+            }
+            9 => world.cluster.state().leader = None,
+            10..30 => world.cluster.state().members[member].is_stale_leader = false,
+            30..40 => {
+                let mut cluster = world.cluster.state();
+                cluster.compacted = cluster.revision();
+            }
+            40..42 if self.faults.lost_history => {
+                let mut cluster = world.cluster.state();
+                cluster.dropped = cluster.revision();
+            }
+            42..45 => {
+                let kinds = [Request::Read, Request::Put, Request::Upload, Request::Delete];
+                world
+                    .storage
+                    .state()
+                    .refused
+                    .push(kinds[world.random.below(4) as usize]);
+            }
+            45..47 => world.storage.state().failure_percent = 10,
+            47..57 => self.heal_storage(),
+            57..59 => {
+                let mut cluster = world.cluster.state();
+                cluster.exports_stall_until_ms = cluster.now_ms + 20_000;
+            }
+            59 => {
+                let incarnation = u128::from(world.random.below(u64::MAX)).to_be_bytes();
+                // One member stays, because replacing all of them during one outage starts a new timeline.
+                world.cluster.state().members[member.max(1)].incarnation = incarnation;
+                world.restart(member.max(1));
+            }
+            60..63 if self.faults.clocks => {
+                // One clock at a time is wrong.
+                self.set_clocks_right();
+                let world = &mut self.world;
+                let offset_ms = [-60 * DAY_MS, -DAY_MS / 24, DAY_MS / 24, 400 * DAY_MS][world.random.below(4) as usize];
+                world.cluster.state().members[member].clock_offset_ms = offset_ms;
+            }
+            63..66 => self.set_clocks_right(),
+            66 if self.faults.damage => self.damage(),
+            _ => {}
+        }
+    }
+
+    fn heal_storage(&self) {
+        let mut storage = self.world.storage.state();
+        (storage.refused, storage.failure_percent) = (Vec::new(), 0);
+    }
+
+    fn set_clocks_right(&self) {
+        for member in &mut self.world.cluster.state().members {
+            member.clock_offset_ms = 0;
+        }
+    }
+
+    fn damage(&mut self) {
+        let world = &mut self.world;
+        let paths = world.paths(["/changes/", "/snapshots/"][world.random.below(2) as usize]);
+        let Some(path) = paths.iter().rev().nth(world.random.below(3).pow(3) as usize) else {
+            return;
+        };
+        if world.random.below(2) == 0 {
+            world.truncate(path);
+        } else {
+            world.storage.state().objects.remove(path);
+        }
+        self.damaged_ms = Some(world.now_ms());
+    }
+
+    /// Restores what the members report, and random times and revisions.
+    async fn check(&mut self) {
+        let (timeline, now_ms) = (self.world.timeline(), self.world.now_ms());
+        let may_be_damaged = self.damaged_ms.is_some_and(|at| now_ms < at + DAMAGE_NOTICED_MS);
+        let mut newest_ms = 0;
+        for member in 0..MEMBERS {
+            let health = self.world.health(member).expect("all members run");
+            // A member that cannot reach the storage keeps its last point, and reports a growing age.
+            let Some(point) = health.restorable.filter(|_| self.world.age_seconds(member) < 30) else {
+                continue;
+            };
+            let restored = self
+                .world
+                .restore_from(&timeline, Until::Revision(point.revision))
+                .await;
+            assert!(
+                may_be_damaged || restored.is_ok(),
+                "{point:?} was reported: {restored:?}"
+            );
+            if !self.faults.clocks {
+                let restored = self.world.restore_from(&timeline, Until::Time(point.time_ms)).await;
+                assert!(
+                    may_be_damaged || restored.is_ok(),
+                    "{point:?} was reported: {restored:?}"
+                );
+                newest_ms = newest_ms.max(point.time_ms);
+            }
+            self.first_restorable_ms.get_or_insert(now_ms);
+        }
+        let Some(first_ms) = self.first_restorable_ms else {
+            return;
+        };
+        let retention_ms = self
+            .world
+            .settings
+            .retention
+            .map_or(u64::MAX, |age| age.as_millis() as u64);
+        let oldest_ms = first_ms.max(now_ms.saturating_sub(retention_ms));
+        let is_complete = !self.faults.damage && !self.faults.lost_history;
+        for _ in 0..4 {
+            let time_ms = START_MS + self.world.random.below(now_ms - START_MS + 20_000);
+            let restored = self.world.restore_from(&timeline, Until::Time(time_ms)).await;
+            let is_promised = is_complete && (oldest_ms..=newest_ms).contains(&time_ms);
+            assert!(!is_promised || restored.is_ok(), "time {time_ms}: {restored:?}");
+            // Revisions do not depend on any clock.
+            let revision = self.world.cluster.state().at_time(time_ms).position().revision;
+            let restored = self.world.restore_from(&timeline, Until::Revision(revision)).await;
+            let end = timeline.resolve(Until::End).await.map_or(0, |end| end.revision);
+            let is_promised = is_complete && time_ms >= oldest_ms && revision <= end;
+            assert!(!is_promised || restored.is_ok(), "revision {revision}: {restored:?}");
+        }
+        drop(self.world.restore_from(&timeline, Until::End).await);
+    }
+}
+
+async fn run_seed(seed: u64) {
+    let faults = Faults {
+        clocks: seed & 1 != 0,
+        damage: seed & 6 == 2,
+        lost_history: seed & 6 == 4,
+    };
+    let world = World::new(seed, |settings| {
+        settings.retention = (seed & 8 != 0).then_some(RETENTION);
+        settings.snapshot_bytes_min = if seed & 16 == 0 { 4_000 } else { 1 << 20 };
+    });
+    let mut run = Run {
+        world,
+        faults,
+        damaged_ms: None,
+        first_restorable_ms: None,
+    };
+    let mut is_writing = true;
+    for second in 0..FAULTY_SECONDS {
+        run.inject();
+        is_writing ^= run.world.random.below(20) == 0;
+        run.world.tick(is_writing).await;
+        if second % 20 == 0 {
+            run.check().await;
+        }
+    }
+    run.heal_storage();
+    run.set_clocks_right();
+    {
+        let mut cluster = run.world.cluster.state();
+        cluster.leader = Some(0);
+        cluster
+            .members
+            .iter_mut()
+            .for_each(|member| member.is_stale_leader = false);
+    }
+    run.world.run(10, true).await;
+    run.world.run(HEALING_SECONDS, false).await;
+    run.check().await;
+    let (world, revision) = (&run.world, run.world.cluster.state().revision());
+    assert_eq!([0, 1, 2].map(|member| world.age_seconds(member)), [0; 3]);
+    assert_eq!(world.restore(Until::End).await, Ok(revision));
+    assert_eq!(world.restore(Until::Time(world.now_ms() - 15_000)).await, Ok(revision));
+    assert_eq!(world.timeline().archive.timeline_ids().await, Ok(vec![CLUSTER_ID]));
+    if !faults.damage && !faults.lost_history && run.first_restorable_ms.is_some() {
+        let is_gap = |event: &&Event| matches!(event, Event::HistoryCompacted { .. } | Event::Damaged(_));
+        assert_eq!(world.cluster.state().events.iter().find(is_gap), None);
+    }
+}
+
+fn run_seeds(seeds: Range<u64>) {
+    let only = std::env::var("DIPPER_SEED").ok().and_then(|seed| seed.parse().ok());
+    let fails = |seed: &u64| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        let run = || runtime.expect("a runtime").block_on(run_seed(*seed));
+        let has_failed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_err();
+        if has_failed {
+            eprintln!("that was seed {seed}");
+        }
+        has_failed
+    };
+    let failed: Vec<u64> = only.map_or(seeds, |seed| seed..seed + 1).filter(fails).collect();
+    assert!(failed.is_empty(), "failed seeds: {failed:?}");
+}
+
+#[test]
+fn reported_points_restore_to_the_model() {
+    run_seeds(0..32);
+}
+
+#[test]
+#[ignore = "make test-faults: takes a minute"]
+fn reported_points_restore_to_the_model_for_1000_seeds() {
+    run_seeds(0..1_000);
+}
