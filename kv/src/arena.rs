@@ -1,5 +1,5 @@
-//! Packs many small rows into one allocation, which lives as long as any of them. Copying a small row is cheaper than
-//! allocating and reference-counting it separately.
+//! Packs many small rows into one allocation, which is freed when the last of those rows is dropped. Copying a small
+//! row is cheaper than allocating and reference-counting it separately.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 #[derive(Debug, Default)]
 pub(crate) struct Arena {
     free: BytesMut,
-    /// Size of the next allocation, unless a row needs more.
+    /// Size of the next allocation. A row that is larger than this gets an allocation of its own size.
     bytes: usize,
 }
 

@@ -41,7 +41,7 @@ pub enum Askers {
 pub enum Subject {
     /// Keys and leases. Rejected while the state may be corrupt.
     Keys,
-    /// Members, users and alarms: served at any time.
+    /// Members, users and alarms. These commands are accepted even while the state may be corrupt.
     Cluster,
 }
 

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_unique_and_complete() {
+    fn error_table_is_complete_and_has_unique_texts() {
         let mut texts: Vec<_> = Error::TABLE.iter().map(Error::text).collect();
         texts.sort_unstable();
         texts.dedup();

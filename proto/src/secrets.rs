@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_not_printed() {
+    fn debug_output_redacts_secrets() {
         let secret = || "canary".to_owned();
         let shown = [
             format!(

@@ -262,7 +262,7 @@ impl AsyncWrite for Stream {
         true
     }
 
-    /// Required with TLS, which may still be buffering written data.
+    /// Flushes the stream. This is required with TLS, which may still be buffering written data.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_flush(cx),

@@ -80,7 +80,7 @@ impl Message for ReplicatedTxn {
         _: DecodeContext,
     ) -> Result<(), DecodeError> {
         self.bytes.take();
-        // Most transactions have one element per list, and `Vec` would allocate 4.
+        // Reserve space for exactly 1 element: most transactions have one per list, and `Vec` would allocate 4.
         let request = &mut self.request;
         match tag {
             1 if request.compare.is_empty() => request.compare.reserve_exact(1),

@@ -169,7 +169,7 @@ impl Auth {
         })
     }
 
-    /// Grants a role. Granting one that the user already has does not advance the auth revision.
+    /// Grants a role to a user. If the user already has the role, the auth revision does not advance.
     fn grant_role(&mut self, request: &AuthUserGrantRoleRequest) -> Result<(), Error> {
         let user = self.users.get(request.user.as_bytes()).ok_or(Error::UserNotFound)?;
         if request.role != ROOT && !self.roles.contains_key(request.role.as_bytes()) {

@@ -44,7 +44,8 @@ impl KeyRanges {
             .is_some_and(|found| found.to.as_ref().is_none_or(|to| key < &to[..]))
     }
 
-    /// Returns whether the set contains all of `range`. It must contain the start key even if the range is empty.
+    /// Returns whether the set contains all of `range`. An empty range is covered only if the set contains its start
+    /// key.
     pub fn cover(&self, range: &KeyRange) -> bool {
         if !self.contains(range.from()) {
             return false;
@@ -109,7 +110,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 300, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
         #[test]
-        fn merged_ranges_hold_the_same_keys(
+        fn merged_ranges_contain_the_same_keys_as_their_inputs(
             granted in prop::collection::vec((key(), prop_oneof![Just(String::new()), Just("\0".to_owned()), key()]), 0..6),
             asked in (key(), prop_oneof![Just(String::new()), Just("\0".to_owned()), key()]),
         ) {

@@ -197,7 +197,8 @@ impl Auth {
         Ok(found.key_permission.clone())
     }
 
-    /// Checks that `principal` may execute `op`. `attached` checks the keys of any lease involved.
+    /// Checks that `principal` may execute `op`. If `op` involves a lease, the `attached` callback checks that the
+    /// principal may access the keys attached to that lease.
     pub fn may(&self, principal: &Principal, op: &Op, attached: &Attached<'_>) -> Result<(), Error> {
         let askers = op.row().askers;
         if !self.is_enabled() || askers == Askers::Members {
@@ -353,7 +354,8 @@ impl User {
         self.permissions.read.cover(range)
     }
 
-    /// Checks a put. Using a lease needs write permission for all of its keys, because the user could let it expire.
+    /// Returns whether the user may execute a put. Attaching the key to a lease requires write permission for all keys
+    /// of that lease, because the user could let the lease expire.
     fn may_put(&self, put: &PutRequest, attached: &Attached<'_>) -> bool {
         self.permissions.write.contains(&put.key)
             && (!put.prev_kv || self.permissions.read.contains(&put.key))
@@ -365,7 +367,8 @@ impl User {
         self.permissions.write.cover(&range) && (!delete.prev_kv || self.may_read(&range))
     }
 
-    /// Checks the comparisons and both branches, including nested transactions, whichever branch would run.
+    /// Returns whether the user may execute a transaction. Checks the comparisons and both branches, including nested
+    /// transactions, regardless of which branch would run.
     fn may_txn(&self, txn: &TxnRequest, attached: &Attached<'_>) -> bool {
         let may_op = |op: &RequestOp| match &op.request {
             Some(Request::RequestRange(range)) => {
@@ -383,7 +386,8 @@ impl User {
     }
 }
 
-/// Implements [`Attached`] on stored records, with one seek per gap in `ranges` however many keys the lease has.
+/// Returns whether all keys attached to `lease` lie within `ranges` (see [`Attached`]). Costs one seek per gap in
+/// `ranges`, regardless of how many keys the lease has.
 pub(crate) fn is_attached_within<R: Rows>(rows: &R, lease: i64, ranges: &KeyRanges) -> bool {
     let end = layout::prefix_end(&layout::lease_keys(lease));
     ranges.gaps().all(|(from, to)| {

@@ -59,14 +59,16 @@ struct SmallBucket {
 }
 
 impl<E: Engine> Export<E> {
-    /// Scans the keys of the latest view. Sort runs that do not fit in memory spill to `directory`.
+    /// Prepares an export of the latest view by scanning and sorting its keys. Sort runs that do not fit in memory
+    /// spill to `directory`.
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
             let mut changes = Sorter::new(directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
-            // A later compaction removes those deletes even from an open snapshot. Retry with a newer view.
+            // A compaction past this revision may have removed the delete events just read, even from an open snapshot.
+            // Retry with a newer view.
             if view.is_compacted_by_now(view.revision()) {
                 continue;
             }

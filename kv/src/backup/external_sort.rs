@@ -149,7 +149,7 @@ impl Run {
     }
 }
 
-/// The next change of a run.
+/// The index of a sorted run, and the next change that the run yields.
 struct Next(usize, Change);
 
 impl PartialEq for Next {

@@ -42,8 +42,8 @@ impl HistoryHash {
         if revision > last {
             return Err(refused("is a future revision"));
         }
-        // Members may differ in how many compacted records they still hold. Of those, only each key's latest live one
-        // counts.
+        // Members may differ in how many records up to the compaction revision they still hold. Among those records,
+        // hash only the latest one of each key, and only if it is not a delete.
         let valid = latest.into_values().filter(|(_, is_delete)| !is_delete);
         let valid: BTreeSet<_> = valid.map(|(at, _)| (at.main, at.sub)).collect();
         let mut hash = crc32c::crc32c(KEY.as_bytes());

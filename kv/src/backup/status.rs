@@ -25,13 +25,13 @@ pub struct Status {
 }
 
 impl Status {
-    /// Reads a whole file.
+    /// Computes the summary by reading the whole file.
     pub fn read(file: &Reader, mut progress: impl FnMut(usize)) -> Result<Self, FileError> {
         let mut status = Self {
             total_size: file.bytes(),
             ..Self::default()
         };
-        // Holds hashes because keys may be long. A rare collision only makes the count too low by 1.
+        // Stores hashes instead of keys, because keys may be long. A rare collision only makes the count too low by 1.
         let mut live = BTreeSet::new();
         for bucket in file.buckets() {
             let mut add = |bytes: &[u8]| status.hash = crc32c::crc32c_append(status.hash, bytes);
@@ -61,7 +61,8 @@ impl Status {
     }
 }
 
-/// Counts the live keys by reading a whole file. It must be written by Dipper, which stores each live key once.
+/// Counts the live keys by reading the whole file. The file must have been written by Dipper, which stores each live
+/// key exactly once.
 pub fn live_rows(file: &Reader) -> Result<u64, FileError> {
     let mut live = 0;
     for bucket in file.buckets() {

@@ -1,4 +1,5 @@
-//! Reads an untrusted bbolt file. Corruption yields an error that locates it, in time bounded by the file size.
+//! Reads an untrusted bbolt file. A corrupt file yields an error that says where the corruption is, and never takes
+//! longer to read than its size warrants.
 
 use std::{
     fs::File,
@@ -115,7 +116,7 @@ impl Reader {
         }
     }
 
-    /// Returns the newer valid meta page. bbolt writes the two alternately, so one may be torn.
+    /// Returns the newer valid meta page. bbolt writes its two meta pages alternately, so one of them may be torn.
     fn meta(&self) -> Result<Meta, FileError> {
         let first = self.meta_at(0)?;
         let sizes = match first {
@@ -287,7 +288,7 @@ pub struct Rows<'a> {
     /// The flags that every leaf element must have.
     flags: u32,
     last_key: Option<Bytes>,
-    /// Number of pages that may still be visited, which stops a cycle in a corrupt tree.
+    /// Number of pages that may still be visited. This limit prevents an endless loop if a corrupt tree has a cycle.
     pages_left: u64,
 }
 

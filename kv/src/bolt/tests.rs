@@ -71,7 +71,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
     #[test]
-    fn files_round_trip(buckets in proptest::collection::vec(bucket(), 3)) {
+    fn written_buckets_are_read_back_unchanged(buckets in proptest::collection::vec(bucket(), 3)) {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("db");
         write(&path, &buckets);
@@ -81,7 +81,7 @@ proptest! {
 
 /// Covers several levels of branches, which the 3,000 records of the test above do not reach.
 #[test]
-fn deep_trees_round_trip() {
+fn tree_with_several_branch_levels_round_trips() {
     let long = |number: u32| [&number.to_be_bytes()[..], &vec![b'k'; 30_000]].concat();
     let buckets = vec![
         (0..300_000_u32)

@@ -1,5 +1,6 @@
-//! Writes a bbolt file sequentially, although its first page points to its last. The caller declares the size of each
-//! bucket in advance, and the file gets the worst-case number of pages. Unused pages stay free.
+//! Writes a bbolt file sequentially, although the meta page at its start must point to the root page at its end. The
+//! caller declares the size of each bucket in advance, and the file gets the worst-case number of pages. Unused pages
+//! stay free.
 //!
 //! A node is closed once it holds [`NODE_BYTES`], which spans many pages. This keeps two overheads small: the padding
 //! after each node, and the branch nodes held in memory until their last leaf is written.
@@ -28,7 +29,8 @@ impl Content {
         self.key_bytes_max = self.key_bytes_max.max(key_bytes as u64);
     }
 
-    /// Returns the worst-case page count: each node but the last of its level is full and wastes less than a page.
+    /// Returns the worst-case page count. On each level of the tree, every node except the last is full, and each node
+    /// wastes less than a page.
     fn pages_max(self) -> u64 {
         let (header, page, node) = (HEADER_BYTES as u64, PAGE_BYTES as u64, NODE_BYTES as u64);
         let level = |bytes: u64, nodes: u64| (bytes + nodes * header) / page + nodes;

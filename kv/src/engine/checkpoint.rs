@@ -1,5 +1,5 @@
 //! Reads the applied index of the flushed state and of checkpoints for lagging members. Entries keep being applied
-//! during a flush or checkpoint, so only the written files can tell which entry they include last.
+//! during a flush or checkpoint, so the last entry that it includes can only be read from the written files.
 
 use std::path::Path;
 

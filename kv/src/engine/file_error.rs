@@ -1,6 +1,6 @@
 //! Classifies file errors as damage or as an operating system failure. Only proven damage justifies discarding a
-//! member's files. RocksDB's error kinds are unreliable here: an unreadable file is "corruption", a missing one an I/O
-//! error.
+//! member's files. RocksDB's error kinds are unreliable here: it reports an unreadable file as "corruption", and a
+//! missing file as an I/O error.
 //!
 //! ```text
 //!   RocksDB's message                                        classification
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rocksdb_errors_are_classified() {
+    fn rocksdb_errors_are_classified_as_damage_or_os_failure() {
         let damaged = [
             "Background IO error Corruption: block checksum mismatch: stored = 1, computed = 2 in /d/000012.sst",
             "Corruption: block checksum mismatch: stored = 1, computed = 2 in /d/000012.sst offset 0 size 9",

@@ -124,7 +124,8 @@ impl Engine for MemoryEngine {
     fn prepare_reclaim(&self, _: Family, _: &[u8]) {}
 
     fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles {
-        // Drop every record that may be dropped, to expose any reader that still depends on one.
+        // Drop every record that the `Engine` contract allows to be dropped, so that tests expose any reader that still
+        // depends on such a record.
         lock(&self.tables).rows[family as usize].retain(|key, _| key.as_ref() > last);
         ObsoleteFiles::new(Vec::new())
     }

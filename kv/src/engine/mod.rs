@@ -39,7 +39,7 @@ pub enum Family {
     Ev,
     /// Deleted key -> the revision of its delete, until that is compacted.
     Gone,
-    /// Everything else.
+    /// All other rows, such as the applied index, leases, users and the membership. See `format::layout`.
     Meta,
     /// Out-of-line values of records in `cur` and `ev`. Created by [`Engine::enable_out_of_line_values`].
     Val,
@@ -138,7 +138,8 @@ pub trait Rows {
         }
     }
 
-    /// Like [`Rows::visit`], but an out-of-line value may have only the correct length, not its content.
+    /// Like [`Rows::visit`], for callers that need only sizes. An out-of-line value has the correct length, but its
+    /// content is unspecified.
     fn measure(
         &self,
         family: Family,
@@ -199,7 +200,8 @@ pub trait Snapshot: Rows + Clone + Send + Sync + 'static {
 pub struct ObsoleteFiles {
     /// Removed from last to first, so a directory is listed before its files.
     files: Vec<PathBuf>,
-    /// Remaining steps that may be spent waiting for a file's reader: an old snapshot or a checkpoint being sent.
+    /// Number of steps that may still be spent waiting for a reader to release a file. The reader is an old snapshot or
+    /// a checkpoint that is being sent.
     wait_steps: u32,
 }
 
@@ -285,8 +287,8 @@ pub trait Engine: Clone + Send + Sync + 'static {
     /// Returns the latest records of `keys`, which must be sorted.
     fn multi_get(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>>;
 
-    /// Creates the column family for out-of-line values if it is missing. The first release cannot open an instance
-    /// that has it.
+    /// Creates the column family for out-of-line values if it is missing. Dipper's first release cannot open a database
+    /// that has this column family.
     fn enable_out_of_line_values(&self) {}
 
     /// Makes the changes visible together. Not durable before the next [`Engine::flush`].
@@ -301,8 +303,9 @@ pub trait Engine: Clone + Send + Sync + 'static {
     /// Does the slow part of [`Engine::reclaim`] in advance. Call it before the flush that precedes the reclaim.
     fn prepare_reclaim(&self, family: Family, last: &[u8]);
 
-    /// May drop the records up to and including `last`, even from open snapshots. Only whole files are dropped, without
-    /// being read. The flushed state must already show that these records are no longer needed.
+    /// Frees the space of the records up to and including `last`. They may disappear even from open snapshots. Only
+    /// whole files are dropped, without being read, so some of the records may remain. The flushed state must already
+    /// show that these records are no longer needed.
     fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles;
 
     /// Creates a checkpoint of all previous writes in a new `directory`, in time independent of the data size.
@@ -310,7 +313,8 @@ pub trait Engine: Clone + Send + Sync + 'static {
 
     /// Reads a record from the checkpoint that [`Engine::checkpoint`] created in `directory`.
     fn get_in_checkpoint(&self, _directory: &Path, family: Family, key: &[u8]) -> Result<Option<Bytes>, String> {
-        // Correct only if the engine's single writer thread waits for the checkpoint.
+        // Reading the flushed state instead of the checkpoint is correct only if the engine's single writer thread
+        // waits for the checkpoint.
         Ok(self.get_persisted(family, key))
     }
 
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_truncated_in_steps() {
+    fn obsolete_files_are_truncated_in_steps() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = file(directory.path(), "a");
         let mut obsolete = ObsoleteFiles::new(vec![directory.path().join("gone"), path.clone()]);

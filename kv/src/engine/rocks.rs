@@ -29,9 +29,10 @@ type DB = DBWithThreadMode<MultiThreaded>;
 
 /// RocksDB flushes automatically when all memtables together reach this many times `memtable_bytes`.
 const MEMTABLES_MAX: i32 = 4;
-/// Target size of the base level, in SST files.
+/// Target size of the base level, as a number of SST files.
 const LEVEL_FILES: u64 = 4;
-/// Maximum input of one compaction, in SST files. A compaction temporarily needs that much free disk space.
+/// Maximum number of SST files in the input of one compaction. A compaction temporarily needs that much free disk
+/// space.
 pub const COMPACTION_FILES_MAX: u64 = 12;
 /// Subdirectory that holds hard links to obsolete files.
 const OBSOLETE_DIRECTORY: &str = "void";
@@ -55,7 +56,8 @@ pub struct RocksOptions {
     pub block_cache_bytes: usize,
     /// Size of one memtable. A column family has more than one during a flush.
     pub memtable_bytes: usize,
-    /// Target SST file size: small enough to keep compactions short, large enough to keep the files of 100 GB open.
+    /// Target SST file size: small enough to keep compactions short, and large enough that all files of a 100 GB
+    /// database can stay open.
     pub file_bytes: u64,
     /// Maximum number of open SST files, or `None` for no limit.
     pub open_files_max: Option<i32>,
@@ -129,8 +131,8 @@ impl RocksEngine {
         }
     }
 
-    /// Verifies the next data blocks, bypassing the cache, and fails with the first corrupt file. A call takes a few
-    /// milliseconds. Pause between calls to leave CPU and disk bandwidth for clients.
+    /// Verifies the checksums of the next data blocks, bypassing the cache. Returns an error that names the first
+    /// corrupt file. A call takes a few milliseconds. Pause between calls to leave CPU and disk bandwidth for clients.
     pub fn verify_checksums(&self, from: &VerifyProgress) -> Result<Option<VerifyProgress>, FileError> {
         let Some((family, _)) = columns(&self.db).nth(from.families) else {
             return Ok(None);
@@ -222,8 +224,8 @@ impl Engine for RocksEngine {
         )
     }
 
-    /// Hard-links the files, so that they can be freed gradually. RocksDB would unlink them all as soon as they are
-    /// unused.
+    /// Hard-links the files that the reclaim will drop, so that their space can be freed gradually. Otherwise RocksDB
+    /// would unlink them all as soon as they are unused.
     fn prepare_reclaim(&self, family: Family, last: &[u8]) {
         let obsolete = self.db.path().join(OBSOLETE_DIRECTORY);
         fs::create_dir_all(&obsolete).unwrap_or_else(|error| panic!("cannot make {}: {error}", obsolete.display()));
@@ -410,8 +412,9 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
 /// hints are kept per prefix, and all keys share the empty prefix.
 ///
 /// Under load, `cur` is rewritten every few seconds. Its stale blocks would fill the cache (1/8 of a member's memory)
-/// at a page fault per page, so they are evicted with their file. 10000 makes RocksDB look for every block however few
-/// it finds: otherwise, rarely read files leave hundreds of MB behind per hour.
+/// at a page fault per page, so they are evicted with their file. An aggressiveness of 10000 makes RocksDB search the
+/// cache for every block of the file, even if it finds few. Otherwise, rarely read files leave hundreds of MB behind
+/// per hour.
 fn string_options(family: Family, file_bytes: u64) -> Options {
     let seconds = if family == Family::Ev {
         u64::from(u32::MAX)
@@ -454,7 +457,7 @@ mod tests {
         let cur = column(&engine.db, Family::Cur);
         let cached = || engine.db.property_int_value_cf(&cur, "rocksdb.block-cache-usage");
         let blocks = || cached().unwrap().unwrap() / BLOCK_BYTES;
-        // A block for each key.
+        // Write a file in which each key has its own block.
         let write_file = || {
             for key in 0..1_500_u32 {
                 let row = [0; BLOCK_BYTES as usize];

@@ -1,5 +1,5 @@
 //! State hashes that members compare. They are equal on members that applied the same entries. Apply updates them
-//! incrementally, so reading them is free.
+//! incrementally, so reading them needs no scan.
 //!
 //! | hash | over | checked by |
 //! |---|---|---|
@@ -48,7 +48,8 @@ pub fn folded(sum: u64) -> u32 {
 }
 
 /// Adds a change to the hash chain. `row` is the hash of the new row, or `None` for a delete. The previous value is
-/// left out: earlier changes imply it, and whether it is still stored depends on when compacted rows were swept.
+/// left out: earlier changes already determine it, and members may differ in whether they still store it after a
+/// compaction.
 pub fn chained(chain: u64, at: Revision, key: &[u8], row: Option<u64>) -> u64 {
     let seed = chain ^ row.unwrap_or(0).rotate_left(32) ^ xxh3_64(&layout::revision_bytes(at));
     xxh3_64_with_seed(key, seed)

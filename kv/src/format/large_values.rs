@@ -22,7 +22,7 @@ use bytes::Bytes;
 /// First cluster version that allows out-of-line values. Every release that supports this version can read them.
 pub(crate) const OUT_OF_LINE_FROM: u32 = 4;
 
-/// Returns the key in `val` of an out-of-line value that was written at `set`.
+/// Returns the key in `val` of an out-of-line value that was written at revision `set`.
 pub(crate) fn value_key(set: Revision, value_bytes: usize) -> Bytes {
     engine::value_key(&layout::revision_bytes(set), value_bytes)
 }

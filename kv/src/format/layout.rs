@@ -24,17 +24,17 @@
 use crate::{arena::Arena, format::record::Revision};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The state row of `meta`.
+/// Key in `meta` of the state row.
 pub const STATE: &[u8] = b"s";
-/// The membership row of `meta`.
+/// Key in `meta` of the membership.
 pub const MEMBERSHIP: &[u8] = b"m";
-/// The row of `meta` with the revision of the stored count index.
+/// Key in `meta` of the revision at which the count index was stored.
 pub const COUNT_INDEX_REVISION: &[u8] = b"r";
-/// The row of `meta` about deletes that reference events outside the back-reference window.
+/// Key in `meta` of the summary of deletes that reference events outside the back-reference window.
 pub const FAR_REFERENCES: &[u8] = b"n";
-/// The row of `meta` about authentication.
+/// Key in `meta` of the authentication settings.
 pub const AUTH: &[u8] = b"e";
-/// The row of `meta` with the position reached in the followed cluster.
+/// Key in `meta` of the position reached in the cluster that this cluster follows.
 pub const FOLLOWED: &[u8] = b"w";
 /// The first byte of users' rows.
 pub const USER: u8 = b'u';
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_order_like_their_keys() {
+    fn event_keys_sort_in_revision_order() {
         let (a, b) = (Revision { main: 2, sub: 300 }, Revision { main: 256, sub: 0 });
         assert!(event_key(a) < event_key(b));
         assert_eq!(revision_of(&event_key(a)), a);

@@ -7,8 +7,8 @@
 //! ```
 //! Numbers are varints, and the first byte of a record is its format. An event contains the new record and identifies
 //! the previous one. Normally it references the event that wrote the previous record. It embeds a copy if that event is
-//! outside the back-reference window (`reference_window`), where a compaction may drop it. No later event references
-//! one below its floor.
+//! outside the back-reference window (`reference_window`), where a compaction may drop it. Each event also stores a
+//! *floor*: the oldest revision that it or any later event may reference.
 //!
 //! See `layout` for where rows are stored, and `writer` for how they change.
 
@@ -159,8 +159,8 @@ pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
-/// Encodes a change as a row of `ev`, whose key holds the revision. Also returns the slice of it that is the new row of
-/// `cur`. No later event will reference one below `floor`.
+/// Encodes a change as a row of `ev`, whose key holds the revision. Returns that row, and the slice of it that is the
+/// key's new row in `cur`. `floor` is the oldest revision that this or any later event may reference.
 pub(crate) fn encode_event(
     key: &[u8],
     record: Option<&Record>,
@@ -240,7 +240,7 @@ impl Before<'_> {
 }
 
 /// An event that borrows from its encoded row. The fields after the record are decoded lazily: a row spans several CPU
-/// cache lines, and most readers need only the first.
+/// cache lines, and most readers need only the first cache line.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EventRef<'a> {
     pub(crate) key: &'a [u8],
@@ -271,7 +271,8 @@ impl<'a> EventRef<'a> {
         self.tail().0
     }
 
-    /// Returns the oldest revision that this or a later event may reference. `None` for rows that predate references.
+    /// Returns the oldest revision that this or a later event may reference. Returns `None` for a row in the older
+    /// format, which has no references.
     pub(crate) fn floor(&self) -> Option<i64> {
         self.tail().1
     }
@@ -293,7 +294,7 @@ impl<'a> EventRef<'a> {
         (before, floor)
     }
 
-    /// Returns the same as [`Event::keys_delta`].
+    /// Returns the change in the number of live keys: 1 for a create, -1 for a delete and 0 for an update.
     pub(crate) fn keys_delta(&self) -> i64 {
         let was_live = self.flags & (EMBEDS_PREVIOUS | REFERENCES_PREVIOUS) != 0;
         i64::from(self.record.is_some()) - i64::from(was_live)
@@ -332,7 +333,7 @@ impl Event {
         EVENT_BYTES + self.key.len() + value(&self.record) + value(&self.prev)
     }
 
-    /// Returns 1 for a create, -1 for a delete and 0 for an update.
+    /// Returns the change in the number of live keys: 1 for a create, -1 for a delete and 0 for an update.
     pub fn keys_delta(&self) -> i64 {
         i64::from(self.record.is_some()) - i64::from(self.prev.is_some())
     }
@@ -363,8 +364,8 @@ impl Event {
         }
     }
 
-    /// Decodes a row without copying keys or values. `referenced` is the previous row of `cur`, if the event references
-    /// it.
+    /// Decodes a row of `ev` without copying keys or values. If the event references its previous record instead of
+    /// embedding it, `referenced` supplies that encoded record.
     pub(crate) fn decode(at: Revision, row: &Bytes, referenced: Option<Bytes>) -> Self {
         let event = EventRef::read(row);
         let (prev, before) = match event.before() {
@@ -422,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_round_trip() {
+    fn records_and_events_round_trip() {
         let modified = Revision { main: 8, sub: 2 };
         let record = Record {
             create_revision: 3,
@@ -468,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn decodes_rows_that_predate_references() {
+    fn event_rows_in_format_without_references_are_decoded() {
         let event = EventRef::read(b"\x03\x01k\x01r\x02pr");
         assert_eq!((event.key, event.record), (&b"k"[..], Some(&b"r"[..])));
         assert_eq!((event.before(), event.floor()), (Before::Embedded(b"pr"), None));

@@ -1,8 +1,8 @@
 //! The state row: the applied index, revisions, totals and hashes. It is written with every batch.
 //!
 //! It is part of the same atomic write as the rows that it describes, so it is consistent with them after a crash. The
-//! exception is a large batch, which takes several writes with the state row in the last. That can leave events *above*
-//! its revision, which are rolled back at open.
+//! exception is a large batch, which is split into several writes, the last of which has the state row. A crash between
+//! them can leave events *above* the state row's revision. They are rolled back when the store opens.
 //!
 //! The membership, alarms and leases have their own rows.
 

@@ -1,5 +1,5 @@
-//! The event cache: all events from some revision on, bounded in bytes. It serves up-to-date watches, and lets a count
-//! at a recent revision be derived from the current count.
+//! The event cache: all events from some revision on, bounded in bytes. It serves up-to-date watches, and lets a
+//! range's key count at a recent revision be derived from its current count.
 //!
 //! Events are added and evicted in segments, one per applied batch. A reader holds the lock only to clone one reference
 //! per segment.
@@ -18,7 +18,8 @@ use std::{
     },
 };
 
-/// An unused stretch shrinks by one revision for this many new revisions.
+/// While no reader requests old events, the cache's extended range (`stretch`) shrinks by 1 revision for every this
+/// many new revisions.
 const SHRINKS_EVERY: i64 = 8;
 
 /// One encoded event and its revision.
@@ -65,8 +66,8 @@ pub struct EventCache {
     start: i64,
     bytes: usize,
     bytes_max: usize,
-    /// The furthest that a reader has looked back since the last batch, in revisions. `stretch` is its decaying
-    /// maximum.
+    /// Age in revisions of the oldest event that a reader has requested since the last batch. `stretch` is the maximum
+    /// of these ages, and decays over time.
     looked_back: AtomicI64,
     stretch: i64,
 }
@@ -85,7 +86,7 @@ impl EventCache {
     }
 
     /// Adds the events of one batch, and evicts segments that exceed the size limit or are `revisions_max` revisions
-    /// old. Segments that readers look back to stay, up to `stretch_max` times the size limit.
+    /// old. Segments that readers still request are kept, until the cache reaches `stretch_max` times its size limit.
     pub fn push(&mut self, mut changes: Vec<Change>, revisions_max: i64, stretch_max: usize) {
         let Some(last) = changes.last().map(|change| change.at.main) else {
             return;
@@ -115,7 +116,8 @@ impl EventCache {
         self.segments.back().map_or(self.start - 1, |segment| segment.last)
     }
 
-    /// Returns the row of a referenced event if it is cached. Makes the cache stretch to events of that age.
+    /// Returns the row of a referenced event if it is cached. Also records the event's age, so that the cache grows to
+    /// keep events that old.
     pub fn look_back(&self, at: Revision) -> Option<Bytes> {
         self.looked_back.fetch_max(self.last() - at.main, Ordering::Relaxed);
         let changes = &self.since(at.main)?.next()?.changes;
@@ -128,8 +130,8 @@ impl EventCache {
         *self = Self::new(start, self.bytes_max);
     }
 
-    /// Returns the segments with the events from `revision` on, or `None` if some are evicted. The first segment may
-    /// begin earlier.
+    /// Returns the segments that hold the events from `revision` on, or `None` if some of those events were evicted.
+    /// The first segment may begin before `revision`.
     pub fn since(&self, revision: i64) -> Option<impl Iterator<Item = &Arc<Segment>>> {
         let first = self.segments.partition_point(|segment| segment.last < revision);
         (revision >= self.start).then(|| self.segments.range(first..))
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn evicts_by_age_below_the_size_limit() {
+    fn old_segments_are_evicted_even_below_size_limit() {
         let mut cache = EventCache::new(2, 64 << 10);
         for revision in 2..=5 {
             cache.push(vec![any(revision)], 2, 1);
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn stretches_up_to_a_limit_while_readers_look_back() {
+    fn cache_grows_up_to_a_limit_while_readers_request_old_events() {
         for (stretch_max, is_found) in [(20, true), (5, false)] {
             let mut cache = EventCache::new(100, 10 * any(0).bytes());
             for revision in 100..400 {
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn evicts_oldest_segment_and_reports_a_miss() {
+    fn full_cache_evicts_oldest_segment_and_reports_a_miss() {
         let mut cache = EventCache::new(2, 3 * any(0).bytes());
         assert!(cache.since(1).is_none());
         assert!(cache.since(2).is_some_and(|segments| segments.count() == 0));

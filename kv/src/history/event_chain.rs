@@ -24,9 +24,10 @@ use crate::{
 use bytes::Bytes;
 use std::{cmp::Ordering, collections::VecDeque, iter::Peekable, ops::ControlFlow, sync::Arc};
 
-/// Maximum keys that a historical scan resolves together. The batch starts at 1 and doubles as the caller reads on.
+/// Maximum number of keys that a historical scan resolves in one batch. The batch size starts at 1 and doubles as the
+/// caller consumes more keys.
 const AHEAD_MAX: usize = 128;
-/// Maximum bytes of values in such a batch.
+/// Maximum total size of the values in one batch of a historical scan.
 const AHEAD_BYTES_MAX: usize = 1 << 20;
 
 /// A key that is live at the requested revision, and its record.
@@ -236,8 +237,8 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
         Ok(KeyAtRevision::Known(record))
     }
 
-    /// Skips back from `at` as far as the in-memory pointers and the historical-read cache allow, but not beyond the
-    /// event that wrote the requested record.
+    /// Skips backward along a key's changes from `at`, as far as the in-memory pointers and the historical-read cache
+    /// allow. Never skips past the event that wrote the requested record.
     fn skip_back(&mut self, key: &[u8], mut at: Revision) -> Revision {
         let cache = self.rows.historical_cache();
         match cache.map(|cache| cache.pointers.follow(at, self.revision)) {
@@ -309,7 +310,8 @@ mod tests {
         }
     }
 
-    /// Returns the rows after putting the numbered keys. Each value is its revision as text.
+    /// Builds a test store by applying `puts`, each a revision and a key number, and returns its rows. The value of
+    /// each put is its revision as text.
     fn after(puts: impl Iterator<Item = (Revision, i64)>) -> CountingRows<impl Rows> {
         let (engine, mut batch) = (MemoryEngine::default(), Batch::default());
         let mut latest: BTreeMap<i64, Record> = BTreeMap::new();
@@ -337,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn hot_keys_do_not_cost_a_lookup_per_change() {
+    fn historical_read_of_hot_keys_avoids_a_lookup_per_change() {
         const KEYS: i64 = 10;
         const CHANGES: i64 = 1_000;
         let counted = after((1..=KEYS * CHANGES).map(|main| (Revision { main, sub: 0 }, main % KEYS)));

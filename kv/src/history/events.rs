@@ -86,8 +86,8 @@ impl<E: Engine> View<E> {
         Ok(page)
     }
 
-    /// Returns a key's last `count` events before a revision, newest first, and whether older ones exist. Returns fewer
-    /// once they reach `bytes_max`. May read the disk.
+    /// Returns up to `count` of a key's latest events before a revision, newest first, and whether older events exist.
+    /// Stops early once the events add up to `bytes_max`. May read the disk.
     pub fn last_events(&self, key: &[u8], before: i64, count: usize, bytes_max: usize) -> (Vec<Event>, bool) {
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut next = history::last_change(&self.snapshot, key);
@@ -131,8 +131,8 @@ impl<E: Engine> View<E> {
         self.recent_events(builder, prev_kv, read).ok()
     }
 
-    /// Calls `see` with the key and revision of each change from a revision on. Returns false if they are not all
-    /// cached.
+    /// Calls `see` with the key and revision of each change from a revision on. Returns false if some of those changes
+    /// are not in the event cache.
     pub fn changed_keys(&self, from_revision: i64, mut see: impl FnMut(&[u8], i64)) -> bool {
         let segments = self.segments(from_revision, usize::MAX);
         for segment in segments.iter().flatten() {
@@ -190,8 +190,9 @@ impl<E: Engine> View<E> {
         Ok(Ok(page))
     }
 
-    /// Returns an error if a concurrent compaction passed `from_revision`, because it can remove rows even from a
-    /// snapshot. Panics if the event at `incomplete` references a missing event and no compaction explains that.
+    /// Returns an error if a concurrent compaction has passed `from_revision`, because a compaction can remove rows
+    /// even from a snapshot. `incomplete` names an event whose previous value was missing, if any. Panics if no
+    /// compaction explains the missing value.
     fn check_not_compacted(&self, from_revision: i64, incomplete: Option<i64>) -> Result<(), Compacted> {
         let compact_revision = self.shared.read().compact_revision;
         if from_revision < compact_revision {
@@ -251,8 +252,8 @@ impl<'a> PageBuilder<'a> {
         }
     }
 
-    /// Fills the page from changes that end at revision `last`. Takes at least one revision, and decodes only the
-    /// changes in the range.
+    /// Fills the page from `changes`, which end at revision `last`. The page always covers at least one revision. Only
+    /// changes to keys in the range are decoded.
     fn fill<M>(
         mut self,
         changes: impl Iterator<Item = impl Borrow<Change>>,

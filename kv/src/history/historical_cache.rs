@@ -5,8 +5,8 @@
 //! | `RecordLocations` | for keys changed since the revision, the event with their record | following every change |
 //! | `PageRemainder` | the number of keys after a page | counting them again for the next page |
 //!
-//! Entries never go stale, because the first change after a revision stays the first. They are only an optimization: on
-//! a miss, the reader follows the events (`event_chain`).
+//! Entries never go stale, because later writes cannot alter which change of a key was the first after a given
+//! revision. They are only an optimization: on a miss, the reader follows the events (`event_chain`).
 
 #![allow(
     clippy::disallowed_types,
@@ -34,7 +34,8 @@ use std::{
 
 /// Number of events that can be scanned in the time of one lookup, which often reads a whole block for one event.
 pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
-/// Events scanned per step. Keys that change often also change soon, so the first few steps find them.
+/// Number of events scanned per step. A frequently updated key also changes soon after the requested revision, so the
+/// first few steps find it.
 pub(crate) const STEP_EVENTS: i64 = 1 << 10;
 /// Maximum cached keys over all ranges, about 30 MB.
 const LOCATIONS_MAX: usize = 1 << 18;
@@ -63,7 +64,7 @@ struct Entries {
 pub(crate) struct PageRemainder {
     /// The revision of the count.
     pub(crate) revision: i64,
-    /// Start of the counted keys. No live key lies between the page's last key and this one.
+    /// First key of the counted range. No live key lies between the page's last key and this key.
     pub(crate) from: Bytes,
     /// The end of the whole range.
     pub(crate) to: Option<Bytes>,
@@ -91,7 +92,8 @@ impl HistoricalCache {
         locations
     }
 
-    /// Returns the start and key count of the nearest cached remainder that starts at or after `from` and ends at `to`.
+    /// Looks up a cached count of the keys that remain after a page. Among the counted ranges that end at `to` and
+    /// start at or after `from`, returns the start and the key count of the one nearest to `from`.
     pub(crate) fn remainder(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Option<(Bytes, i64)> {
         let entries = self.lock();
         let matches = |remainder: &&PageRemainder| {
@@ -139,7 +141,8 @@ pub(crate) struct RecordLocations {
     revision: i64,
     from: Bytes,
     to: Option<Bytes>,
-    /// For each key, the event that wrote its record if that event is referenced, or else its first later change.
+    /// For each key, the event that holds its record as of the revision. That is the event that wrote the record if the
+    /// key's next change references it, and otherwise that next change.
     by_key: RwLock<HashMap<Bytes, Revision>>,
     /// The length of `by_key`, readable without the lock.
     key_count: AtomicUsize,

@@ -1,4 +1,5 @@
-//! The journal records what events omit about a log entry: its time, its authors, and its lease and user changes.
+//! The journal records the details of a log entry that its events do not contain: its time, its authors, and its lease
+//! and user changes.
 //!
 //! ```text
 //!   entry   commands                       row key: revision after the entry, entry index
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn records_the_author_of_each_revision() {
+    fn journal_records_the_author_of_each_revision() {
         let mut store = Written::new();
         let grant = Op::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 9 });
         let expire = Op::LeaseExpire(LeaseExpire {
@@ -327,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn omits_the_token_signing_key() {
+    fn journal_omits_the_token_signing_key() {
         let enable = ChangeAuth {
             change: Some(Change::Enable(EnableAuth {
                 token_key: "secret".into(),

@@ -8,8 +8,8 @@
 //! A delete that embeds the previous value writes as much as it deletes, just when the user wants to free space. Large
 //! deletes, and all deletes on a full disk, therefore reference events outside the window too, unless a compaction may
 //! have dropped those. One row records how far back they point ([`FarReferences`]), and compactions keep those events
-//! until they pass the last such delete. The first release does not know this row, so it needs cluster version
-//! [`FAR_REFERENCES_FROM`].
+//! until they pass the last such delete. Dipper's first release does not know this row, so such references require
+//! cluster version [`FAR_REFERENCES_FROM`].
 
 use crate::format::{layout::number_at, state::State};
 use bytes::Bytes;
@@ -27,7 +27,7 @@ const BUCKETS: usize = 64;
 /// The window of recent events that a new event may reference.
 #[derive(Debug)]
 pub(crate) struct ReferenceWindow {
-    /// (first revision, bytes), in order.
+    /// The first revision and the event bytes of each bucket, oldest first.
     buckets: VecDeque<(i64, usize)>,
     bytes: usize,
     bytes_max: usize,
@@ -82,7 +82,7 @@ pub(crate) struct ReferenceRules {
     pub(crate) allows_far_references: bool,
     /// Records written up to this revision may have lost their events to a compaction.
     unreferenceable_until: i64,
-    /// The size of those records that are still live.
+    /// Total size of the live records that were written up to `unreferenceable_until`.
     unreferenceable_bytes: i64,
 }
 
@@ -128,7 +128,7 @@ pub(crate) struct FarReferences {
 }
 
 impl FarReferences {
-    /// Extends `before` with a delete at `revision` that references revision `referenced`.
+    /// Returns the summary `before`, extended by a delete at `revision` that references the event at `referenced`.
     pub(crate) fn with(before: Option<Self>, revision: i64, referenced: i64) -> Self {
         let referenced = before.map_or(referenced, |before| before.referenced.min(referenced));
         Self {

@@ -1,5 +1,5 @@
-//! Previous-revision pointers. For each recent revision they say when its key last changed, so that a
-//! historical read can follow a key's changes without reading events.
+//! Previous-revision pointers. For each recent revision, a pointer gives the previous revision that changed the same
+//! key, so that a historical read can follow a key's changes without reading events.
 //!
 //! ```text
 //! revision   6   7   8   9        "a" was written at 3, 6 and 9. Reading it at 5:
@@ -42,8 +42,8 @@ struct Window {
     pointers: VecDeque<Option<Pointer>>,
 }
 
-/// The distance in revisions, times 2. The low bit is set if the event references its previous value, in which case
-/// compaction keeps the earlier event.
+/// The distance in revisions to the key's previous change, shifted left by 1 bit. The low bit is set if the event
+/// references its previous value, in which case compaction keeps the earlier event.
 #[derive(Clone, Copy, Debug)]
 struct Pointer(NonZeroU32);
 
@@ -65,9 +65,9 @@ impl RevisionPointers {
         self.write().evict_before(revision + 1);
     }
 
-    /// Follows pointers back from a change after `revision`. Breaks with the event that wrote the record as of
-    /// `revision` if that event is referenced, and otherwise with the first change after it. Continues with the
-    /// earliest change reached if the pointers do not go that far.
+    /// Follows pointers backward from the change `at`, which is later than `revision`. Returns `Break` with the event
+    /// that holds the record as of `revision`: the event that wrote the record if the key's next change references it,
+    /// and otherwise that next change. Returns `Continue` with the earliest change reached if the pointers end first.
     pub(crate) fn follow(&self, mut at: Revision, revision: i64) -> ControlFlow<Revision, Revision> {
         let window = self.0.read().expect(NO_PANIC);
         for _ in 0..POINTERS_PER_LOOKUP {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn pointers_end_at_size_limit_compaction_and_long_gaps() {
+    fn pointers_are_dropped_by_size_limit_compaction_and_long_gaps() {
         let pointers = RevisionPointers::default();
         let changes: Vec<_> = (2..=50).map(|main| referenced(main, main - 1)).collect();
         pointers.push(&changes, 40);

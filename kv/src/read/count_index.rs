@@ -20,7 +20,8 @@ pub const GAP_KEYS: i64 = 256;
 pub const GAP_KEYS_MAX: i64 = 2 * GAP_KEYS;
 /// Number of keys below which a gap is merged into the previous one.
 const GAP_KEYS_MIN: i64 = 32;
-/// Maximum boundaries per block: about the square root of the number that 100 million keys need.
+/// Maximum number of boundaries per block. This is about the square root of the number of boundaries for 100 million
+/// keys.
 const BLOCK_GAPS_MAX: usize = 512;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,12 +177,12 @@ impl CountIndex {
         }
     }
 
-    /// Replaces one gap with several. The first must start at the same key.
-    pub fn split(&mut self, pieces: Vec<(Bytes, i64)>) {
-        let low = &pieces.first().expect("a split has at least one gap").0;
+    /// Replaces one gap with several smaller gaps. The first new gap must start at the same key as the old gap.
+    pub fn split(&mut self, new_gaps: Vec<(Bytes, i64)>) {
+        let low = &new_gaps.first().expect("a split has at least one gap").0;
         let (at, gap) = self.find(low);
         let block = &mut self.blocks[at];
-        let keys: i64 = pieces.iter().map(|(_, keys)| keys).sum();
+        let keys: i64 = new_gaps.iter().map(|(_, keys)| keys).sum();
         let old = &block.gaps[gap];
         assert!(
             old.low == low && old.keys == keys,
@@ -191,7 +192,7 @@ impl CountIndex {
         );
         block
             .gaps
-            .splice(gap..=gap, pieces.into_iter().map(|(low, keys)| Gap { low, keys }));
+            .splice(gap..=gap, new_gaps.into_iter().map(|(low, keys)| Gap { low, keys }));
         block.is_dirty = true;
         if block.gaps.len() > BLOCK_GAPS_MAX {
             let gaps = std::mem::take(&mut block.gaps);
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_gaps_add_up() {
+    fn count_of_range_is_sum_of_its_complete_gaps() {
         let index = counted(20_000);
         assert_eq!(index.total(), 20_000);
         for (from, to) in [(5, 25), (10, 20), (11, 19), (0, 19_999), (9_995, 15_005)] {
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_keeps_the_count() {
+    fn splitting_a_gap_preserves_the_key_count() {
         let mut index = CountIndex::default();
         index.add(&BTreeMap::from([(Bytes::new(), 600)]));
         index.split(

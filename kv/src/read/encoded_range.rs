@@ -30,18 +30,20 @@ use proto::{
 };
 use std::{ops::ControlFlow, sync::Arc};
 
-/// Maximum bytes that the first scan encodes. Beyond this, a second scan is cheaper than the memory.
+/// Maximum number of bytes that the first scan encodes. For rows beyond this limit, scanning them again later is
+/// cheaper than holding them in memory.
 const PIECES_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes of a tail that are encoded per step.
 const STEP_BYTES: usize = 1 << 20;
-/// Approximate limit on the encoded bytes of all large responses together. With hundreds in flight, each gets less.
+/// Approximate limit on the encoded bytes that all large responses hold together. With hundreds of responses in flight,
+/// each encodes fewer bytes per step.
 const ALL_BYTES_MAX: usize = 128 << 20;
-/// Minimum bytes per step. Smaller steps cost more than they save.
+/// Minimum number of bytes encoded per step. The overhead of smaller steps would outweigh the memory saved.
 const STEP_BYTES_MIN: usize = 64 << 10;
 
 /// A range response, as the parts of one message.
 pub struct EncodedRange<E: Engine> {
-    /// All other fields, and any rows that are not encoded yet.
+    /// All response fields other than the encoded rows. Its `kvs` holds any rows that are not encoded yet.
     pub rest: RangeResponse,
     /// Encoded rows. No buffer is empty.
     pub pieces: Vec<Bytes>,
@@ -81,7 +83,7 @@ impl<E: Engine> View<E> {
     }
 
     fn encode_in_order(&self, request: &RangeRequest, range: &KeyRange, at: At) -> Result<EncodedRange<E>, Error> {
-        let (mut walk, mut pieces) = (Walk::new(request), Pieces::default());
+        let (mut walk, mut pieces) = (Walk::new(request), RowBuffers::default());
         let tail = match at {
             At::Latest => self.walk_latest(range, &mut walk, &mut pieces),
             At::Revision(revision) => {
@@ -112,7 +114,7 @@ impl<E: Engine> View<E> {
     }
 
     /// Encodes the first rows and measures the rest.
-    fn walk_latest(&self, range: &KeyRange, walk: &mut Walk<'_>, pieces: &mut Pieces) -> Option<RangeTail<E>> {
+    fn walk_latest(&self, range: &KeyRange, walk: &mut Walk<'_>, pieces: &mut RowBuffers) -> Option<RangeTail<E>> {
         let (request, end) = (walk.request, range.to());
         let (mut from, mut bytes) = (None, 0);
         let bytes_max = self.share(PIECES_BYTES_MAX);
@@ -142,7 +144,7 @@ impl<E: Engine> View<E> {
         range: &KeyRange,
         revision: i64,
         walk: &mut Walk<'_>,
-        pieces: &mut Pieces,
+        pieces: &mut RowBuffers,
     ) -> Result<(), MissingEvent> {
         let (rows, end, request) = (self.rows(), range.to(), walk.request);
         let mut is_measured = false;
@@ -237,7 +239,7 @@ impl<E: Engine> RangeTail<E> {
 
     /// Encodes up to about 1 MiB of further rows. Returns an empty list at the end. May read the disk.
     pub fn next_pieces(&mut self) -> Vec<Bytes> {
-        let mut pieces = Pieces::default();
+        let mut pieces = RowBuffers::default();
         let mut next = None;
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
         let end = range.to();
@@ -247,7 +249,7 @@ impl<E: Engine> RangeTail<E> {
             let Some(row) = KeyValueRef::of(request, key, RecordRef::read(row)) else {
                 return ControlFlow::Continue(());
             };
-            // Rows beyond the limit are not part of the announced length.
+            // Stop at the length that the first scan measured. Later rows are beyond the request's limit.
             if pieces.bytes == left {
                 return ControlFlow::Break(());
             }
@@ -276,41 +278,41 @@ impl<E: Engine> RangeTail<E> {
 
 /// Buffers of consecutive encoded rows.
 #[derive(Default)]
-struct Pieces {
+struct RowBuffers {
     full: Vec<Bytes>,
-    piece: BytesMut,
+    current: BytesMut,
     bytes: usize,
 }
 
-impl Pieces {
+impl RowBuffers {
     const FIRST_BYTES: usize = 4 << 10;
     const BYTES_MAX: usize = 256 << 10;
 
     fn add(&mut self, row: &KeyValueRef<'_>) {
         let bytes = row.bytes();
         self.reserve(bytes);
-        row.encode(&mut self.piece);
+        row.encode(&mut self.current);
         self.bytes += bytes;
     }
 
     /// Ensures capacity for `bytes`. Buffers double in size, up to what HTTP/2 sends in one write.
     fn reserve(&mut self, bytes: usize) {
-        if self.piece.capacity() - self.piece.len() >= bytes {
+        if self.current.capacity() - self.current.len() >= bytes {
             return;
         }
-        let next = (2 * self.piece.capacity()).clamp(Self::FIRST_BYTES, Self::BYTES_MAX);
-        let full = std::mem::replace(&mut self.piece, BytesMut::with_capacity(next.max(bytes)));
+        let next = (2 * self.current.capacity()).clamp(Self::FIRST_BYTES, Self::BYTES_MAX);
+        let full = std::mem::replace(&mut self.current, BytesMut::with_capacity(next.max(bytes)));
         self.keep(full);
     }
 
-    fn keep(&mut self, piece: BytesMut) {
-        if !piece.is_empty() {
-            self.full.push(piece.freeze());
+    fn keep(&mut self, buffer: BytesMut) {
+        if !buffer.is_empty() {
+            self.full.push(buffer.freeze());
         }
     }
 
     fn finish(mut self) -> Vec<Bytes> {
-        let last = std::mem::take(&mut self.piece);
+        let last = std::mem::take(&mut self.current);
         self.keep(last);
         self.full
     }

@@ -25,7 +25,7 @@ pub(crate) struct KeyValueRef<'a> {
 }
 
 impl<'a> KeyValueRef<'a> {
-    /// Returns the pair as the request wants it, or `None` if a filter excludes it.
+    /// Returns the key-value pair with the fields that `request` selects, or `None` if a filter excludes it.
     pub(crate) fn of(request: &RangeRequest, key: &'a [u8], mut record: RecordRef<'a>) -> Option<Self> {
         if !range::passes(request, record.create_revision, record.modified.main) {
             return None;
@@ -68,24 +68,24 @@ impl<'a> KeyValueRef<'a> {
     }
 
     /// Encodes the pair as an element of `RangeResponse.kvs`.
-    pub(crate) fn encode(&self, piece: &mut BytesMut) {
-        encode_key(KVS, WireType::LengthDelimited, piece);
-        encode_varint(self.body as u64, piece);
-        self.encode_body(piece);
+    pub(crate) fn encode(&self, buffer: &mut BytesMut) {
+        encode_key(KVS, WireType::LengthDelimited, buffer);
+        encode_varint(self.body as u64, buffer);
+        self.encode_body(buffer);
     }
 
     /// Encodes the pair as a standalone message.
-    pub(crate) fn encode_body(&self, piece: &mut impl BufMut) {
+    pub(crate) fn encode_body(&self, buffer: &mut impl BufMut) {
         for (field, slice) in [(KEY, self.key), (VALUE, self.value)] {
             if !slice.is_empty() {
-                encode_key(field, WireType::LengthDelimited, piece);
-                encode_varint(slice.len() as u64, piece);
-                piece.put_slice(slice);
+                encode_key(field, WireType::LengthDelimited, buffer);
+                encode_varint(slice.len() as u64, buffer);
+                buffer.put_slice(slice);
             }
         }
         for (field, number) in self.numbers.iter().filter(|(_, number)| *number != 0) {
-            encode_key(*field, WireType::Varint, piece);
-            encode_varint(*number as u64, piece);
+            encode_key(*field, WireType::Varint, buffer);
+            encode_varint(*number as u64, buffer);
         }
     }
 }

@@ -8,9 +8,9 @@
 //! | keys_only | only the value is omitted; the lease stays, as in etcd 3.4 to 3.6 |
 //! | revision <= 0 | the latest (inside a transaction the check comes first, see `txn`) |
 //!
-//! Pairs that a limit will cut are dropped during the scan, and the scan fails when it holds more than its caller
-//! allows. `range_size` computes that size in advance. The caller supplies the count when the scan does not see every
-//! key.
+//! Pairs that the limit would exclude are dropped during the scan, and the scan fails if it needs more memory than its
+//! caller allows. `range_size` computes that size in advance. The caller supplies the count when the scan does not see
+//! every key.
 
 use crate::{
     arena::Arena,
@@ -31,17 +31,18 @@ use proto::{
 };
 use std::cmp::Ordering;
 
-/// Maximum size of the response to one request: below gRPC's limit of 2 GiB per message, and small enough for a small
-/// machine to hold once. Apply rejects a transaction with a single range above it, so changing it takes a new cluster
-/// version.
+/// Maximum size of the response to one request. It is below gRPC's limit of 2 GiB per message, and small enough for a
+/// small machine to hold one copy in memory. Apply rejects a transaction in which a single range exceeds this size, so
+/// changing the value requires a new cluster version.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Maximum bytes of a range that are collected before its full size is checked. Smaller ranges are scanned only once.
 pub const UNMEASURED_BYTES_MAX: usize = 64 << 20;
 /// Overhead of a pair in an encoded response.
 pub const RESPONSE_ROW_BYTES: usize = 64;
-/// Number of rows beyond twice the limit that triggers sorting and truncation.
+/// A sorted scan with a limit sorts and truncates its rows when it holds twice the limit plus this many rows.
 const SORT_SLACK_ROWS: usize = 1024;
-/// Number of bytes beyond twice the size after the last truncation that also triggers it.
+/// A sorted scan with a limit also sorts and truncates its rows when they reach twice their size after the previous
+/// truncation plus this many bytes.
 const SORT_SLACK_BYTES: usize = 4 << 20;
 
 /// The revision at which to read.
@@ -130,7 +131,7 @@ pub fn range<R: Rows>(
     if let KeyRange::Key(key) = &range {
         let mut record = get(rows, key, at)?;
         if let (Some(record), At::Revision(_)) = (&mut record, at) {
-            // A historical value shares its buffer with the other value of the same event.
+            // Copy the value, because a historical value shares its buffer with the other value of the same event.
             record.value = Bytes::copy_from_slice(&record.value);
         }
         fill_single(&mut reply, request, record);
@@ -239,8 +240,8 @@ pub fn order(request: &RangeRequest) -> Order {
     }
 }
 
-/// Where kept pairs are stored. The pairs of a scan share buffers, so keeping one pair would keep its skipped
-/// neighbours and its omitted value in memory too, without counting them.
+/// How the collected pairs are stored. The pairs of a scan share buffers. Keeping one pair without copying it would
+/// therefore also keep skipped pairs and omitted values in memory, and they would not count toward the size limit.
 enum Storage {
     /// In the scan's buffers, because nothing in them is skipped.
     Shared,
@@ -267,7 +268,7 @@ impl Storage {
 struct Collector<'a> {
     request: &'a RangeRequest,
     order: Order,
-    /// The limit plus one, to determine `more`.
+    /// Number of pairs to keep: the limit plus 1, where the extra pair determines `more`.
     keep: Option<usize>,
     kept: Vec<Live>,
     storage: Storage,

@@ -101,7 +101,7 @@ impl<E: Engine> RangeChunks<E> {
         }
         let count = match self.count {
             Some(count) => count,
-            // Count early, while the events since the revision are still cached.
+            // Count the keys now, while the events since the revision are still cached.
             None => self
                 .view
                 .check_compacted(self.at, self.view.count(&self.range, self.at))?,
@@ -183,7 +183,7 @@ fn read_chunk<E: Engine>(
         }
         let mut kv = range::to_key_value(&chunks.request, key, &record);
         if chunks.request.keys_only {
-            // The key shares its buffer with the omitted value.
+            // Copy the key, because it shares its buffer with the omitted value.
             kv.key = Bytes::copy_from_slice(&kv.key);
         }
         bytes += kv.key.len() + kv.value.len();

@@ -41,8 +41,8 @@ impl Cost {
         }
     }
 
-    /// Returns the cost in an encoded response. Apply rejects transactions by this cost, so changing it takes a new
-    /// cluster version.
+    /// Returns the cost in an encoded response. Apply uses this cost to reject oversized transactions, so changing it
+    /// requires a new cluster version.
     pub(crate) fn encoded(request: &RangeRequest) -> Self {
         Self {
             overhead_bytes: range::RESPONSE_ROW_BYTES,
@@ -85,8 +85,8 @@ pub(crate) fn exceeds<R: Rows>(
     Ok(measure(rows, request, at, cost, bytes_max)? > bytes_max)
 }
 
-/// Returns the size of the pairs that a range must hold in memory at the same time. Stops early with some size above
-/// `bytes_max`.
+/// Returns the size of the pairs that a range must hold in memory at the same time. Once the size exceeds `bytes_max`,
+/// stops early and returns the size so far.
 ///
 /// For a sorted range with a limit, that is the largest size that the best `limit + 1` pairs have at any point of the
 /// scan.
@@ -159,7 +159,8 @@ fn measure_best<R: Rows>(
     Ok(best.peak_bytes)
 }
 
-/// The sizes of the `keep` pairs with the lowest ranks so far. Among equal ranks the earlier pair wins.
+/// Tracks the sizes of the `keep` pairs that sort first among those seen so far. Of two pairs with equal rank, the one
+/// scanned earlier is kept.
 struct Best<K> {
     /// Rank, position in the scan, size.
     heap: BinaryHeap<(K, i64, usize)>,
@@ -200,7 +201,7 @@ type ReadValue<'a> = &'a dyn Fn(&[u8]) -> Bytes;
 
 /// The rank of a pair in a range that is sorted by value.
 struct ValueRank<'a> {
-    /// The value, or the key to pass to `read`.
+    /// The value itself if it is kept in memory, or else the key with which `read` fetches the value.
     bytes: Box<[u8]>,
     read: Option<ReadValue<'a>>,
     is_descending: bool,
@@ -301,8 +302,8 @@ mod tests {
     };
     use proptest::{collection::vec, prelude::*, sample::select};
 
-    /// The rule by which earlier releases reject a transaction: they collect the range, and fail as soon as the
-    /// pairs that are still candidates exceed the limit.
+    /// Returns whether earlier releases would reject a transaction with this range. They collect the range, and fail as
+    /// soon as the pairs that could still be returned exceed the size limit.
     fn is_rejected_by_earlier_releases(pairs: &[(Bytes, Record)], request: &RangeRequest, bytes_max: usize) -> bool {
         let keep = range::limit(request).map_or(usize::MAX, |limit| limit.saturating_add(1));
         let mut kept = Vec::new();
@@ -374,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_are_not_kept_rank_like_those_that_are() {
+    fn sorting_by_value_is_the_same_for_cached_and_reread_values() {
         let read = |key: &[u8]| Bytes::from(key.repeat(2));
         let rank = |bytes: &[u8], read| ValueRank {
             bytes: bytes.into(),

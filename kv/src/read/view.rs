@@ -143,7 +143,8 @@ impl<E: Engine> View<E> {
         self.range_at(request, at)
     }
 
-    /// Executes a range request if that needs no disk read: a cached key, a count of all keys, or an error.
+    /// Executes a range request if it needs no disk read, and otherwise returns `None`. That covers a single cached
+    /// key, a count of all keys, and a request that fails.
     pub fn range_cached(&self, request: &RangeRequest) -> Option<Result<RangeResponse, Error>> {
         let at = match self.resolve_revision(request) {
             Ok(at) => at,
@@ -184,7 +185,8 @@ impl<E: Engine> View<E> {
         })
     }
 
-    /// Returns the result of [`View::hash_kv`] for this revision from the maintained hash, without a scan.
+    /// Returns the same result as [`View::hash_kv`] at this view's revision, but from the incrementally updated hash
+    /// and without a scan.
     pub fn hash_kv_maintained(&self) -> HashKv {
         HashKv {
             hash: hash::folded(self.state.rows_hash),
@@ -380,8 +382,8 @@ pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
     leases
 }
 
-/// Widens each end of a range to its count-index boundary if no key lies in between, so that the end needs no scan.
-/// This applies to a range over the whole store, and to most prefixes at the end of the key space.
+/// Widens each end of a range to its count-index boundary if no key lies in between, so that counting needs no scan at
+/// that end. This applies to a range over the whole store, and to most prefixes at the end of the key space.
 pub(crate) fn widened<R: Rows>(
     rows: &R,
     range: &KeyRange,

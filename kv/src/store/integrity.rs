@@ -62,7 +62,7 @@ pub(crate) fn stops_cluster(alarms: impl Iterator<Item = (i32, u64)>, membership
     }
     let voters = membership.members.iter().filter(|member| !member.is_learner);
     let (healthy, others): (Vec<_>, Vec<_>) = voters.partition(|voter| !corrupt.contains(&voter.id));
-    // Member ID 0 means that it is unknown which state is correct.
+    // An alarm with member ID 0 means that it is unknown which members have the correct state.
     corrupt.contains(&0) || healthy.len() <= others.len()
 }
 

@@ -60,7 +60,7 @@ use proto::{
 };
 use std::sync::Arc;
 
-/// Maximum bytes of entries that are decoded together, give or take one entry. Decoding can multiply the size by 40.
+/// Maximum bytes of entries decoded together (one entry may overshoot). Decoding can multiply the size by 40.
 const DECODED_BYTES_MAX: usize = 2 << 20;
 
 /// A Raft log entry to apply.
@@ -83,8 +83,8 @@ pub struct EntryOutcome {
     pub index: u64,
     /// The entry's term.
     pub term: u64,
-    /// One per command, in order. The result of a command that no client awaits on this member has no key-value pairs,
-    /// and for a transaction no responses to its operations.
+    /// The result of each command, in order. If no client awaits a command on this member, its result omits key-value
+    /// pairs and, for a transaction, the responses to its operations.
     pub results: Vec<Result<Response, Error>>,
     /// Memory for the key-value pairs that were collected for the results.
     pub response_bytes: usize,
@@ -246,7 +246,7 @@ impl<E: Engine> Store<E> {
         self.state.compact_revision > self.reclaimed.max(1)
     }
 
-    /// Returns the number of revisions after which a flush is due, however small they are.
+    /// Returns the number of unflushed revisions at which a flush is due, regardless of their size.
     pub fn buffered_revisions(&self) -> i64 {
         options::buffered_revisions(&self.state)
     }
@@ -362,7 +362,7 @@ impl<E: Engine> Store<E> {
         &self.engine
     }
 
-    /// Applies entries in one write. `outcomes` holds those of the earlier entries of the same call.
+    /// Applies entries in one write batch. `outcomes` holds the outcomes of the earlier entries of the same call.
     fn apply_batch<I: IntoIterator<Item = usize>>(
         &mut self,
         entries: &[LogEntry],

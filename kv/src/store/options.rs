@@ -2,10 +2,10 @@
 
 use crate::{format::state::State, store::writer::WRITE_BYTES_MAX};
 
-/// The number of buffered revisions is the number of keys and retained revisions divided by this.
+/// Divisor for [`buffered_revisions`]: the limit is the number of keys plus retained revisions, divided by this value.
 const BUFFERED_SHARE: i64 = 16;
-/// Minimum number of buffered revisions. Fewer are not worth a file, and a watch can lag this far while its client
-/// waits for a CPU.
+/// Lower bound for [`buffered_revisions`]. Flushing fewer revisions is not worth a new file, and a watch can lag this
+/// far while its client waits for a CPU.
 const BUFFERED_REVISIONS_MIN: i64 = 8 << 10;
 
 /// Per-member tuning of the store. No option changes the result of a command.
@@ -14,7 +14,8 @@ pub struct StoreOptions {
     /// Size of the event cache, which may double while watches request previous values. Previous-revision pointers take
     /// up to 50% more.
     pub event_cache_bytes: usize,
-    /// Size of the back-reference window: compacted events that may be kept because later events reference them.
+    /// Size of the back-reference window. Up to this many bytes of compacted events are kept because later events may
+    /// reference them.
     pub reference_window_bytes: usize,
     /// Capacity of the key metadata cache. A cached key need not be read before it is changed.
     pub cached_keys: usize,
@@ -22,8 +23,8 @@ pub struct StoreOptions {
     pub growth_max: usize,
     /// Maximum bytes per engine write. Only tests change it.
     pub write_bytes_max: usize,
-    /// Minimum size of a value that is stored out of line. A release must never raise it, because replacing a smaller
-    /// value does not free its blob.
+    /// Minimum size of a value that is stored out of line. A later release must never raise it: overwriting a value
+    /// below this size does not free its blob, so existing blobs would leak.
     pub out_of_line_bytes_min: usize,
 }
 

@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
 /// Maximum events rolled back per write.
 const UNDO_EVENTS: usize = 1024;
-/// Maximum bytes of those events, give or take one.
+/// Maximum total size of the events rolled back per write. It may be exceeded by one event.
 const UNDO_BYTES: usize = 16 << 20;
 
 /// Reads the state row.

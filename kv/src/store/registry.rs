@@ -23,11 +23,11 @@ use std::{
 /// Leases, alarms, membership, users and roles, as of the last command applied.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
-    /// Lease -> TTL.
+    /// The TTL of each lease, by lease ID.
     pub(crate) leases: BTreeMap<i64, i64>,
-    /// (alarm, member).
+    /// The active alarms, as (alarm type, member ID).
     pub(crate) alarms: BTreeSet<(i32, u64)>,
-    /// Empty until the store is bootstrapped or replaced by a snapshot.
+    /// The member table. It is empty until the store is bootstrapped or replaced by a snapshot.
     pub(crate) membership: Arc<Membership>,
     pub(crate) is_bootstrapped: bool,
     pub(crate) auth: Arc<Auth>,

@@ -51,7 +51,8 @@ impl<E: Engine> Store<E> {
         self.is_swept = left > 0;
         if !batch.is_empty() {
             self.engine.write(&batch);
-            // A snapshot pins the deleted rows, and the view would keep its old snapshot until the next write.
+            // Publish a new view. The current view's snapshot pins the deleted rows, and would otherwise do so until
+            // the next write.
             self.publish_view(self.engine.snapshot());
         }
         !self.is_swept

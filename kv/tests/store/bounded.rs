@@ -1,4 +1,5 @@
-//! A committed entry never stops a member, and whether it applies does not depend on the size of its response.
+//! Tests that applying a committed entry never crashes a member, and that the size of the response does not decide
+//! whether the entry takes effect.
 
 use bytes::Bytes;
 use kv::{EntryOutcome, LogEntry, MemoryEngine, Response, Store, StoreOptions};
@@ -75,7 +76,7 @@ fn only_awaited_commands_get_previous_values() {
 }
 
 #[test]
-fn a_transaction_that_outgrows_the_limit_by_its_own_put_applies_in_full() {
+fn txn_applies_in_full_when_its_own_put_makes_response_too_large() {
     let requests = [
         vec![Request::RequestPut(put("k", 1 << 20))],
         vec![get("k"); 600],
@@ -107,7 +108,7 @@ fn an_oversized_response_is_not_built_at_all() {
 }
 
 #[test]
-fn nesting_does_not_multiply_scans_without_limit() {
+fn nested_txn_with_too_many_scans_is_rejected_before_proposal() {
     let compare = Compare {
         key: "a".into(),
         range_end: "z".into(),
@@ -120,12 +121,12 @@ fn nesting_does_not_multiply_scans_without_limit() {
     let nested = |count| txn(vec![Request::RequestTxn(inner.clone()); count]);
     assert_eq!(kv::check_txn(&nested(16), 128), Ok(()));
     assert_eq!(kv::check_txn(&nested(17), 128), Err(Error::TooManyOps));
-    // An earlier release may have proposed it.
+    // Apply must still accept this transaction, because an earlier release may have proposed it.
     assert!(apply(&mut store(false), vec![replicated(nested(17))], &[]).results[0].is_ok());
 }
 
 #[test]
-fn a_revoke_deletes_all_pages_of_large_keys() {
+fn lease_revoke_deletes_all_keys_when_they_span_several_pages() {
     let mut store = store(false);
     let attached = |number: u8| {
         let put = put(vec![number; 1 << 20], 0);
@@ -143,7 +144,7 @@ fn a_revoke_deletes_all_pages_of_large_keys() {
 }
 
 #[test]
-fn following_an_unknown_change_of_users_is_an_error() {
+fn replaying_auth_change_of_unknown_kind_returns_an_error() {
     let entry = ArchivedEntry {
         place: Some(Place { index: 1, revision: 1 }),
         journal: Some(Journal {

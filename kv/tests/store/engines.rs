@@ -112,12 +112,12 @@ fn conformance<E: Engine>(engine: E, reopen: impl FnOnce(E) -> E) {
 }
 
 #[test]
-fn the_engine_in_memory_conforms() {
+fn memory_engine_satisfies_engine_contract() {
     conformance(MemoryEngine::new(), |engine| engine.crash());
 }
 
 #[test]
-fn the_engine_on_disk_conforms() {
+fn rocksdb_engine_satisfies_engine_contract() {
     let directory = tempfile::tempdir().unwrap();
     let (live, copy) = (directory.path().join("live"), directory.path().join("copy"));
     conformance(open(&live).unwrap(), |engine| {
@@ -159,7 +159,7 @@ fn long_scans_see_every_row_once() {
 }
 
 #[test]
-fn a_checkpoint_has_everything_and_outlives_its_source() {
+fn checkpoint_contains_all_writes_and_outlives_its_source() {
     let directory = tempfile::tempdir().unwrap();
     let engine = open(&directory.path().join("kv")).unwrap();
     let mut batch = Batch::default();
@@ -188,7 +188,7 @@ fn reclaim<E: Engine>(engine: &E) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
-fn reclaim_keeps_later_keys() {
+fn reclaim_keeps_keys_after_the_reclaimed_range() {
     let directory = tempfile::tempdir().unwrap();
     let engine = open(&directory.path().join("kv")).unwrap();
     let all = ["a", "b", "c"].map(|key| row(key, "1"));
@@ -283,7 +283,7 @@ fn a_flipped_bit_is_found_by_the_scrub_or_at_open() {
         .unwrap()
         .path();
     let mut bytes = fs::read(&table).unwrap();
-    // Beyond the first step.
+    // Corrupt a byte near the end of the file, which the first scrub step does not reach.
     let at = bytes.len() - bytes.len() / 20;
     bytes[at] ^= 1;
     fs::write(&table, bytes).unwrap();

@@ -522,7 +522,7 @@ proptest! {
     }
 
     #[test]
-    fn old_views_are_immutable(steps in vec(step(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large()) {
+    fn later_writes_do_not_change_an_old_view(steps in vec(step(), 2..40), ranges in vec(range(), 20), ring in select(vec![0, 1 << 20]), reach in reach(), large in large()) {
         let half = steps.len() / 2;
         let (_, _, model) = script(&steps[..half], &[1]);
         let (entries, _, _) = script(&steps, &[1]);
@@ -599,7 +599,7 @@ proptest! {
     #![proptest_config(seeded(300))]
 
     #[test]
-    fn following_store_converges_despite_duplicates(
+    fn store_replaying_another_converges_despite_duplicate_requests(
         steps in vec(step(), 1..60),
         sizes in vec(1..5_usize, 1..4),
         again in 0..4_usize,
@@ -915,7 +915,7 @@ fn counts_of_many_keys_are_exact() {
 }
 
 #[test]
-fn paging_counts_all_and_stops_at_the_limit() {
+fn paged_range_counts_all_keys_and_stops_at_limit() {
     let mut store = start(MemoryEngine::new(), StoreOptions::default());
     let put = |key| {
         Op::Put(PutRequest {
@@ -945,7 +945,7 @@ fn large_response_is_encoded_in_chunks() {
         ..StoreOptions::default()
     };
     let mut store = start(engine, options);
-    // One of them is larger than any piece, and some are empty.
+    // One value is larger than any encoding buffer, and some values are empty.
     let put = |key: u64| {
         Op::Put(PutRequest {
             key: numbered(key),
@@ -1060,7 +1060,7 @@ fn lease_changes_are_reported_and_alarms_reject_requests() {
 
 #[test]
 #[should_panic(expected = "written by a newer dipper")]
-fn a_newer_command_stops_the_store() {
+fn command_from_newer_release_panics_in_apply() {
     let mut store = start(MemoryEngine::new(), StoreOptions::default());
     let data = CommandBatch {
         version: COMMAND_VERSION + 1,

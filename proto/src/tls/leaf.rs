@@ -98,7 +98,7 @@ pub(super) fn may_sign(der: &[u8]) -> der::Result<bool> {
 /// A certificate split into DER elements, each including its header.
 struct Parts<'a> {
     signed: &'a [u8],
-    /// 0 to 2 are versions 1 to 3.
+    /// The encoded X.509 version: the values 0 to 2 stand for versions 1 to 3.
     version: u8,
     /// Serial number, signature algorithm, issuer, validity, subject and public key.
     fields: [&'a [u8]; 6],

@@ -22,12 +22,12 @@ impl Discovery {
         format!("_{service}{suffix}._tcp.{}", self.domain.trim_end_matches('.'))
     }
 
-    /// Returns a service's `https` and `http` URLs. `ask` looks up the SRV records of a name.
-    pub fn urls(&self, service: &str, ask: impl Fn(&str) -> io::Result<Vec<Srv>>) -> Result<Vec<Url>, String> {
+    /// Returns a service's `https` and `http` URLs. `lookup` looks up the SRV records of a name.
+    pub fn urls(&self, service: &str, lookup: impl Fn(&str) -> io::Result<Vec<Srv>>) -> Result<Vec<Url>, String> {
         let (mut urls, mut without) = (Vec::new(), Vec::new());
         for (service, scheme) in [(format!("{service}-ssl"), "https"), (service.to_owned(), "http")] {
             let name = self.name(&service);
-            match ask(&name) {
+            match lookup(&name) {
                 Ok(records) if records.is_empty() => without.push(format!("{name} has no SRV records")),
                 Ok(records) => {
                     for Srv { target, port } in records {

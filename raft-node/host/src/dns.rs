@@ -20,7 +20,8 @@ use std::{
 
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, rdata::RData};
 
-/// Timeout of a whole lookup, and again of its TCP fallback. glibc's resolver waits as long for one server (2 x 5 s).
+/// Timeout of a whole lookup. The TCP fallback gets the same timeout again. glibc's resolver waits equally long for one
+/// server (2 x 5 s).
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Queries per server, since a datagram may be lost.
 const ATTEMPTS: u32 = 2;
@@ -79,7 +80,7 @@ impl NameServers {
             }),
             _ => None,
         };
-        self.ask(name, TYPE::SRV, read)
+        self.lookup(name, TYPE::SRV, read)
     }
 
     /// Returns the PTR names of an address, possibly none. Blocks for up to [`LOOKUP_TIMEOUT`].
@@ -88,10 +89,10 @@ impl NameServers {
             RData::PTR(name) => Some(without_dot(&name.0)),
             _ => None,
         };
-        self.ask(&reversed(address), TYPE::PTR, read)
+        self.lookup(&reversed(address), TYPE::PTR, read)
     }
 
-    fn ask<T>(&self, name: &str, kind: TYPE, read: impl Fn(&RData<'_>) -> Option<T>) -> io::Result<Vec<T>> {
+    fn lookup<T>(&self, name: &str, kind: TYPE, read: impl Fn(&RData<'_>) -> Option<T>) -> io::Result<Vec<T>> {
         let began = Instant::now();
         let mut unsent = self.schedule();
         let mut pending: VecDeque<(usize, Query)> = VecDeque::new();
@@ -116,7 +117,8 @@ impl NameServers {
             match query.poll(&read) {
                 Ok(None) => pending.push_back((server, query)),
                 Ok(Some(records)) if !records.is_empty() => return Ok(records),
-                // A fallback server may not know a private zone, so "no records" must not overtake an earlier server.
+                // A fallback server may not know a private zone, so its "no records" response must not end the lookup
+                // while an earlier server may still respond.
                 Ok(Some(none)) => {
                     outcome = Ok(none);
                     pending.retain(|(other, _)| *other < server);

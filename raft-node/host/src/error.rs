@@ -89,7 +89,8 @@ pub struct StartError {
 }
 
 impl StartError {
-    /// Creates an error. `text` must contain the phrase of `cause`.
+    /// Creates a startup error with the message `text`. The message must contain [`Cause::phrase`] for `cause`, the
+    /// fixed text that operators search for.
     pub fn new(cause: Cause, text: impl Into<String>) -> Self {
         let text = text.into();
         debug_assert!(text.contains(cause.phrase()), "{cause:?} without its phrase: {text}");
@@ -104,7 +105,7 @@ impl StartError {
     /// Returns the exit code. As in etcd, it is 2 for an unparsable command line and 1 for other failures.
     pub fn exit_code(&self) -> i32 {
         match self.cause {
-            // Success, so that a service manager does not restart the member.
+            // Exit with success, so that a service manager does not restart the removed member.
             Cause::Removed => 0,
             Cause::UnknownArgument | Cause::UnknownFlag | Cause::MissingValue => 2,
             _ => 1,
@@ -138,7 +139,7 @@ impl StartError {
         }
     }
 
-    /// Converts an error from opening the state.
+    /// Converts an error from opening the state machine.
     pub fn of_state(error: FileError) -> Self {
         match error {
             FileError::Damaged(what) => Self::new(
@@ -175,8 +176,8 @@ impl StartError {
         )
     }
 
-    /// Returns the error for a data directory whose member differs from the one that the flags identify in the same
-    /// cluster.
+    /// Returns the error for a data directory that belongs to the right cluster, but to a different member than the
+    /// flags identify.
     pub fn other_member(dir: &Path, own: MemberId, other: MemberId) -> Self {
         Self::new(
             Cause::OtherMember,

@@ -16,7 +16,8 @@ pub struct MemberId(pub u64);
 pub struct ClusterId(pub u64);
 
 impl MemberId {
-    /// Returns the ID for a member added to a running cluster. etcd hashes the current time, which is equivalent.
+    /// Returns a random ID for a member that is added to a running cluster. etcd hashes the current time to the same
+    /// effect.
     pub fn random() -> Self {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes).expect("the OS provides random bytes");

@@ -15,8 +15,8 @@ pub const BACKUP_TAKEN_WITHIN: Duration = Duration::from_mins(5);
 pub const BACKUP_WAITS_MAX: Duration = Duration::from_hours(1);
 /// Minimum open-file limit, for RocksDB's tables and logs, peers and client connections.
 pub const OPEN_FILES_MIN: u64 = 1024;
-/// Share of the open-file limit from which the state keeps all tables open: 1 TiB in files of 64 MiB. A bounded table
-/// cache adds a small cost to every read.
+/// If the state machine's share of the open-file limit is at least this large, it keeps all SST files open. This is
+/// enough for 1 TiB in files of 64 MiB. A bounded table cache adds a small cost to every read.
 pub const STATE_FILES_UNBOUNDED: i32 = 16_384;
 
 /// Maximum size of FORMAT and PEERS, which are a few lines long. A larger file is rejected instead of loaded.
@@ -34,20 +34,21 @@ pub const CONNECTIONS_MAX: usize = 16_384;
 /// Throttles a password-hashing thread to about 10% of a contended core: it sleeps this many times as long as it
 /// delayed other threads.
 pub const PASSWORD_SLEEP_RATIO: u32 = 10;
-/// Sleep debt below which that thread is not throttled. This allows a burst of 20 logins (1 s of CPU) on a busy
-/// machine.
+/// Amount of accumulated sleep time that a password-hashing thread may owe before it is throttled. This allows a burst
+/// of 20 logins (1 s of CPU) on a busy machine.
 pub const PASSWORD_SLEEP_DEBT_MAX: Duration = Duration::from_secs(10);
 
-/// The block cache gets 1/N of the usable memory. It holds only blocks that were read, plus the filters and indexes of
-/// the latest keys.
+/// The block cache gets the usable memory divided by this value. It holds only blocks that were read, plus the filters
+/// and indexes of the latest keys.
 pub const BLOCK_CACHE_SHARE: usize = 8;
 pub const BLOCK_CACHE_BYTES_MIN: usize = 64 << 20;
 /// Number of different memtable sizes among the members of a cluster.
 pub const MEMTABLE_SIZES: usize = 3;
-/// Minimum interval between flushes that only free memory. Under heavy load memtables fill up meanwhile. Two flushes
-/// per second would double the bytes written to disk and raise the p99 of writes.
+/// Minimum interval between flushes that only free memory. Under heavy load, the memtables fill up within this interval
+/// anyway. Two flushes per second would double the bytes written to disk and raise the p99 of writes.
 pub const FLUSH_PAUSE: Duration = Duration::from_secs(6);
-/// Usable memory per growth step of the key and event caches. Each step lets them use up to 100 MB.
+/// The key and event caches may grow by one step for each multiple of this much usable memory. Each step lets them use
+/// up to 100 MB.
 pub const MEMORY_PER_GROWTH: usize = 224 << 20;
 /// Maximum number of concurrent compactions of the state. Lease renewals of 1 million Kubernetes nodes keep one thread
 /// busy, and the rest serve other writes.

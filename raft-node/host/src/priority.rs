@@ -47,7 +47,7 @@ pub fn raise_priority() {
 /// ```
 /// A thread at the lowest priority would starve instead on a machine that is never idle.
 pub struct Throttle {
-    /// Time at which the thread's sleep debt is paid off.
+    /// Time at which the thread will have slept enough to make up for the CPU time that it took from other threads.
     even_at: Instant,
 }
 

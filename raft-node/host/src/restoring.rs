@@ -82,7 +82,8 @@ fn fill(
     let version = if member.follows { FOLLOWS_FROM } else { CLUSTER_VERSION };
     let mut cluster = ClusterId(0);
     let mut members = |state: u64, followed: Place| {
-        // Members that disagree on whether they follow, or from where, would apply the same entries differently.
+        // Include the follow setting and position in the cluster ID, so that members which disagree on them reject each
+        // other. They would apply the same entries differently.
         let state = if member.follows { state ^ !followed.index } else { state };
         cluster = ClusterId::of_restored(&ids, state);
         Membership {
@@ -108,7 +109,7 @@ fn fill(
         drop(engine);
         imported.map_err(snapshot_error)?
     };
-    // Open the state as a start would and flush it, so that the first start has no recovery work.
+    // Open and flush the store as startup would, so that the first start has no recovery work.
     directory.open_store().map_err(StartError::of_state)?.flush();
     restoring.finish(NewIdentity { cluster, member: own }, version)?;
     Ok(imported)

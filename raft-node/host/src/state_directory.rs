@@ -8,9 +8,9 @@
 //!   kv/outgoing-<n>/       a checkpoint that is being sent to peers
 //!   kv/void-<name>-<n>/    one of these that is being removed
 //! ```
-//! Switching states is one rename, so a crash leaves either the old or the new one. The next start removes every state
-//! that neither ACTIVE nor an install intent names. If ACTIVE is damaged or names a missing directory, the start fails
-//! and removes none.
+//! Switching to another state directory takes one rename, so after a crash either the old or the new directory is
+//! active. Startup removes every state directory that is named neither by ACTIVE nor by the log's install intent. If
+//! ACTIVE is damaged or names a missing directory, startup fails and removes no state directory.
 
 use std::{
     fs::{self, File},
@@ -31,7 +31,7 @@ const ACTIVE: &str = "ACTIVE";
 pub(crate) const FIRST: &str = "state-0";
 const INCOMING: &str = "incoming";
 const OUTGOING: &str = "outgoing-";
-const VOID: &str = "void-";
+const OBSOLETE: &str = "void-";
 
 /// A member's `kv` directory.
 #[derive(Clone, Debug)]
@@ -41,14 +41,15 @@ pub struct StateDirectory {
 }
 
 impl StateDirectory {
-    /// Removes files that no start needs, whatever the log contains. Opening the log may need the space.
+    /// Removes leftover files that startup never needs, regardless of what the log contains. Opening the log may need
+    /// their disk space.
     pub fn remove_leftovers(root: &Path) -> io::Result<()> {
         create_durably(root)?;
         for entry in fs::read_dir(root)? {
             let entry = entry?;
             let name = entry.file_name();
             let name = name.to_string_lossy();
-            if name.starts_with(OUTGOING) || name.starts_with(VOID) {
+            if name.starts_with(OUTGOING) || name.starts_with(OBSOLETE) {
                 remove(&entry.path())?;
             } else if entry.file_type()?.is_dir() {
                 RocksEngine::remove_obsolete_files(&entry.path())?;
@@ -62,8 +63,8 @@ impl StateDirectory {
         remove(&root.join(INCOMING))
     }
 
-    /// Prepares `root` and removes leftovers of crashes and earlier snapshots. Keeps the state named by `arriving`,
-    /// whose interrupted installation must be finished.
+    /// Prepares `root` and removes leftovers of crashes and earlier snapshots. Keeps the state directory named by
+    /// `arriving`: it holds a snapshot whose interrupted installation must be finished.
     pub fn open(root: &Path, options: RocksOptions, arriving: Option<&str>) -> Result<Self, FileError> {
         let directory = Self {
             root: root.to_owned(),
@@ -74,7 +75,8 @@ impl StateDirectory {
         Ok(directory)
     }
 
-    /// Classifies an error. One without an OS error code was created in this module and reports damage.
+    /// Classifies an I/O error. An error without an OS error code was created in this module and means that data is
+    /// damaged.
     fn error(root: &Path, doing: &str, error: &io::Error) -> FileError {
         if error.raw_os_error().is_none() {
             FileError::Damaged(format!("{}: {error}", root.display()))
@@ -92,13 +94,13 @@ impl StateDirectory {
         fs::create_dir_all(self.incoming())
     }
 
-    /// Returns the directory of the active state below `root`, without changing anything.
+    /// Returns the path of the active state directory below `root`, without changing anything.
     pub(crate) fn active_path(root: &Path) -> Result<PathBuf, FileError> {
         let active = Self::active(root).map_err(|error| Self::error(root, "finding the active state", &error))?;
         Ok(root.join(active))
     }
 
-    /// Opens the active state.
+    /// Opens the store in the active state directory.
     pub fn open_store(&self) -> Result<Store<RocksEngine>, FileError> {
         let engine = RocksEngine::open(&Self::active_path(&self.root)?, &self.options)?;
         let default = StoreOptions::default();
@@ -139,28 +141,29 @@ impl StateDirectory {
         self.root.join(format!("{OUTGOING}{number}"))
     }
 
-    /// Returns the directory name of the state whose last entry is `at`.
+    /// Returns the name of the state directory for a snapshot whose last entry is `at`.
     pub fn name_of(at: EntryId) -> String {
         format!("state-{}-{}", at.index, at.term)
     }
 
     /// Moves a verified snapshot to its state directory without activating it.
     pub fn store_received(&self, files: &Path, at: EntryId) -> Result<(), String> {
-        let place = self.root.join(Self::name_of(at));
+        let target = self.root.join(Self::name_of(at));
         let moved = (|| {
             if Self::active(&self.root)? == Self::name_of(at) {
-                // The leader missed our installation and resent the snapshot that is already active.
+                // This snapshot is already active. The leader did not learn that it was installed, and sent it again.
                 return remove(files);
             }
-            remove(&place)?;
-            fs::rename(files, &place)?;
+            remove(&target)?;
+            fs::rename(files, &target)?;
             sync_directory(&self.root)
         })();
-        moved.map_err(|error: io::Error| format!("cannot store the received snapshot as {}: {error}", place.display()))
+        moved.map_err(|error: io::Error| format!("cannot store the received snapshot as {}: {error}", target.display()))
     }
 
-    /// Activates and opens the state whose last entry is `at`. Also returns the name of the previous state, whose files
-    /// stay until [`Self::give_up`].
+    /// Makes the state directory of the snapshot that ends at entry `at` the active directory, and opens its store.
+    /// Also returns the name of the previously active directory, which stays on disk until it is passed to
+    /// [`Self::give_up`].
     pub fn switch_to(&self, at: EntryId) -> (Store<RocksEngine>, String) {
         let switched = Self::active(&self.root).and_then(|before| self.activate(&Self::name_of(at)).map(|()| before));
         let before = switched.unwrap_or_else(|error| panic!("{}: {error}", self.root.join(ACTIVE).display()));
@@ -170,35 +173,36 @@ impl StateDirectory {
         (store, before)
     }
 
-    /// Finishes an installation that a crash interrupted.
+    /// Finishes a snapshot installation that a crash interrupted.
     pub fn finish(&self, name: &str) -> Result<(), FileError> {
-        let place = self.root.join(name);
-        if !place.is_dir() {
-            let what = format!("{} is missing, though its installation had begun", place.display());
+        let target = self.root.join(name);
+        if !target.is_dir() {
+            let what = format!("{} is missing, though its installation had begun", target.display());
             return Err(FileError::Damaged(what));
         }
         let activated = self.activate(name);
         activated.map_err(|error| FileError::refused(&self.root.join(ACTIVE), "writing it", &error))
     }
 
-    /// Returns the path of the state `name`.
+    /// Returns the path of the state directory `name`.
     pub fn place_of(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// Renames an inactive state or a checkpoint for deletion and returns its files. It must have no readers.
+    /// Renames an inactive state directory or a checkpoint to mark it for deletion, and returns its files. The
+    /// directory must have no readers. Returns `None` if it is missing or active.
     pub fn give_up(directory: &Path) -> io::Result<Option<ObsoleteFiles>> {
         let root = directory.parent().unwrap_or(Path::new("."));
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        // The state may be active, if the leader missed our installation and resent the snapshot.
+        // The directory may be the active one, if the leader did not learn of the installation and resent the snapshot.
         if !directory.exists() || Self::active(root)? == name {
             return Ok(None);
         }
         // Pick an unused name: a directory of the same name may be discarded while this one is being deleted.
-        let mut voids = (0..).map(|number| root.join(format!("{VOID}{name}-{number}")));
-        let void = voids.find(|void| !void.exists()).expect("the range is unbounded");
-        fs::rename(directory, &void)?;
-        ObsoleteFiles::directory(&void).map(Some)
+        let mut candidates = (0..).map(|number| root.join(format!("{OBSOLETE}{name}-{number}")));
+        let obsolete = candidates.find(|path| !path.exists()).expect("the range is unbounded");
+        fs::rename(directory, &obsolete)?;
+        ObsoleteFiles::directory(&obsolete).map(Some)
     }
 
     /// Removes a directory if it exists.
@@ -224,7 +228,8 @@ impl StateDirectory {
         Ok(name.to_owned())
     }
 
-    /// Returns the first state. Without ACTIVE no snapshot was ever installed, so any other state is an error.
+    /// Returns the name of the initial state directory, for use when there is no ACTIVE file. No snapshot can have been
+    /// installed in that case, so it is an error if only another state directory exists.
     fn first(root: &Path) -> io::Result<String> {
         if root.join(FIRST).is_dir() {
             return Ok(FIRST.to_owned());
@@ -265,7 +270,8 @@ fn memtable_bytes_max(file_bytes: u64) -> usize {
 }
 
 /// Returns a member's RocksDB options. Members write the same records at the same time, so with equal memtable sizes
-/// they would all flush and compact together, and none would respond quickly.
+/// they would all flush and compact together, and no member would respond quickly. Each member therefore gets one of
+/// several sizes.
 pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> RocksOptions {
     let before = members.iter().filter(|other| **other < own);
     let memtable_bytes = memtable_bytes_max(disk.file_bytes);
@@ -281,7 +287,8 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> Rock
     }
 }
 
-/// Returns the content of ACTIVE for a state. Without the checksum, one flipped bit could select an older state.
+/// Returns the content of ACTIVE for the state directory `name`. Without the checksum, one flipped bit could select an
+/// older directory.
 pub fn active_line(name: &str) -> String {
     format!("{name} {:08x}\n", crc32fast::hash(name.as_bytes()))
 }

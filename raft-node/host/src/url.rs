@@ -131,7 +131,7 @@ impl ListenSocket {
     }
 }
 
-/// Splits a URL list into Unix sockets and the rest. Extracts no sockets unless `may_have` is set.
+/// Splits a URL list into Unix sockets and the remaining URLs. If `may_have` is false, all URLs count as remaining.
 pub fn split_sockets(text: &str, may_have: bool) -> (Vec<ListenSocket>, String) {
     let (mut sockets, mut urls) = (Vec::new(), Vec::new());
     for part in text.split(',').map(str::trim) {
@@ -171,7 +171,7 @@ pub fn parse_peers(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     Ok(urls)
 }
 
-// Sorts the URLs, as etcd does.
+// Parses a list of URLs and sorts it, as etcd does.
 fn parse_list(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     if text.trim().is_empty() {
         return Ok(Vec::new());
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spelling_is_kept_and_lists_are_sorted() {
+    fn url_spelling_is_preserved_and_lists_are_sorted() {
         let urls = parse_advertised("http://b:2, HTTP://a:1,http://[::1]:3", "--x").unwrap();
         assert_eq!(
             urls.iter().map(Url::as_str).collect::<Vec<_>>(),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listen_url_is_bindable() {
+    fn listen_url_must_have_a_bindable_address() {
         let urls = parse_listen("http://localhost:0,http://[::]:7,http://0.0.0.0:8", "--x").unwrap();
         let addrs: Vec<String> = urls.iter().map(|listen| listen.addr.to_string()).collect();
         assert_eq!(addrs, ["0.0.0.0:8", "[::]:7", "127.0.0.1:0"]);

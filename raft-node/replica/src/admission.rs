@@ -1,9 +1,9 @@
 //! Decides whether a member may connect although it is missing from the local member table.
 //!
 //! A member that was down while the membership changed may find that the leader, or the only possible candidate, is a
-//! member that it has never heard of. It can learn of that member only from that member. So it accepts a peer whose
-//! table can be a later state of its own. Raft stays safe, because a member counts only the votes and acknowledgements
-//! of its own configuration.
+//! member that it has never heard of. Only that unknown member can bring it up to date. It therefore accepts a peer
+//! whose member table could be a later version of its own table. Raft stays safe, because a member counts only the
+//! votes and acknowledgements of its own configuration.
 //!
 //! Member ids are never reused, and a removed id stays in the table forever. A later table therefore still holds every
 //! id of an earlier one, as a member or as removed.
@@ -18,7 +18,8 @@ pub fn member_ids(table: &Membership) -> MemberIds {
     }
 }
 
-/// Returns whether `peer`, whose table holds `theirs`, was added after the table `own` of member `own_id`.
+/// Returns whether `peer` joined the cluster after the version of the member table that member `own_id` has. `own` is
+/// that table, and `theirs` holds the IDs in the peer's table.
 pub fn joined_later(own_id: u64, own: &Membership, peer: u64, theirs: &MemberIds) -> bool {
     if kv::mutants::is("unknown-members-refused") {
         return false;
@@ -28,8 +29,8 @@ pub fn joined_later(own_id: u64, own: &Membership, peer: u64, theirs: &MemberIds
     let is_kept = |id: &u64| theirs.members.contains(id) || theirs.removed.contains(id);
     let is_successor = own.members.iter().all(|member| is_kept(&member.id))
         && own.removed.iter().all(|id| theirs.removed.contains(id));
-    // No change commits without the only voter. This also shields a member after --force-new-cluster from the rest of
-    // its former cluster.
+    // If this member is the only voter, no membership change can have committed without it. This check also protects a
+    // member after --force-new-cluster from the rest of its former cluster.
     let is_only_voter = own.voters().map(|voter| voter.id).eq([own_id]);
     is_new && has_both && is_successor && !is_only_voter
 }
@@ -53,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_of_a_later_table_is_admitted() {
+    fn unknown_peer_is_admitted_only_if_its_member_table_is_newer() {
         let trio = table(&[1, 2, 3], &[9]);
         for (case, own, peer, theirs, is_admitted) in [
             ("added", &trio, 4, table(&[1, 2, 3, 4], &[9]), true),

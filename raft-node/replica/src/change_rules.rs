@@ -60,8 +60,8 @@ impl<W, R: LogReader> Replica<W, R> {
             Change::Add(_) if self.members.table.members.len() >= limits::MEMBERS_MAX => {
                 return Verdict::Refused(Error::InvalidArgument("dipper serves clusters of up to 64 members"));
             }
-            // A single voter is unavailable until the new one has started, but there is no other way to add a second
-            // voter directly.
+            // Allow adding a second voter. The cluster is unavailable until the new voter has started, but there is no
+            // other way to add it directly.
             Change::Add(_) if voters.len() == 1 => return Verdict::Ready,
             Change::Add(add) => match &add.member {
                 // A replacement is how a missing member is repaired, so it is always allowed.
@@ -108,8 +108,8 @@ impl<W, R: LogReader> Replica<W, R> {
             Change::Promote(_) => false,
             Change::Remove(id) => self.reachable_for(*id, now).is_some() && !self.is_leaving(*id),
         };
-        // A voter that has been reachable since this member was elected may have been reachable before, too. That does
-        // not hold in the first 5 s after this member started.
+        // This member tracks contact only since its election. Give a voter that has been reachable for all that time
+        // the benefit of the doubt, except in the first 5 s after this member started.
         let since_it_leads = leader_duration.saturating_sub(self.members.silence_max);
         let long = if now < limits::MEMBER_STABLE_FOR {
             limits::MEMBER_STABLE_FOR

@@ -15,8 +15,8 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Creates the tracker. `first` is random so that a number identifies one checkpoint of one member: receivers use
-    /// it to resume a transfer.
+    /// Creates the tracker. `first` is the first checkpoint number. It is random so that a number identifies one
+    /// checkpoint of one member, because receivers use the number to resume a transfer.
     pub fn new(first: u64) -> Self {
         Self {
             number: first,
@@ -44,8 +44,8 @@ impl Checkpoints {
         self.made_at = Some(at);
     }
 
-    /// Records a transfer to `to` of the checkpoint that ends at `at`. Returns its number, or `None` if it no longer
-    /// exists.
+    /// Records the start of a transfer to member `to`. Returns the number of the checkpoint that ends at entry `at`, or
+    /// `None` if that checkpoint no longer exists.
     pub fn send(&mut self, to: u64, at: EntryId) -> Option<u64> {
         if self.made_at != Some(at) {
             return None;

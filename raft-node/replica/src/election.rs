@@ -22,14 +22,15 @@ pub struct Stagger {
     pub seed: u64,
 }
 
-/// Maximum number of distinct steps. In larger clusters, voters share steps.
+/// Maximum number of distinct timeout offsets (steps). In larger clusters, several voters share an offset.
 const STEPS_MAX: usize = 7;
 const JITTER: u64 = 3;
 /// Allowance, in ticks, for voters receiving the last heartbeat at different times.
 const MARGIN: usize = 3;
 /// Minimum ticks between the timeouts of two voters: a few round trips and two fsyncs.
 const STEP_MIN: usize = 5;
-/// Maximum doublings of the step. Three take it close to the election timeout, which exceeds any usable delay.
+/// Maximum number of times that the step doubles. After 3 doublings it is close to the election timeout, which is
+/// longer than any network delay that a cluster can work with.
 const STEP_DOUBLINGS_MAX: u64 = 3;
 
 impl Stagger {
@@ -41,13 +42,13 @@ impl Stagger {
     /// to have had a leader.
     pub fn timeout(&self, member: u64, voters: &[u64], term: u64, led_term: u64) -> usize {
         let step = self.step() << term.saturating_sub(led_term + 1).min(STEP_DOUBLINGS_MAX);
-        let turn = Self::turn(member, voters, term) as usize;
+        let rank = Self::rank(member, voters, term) as usize;
         let jitter = mix(self.seed ^ member ^ term.rotate_left(32)) % JITTER;
-        self.base + MARGIN + step * turn + jitter as usize
+        self.base + MARGIN + step * rank + jitter as usize
     }
 
     /// Returns the position of `member` in the campaign order of `term`, starting at 0.
-    pub fn turn(member: u64, voters: &[u64], term: u64) -> u32 {
+    pub fn rank(member: u64, voters: &[u64], term: u64) -> u32 {
         let steps = voters.len().clamp(1, STEPS_MAX);
         let rank = voters.iter().filter(|voter| **voter < member).count();
         ((rank as u64).wrapping_add(term) % steps as u64) as u32
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn voters_never_share_a_step() {
+    fn voters_get_distinct_election_timeouts() {
         let stagger = Stagger { base: 15, seed: 7 };
         let voters = [30, 10, 20];
         for term in 0..100 {

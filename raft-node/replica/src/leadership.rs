@@ -21,8 +21,8 @@ pub(super) struct LeadershipState<W> {
     pub(super) last_elected: (u64, u64),
     /// When the leader was lost. `None` while there is a leader, and before the first one.
     pub(super) none_since: Option<Time>,
-    /// The member whose connection broke and that has been silent since, or 0. If it is the leader, it is probably
-    /// down, so writes wait for the next leader instead of being lost in transit.
+    /// The member that has sent nothing since its connection broke, or 0 for none. If that member is the leader, it is
+    /// probably down, so writes wait for the next leader instead of being lost in transit.
     pub(super) unheard: u64,
     /// When the last message from the last leader arrived.
     pub(super) heard_at: Time,
@@ -77,7 +77,7 @@ impl<W, R: LogReader> Replica<W, R> {
             self.leaders.heard_at
         };
         self.pending.mark_in_doubt(leader, doubted_since);
-        self.status.reads_asked_again += self.reads.ask_again() as u64;
+        self.status.reads_asked_again += self.reads.requeue_after_leader_change() as u64;
         if self.leaders.last == self.id {
             self.note_departure();
         }
@@ -106,15 +106,15 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Fails pending requests once the leader has been lost for a while, so that clients try another member. After
     /// startup, requests wait for the first leader instead.
     pub(super) fn abandon_if_leaderless(&mut self) {
-        let patience = limits::LEADERLESS_MAX.max(self.timing.election / 2);
+        let timeout = limits::LEADERLESS_MAX.max(self.timing.election / 2);
         if self
             .leaders
             .none_since
-            .is_some_and(|since| self.now.saturating_sub(since) >= patience)
+            .is_some_and(|since| self.now.saturating_sub(since) >= timeout)
         {
             let failed = self.pending.abandon_sent(&Error::TimeoutDueToLeaderFail);
             self.fail(failed);
-            let failed = self.reads.abandon(self.now.saturating_sub(patience));
+            let failed = self.reads.abandon(self.now.saturating_sub(timeout));
             self.fail_reads(failed);
         }
     }
@@ -182,8 +182,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Returns the most up-to-date other voter, preferring recently active ones. Activity is only a preference:
-    /// check-quorum resets it several times a second, so no voter may be marked active right now.
+    /// Returns the most up-to-date other voter, preferring recently active ones. Activity is only a preference, because
+    /// check-quorum clears the activity flags several times a second and all of them may be clear right now.
     pub(super) fn best_follower(&self) -> Option<u64> {
         let others = self.voters().into_iter().filter(|voter| *voter != self.id);
         others
@@ -209,8 +209,9 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Transfers leadership if this leader's disk hangs, and steps down if no follower takes over in time. The leader
-    /// stays if the followers commit nothing either: their disks hang too, so a vote would take as long as a write.
+    /// Transfers leadership if this leader's disk hangs, and steps down if no follower takes over in time. If the
+    /// followers commit nothing either, their disks hang too. The leader then stays, because an election would take as
+    /// long as a write.
     pub(super) fn check_disk_stall(&mut self) {
         self.abandon_if_hung();
         let since = self.disk.unpersisted.front().map(|(_, since, _)| *since);
@@ -248,7 +249,8 @@ impl<W, R: LogReader> Replica<W, R> {
                     // A lost-leader error would tell clients to stay with this member, so use a timeout.
                     let failed = self.pending.abandon_sent(&Error::Timeout);
                     self.fail(failed);
-                    // These arrived while this member was leader. If forwarded now, they would also wait for its disk.
+                    // These writes arrived while this member was leader. If they were forwarded now, their responses
+                    // would still wait for this member's disk.
                     let failed = self.pending.abandon_waiting(&Error::NoLeader);
                     self.fail(failed);
                 }

@@ -64,8 +64,9 @@ impl Lessor {
         }
     }
 
-    /// Makes leases due again after their expiry proposal was dropped. Leases of earlier proposals stay expiring: their
-    /// entries are in the log, so a renewal would be acknowledged and then undone.
+    /// Marks the leases `ids` as due again, because the proposal to expire them was dropped. Leases of earlier
+    /// proposals stay in the expiring state: their entries are in the log, so a renewal would be acknowledged and then
+    /// undone.
     pub fn expiry_refused(&mut self, ids: &[i64]) {
         for id in ids {
             if let Some(lease) = self.leases.get_mut(id) {
@@ -151,7 +152,7 @@ mod tests {
     const S: Duration = Duration::from_secs(1);
 
     #[test]
-    fn lease_expires_once_and_failover_extends_it() {
+    fn lease_expires_once_and_failover_restarts_its_ttl() {
         let mut lessor = Lessor::default();
         lessor.change(&LeaseChange::Granted { id: 7, ttl: 5 }, S);
         assert_eq!(lessor.remaining(7, 2 * S), 4);

@@ -115,8 +115,8 @@ pub enum Input<W> {
     /// A snapshot's files arrived and were verified; `message` is the raft message that belongs to them.
     SnapshotArrived { from: u64, message: Bytes },
     /// The snapshot from [`Output::install`], which ends at `index`, has replaced the state and the log, and every
-    /// [`Write`] up to `number` is durable. `leases` (id, TTL) and `members` come from the snapshot. This is a single
-    /// input because no entry after the snapshot may be applied between the two events.
+    /// [`Write`] up to `number` is durable. `leases` (id, TTL) and `members` come from the snapshot. Installation and
+    /// durability are reported in a single input, because no entry after the snapshot may be applied between them.
     Installed {
         number: u64,
         index: u64,
@@ -186,7 +186,8 @@ pub fn is_heartbeat_response_frame(frame: &PeerFrame) -> bool {
     matches!(&frame.body, Some(Body::Raft(message)) if message.starts_with(&answer))
 }
 
-/// A group for the log thread. Numbers never decrease; a write of only the commit index repeats the last one.
+/// A group of changes for the log thread to persist, with a sequence number. Numbers never decrease. A write that holds
+/// only the commit index repeats the previous number.
 #[derive(Debug)]
 pub struct Write {
     pub number: u64,
@@ -235,13 +236,13 @@ impl Install {
     }
 }
 
-/// The response to a request, unless the response comes from applying its command.
+/// The response to a request. Successful writes are not included: their responses come from applying the command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The published state is now recent enough for the read.
     Read,
-    /// The renewed or remaining TTL in seconds of each requested lease, or 0 or -1 if it does not exist. A renewal may
-    /// also get [`LEASE_UNDECIDED`].
+    /// The renewed or remaining TTL in seconds of each requested lease, or, for a lease that does not exist, 0 or -1. A
+    /// renewal may also get [`LEASE_UNDECIDED`].
     Leases(Vec<i64>),
     /// Leadership moved.
     Moved,

@@ -34,19 +34,19 @@ pub(super) struct Members {
     pub table: Arc<Membership>,
     /// A table that the state machine has applied but raft-rs has not received yet.
     next: Option<Arc<Membership>>,
-    /// Number of the log write that makes the commit of the last change durable.
+    /// Sequence number of the log write that persists the commit index of the last membership change.
     committed_in: u64,
-    /// Tables from entries before this index are ignored.
+    /// Member tables from entries before this index are outdated and are ignored.
     from: u64,
     /// Whether `table` has changed since it was last put in an output.
-    is_news: bool,
+    has_changed: bool,
     /// When this member became leader. `heard` covers the time since then.
     led_since: Time,
     heard: BTreeMap<u64, Contact>,
     /// How long a peer may be silent and still count as reachable.
     pub silence_max: Time,
     /// Changes that peers have forwarded.
-    asked: VecDeque<FromPeer>,
+    forwarded: VecDeque<FromPeer>,
 }
 
 /// The contact history of one member.
@@ -64,11 +64,11 @@ impl Members {
             next: None,
             committed_in: 0,
             from: applied,
-            is_news: false,
+            has_changed: false,
             led_since: Time::ZERO,
             heard: BTreeMap::new(),
             silence_max,
-            asked: VecDeque::new(),
+            forwarded: VecDeque::new(),
         }
     }
 
@@ -98,7 +98,7 @@ impl Members {
     }
 
     pub fn take_changed_table(&mut self) -> Option<Arc<Membership>> {
-        std::mem::take(&mut self.is_news).then(|| Arc::clone(&self.table))
+        std::mem::take(&mut self.has_changed).then(|| Arc::clone(&self.table))
     }
 
     pub fn leads_since(&mut self, now: Time) {
@@ -114,12 +114,12 @@ impl Members {
         heard.last = now;
     }
 
-    pub fn ask(&mut self, change: FromPeer) {
-        self.asked.push_back(change);
+    pub fn queue_forwarded(&mut self, change: FromPeer) {
+        self.forwarded.push_back(change);
     }
 
-    pub fn take_asked(&mut self) -> VecDeque<FromPeer> {
-        std::mem::take(&mut self.asked)
+    pub fn take_forwarded(&mut self) -> VecDeque<FromPeer> {
+        std::mem::take(&mut self.forwarded)
     }
 
     /// Marks a member as unreachable, however recent its last message is.
@@ -138,11 +138,11 @@ impl Members {
         now.saturating_sub(self.led_since)
     }
 
-    /// Returns whether a member sent a message within `patience`. Winning the election counts as contact with every
+    /// Returns whether a member sent a message within `timeout`. Winning the election counts as contact with every
     /// member.
-    pub fn was_heard_within(&self, id: u64, now: Time, patience: Time) -> bool {
+    pub fn was_heard_within(&self, id: u64, now: Time, timeout: Time) -> bool {
         let at = self.heard.get(&id).map_or(Time::ZERO, |heard| heard.last);
-        now.saturating_sub(at.max(self.led_since)) < patience
+        now.saturating_sub(at.max(self.led_since)) < timeout
     }
 
     /// Shifts the contact times after a local stall, so that the stall does not count as silence of the peers.
@@ -158,7 +158,7 @@ pub fn initial_membership(cluster_id: u64, members: Vec<Member>) -> Membership {
     Membership {
         cluster_id,
         members,
-        // The first release reads this field.
+        // Dipper's first release reads the Raft configuration from this field.
         conf_state: Bytes::from(conf_state.write_to_bytes().expect("a ConfState can always be encoded")),
         ..Membership::default()
     }
@@ -221,9 +221,9 @@ fn single(id: u64, kind: ConfChangeType) -> ConfChangeSingle {
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// Handles a new member table from an applied change or an installed snapshot. raft-rs gets it only once a crash
-    /// cannot undo it: a removed member may exit then, and a member that forgot the removal would wait for its vote
-    /// forever.
+    /// Handles a new member table from an applied change or an installed snapshot. raft-rs receives the table only once
+    /// a crash cannot undo the change. A removed member may exit from then on, and a member that forgot the removal in
+    /// a crash would wait for its vote forever.
     pub(super) fn members_changed(&mut self, index: u64, table: Arc<Membership>) {
         if index >= self.members.from {
             self.members.from = index;
@@ -242,10 +242,10 @@ impl<W, R: LogReader> Replica<W, R> {
             self.lessor.promote(self.now);
         }
         self.members.table = table;
-        self.members.is_news = true;
+        self.members.has_changed = true;
         if self.members.is_removed(self.id) {
-            // raft-rs keeps the last configuration that includes this member, so a leader can still transfer
-            // leadership.
+            // Do not pass this change to raft-rs. It keeps the last configuration that includes this member, so that a
+            // removed leader can still transfer leadership.
             self.status.is_removed = true;
             return;
         }
@@ -289,16 +289,16 @@ impl<W, R: LogReader> Replica<W, R> {
             self.set_departure_reason(Departure::Removed);
             return self.hand_over();
         }
-        while let Some(asked) = self.members.asked.pop_front() {
-            let (member, request) = (asked.member, asked.request);
-            match self.check_change(&asked.commands[0]) {
+        while let Some(forwarded) = self.members.forwarded.pop_front() {
+            let (member, request) = (forwarded.member, forwarded.request);
+            match self.check_change(&forwarded.commands[0]) {
                 Verdict::Later => {
-                    self.members.asked.push_front(asked);
+                    self.members.forwarded.push_front(forwarded);
                     return;
                 }
                 Verdict::Refused(error) => self.refuse_forward(member, request, &error),
                 Verdict::Ready => {
-                    let id = self.append_change(&asked.commands[0]);
+                    let id = self.append_change(&forwarded.commands[0]);
                     self.answer_forward(member, request, id, 0);
                 }
             }

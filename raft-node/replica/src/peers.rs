@@ -68,9 +68,11 @@ impl<W, R: LogReader> Replica<W, R> {
             | MessageType::MsgTransferLeader
             // Passed to raft-rs only once its files have arrived: see snapshot.rs.
             | MessageType::MsgSnapshot => {}
-            // Sent before the leader resigned. Accepting it would make this member follow that leader again.
+            // This message was sent before the leader resigned. Accepting it would make this member follow that leader
+            // again.
             MessageType::MsgAppend | MessageType::MsgHeartbeat if self.leaders.resigned == (from, message.term) => {}
-            // raft-rs ignores it now. Keep it, to respond as soon as the leader is known to be lost.
+            // raft-rs ignores a pre-vote request while there is a leader. Keep the request, to respond as soon as the
+            // leader is known to be lost.
             MessageType::MsgRequestPreVote if self.leader() != 0 => {
                 self.leaders.early_pre_vote = Some(message.clone());
                 self.step_raft(now, message);
@@ -94,7 +96,7 @@ impl<W, R: LogReader> Replica<W, R> {
                         commands: forward.commands,
                     };
                     match &writes.commands[..] {
-                        [only] if reconfigures(only) => self.members.ask(writes),
+                        [only] if reconfigures(only) => self.members.queue_forwarded(writes),
                         // Every release forwards a configuration change in its own request.
                         several if several.iter().any(changes_raft) => {
                             self.refuse_forward(from, request.id, &Error::RequestTooLarge);
@@ -194,7 +196,7 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Rejects all queued peer requests, because this member is no longer leader.
     pub(super) fn refuse_peers(&mut self) {
         let mut writes = std::mem::take(&mut self.from_peers);
-        writes.extend(self.members.take_asked());
+        writes.extend(self.members.take_forwarded());
         for FromPeer { member, request, .. } in writes {
             self.not_done(member, request, false);
         }
@@ -265,7 +267,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if self.leads() {
             self.begin_round();
         } else {
-            self.ask_leader(now);
+            self.send_reads_to_leader(now);
         }
     }
 
@@ -290,7 +292,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    fn ask_leader(&mut self, now: Time) {
+    fn send_reads_to_leader(&mut self, now: Time) {
         if self.reads.recently_sent(now) >= limits::READ_REQUESTS_MAX {
             return;
         }
@@ -302,12 +304,12 @@ impl<W, R: LogReader> Replica<W, R> {
                 ReadKind::Renew(_) => renew.push(read),
                 ReadKind::Remaining(id) => {
                     let body = RequestBody::LeaseRemaining(LeaseRemaining { id: *id });
-                    self.ask(now, leader, body, vec![read]);
+                    self.send_read_request(now, leader, body, vec![read]);
                 }
             }
         }
         if !index.is_empty() {
-            self.ask(now, leader, RequestBody::ReadIndex(ReadIndex {}), index);
+            self.send_read_request(now, leader, RequestBody::ReadIndex(ReadIndex {}), index);
         }
         if !renew.is_empty() {
             let ids = renew.iter().flat_map(|read| match &read.question {
@@ -318,13 +320,13 @@ impl<W, R: LogReader> Replica<W, R> {
                 ids: ids.collect(),
                 accepts_undecided: true,
             });
-            self.ask(now, leader, body, renew);
+            self.send_read_request(now, leader, body, renew);
         }
     }
 
-    fn ask(&mut self, now: Time, leader: u64, body: RequestBody, reads: Vec<Read<W>>) {
+    fn send_read_request(&mut self, now: Time, leader: u64, body: RequestBody, reads: Vec<Read<W>>) {
         let request = self.new_request();
-        self.reads.ask(request, leader, now, body.clone(), reads);
+        self.reads.record_sent(request, leader, now, body.clone(), reads);
         self.send_request(leader, request, body, Lane::Urgent);
     }
 

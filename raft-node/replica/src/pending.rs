@@ -38,7 +38,8 @@ struct Forwarded<W> {
     at: Time,
     /// The leader's term, if its entries record origins.
     origins_term: Option<u64>,
-    /// When `to` stopped being the known leader, or its connection broke.
+    /// The time since which the outcome is in doubt, because `to` stopped being the known leader or its connection
+    /// broke.
     doubted_at: Option<Time>,
     /// Each write with its position in the request, which stays valid when another write times out.
     writes: Vec<(usize, Waiting<W>)>,
@@ -144,7 +145,8 @@ impl<W> Pending<W> {
         }
     }
 
-    /// Records a forward request. `to` is the leader's id, and its term if its entries record origins.
+    /// Records that writes were forwarded in `request`. `to` holds the leader's ID, and also the leader's term if its
+    /// entries record the origins of forwarded writes.
     pub fn forwarded(&mut self, request: u64, to: (u64, Option<u64>), at: Time, writes: Vec<Waiting<W>>) {
         let (to, origins_term) = to;
         self.forwarded.insert(
@@ -167,8 +169,9 @@ impl<W> Pending<W> {
         self.forwarded.values().filter(is_fresh).count()
     }
 
-    /// Records that the leader put a request's writes into entry `id` (index, term), starting at `offset`. If the index
-    /// is at or below `handed_out`, the entry has already gone to apply, and the writes fail with an unknown outcome.
+    /// Records that the leader put a request's writes into entry `id` (index, term), starting at `offset`. `handed_out`
+    /// is the last index passed to the apply thread. If the entry was already passed on, its results can no longer be
+    /// delivered, so the writes are returned as failed with an unknown outcome.
     pub fn accepted(&mut self, request: u64, id: (u64, u64), offset: usize, handed_out: u64) -> Vec<Failed<W>> {
         if id.0 <= handed_out {
             return self.refused(request, &Error::Timeout);
@@ -177,7 +180,8 @@ impl<W> Pending<W> {
         Vec::new()
     }
 
-    /// Records that a request's writes are in entry `id` (index, term), which has not gone to apply yet.
+    /// Records that a request's writes are in entry `id` (index, term), which has not been passed to the apply thread
+    /// yet.
     pub fn found(&mut self, request: u64, id: (u64, u64), offset: usize) {
         for (position, write) in self
             .forwarded
@@ -189,8 +193,8 @@ impl<W> Pending<W> {
         }
     }
 
-    /// Requeues writes forwarded in terms before `term`. Call when an entry of `term` commits, which proves that they
-    /// are in no committed entry.
+    /// Requeues the writes that were forwarded in terms before `term`. Call this when an entry of `term` commits:
+    /// writes that have not appeared in a committed entry by then never will.
     pub fn settle_before(&mut self, term: u64) {
         let is_settled = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
         let settled = self.forwarded.extract_if(.., |_, forwarded| is_settled(forwarded));
@@ -314,8 +318,8 @@ impl<W> Pending<W> {
         failed
     }
 
-    /// Fails the writes that are past their deadline. An unsent write was certainly not executed and fails with
-    /// `unsent`. The outcome of the others is unknown, so they time out.
+    /// Fails the writes that are past their deadline. An unsent write was certainly not executed and fails with the
+    /// error `unsent`. A sent write has an unknown outcome and fails with a timeout.
     pub fn expire(&mut self, now: Time, unsent: &Error) -> Vec<Failed<W>> {
         let mut failed = Vec::new();
         for write in extract(&mut self.waiting, |write| write.deadline <= now) {

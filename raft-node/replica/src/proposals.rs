@@ -11,9 +11,9 @@
 //!   else wait      until it has, or no write arrived for BATCH_IDLE_GAP, or BATCH_DELAY_MAX after the previous batch
 //! ```
 //!
-//! The largest recent batch estimates the number of clients: each waits for its response, so no more writes can arrive.
-//! Measured on 2 cores with 3 members and 64 clients, writes per entry rose from 8.8 to 31, and CPU per write fell from
-//! 140 to 100 us.
+//! The largest recent batch estimates the number of clients: each client waits for its response, so a batch cannot have
+//! more writes than there are clients. Measured on 2 cores with 3 members and 64 clients, writes per entry rose from
+//! 8.8 to 31, and CPU per write fell from 140 to 100 us.
 //!
 //! If batches follow each other closely and no follower's client is waiting, the commit index is piggybacked on the
 //! next batch. A separate message, its responses and the followers' applies would delay the client response that
@@ -97,7 +97,8 @@ impl BatchDelay {
         }
     }
 
-    /// Returns how long the last batch's commit may wait to be sent with the next batch. A past time means send it now.
+    /// Returns the deadline until which the last batch's commit index may wait to be piggybacked on the next batch. A
+    /// time in the past means that it must be sent now.
     pub(super) fn announce_by(&self) -> Time {
         if self.is_awaited || self.interval > limits::COMMIT_ANNOUNCE_DELAY_MAX {
             return Time::ZERO;
@@ -105,7 +106,7 @@ impl BatchDelay {
         self.closed_at + limits::COMMIT_ANNOUNCE_DELAY_MAX
     }
 
-    /// Returns the time at which to close the batch. A past time means now.
+    /// Returns the time at which to close the batch. A time in the past means that it must be closed now.
     fn until(&self) -> Time {
         let wanted = self.wanted();
         if self.seen >= wanted {
@@ -147,15 +148,16 @@ impl<W, R: LogReader> Replica<W, R> {
         if self.batch_delay.seen > 0 && until > self.now {
             return rest(until, self.batch_delay.wanted() - self.batch_delay.seen);
         }
-        // Include the deadline even before the commit, because shortening the sleep later would cost a wake-up.
+        // Plan to wake at the deadline for sending the commit index even if the entry has not committed yet. Shortening
+        // the sleep later would cost an extra wake-up.
         let has_news = self.announced_commit < self.raw.raft.raft_log.last_index();
         let announce_by = Some(self.batch_delay.announce_by()).filter(|until| has_news && *until > self.now);
         rest(announce_by.unwrap_or(Time::MAX), 1)
     }
 
     /// Returns how many ticks the replica may sleep, which saves up to 100 wake-ups/s. An idle leader sleeps until its
-    /// next heartbeat. An idle follower sleeps until one tick before its election timeout: a heartbeat wakes it, and
-    /// may be processed only after the ticks of a pause.
+    /// next heartbeat. An idle follower sleeps at most until one tick before its election timeout, because the
+    /// heartbeat that wakes it may be processed only after the elapsed ticks.
     pub(super) fn idle_ticks(&self) -> u32 {
         let open = self.pending.waiting() + self.pending.changes() + self.pending.sent() + self.reads.open();
         let has_nothing_open = open == 0
@@ -171,7 +173,8 @@ impl<W, R: LogReader> Replica<W, R> {
             self.raw.raft.heartbeat_timeout()
         } else {
             let to_election = self.election_timeout().saturating_sub(self.raw.raft.election_elapsed);
-            // A heartbeat normally arrives sooner. Without one, each wake-up shows that this member is not stalled.
+            // Wake up after 2 heartbeat intervals at the latest. A heartbeat normally arrives sooner. If none does, the
+            // regular wake-ups show that the leader is silent and that this member is not stalled.
             let missed = 2 * self.raw.raft.heartbeat_timeout();
             to_election.saturating_sub(1).clamp(1, missed)
         } as u32;
@@ -265,7 +268,8 @@ impl<W, R: LogReader> Replica<W, R> {
         (commands, parts)
     }
 
-    /// Records or reports the entry that holds a part of a batch. `None` means that the batch was not appended.
+    /// Handles the result of appending one part of a batch: records entry `id` for local writes, or reports it to the
+    /// peer that forwarded them. `None` means that the batch was not appended.
     fn settle(&mut self, part: Part<W>, id: Option<EntryId>) {
         match (part.from, id) {
             (From::Peer { member, request }, id) => self.answer_forward(member, request, id, part.offset as u64),
@@ -337,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn no_batching_delay_after_small_batches() {
+    fn batch_is_not_delayed_after_small_batches() {
         let mut batch_delay = after(&[LARGE - 1]);
         batch_delay.record_arrival(NOW, 1);
         assert!(batch_delay.until() <= NOW);
@@ -350,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_waits_for_recent_size_while_writes_arrive() {
+    fn batch_stays_open_until_near_recent_size_while_writes_arrive() {
         let mut batch_delay = after(&[LARGE, 1, 1]);
         batch_delay.record_arrival(NOW, 1);
         assert_eq!(batch_delay.until(), NOW + limits::BATCH_IDLE_GAP);

@@ -72,7 +72,8 @@ struct SentRead<W> {
     first_sent_at: Time,
     resend_at: Time,
     backoff: Time,
-    /// Each read with the position of its first lease in the request. It stays valid when another read expires.
+    /// Each read, with the position of its first lease in the request. The position stays valid when another read
+    /// expires.
     reads: Vec<(usize, Read<W>)>,
 }
 
@@ -89,14 +90,15 @@ pub struct Resend {
 pub struct Reads<W> {
     pub waiting: VecDeque<Read<W>>,
     rounds: VecDeque<(Vec<u8>, Vec<Read<W>>)>,
-    asked: BTreeMap<u64, SentRead<W>>,
+    in_flight: BTreeMap<u64, SentRead<W>>,
     confirmed: BTreeMap<u64, Vec<Read<W>>>,
     /// Renewals with a lease that may be undecided, each with the index at which it was confirmed.
     pub undecided: Vec<(u64, Read<W>)>,
 }
 
 impl<W> Reads<W> {
-    /// Returns the reads of a member that starts: only its own, after which it serves.
+    /// Creates the initial state, which holds only the member's own startup read. The member starts serving when that
+    /// read completes.
     pub fn at_boot() -> Self {
         let boot = Read {
             question: ReadKind::Index,
@@ -107,7 +109,7 @@ impl<W> Reads<W> {
         Self {
             waiting: VecDeque::from([boot]),
             rounds: VecDeque::new(),
-            asked: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             confirmed: BTreeMap::new(),
             undecided: Vec::new(),
         }
@@ -116,7 +118,7 @@ impl<W> Reads<W> {
     pub fn open(&self) -> usize {
         self.waiting.len()
             + self.rounds.iter().map(|(_, reads)| reads.len()).sum::<usize>()
-            + self.asked.values().map(|asked| asked.reads.len()).sum::<usize>()
+            + self.in_flight.values().map(|sent| sent.reads.len()).sum::<usize>()
             + self.confirmed.values().map(Vec::len).sum::<usize>()
             + self.undecided.len()
     }
@@ -125,7 +127,7 @@ impl<W> Reads<W> {
         self.rounds.len()
     }
 
-    /// Returns whether a new `question` must be refused.
+    /// Returns whether a new read of this kind must be rejected because too many reads are waiting.
     pub fn is_full_for(&self, question: &ReadKind) -> bool {
         let reserved = match question {
             ReadKind::Renew(_) => 0,
@@ -137,7 +139,7 @@ impl<W> Reads<W> {
     /// Returns the number of requests to the leader whose response is not overdue yet.
     pub fn recently_sent(&self, now: Time) -> usize {
         let is_recent = |sent: &&SentRead<W>| now.saturating_sub(sent.first_sent_at) < limits::READ_RETRY;
-        self.asked.values().filter(is_recent).count()
+        self.in_flight.values().filter(is_recent).count()
     }
 
     /// Moves all waiting reads into a new `ReadIndex` round.
@@ -155,7 +157,7 @@ impl<W> Reads<W> {
     }
 
     /// Records that `body` was sent to member `to` on behalf of `reads`.
-    pub fn ask(&mut self, request: u64, to: u64, now: Time, body: RequestBody, reads: Vec<Read<W>>) {
+    pub fn record_sent(&mut self, request: u64, to: u64, now: Time, body: RequestBody, reads: Vec<Read<W>>) {
         let mut leases = 0;
         let with_offset = |read: Read<W>| {
             let offset = leases;
@@ -170,7 +172,7 @@ impl<W> Reads<W> {
             backoff: limits::READ_RETRY,
             reads: reads.into_iter().map(with_offset).collect(),
         };
-        self.asked.insert(request, sent);
+        self.in_flight.insert(request, sent);
     }
 
     /// Closes a request and returns its reads.
@@ -181,10 +183,11 @@ impl<W> Reads<W> {
 
     /// Closes a request and returns its reads, each with the position of its first lease in the response.
     pub fn answered_with_offsets(&mut self, request: u64) -> Vec<(usize, Read<W>)> {
-        self.asked.remove(&request).map_or_else(Vec::new, |asked| asked.reads)
+        self.in_flight.remove(&request).map_or_else(Vec::new, |sent| sent.reads)
     }
 
-    /// Moves the confirmed renewals that arrived up to `arrived_by` to `undecided`, where they do not wait for apply.
+    /// Moves the confirmed renewals that arrived no later than `arrived_by` to `undecided`, so that they stop waiting
+    /// for their read index to be applied.
     pub fn take_renewals_from_apply(&mut self, arrived_by: Time) {
         let is_due = |read: &mut Read<W>| matches!(read.question, ReadKind::Renew(_)) && read.since <= arrived_by;
         for (index, reads) in &mut self.confirmed {
@@ -207,9 +210,9 @@ impl<W> Reads<W> {
         ready
     }
 
-    /// Requeues reads after a leader change, which voids open rounds and requests. Confirmed lease requests are
-    /// requeued too, because only the current leader can respond to them. Returns the number requeued.
-    pub fn ask_again(&mut self) -> usize {
+    /// Requeues reads after a leader change, which invalidates open `ReadIndex` rounds and requests. Confirmed lease
+    /// requests are requeued too, because only the current leader can respond to them. Returns the number requeued.
+    pub fn requeue_after_leader_change(&mut self) -> usize {
         let mut again: Vec<Read<W>> = Vec::new();
         again.extend(
             std::mem::take(&mut self.rounds)
@@ -217,9 +220,9 @@ impl<W> Reads<W> {
                 .flat_map(|(_, reads)| reads),
         );
         again.extend(
-            std::mem::take(&mut self.asked)
+            std::mem::take(&mut self.in_flight)
                 .into_values()
-                .flat_map(|asked| asked.reads)
+                .flat_map(|sent| sent.reads)
                 .map(|(_, read)| read),
         );
         again.extend(std::mem::take(&mut self.undecided).into_iter().map(|(_, read)| read));
@@ -231,7 +234,7 @@ impl<W> Reads<W> {
 
     /// Returns the requests that are due to be resent, and doubles their backoff.
     pub fn take_due_resends(&mut self, now: Time) -> Vec<Resend> {
-        let due = self.asked.iter_mut().filter(|(_, sent)| sent.resend_at <= now);
+        let due = self.in_flight.iter_mut().filter(|(_, sent)| sent.resend_at <= now);
         due.map(|(request, sent)| {
             sent.backoff = (sent.backoff * 2).min(limits::READ_RETRY_MAX);
             sent.resend_at = now + sent.backoff;
@@ -245,9 +248,10 @@ impl<W> Reads<W> {
         .collect()
     }
 
-    /// Resends the requests to `member` on the next tick, and restarts their backoff: they may be lost.
+    /// Schedules the requests to `member` to be resent on the next tick and resets their backoff, because they may have
+    /// been lost with the connection.
     pub fn connection_lost(&mut self, member: u64) {
-        for sent in self.asked.values_mut().filter(|sent| sent.to == member) {
+        for sent in self.in_flight.values_mut().filter(|sent| sent.to == member) {
             (sent.resend_at, sent.backoff) = (Time::ZERO, limits::READ_RETRY / 2);
         }
     }
@@ -266,7 +270,7 @@ impl<W> Reads<W> {
     }
 
     /// Fails the local reads that arrived up to `before`, so that clients of a leaderless member try another one. Later
-    /// reads are held equally long, because etcd's clients retry immediately after an error.
+    /// reads also wait before they fail, because etcd's clients retry immediately after an error.
     pub fn abandon(&mut self, before: Time) -> Vec<(W, Error)> {
         let is_over = |read: &Read<W>| matches!(read.origin, ReadOrigin::Local(_)) && read.since <= before;
         let mut reads = extract(&mut self.waiting, is_over);
@@ -292,11 +296,11 @@ impl<W> Reads<W> {
                     .map(|read| (read, Error::Timeout)),
             );
         }
-        for asked in self.asked.values_mut() {
-            let expired = asked.reads.extract_if(.., |(_, read)| late(read));
+        for sent in self.in_flight.values_mut() {
+            let expired = sent.reads.extract_if(.., |(_, read)| late(read));
             failed.extend(expired.map(|(_, read)| (read, Error::Timeout)));
         }
-        self.asked.retain(|_, asked| !asked.reads.is_empty());
+        self.in_flight.retain(|_, sent| !sent.reads.is_empty());
         for reads in self.confirmed.values_mut() {
             failed.extend(
                 reads

@@ -116,7 +116,7 @@ impl<W, R: LogReader> Replica<W, R> {
         let must_sync = ready.must_sync() || commits_change;
         let is_forgotten = kv::mutants::is("vote-not-persisted") && group.entries.is_empty();
         if must_sync && !is_forgotten {
-            // A commit index alone waits for the next write, or for `persist_commit_if_idle`.
+            // If only the commit index changed, it is persisted with the next write or by `persist_commit_if_idle`.
             group.hard_state = Some(self.disk.hard_state_to_write(self.now));
         }
         let installed = snapshot.map(|metadata| self.begin_install(number, &metadata));
@@ -265,8 +265,8 @@ impl<W, R: LogReader> Replica<W, R> {
             let slowest = progress.iter().map(|(_, p)| p.matched).min();
             keep_from = keep_from.max(slowest.unwrap_or(0).min(last));
         } else if !self.leads() {
-            // A follower needs old entries only if it becomes leader. Its peers then lag either slightly or far too
-            // much.
+            // A follower needs old entries only if it becomes leader, so keep few of them. Its peers will then either
+            // lag only slightly, or lag so far that they need a snapshot anyway.
             keep_from = keep_from.max(view.mebibytes().last_before(limits::FOLLOWER_LOG_MEBIBYTES));
         }
         let in_flight = self.kept_for_snapshots(last);

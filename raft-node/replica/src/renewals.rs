@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{limits, log::LogReader};
 
-/// Stands in a renewal's response for a lease whose fate is not known yet. The caller must request it again.
+/// Placeholder TTL in a renewal response for a lease whose state is not known yet. The caller must retry the renewal.
 pub const LEASE_UNDECIDED: i64 = -2;
 
 /// The leases that committed but unapplied entries grant or end. Entries are decoded only while renewals wait.
@@ -34,7 +34,7 @@ pub(super) struct UnappliedLeases {
     scanned: u64,
     /// For each lease, the last entry that concerns it.
     last_entry: BTreeMap<i64, u64>,
-    /// The last entry that may concern any lease.
+    /// Index of the last entry that could affect any lease, such as an entry that could not be decoded.
     last_entry_for_all: u64,
 }
 
@@ -89,7 +89,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Tries again the renewals that had an undecided lease.
+    /// Retries the renewals that had an undecided lease.
     pub(super) fn retry_undecided_renewals(&mut self) {
         if self.leads() {
             for (index, read) in std::mem::take(&mut self.reads.undecided) {
@@ -123,7 +123,7 @@ impl<W, R: LogReader> Replica<W, R> {
         let first = entries.partition_point(|(index, _)| *index <= leases.scanned);
         let mut bytes = 0;
         for (index, data) in entries.range(first..) {
-            // A gap is a snapshot that is being installed.
+            // A gap in the indexes means that a snapshot is being installed.
             if *index != leases.scanned + 1 || bytes >= limits::RENEWAL_SCAN_BYTES_PER_TICK_MAX {
                 break;
             }

@@ -46,8 +46,8 @@ pub struct ReplicaConfig {
     pub catch_up_entries: u64,
     /// Whether to reject membership changes that would leave no reachable quorum.
     pub checks_members: bool,
-    /// Seed for election timeouts, request ids and checkpoint numbers. It differs at every start, or a simulator sets
-    /// it.
+    /// Seed for election timeouts, request ids and checkpoint numbers. It differs at every start, except in the
+    /// simulator, which fixes it.
     pub seed: u64,
     pub logger: Logger,
 }
@@ -362,7 +362,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.resend_reads();
         self.renew_ahead_of_apply();
         self.expiry_pause_ticks = self.expiry_pause_ticks.saturating_sub(1);
-        // Wait for a new leader before failing these writes, or their clients might retry on the former one.
+        // Fail the writes that were forwarded to a former leader only once a new leader is known. Otherwise their
+        // clients might retry on the former leader.
         if self.leader() != 0 {
             let before = self
                 .now

@@ -53,7 +53,7 @@ impl<W, R: LogReader> Replica<W, R> {
 
     pub(super) fn snapshot_sent(&mut self, to: u64, ok: bool) {
         self.checkpoints.sent(to);
-        // These files may be removed now, so the next lagging peer gets a new snapshot.
+        // The checkpoint's files may be removed now, so the next lagging peer must get a new snapshot.
         self.raw.mut_store().set_snapshot(None);
         self.raw.report_snapshot(
             to,
@@ -138,8 +138,9 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Takes the ignored snapshots that can never be installed. One from another term may be resent and accepted, and
-    /// its files must not be removed during that installation. So each is kept until the commit index has reached it.
+    /// Takes the ignored snapshots that can never be installed, so that their files can be removed. A snapshot that was
+    /// ignored because of its term may be resent and accepted, and its files must survive that installation. Each
+    /// ignored snapshot is therefore kept until the commit index has reached it.
     pub(super) fn take_stale_snapshots(&mut self) -> Vec<EntryId> {
         if self.snapshots.installing.is_some() {
             return Vec::new();

@@ -16,7 +16,7 @@ use crate::log::{EntryId, LogReader, Recovered};
 pub struct LogView<R> {
     reader: R,
     start: RaftState,
-    /// The entry before the first one that exists.
+    /// The entry just before the first entry of the log.
     truncated: EntryId,
     last: EntryId,
     cache: VecDeque<Entry>,
@@ -134,7 +134,8 @@ impl<R: LogReader> LogView<R> {
         self.snapshot = None;
     }
 
-    /// Returns the approximate size index of the log. It excludes entries that existed at startup.
+    /// Returns the log indexes at which each MiB of entries ends, for estimating sizes. Entries that existed at startup
+    /// are not included.
     pub fn mebibytes(&self) -> &Mebibytes {
         &self.mebibytes
     }
@@ -163,12 +164,12 @@ pub struct Mebibytes {
 }
 
 impl Mebibytes {
-    /// Returns the number of MiB that end at or before `index`.
+    /// Returns the approximate size in MiB of the entries up to and including `index`.
     pub fn until(&self, index: u64) -> usize {
         self.ends.partition_point(|end| *end <= index)
     }
 
-    /// Returns the last MiB boundary that is followed by `count` MiB, or 0 if there is none.
+    /// Returns the last index that is followed by about `count` MiB of entries, or 0 if the log is not that large.
     pub fn last_before(&self, count: usize) -> u64 {
         let rest = self.ends.len().saturating_sub(count);
         rest.checked_sub(1).map_or(0, |last| self.ends[last])
@@ -269,8 +270,8 @@ impl<R: LogReader> Storage for LogView<R> {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         match &self.snapshot {
-            // A snapshot older than the start of the log would have to be followed by another one. raft-rs also ignores
-            // a snapshot whose configuration lacks the receiver.
+            // Offer the snapshot only if it is usable. After a snapshot that is older than the start of the log, the
+            // receiver would need another one. raft-rs also ignores a snapshot whose configuration lacks the receiver.
             Some(metadata)
                 if metadata.index >= request_index && metadata.index >= self.truncated.index && has(metadata, to) =>
             {
@@ -296,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mebibytes_are_counted_from_both_ends() {
+    fn log_size_is_estimated_before_and_after_an_index() {
         let mut mebibytes = Mebibytes::default();
         for index in 1..=12 {
             let entry = Entry {

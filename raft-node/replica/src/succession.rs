@@ -9,9 +9,9 @@
 //!   the leader resigned          it lost its quorum or its disk hangs, and it tells the voters          Body::Resigned
 //! ```
 //!
-//! On either signal a member forgets the leader, which frees its vote, and campaigns in its turn. So does a sole voter
-//! at startup. Pre-vote still applies, and members in contact with a leader refuse it, so one broken link cannot depose
-//! a leader.
+//! On either signal a member forgets the leader, which lets it vote again, and campaigns after a delay that depends on
+//! its rank among the voters. A sole voter also campaigns immediately at startup. Pre-vote still applies, and members
+//! in contact with a leader refuse it, so one broken link cannot depose a leader.
 
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
 use raft::{INVALID_ID, StateRole};
@@ -56,12 +56,13 @@ pub(super) struct Vacancy {
 }
 
 impl Vacancy {
-    /// Creates the schedule. `turn` is this member's position in the campaign order of the `voters`.
-    pub fn new(term: u64, now: Time, turn: u32, voters: usize, timing: Timing) -> Self {
+    /// Creates the schedule. `rank` is this member's position in the campaign order, and `voters` is the number of
+    /// voters.
+    pub fn new(term: u64, now: Time, rank: u32, voters: usize, timing: Timing) -> Self {
         let spacing = timing.campaign_spacing();
         Self {
             term,
-            campaigns_at: now + spacing * turn,
+            campaigns_at: now + spacing * rank,
             round: spacing * (voters as u32).max(2),
             rounds_left: ROUNDS,
         }
@@ -81,7 +82,8 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn resigned(&mut self, from: u64, term: u64) {
         self.leaders.resigned = (from, term);
         if from == self.leader() && term == self.raw.raft.term && !self.leads() {
-            // It has responded to every request that it received, and will never receive the rest.
+            // The leader has responded to every request that it received, and will never receive the rest. Backdate its
+            // last message, so that the remaining forwarded writes fail sooner.
             let silence = limits::FORMER_LEADER_SILENCE.saturating_sub(limits::RESIGNED_RESPONSES_WITHIN);
             let silence = self.timing.scaled(silence);
             self.leaders.heard_at = self.now.saturating_sub(silence);
@@ -93,21 +95,21 @@ impl<W, R: LogReader> Replica<W, R> {
         let (leader, term) = (self.leader(), self.raw.raft.term);
         let mut left = self.voters();
         left.retain(|voter| *voter != leader);
-        let turn = Stagger::turn(self.id, &left, term);
+        let rank = Stagger::rank(self.id, &left, term);
         self.raw.raft.become_follower(term, INVALID_ID);
         // A peer that noticed sooner has already requested a pre-vote. Replaying it is safe: to Raft it is just a
         // delayed message, and a pre-vote is not binding.
-        if let Some(asked) = self.leaders.early_pre_vote.take()
-            && !self.members.is_removed(asked.from)
+        if let Some(pre_vote) = self.leaders.early_pre_vote.take()
+            && !self.members.is_removed(pre_vote.from)
         {
-            self.step_raft(self.now, asked);
+            self.step_raft(self.now, pre_vote);
         }
-        self.leaders.vacancy = Some(Vacancy::new(term, self.now, turn, left.len(), self.timing));
+        self.leaders.vacancy = Some(Vacancy::new(term, self.now, rank, left.len(), self.timing));
         self.campaign_if_due();
     }
 
-    /// Campaigns when it is this member's turn. Stops once there is a leader or a vote in a later term, whose candidate
-    /// then has an election timeout to win.
+    /// Starts a campaign if this member's scheduled time has come. Stops campaigning once there is a leader, or once
+    /// there is a vote in a later term. The candidate of that term then has a full election timeout to win.
     pub(super) fn campaign_if_due(&mut self) {
         let Some(vacancy) = &mut self.leaders.vacancy else {
             return;
@@ -135,11 +137,11 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         let voters = self.voters();
-        let patience = self.timing.election;
-        let here = voters
+        let timeout = self.timing.election;
+        let reachable = voters
             .iter()
-            .filter(|voter| **voter == self.id || self.members.was_heard_within(**voter, self.now, patience));
-        if here.count() <= voters.len() / 2 && voters.contains(&self.id) {
+            .filter(|voter| **voter == self.id || self.members.was_heard_within(**voter, self.now, timeout));
+        if reachable.count() <= voters.len() / 2 && voters.contains(&self.id) {
             self.resign(Departure::NoMajority);
         }
     }
@@ -174,8 +176,9 @@ impl<W, R: LogReader> Replica<W, R> {
     /// Records in the status that this member has lost leadership.
     pub(super) fn note_departure(&mut self) {
         let leaving = self.leaders.leaving.take();
-        let said = leaving.filter(|(_, at)| self.now.saturating_sub(*at) <= self.timing.scaled(limits::HAND_OVER_MAX));
-        let why = match said {
+        let recent_reason =
+            leaving.filter(|(_, at)| self.now.saturating_sub(*at) <= self.timing.scaled(limits::HAND_OVER_MAX));
+        let why = match recent_reason {
             Some((why, _)) => why,
             None if self.raw.raft.term == self.leaders.last_elected.1 => Departure::NoMajority,
             None => Departure::Deposed,
@@ -184,13 +187,13 @@ impl<W, R: LogReader> Replica<W, R> {
         self.status.departure = Some(why);
     }
 
-    /// Handles a local stall of length `late`. Messages and disk completions from that time are still unread, so it
-    /// does not count as silence of a peer or as a slow fsync.
+    /// Handles a stall of this process that lasted `late`. Messages and disk completions from that period are still
+    /// unread, so the period does not count as silence of a peer or as a slow fsync.
     pub(super) fn handle_stall(&mut self, late: Time) {
         if self.raw.raft.state != StateRole::Leader {
             self.raw.raft.election_elapsed = 0;
         }
-        // A pause is never extended, so that leases still expire on a member that stalls all the time.
+        // Never extend a running pause of lease expiry, so that leases still expire on a member that stalls repeatedly.
         if self.expiry_pause_ticks == 0 {
             self.expiry_pause_ticks = limits::EXPIRY_PAUSE_TICKS;
         }

@@ -294,7 +294,8 @@ impl Trio {
         let other = IDS.into_iter().find(|own| *own != id && *own != without).unwrap();
         for _ in 0..40 {
             self.tick(id);
-            // Leaderless for long enough to vote, but not long enough to campaign.
+            // Pretend that the leader has been silent long enough for this member to vote, but not long enough to
+            // campaign.
             self.peer(other).replica.raw.raft.election_elapsed = 15;
             self.settle_if(|sent| sent.from != without && sent.to != without && passes(sent));
             if self.status(id).role == Role::Leader {
@@ -405,7 +406,7 @@ impl Raw {
 /// Replays the schedule that made etcd serve stale reads (etcd #20418). The first half shows that raft-rs 0.7.0 is
 /// affected when a context is repeated. The second shows that replicas are not, because they use their own requests.
 #[test]
-fn read_index_context_reused_gives_a_stale_read() {
+fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
     let mut raw = Raw::new();
     raw.node(1).campaign().unwrap();
     raw.work(1);
@@ -596,7 +597,7 @@ fn up_to_date_member_is_not_probed_after_reconnect() {
 }
 
 #[test]
-fn reads_before_first_commit_of_the_term_wait() {
+fn reads_wait_until_leader_commits_in_its_term() {
     let mut trio = Trio::led();
     // Member 2 wins, but its first entry reaches no follower.
     trio.elect_if(2, 1, |sent| !sent.is(MessageType::MsgAppend));
@@ -615,7 +616,7 @@ fn reads_before_first_commit_of_the_term_wait() {
 }
 
 #[test]
-fn commit_below_applied_at_start_is_raised() {
+fn startup_raises_commit_index_to_applied_index() {
     let mut log = MemoryLog::new();
     let entry = |index| Entry {
         index,
@@ -651,7 +652,7 @@ fn commit_below_applied_at_start_is_raised() {
 }
 
 #[test]
-fn max_size_per_msg_is_set() {
+fn lagging_member_receives_missing_entries_in_one_message() {
     let mut trio = Trio::led();
     for waiter in 0..20 {
         trio.propose(1, put("x"), waiter);
@@ -681,7 +682,7 @@ fn max_size_per_msg_is_set() {
 }
 
 #[test]
-fn a_slow_disk_hands_leadership_over() {
+fn leader_with_slow_disk_transfers_leadership() {
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("slow"), 30);
@@ -709,7 +710,7 @@ fn a_slow_disk_hands_leadership_over() {
 }
 
 #[test]
-fn when_all_disks_hang_the_leader_stays() {
+fn leader_keeps_leadership_when_all_disks_hang() {
     let mut trio = Trio::led();
     let term = trio.status(1).term;
     for id in IDS {
@@ -797,7 +798,7 @@ fn slow_disk_transfers_leadership_right_after_check_quorum_reset() {
 }
 
 #[test]
-fn only_heartbeat_responses_are_classified_as_such() {
+fn heartbeat_response_check_rejects_other_frames() {
     let frame = |kind: MessageType| {
         let mut message = Message::default();
         message.set_msg_type(kind);
@@ -824,7 +825,7 @@ fn only_heartbeat_responses_are_classified_as_such() {
 #[test]
 fn idle_member_sleeps_between_heartbeats() {
     let mut trio = Trio::led();
-    // A follower's count is randomized, so cap it.
+    // A follower's election timeout is randomized, so cap the tick counts to make them comparable.
     let ticks = |trio: &mut Trio| IDS.map(|id| trio.peer(id).replica.idle_ticks().min(4));
     assert_eq!(ticks(&mut trio), [3, 4, 4]);
     trio.propose(2, put("forwarded"), 80);
@@ -869,7 +870,7 @@ fn follower_never_sleeps_past_its_election_timeout() {
 }
 
 #[test]
-fn tick_never_bursts() {
+fn long_pause_counts_as_a_single_tick() {
     let mut trio = Trio::led();
     // A pause of 60 s counts as one tick, so the follower does not campaign.
     trio.now += 60 * S;
@@ -903,19 +904,19 @@ fn broken(what_arrives: impl Fn(&Sent) -> bool) -> Trio {
 }
 
 #[test]
-fn forward_with_lost_reply_and_entry_is_indeterminate() {
+fn forwarded_write_has_unknown_outcome_if_reply_and_entry_are_lost() {
     let trio = broken(|sent| sent.to != 2);
     assert_eq!(trio.answer(40), Some(Answer::Failed(Error::TimeoutDueToConnectionLost)));
 }
 
 #[test]
-fn forward_with_lost_reply_is_resolved_by_its_entry() {
+fn forwarded_write_with_lost_reply_completes_when_its_entry_commits() {
     let trio = broken(|_| true);
     assert!(matches!(trio.outcome(40), Some(Ok(_))), "{:?}", trio.answer(40));
 }
 
-/// Replaces leader 1 with member 2 while member 3 has no response to a forwarded write. Member 3 knows that entries
-/// record origins.
+/// Replaces leader 1 with member 2 while member 3 still waits for the response to a forwarded write. Member 3 knows
+/// that leader 1's entries record the origins of forwarded writes.
 fn succeeded(what_arrives: impl Fn(&Sent) -> bool) -> (Trio, Vec<Sent>) {
     let mut trio = Trio::led();
     trio.propose(3, put("first"), 41);
@@ -1026,7 +1027,7 @@ fn forward_to_dead_leader_fails_after_leaderless_timeout() {
 }
 
 #[test]
-fn a_refused_forward_waits_for_the_next_leader() {
+fn forwarded_write_rejected_by_former_leader_goes_to_next_leader() {
     let mut trio = Trio::led();
     trio.propose(3, put("moved"), 41);
     let forwards = trio.hold(|sent| matches!(sent.frame.body, Some(Body::Request(_))));
@@ -1080,7 +1081,7 @@ fn forward_to_former_leader_does_not_block_later_writes() {
 }
 
 #[test]
-fn a_sent_write_is_sent_again_only_when_another_term_takes_its_index() {
+fn write_is_resent_only_after_its_entry_is_overwritten() {
     let mut trio = Trio::led();
     trio.propose(1, put("lonely"), 70);
     trio.wire.clear();
@@ -1146,7 +1147,7 @@ fn leaderless_member_fails_pending_requests() {
         None,
         "the write was never sent, so it can keep waiting"
     );
-    // A later read is held equally long. Otherwise a client that retries immediately would keep the member busy.
+    // A later read also waits before it fails. Otherwise a client that retries immediately would keep the member busy.
     trio.read(1, 76);
     let asked_at = trio.now;
     while trio.now + 2 * limits::TICK < asked_at + limits::LEADERLESS_MAX {
@@ -1186,7 +1187,7 @@ fn reconnecting_to_same_leader_is_not_a_leader_change() {
 }
 
 #[test]
-fn keepalive_meeting_a_pending_expiry_waits() {
+fn renewal_waits_for_outcome_of_proposed_expiry() {
     let mut trio = Trio::led();
     let grant = LeaseGrantRequest { id: 7, ttl: 2 };
     trio.propose(1, Command::from(Op::LeaseGrant(grant)), 80);
@@ -1230,7 +1231,7 @@ fn keepalive_meeting_a_pending_expiry_waits() {
 }
 
 #[test]
-fn expiry_of_a_deposed_leader_is_refused() {
+fn lease_expiry_proposed_by_deposed_leader_is_rejected() {
     let mut store = Store::open(MemoryEngine::new(), StoreOptions::default());
     store.bootstrap(Membership::default());
     let entry = |index, term, op| {
@@ -1271,7 +1272,7 @@ fn snapshot_at(index: u64, term: u64, to: u64) -> Bytes {
     Bytes::from(message.write_to_bytes().unwrap())
 }
 
-/// Found by the simulator: the files of the second copy were removed because of the first one.
+/// Regression test from the simulator: ignoring the first copy of a snapshot removed the files of the second copy.
 #[test]
 fn stale_term_snapshot_keeps_its_files_for_a_resend() {
     let mut trio = Trio::led();
@@ -1428,7 +1429,7 @@ fn member_installing_snapshot_does_not_campaign() {
 }
 
 #[test]
-fn unsent_forward_is_retried() {
+fn forwarded_write_is_retried_if_it_could_not_be_sent() {
     let mut trio = Trio::led();
     trio.propose(2, put("later"), 90);
     let forwards = trio.hold(|sent| matches!(sent.frame.body, Some(Body::Request(_))));

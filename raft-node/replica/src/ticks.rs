@@ -1,5 +1,5 @@
-//! Raft's clock. However long the process pauses, it yields at most the planned number of ticks, because a burst would
-//! trigger elections and expire leases early.
+//! Converts elapsed time into Raft ticks. A process pause of any length yields at most the planned number of ticks,
+//! because a burst of ticks would trigger elections and expire leases early.
 
 use super::Time;
 use crate::limits;
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn planned_ticks_are_counted_and_a_pause_is_not() {
+    fn elapsed_ticks_are_capped_at_the_planned_number() {
         let tick = limits::TICK;
         let mut ticks = Ticks::new();
         assert_eq!(ticks.take(tick / 2), 0);

@@ -38,7 +38,7 @@ impl Timing {
         }
     }
 
-    /// See [`scale_timeout`].
+    /// Scales a timeout from `limits.rs` to this member's election timeout. See [`scale_timeout`].
     pub fn scaled(self, default: Duration) -> Duration {
         scale_timeout(default, self.election)
     }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_flags_keep_the_constants_and_slower_flags_grow_them() {
+    fn timeouts_match_constants_by_default_and_grow_with_timing_flags() {
         let ms = Duration::from_millis;
         for (heartbeat_ticks, election_ticks, slow_sync, silence, spacing) in [
             (1, 10, 300, 500, 30),

@@ -8,8 +8,8 @@
 use super::{COMPACTION_FILES_MAX, Family, RocksEngine};
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
-/// Maximum number of blob files, oldest first, that one call rewrites. Together with concurrent compactions they must
-/// fit in the disk space reserved for compaction.
+/// Maximum number of blob files, oldest first, that one call rewrites. The rewritten files and the output of concurrent
+/// compactions must together fit in the disk space reserved for compaction.
 const REWRITE_FILES_MAX: u64 = COMPACTION_FILES_MAX / 2;
 const GC_ENABLED: &str = "enable_blob_garbage_collection";
 const GC_AGE_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn little_garbage_causes_no_rewrite() {
+    fn blob_files_with_little_garbage_are_not_rewritten() {
         let directory = tempfile::tempdir().expect("a directory");
         let engine = filled(directory.path());
         let before = files(directory.path());
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn much_garbage_is_reclaimed() {
+    fn blob_files_with_much_garbage_are_rewritten() {
         let directory = tempfile::tempdir().expect("a directory");
         let engine = filled(directory.path());
         let bytes = engine.disk_bytes();

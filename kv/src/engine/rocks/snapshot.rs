@@ -42,10 +42,11 @@ pub struct RocksSnapshot {
     owned: Arc<OwnedSnapshot>,
 }
 
-/// Field order matters: the snapshot and the column family handles must be dropped before the instance.
+/// A RocksDB snapshot together with the database that it borrows from. Field order matters: the snapshot and the column
+/// family handles must be dropped before the database.
 struct OwnedSnapshot {
     snapshot: SnapshotWithThreadMode<'static, DB>,
-    /// Cached handles, because a few lookups by name cost as much as a read.
+    /// Column family handles. They are cached because looking up a few of them by name costs as much as a read.
     columns: Vec<Arc<BoundColumnFamily<'static>>>,
     db: Arc<DB>,
 }
@@ -162,8 +163,8 @@ impl RocksSnapshot {
         let OwnedSnapshot { snapshot, db, .. } = &*self.owned;
         let mut options = reuse.options();
         options.set_snapshot(snapshot);
-        let pieces = keys.chunks(LOOKUP_KEYS);
-        pieces
+        let batches = keys.chunks(LOOKUP_KEYS);
+        batches
             .flat_map(|keys| {
                 let found = db.batched_multi_get_cf_opt(self.owned.column(family), keys, true, &options);
                 let rows = found.into_iter().map(|row| copied(family, row));

@@ -39,12 +39,13 @@ impl Budget {
         }
     }
 
-    /// Returns the bytes that remain, or `None` if no further pair is to be read.
+    /// Returns the remaining bytes of the budget, or `None` if the response is unwanted or already too large.
     pub(crate) fn left(&self) -> Option<usize> {
         (self.mode == Mode::Open).then(|| REPLY_BYTES_MAX - self.spent_bytes)
     }
 
-    /// Charges for pairs, and returns whether they may be added to the response.
+    /// Subtracts the size of `kvs` from the budget and returns true, or returns false if they must be left out of the
+    /// response. If they do not fit, the response is marked as too large.
     pub(crate) fn spend(&mut self, kvs: &[KeyValue]) -> bool {
         let Some(left) = self.left() else { return false };
         let bytes = kvs.iter().map(|kv| Cost::PAIR.of(&kv.key, &kv.value)).sum::<usize>();

@@ -18,9 +18,9 @@ use std::collections::BTreeSet;
 /// Overhead that etcd adds to the size of a put when it checks the quota.
 const PUT_COST_BYTES: u64 = 256;
 const LEASE_COST_BYTES: u64 = 64;
-/// Maximum compares and operations over key ranges in a transaction, nested ones included, as a multiple of
-/// `max_txn_ops`. Each may scan the whole store on every member, and nesting would allow 100,000 of them. Without
-/// nesting, 3 is enough.
+/// Maximum number of key-range compares and operations in a transaction, including nested ones, as a multiple of
+/// `max_txn_ops`. Each may scan the whole store on every member, and without this limit nesting would allow 100,000 of
+/// them. A transaction without nesting has at most 3 times `max_txn_ops`.
 const SCANS_PER_OP_MAX: usize = 8;
 
 /// Validates a range request.
@@ -73,8 +73,8 @@ pub fn check_txn(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> 
     Ok(())
 }
 
-/// Validates the operations and their number. A nested transaction may use what its parent leaves of `max_txn_ops`.
-/// That also bounds the nesting depth, because each parent has at least one operation.
+/// Validates the operations and their number. The limit for a nested transaction is `max_txn_ops` minus the number of
+/// operations that its parent uses. That also bounds the nesting depth, because each parent has at least one operation.
 fn check_ops(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> {
     let ops = request
         .compare
@@ -114,7 +114,8 @@ fn scans(request: &TxnRequest) -> usize {
 #[derive(Default)]
 struct Written {
     puts: BTreeSet<Bytes>,
-    /// Separate from the ranges, so that checking many puts against many deletes is not quadratic.
+    /// Single deleted keys. They are kept separately from deleted ranges, so that checking many puts against many
+    /// deletes does not take quadratic time.
     deleted_keys: BTreeSet<Bytes>,
     deleted_ranges: Vec<KeyRange>,
 }

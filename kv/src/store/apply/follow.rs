@@ -102,7 +102,7 @@ pub(crate) fn replay<E: Engine>(
     if place.revision > writer.revision() {
         return Err(StateMismatch);
     }
-    // Apply the final state of each lease.
+    // If the entry changes a lease more than once, apply only its last change.
     let leases: BTreeMap<i64, &ChangedLease> = journal.leases.iter().map(|lease| (lease.id, lease)).collect();
     for (id, lease) in leases {
         set_lease(writer, id, lease.ttl, changes);

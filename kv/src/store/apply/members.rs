@@ -126,7 +126,7 @@ fn check_add<'a>(current: &Membership, add: &'a AddMember) -> Result<&'a Member,
     Ok(added)
 }
 
-/// Refuses URLs that another member has.
+/// Returns an error if one of `urls` already belongs to a member that is not listed in `except`.
 fn check_urls(current: &Membership, urls: &[String], except: &[u64]) -> Result<(), Error> {
     let others = current.members.iter().filter(|member| !except.contains(&member.id));
     if others
@@ -149,7 +149,8 @@ fn member_mut(membership: &mut Membership, id: u64) -> Option<&mut Member> {
 fn reconfigured<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
     change(writer, |membership| {
         how(membership);
-        // The stored Raft configuration is now stale. Releases that need it cannot read the new state anyway.
+        // The stored Raft configuration is now stale, so clear it. Only older releases read this field, and they cannot
+        // open a state whose membership has changed.
         membership.conf_state = Bytes::new();
     });
 }

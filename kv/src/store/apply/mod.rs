@@ -49,7 +49,7 @@ use proto::{
 
 /// Maximum number of a lease's keys that are read at a time during a revoke.
 const REVOKE_PAGE_KEYS: usize = 4096;
-/// Maximum bytes of those keys, give or take one key.
+/// Maximum total size of the keys that a revoke reads at a time. It may be exceeded by one key.
 const REVOKE_PAGE_BYTES: usize = 4 << 20;
 
 /// The response to a command. Its header contains only the revision; the member fills in the other fields.
@@ -196,8 +196,8 @@ fn prefetch_for_delete(delete: &DeleteRangeRequest) -> Option<PrefetchKey> {
     })
 }
 
-/// Rejects commands that grow the store under a NOSPACE alarm, and all key operations while CORRUPT alarms stop the
-/// cluster.
+/// Returns an error if an active alarm forbids the command. NOSPACE forbids commands that grow the store. CORRUPT
+/// alarms forbid all key operations if they stop the cluster.
 fn refuse_if_alarmed<E: Engine>(writer: &Writer<'_, E>, command: &Command) -> Result<(), Error> {
     let registry = &writer.registry;
     let is_full = registry.has_alarm(AlarmType::Nospace);
@@ -274,8 +274,9 @@ fn lease_revoke<E: Engine>(
 
 /// Revokes expired leases, each in its own revision.
 ///
-/// Does nothing unless the entry has the term of the leader that proposed it, because a deposed leader does not know
-/// which leases its successor renewed. Leases never expire in a cluster that follows another one.
+/// The command is ignored if the term in which it was proposed differs from the term of its log entry, because a
+/// deposed leader does not know which leases its successor renewed. Leases never expire in a cluster that follows
+/// another one.
 fn lease_expire<E: Engine>(
     writer: &mut Writer<'_, E>,
     term: u64,

@@ -9,8 +9,8 @@
 //! Step 1 follows etcd: a nested compare does not see the outer transaction's puts. Step 2 detects every possible
 //! error, so step 3 cannot fail and a failed transaction changes nothing.
 //!
-//! Step 3 reads ranges and returns previous values only within a [`Budget`]. A member that does not respond has none
-//! and reads no range. A transaction that exceeds its budget still applies in full.
+//! Step 3 reads ranges and returns previous values only within a [`Budget`]. A member with no client waiting for the
+//! response has no budget and reads no range. A transaction that exceeds its budget still applies in full.
 
 use super::compare::{Latest, holds};
 use crate::{
@@ -44,7 +44,7 @@ const DELETE_PAGE_BYTES: usize = 4 << 20;
 /// Assumed size of a single pair when deciding whether to measure a response: the default request limit, rounded up.
 const PAIR_BYTES_ASSUMED: usize = 2 << 20;
 
-/// The branches taken, parents before children, children in order.
+/// Which branch each transaction takes (true for success), in pre-order: a transaction comes before its nested ones.
 type Path = Vec<bool>;
 
 /// Applies a validated transaction.
@@ -169,8 +169,8 @@ fn check_put<R: Rows>(rows: &R, has_lease: &dyn Fn(i64) -> bool, put: &PutReques
     Ok(())
 }
 
-/// Rejects a transaction if one of its ranges alone is too large. This decides whether the transaction applies, so
-/// every member runs it, and it must give the same result as in earlier releases.
+/// Rejects a transaction if one of its ranges alone is too large. This check decides whether the transaction applies,
+/// so every member runs it, and it must give the same result as in earlier releases.
 fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, path: &[bool]) -> Result<(), Error> {
     walk_path(request, &mut path.iter(), &mut |op| match op {
         Request::RequestRange(range) if !range.range_end.is_empty() && !range.count_only => {
@@ -188,9 +188,9 @@ fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, pa
     })
 }
 
-/// Returns whether the operations together return too much from the state before the transaction. This avoids building
-/// a response that cannot be sent. The budget still enforces the limit, because the transaction's own puts can add to
-/// it.
+/// Returns whether the response to all operations together would be too large, measured against the state before the
+/// transaction. This avoids building a response that cannot be sent. The budget still enforces the limit, because the
+/// transaction's own puts can make the response larger.
 fn is_response_too_large<R: Rows>(rows: &R, state: &State, request: &TxnRequest, path: &[bool]) -> bool {
     let sum_exceeds = |size: &dyn Fn(&RangeRequest, At, usize) -> usize| {
         let mut left = REPLY_BYTES_MAX;
@@ -214,7 +214,7 @@ fn is_response_too_large<R: Rows>(rows: &R, state: &State, request: &TxnRequest,
             range_size::upper_bound(state, at)
         }
     };
-    // Reading the range reports a concurrent compaction.
+    // Ignore an error from a concurrent compaction here. It is reported when the range is actually read.
     let measured = |range: &RangeRequest, at: At, left: usize| {
         range_size::measure(rows, range, at, Cost::in_memory(range), left).unwrap_or(0)
     };
@@ -271,8 +271,8 @@ pub(crate) fn reads_value(put: &PutRequest) -> bool {
     put.prev_kv || put.ignore_value || put.ignore_lease
 }
 
-/// Sets a key. `ignore_value` or `ignore_lease` on a key that this transaction deleted yields an empty value or no
-/// lease. etcd accepts such a transaction and then crashes.
+/// Executes a put. If this transaction has deleted the key, `ignore_value` yields an empty value and `ignore_lease`
+/// yields no lease. etcd accepts such a transaction and then crashes.
 pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest, budget: &mut Budget) -> PutResponse {
     let (mut value, mut lease) = (put.value.clone(), put.lease);
     let prev = reads_value(put).then(|| history::latest(&*writer, &put.key)).flatten();
@@ -358,7 +358,8 @@ fn delete_all<E: Engine>(
 ) {
     for (key, record) in keys {
         reply.deleted += 1;
-        // The writer keeps the key, which would keep the value in memory: a scan puts both into one buffer.
+        // Copy the key, because the writer keeps it and a scan puts key and value into one buffer. Without the copy,
+        // the value would stay in memory too.
         writer.delete(&Bytes::copy_from_slice(&key), &record);
         if delete.prev_kv {
             let prev = record.to_proto(key);

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_rows_by_key_and_by_range() {
+    fn batch_events_are_found_by_key_and_by_range() {
         let mut events = BatchEvents::with_capacity(2);
         for key in ["b", "d", "f"] {
             events.push(key.into(), format!("row of {key}").into());

@@ -20,7 +20,8 @@ const KEYS_BYTES_MAX: usize = 16 << 20;
 const KEY_BYTES_MAX: usize = 1 << 10;
 /// Number of bits in a bucket that hold the slot's position. The others hold part of the hash.
 const POSITION_BITS: u32 = 21;
-/// The next generation is 4 times as large if more than 1 in this many keys of the current one had been evicted.
+/// Threshold for growing the cache. The next generation is 4 times as large if more than 1 in `MISS_SHARE` keys of the
+/// current generation existed but were not cached.
 const MISS_SHARE: usize = 16;
 /// Maximum hash-table probes per key. Only keys crafted to collide need more, and they are not cached.
 const PROBES_MAX: usize = 64;
@@ -38,7 +39,7 @@ pub(crate) struct KeyMetadata {
 }
 
 impl KeyMetadata {
-    /// Summarizes a record, given its row's hash.
+    /// Creates the metadata of `record`. `hash` is the hash of the record's encoded row.
     pub(crate) fn new(record: &Record, hash: u64) -> Self {
         Self {
             create_revision: record.create_revision,
@@ -78,13 +79,13 @@ pub(crate) enum Lookup {
     Unknown,
 }
 
-/// A key and its summary, in one CPU cache line.
+/// A cached key and its metadata. It fits in one CPU cache line.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Slot {
     /// The key's start and end in the generation's `keys`.
     key: (u32, u32),
-    /// Has version 0 if the key is deleted.
+    /// The key's metadata. A version of 0 marks a deleted key.
     metadata: KeyMetadata,
 }
 
@@ -100,7 +101,8 @@ struct Generation {
 impl Generation {
     fn new(keys: usize) -> Self {
         Self {
-            // Reserve everything now: untouched pages are free, and reallocating 100 MB would stall all writes.
+            // Reserve the full capacity now: untouched pages use no memory, and reallocating 100 MB would stall all
+            // writes.
             keys: Vec::with_capacity(keys * size_of::<Slot>()),
             slots: Vec::with_capacity(keys),
             buckets: vec![0; (2 * keys).next_power_of_two()],
@@ -181,7 +183,8 @@ pub(crate) struct KeyCache {
 }
 
 impl KeyCache {
-    /// Creates an empty cache with an initial capacity of `keys`. For an empty store, it is already complete.
+    /// Creates an empty cache with an initial capacity of `keys`. If the store is empty too, the cache starts out
+    /// complete: a miss means that the key does not exist.
     pub(crate) fn new(keys: usize, growth_max: usize, is_empty: bool) -> Self {
         let keys_max = (keys / 2).clamp(1, (1 << POSITION_BITS) - 1);
         Self {
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn caches_recently_changed_keys() {
+    fn recently_changed_keys_are_cached_until_evicted() {
         let mut cache = KeyCache::new(8, 1, false);
         assert_eq!(version(&cache, "a"), None);
         for (key, made) in [("a", 1), ("b", 2), ("a", 3)] {
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn grows_for_rewritten_keys_but_not_for_new_ones() {
+    fn cache_grows_for_rewritten_keys_but_not_for_new_keys() {
         for (growth_max, grown, cached_keys) in [(64, 16, 100..=100), (2, 2, 16..=32)] {
             let mut cache = KeyCache::new(16, growth_max, true);
             let keys = || (0..100).map(|key| key.to_string());

@@ -54,7 +54,7 @@ use std::collections::BTreeMap;
 
 /// Maximum bytes per engine write. This bounds the memory that a large batch needs.
 pub const WRITE_BYTES_MAX: usize = 64 << 20;
-/// Maximum bytes that a batch prefetches, give or take one lookup. Commands read the remaining rows one at a time.
+/// Maximum bytes that a batch prefetches (one lookup may overshoot). Commands read the remaining rows one at a time.
 const PREFETCH_BYTES_MAX: usize = 16 << 20;
 /// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
 const PREFETCH_KEYS: usize = 32;
@@ -98,7 +98,8 @@ pub(crate) struct Writer<'s, E: Engine> {
     write_bytes_max: usize,
     /// Minimum size of an out-of-line value.
     out_of_line_bytes_min: usize,
-    /// Rows that are written only together with the state row, because no event exists from which to roll them back.
+    /// Rows that are held back until the write that has the state row. No event records them, so recovery could not
+    /// roll them back.
     deferred: Changes,
     /// Number of changes made by the current request.
     sub: i64,
@@ -144,8 +145,8 @@ impl CountUpdate {
 
     pub(crate) fn add_to(self, count_index: &mut CountIndex) {
         count_index.add(&self.deltas);
-        for pieces in self.splits {
-            count_index.split(pieces);
+        for new_gaps in self.splits {
+            count_index.split(new_gaps);
         }
     }
 }
@@ -185,9 +186,9 @@ impl<'s, E: Engine> Writer<'s, E> {
         }
     }
 
-    /// Reads the rows that the commands will need in bulk, except where the key metadata cache is enough.
+    /// Prefetches in bulk the rows that the commands will need. Skips keys whose cached metadata is sufficient.
     pub(crate) fn prefetch(&mut self, mut keys: Vec<PrefetchKey>) {
-        // A transaction usually puts the key that it compares.
+        // Remove adjacent duplicates, because a transaction usually puts the key that it compares.
         keys.dedup();
         // Each put writes one row of `cur` and one of `ev`.
         self.overlays[Family::Cur as usize] = BatchOverlay::with_capacity(keys.len());

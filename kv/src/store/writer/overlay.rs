@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_read_and_changed_rows() {
+    fn overlay_returns_rows_that_were_read_or_changed() {
         let mut overlay = BatchOverlay::default();
         assert_eq!(overlay.get(b"a"), None);
         overlay.cache_read(key(1), Some("old".into()));

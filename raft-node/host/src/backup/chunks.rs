@@ -14,7 +14,7 @@ use crate::limits;
 pub(super) struct ChunkWriter {
     runtime: Handle,
     to: Sender<io::Result<Bytes>>,
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
 }
 
 impl ChunkWriter {
@@ -22,16 +22,16 @@ impl ChunkWriter {
         Self {
             runtime,
             to,
-            piece: Vec::with_capacity(limits::BACKUP_CHUNK_BYTES),
+            chunk: Vec::with_capacity(limits::BACKUP_CHUNK_BYTES),
         }
     }
 
-    /// Sends a chunk. Times out on a stalled client, because a running backup keeps the state's files from being
-    /// deleted.
-    pub(super) fn send(&self, piece: io::Result<Bytes>) -> io::Result<()> {
+    /// Sends a chunk. Fails with a timeout if the client stalls, because a running backup prevents the state machine's
+    /// obsolete files from being deleted.
+    pub(super) fn send(&self, chunk: io::Result<Bytes>) -> io::Result<()> {
         let sent = self
             .runtime
-            .block_on(async { timeout(limits::BACKUP_TAKEN_WITHIN, self.to.send(piece)).await });
+            .block_on(async { timeout(limits::BACKUP_TAKEN_WITHIN, self.to.send(chunk)).await });
         match sent {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(io::ErrorKind::BrokenPipe.into()),
@@ -42,9 +42,9 @@ impl ChunkWriter {
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = limits::BACKUP_CHUNK_BYTES - self.piece.len();
+        let room = limits::BACKUP_CHUNK_BYTES - self.chunk.len();
         let taken = bytes.len().min(room);
-        self.piece.extend_from_slice(&bytes[..taken]);
+        self.chunk.extend_from_slice(&bytes[..taken]);
         if taken == room {
             self.flush()?;
         }
@@ -52,11 +52,11 @@ impl Write for ChunkWriter {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.piece.is_empty() {
+        if self.chunk.is_empty() {
             return Ok(());
         }
         let next = Vec::with_capacity(limits::BACKUP_CHUNK_BYTES);
-        let piece = mem::replace(&mut self.piece, next);
-        self.send(Ok(piece.into()))
+        let chunk = mem::replace(&mut self.chunk, next);
+        self.send(Ok(chunk.into()))
     }
 }

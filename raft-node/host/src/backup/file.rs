@@ -12,7 +12,8 @@ use kv::{bolt::Reader, engine::FileError};
 
 use super::CHECKSUM_BYTES;
 
-/// The database size is a multiple of this, so a remainder of 32 bytes is the checksum.
+/// The size of a bbolt database is a multiple of this value. A file that is 32 bytes longer than a multiple therefore
+/// ends with a checksum.
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
 
@@ -52,7 +53,7 @@ impl SnapshotFile {
     /// Reads the whole file and verifies its checksum.
     pub fn verify(&self, mut progress: impl FnMut(usize)) -> Result<(), FileError> {
         if !self.has_checksum {
-            // Starts with etcd's error text, which scripts match.
+            // The message starts with etcd's error text, because scripts match on it.
             return Err(FileError::Damaged(format!(
                 "snapshot missing hash but --skip-hash-check=false: {} is truncated, or was copied from a running \
                  etcd's database",
@@ -63,11 +64,11 @@ impl SnapshotFile {
         let mut file = File::open(&self.path).map_err(refused)?;
         let (mut sum, mut buffer, mut left) = (Context::new(&SHA256), vec![0; READ_BYTES], self.bytes);
         while left > 0 {
-            let piece = &mut buffer[..left.min(READ_BYTES as u64) as usize];
-            file.read_exact(piece).map_err(refused)?;
-            sum.update(piece);
-            left -= piece.len() as u64;
-            progress(piece.len());
+            let chunk = &mut buffer[..left.min(READ_BYTES as u64) as usize];
+            file.read_exact(chunk).map_err(refused)?;
+            sum.update(chunk);
+            left -= chunk.len() as u64;
+            progress(chunk.len());
         }
         let mut expected = [0; CHECKSUM_BYTES];
         file.seek(SeekFrom::Start(self.bytes)).map_err(refused)?;

@@ -93,14 +93,14 @@ impl Backups {
         deadline: Instant,
         work: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Result<oneshot::Receiver<T>, Error> {
-        let place = tokio::time::timeout_at(deadline, Arc::clone(&self.permits).acquire_owned()).await;
-        let place = place
+        let permit = tokio::time::timeout_at(deadline, Arc::clone(&self.permits).acquire_owned()).await;
+        let permit = permit
             .map_err(|_| Error::RequestTooManyRequests)?
             .map_err(|_| Error::Stopped)?;
         let directory = self.directory.clone();
         let run = move || {
             let done = work(&directory);
-            drop(place);
+            drop(permit);
             done
         };
         priority::run_low_priority("backup", run).map_err(|error| refused(&error))
@@ -165,7 +165,8 @@ fn write<E: Engine, W: Write>(export: Export<E>, to: W) -> io::Result<W> {
     checksum.finish()
 }
 
-/// Exports the state into `to`. Errors go to the receiver. If it is gone, that caused the error, which is dropped.
+/// Exports the state into `to`, and reports any error to the receiver. If the receiver has been dropped, that is what
+/// caused the error, so the error is ignored.
 fn send<E: Engine>(
     latest: impl Fn() -> Arc<View<E>>,
     directory: &Path,
@@ -215,12 +216,12 @@ fn save<E: Engine>(
 impl Outgoing {
     /// Returns the next chunk, or `None` after the last one.
     pub async fn next(&mut self) -> Option<io::Result<Bytes>> {
-        let piece = self.chunks.recv().await;
-        match &piece {
-            Some(Ok(piece)) => self.bytes_left -= piece.len() as u64,
+        let chunk = self.chunks.recv().await;
+        match &chunk {
+            Some(Ok(chunk)) => self.bytes_left -= chunk.len() as u64,
             None if self.bytes_left > 0 => return Some(Err(io::ErrorKind::UnexpectedEof.into())),
             _ => {}
         }
-        piece
+        chunk
     }
 }

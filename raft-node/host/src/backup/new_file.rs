@@ -12,9 +12,9 @@ use std::{
 
 use rustix::fs::{Advice, fadvise};
 
-/// Bytes per fsync, which take a few milliseconds on most disks.
+/// Number of bytes written between two fsyncs. Syncing this much takes a few milliseconds on most disks.
 const SYNCED_BYTES: usize = 1 << 20;
-/// Maximum pause after an fsync. The pause is otherwise as long as the fsync took.
+/// Upper limit on the pause after an fsync. Below this limit, the pause is as long as the fsync took.
 const REST_MAX: Duration = Duration::from_millis(100);
 
 /// A file that is fsynced as it grows. It is removed if dropped before [`Self::keep`].
@@ -73,8 +73,8 @@ impl NewFile {
 
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = bytes.len().min(SYNCED_BYTES - self.unsynced);
-        let written = self.file.write(&bytes[..piece])?;
+        let length = bytes.len().min(SYNCED_BYTES - self.unsynced);
+        let written = self.file.write(&bytes[..length])?;
         self.unsynced += written;
         if self.unsynced == SYNCED_BYTES {
             let began = Instant::now();

@@ -40,9 +40,9 @@ const COPY_STEP_BYTES: u64 = 16 << 20;
 pub enum OfflineStep {
     CopyLog,
     CopyState,
-    /// Counted in log entries. All other steps are counted in bytes.
+    /// Replaying the log. Progress is counted in log entries, whereas all other steps count bytes.
     Replay,
-    /// The total of this step is not known in advance, and is reported as 0.
+    /// Scanning the keys. The total of this step is not known in advance, and is reported as 0.
     Scan,
     Write,
     Verify,
@@ -71,7 +71,7 @@ pub struct OfflineSnapshot {
     pub is_corrupt: bool,
 }
 
-/// Writes everything that a stopped member's directories hold to a snapshot at `path`, without changing them.
+/// Saves the data of a stopped member as a snapshot at `path`. Does not modify the member's directories.
 pub fn save_offline(
     data_dir: &Path,
     wal_dir: Option<&Path>,
@@ -90,7 +90,8 @@ pub fn save_offline(
     }
     let flushed = store.applied().index;
     let mut committed = flushed;
-    // A start discards the log that an interrupted snapshot installation was about to replace.
+    // Skip the replay if a snapshot installation was interrupted. The snapshot was about to replace this log, and a
+    // normal startup would discard the log too.
     if log.recovered().install_intent.is_none() {
         committed = committed.max(log.recovered().hard_state.commit);
         replay_all(&log, &mut store, progress)?;

@@ -1,4 +1,4 @@
-//! Runs the startup checks of the directories without creating, holding a lock on or writing any file.
+//! Runs the startup checks on a member's directories as a dry run: no file is created or written, and no lock is kept.
 
 use std::{
     fs::{self, File},
@@ -14,7 +14,7 @@ use rustix::{
 use super::{Format, KnownPeers, MemberPaths, check_free, check_separate, in_use};
 use crate::{ClusterId, MemberId, StartError};
 
-/// Returns the member that owns these directories, if any, or the error with which a start would fail.
+/// Returns the member that owns these directories, if any, or the error with which startup would fail.
 pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId, ClusterId)>, StartError> {
     for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
         check_access(directory)?;

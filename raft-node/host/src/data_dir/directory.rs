@@ -64,7 +64,8 @@ pub fn sync_ancestors(dir: &Path) -> Result<(), StartError> {
     let real = dir.canonicalize().map_err(|error| failed(dir, error))?;
     for level in real.ancestors().skip(1) {
         match sync_dir(level) {
-            // This user cannot have created an entry here: access is denied, or the file system is read-only.
+            // Skip this ancestor. Access is denied or the file system is read-only, so this user cannot have created an
+            // entry in it.
             Err(error) if [io::ErrorKind::PermissionDenied, io::ErrorKind::InvalidInput].contains(&error.kind()) => {}
             synced => synced.map_err(|error| failed(level, error))?,
         }
@@ -72,8 +73,8 @@ pub fn sync_ancestors(dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Fails if a directory without a FORMAT holds more than an interrupted first start leaves: another program's data, or
-/// that of a member whose FORMAT is lost.
+/// Checks that a directory without a FORMAT file is safe to initialize. It may hold only the leftovers of an
+/// interrupted first start. Anything else is another program's data, or the data of a member whose FORMAT is lost.
 pub fn check_free(dir: &Path) -> Result<(), StartError> {
     for name in names(dir)? {
         let is_foreign = FOREIGN.contains(&&*name) || name.ends_with(FOREIGN_SUFFIX);

@@ -66,11 +66,11 @@ pub struct DataDir {
     /// The data directory itself.
     pub root: PathBuf,
     wal_dir: Option<PathBuf>,
-    /// The log's directory.
+    /// Directory of the Raft log.
     pub raft: PathBuf,
-    /// The state's directory.
+    /// Directory of the state machine.
     pub kv: PathBuf,
-    /// The directory's owner. The flags determine it only at the first start.
+    /// The cluster that this directory belongs to. Command-line flags determine it only at the first start.
     pub cluster: ClusterId,
     pub member: MemberId,
     /// Random identity of this directory.
@@ -83,7 +83,7 @@ pub struct DataDir {
     pub format: FormatFile,
 }
 
-/// Keeps other processes out until dropped.
+/// The lock on a member's directories. It keeps other processes out until it is dropped.
 #[derive(Debug)]
 pub struct DataDirLock {
     files: Vec<(PathBuf, File)>,
@@ -105,7 +105,7 @@ pub struct MemberPaths<'a> {
     wal_dir: Option<&'a Path>,
     /// Directory of the Raft log.
     pub raft: PathBuf,
-    /// Directory of the state.
+    /// Directory of the state machine.
     pub kv: PathBuf,
 }
 
@@ -291,8 +291,8 @@ impl<'a> MemberPaths<'a> {
         Ok(())
     }
 
-    // Fails if `--wal-dir` holds a log from anything but this first start. It may be a member's only remaining data and
-    // must not be wiped.
+    // Fails if `--wal-dir` holds a log that was not created by an earlier attempt at this first start. Such a log may
+    // be a member's only remaining data and must not be wiped.
     fn check_wal_dir_is_free(&self, found: Option<&Format>) -> Result<(), StartError> {
         let Some(wal_dir) = self.wal_dir else { return Ok(()) };
         let wal = Format::read(&wal_dir.join("FORMAT"))?;

@@ -20,7 +20,7 @@ pub struct StoppedDir {
     pub member: MemberId,
     /// Directory of the Raft log.
     pub raft: PathBuf,
-    /// Directory of the state.
+    /// Directory of the state machine.
     pub kv: PathBuf,
     _locks: Vec<File>,
 }
@@ -50,7 +50,8 @@ impl StoppedDir {
     }
 }
 
-/// Returns `None` if there is no LOCK file, as in some copies of a directory. A running member always has one.
+/// Takes a shared lock on the directory's LOCK file. Returns `None` if there is no such file, as in some copies of a
+/// directory. A running member always has a LOCK file.
 fn lock_shared(directory: &Path) -> Result<Option<File>, StartError> {
     let path = directory.join("LOCK");
     let file = match File::open(&path) {

@@ -30,9 +30,11 @@ pub struct UnusedDir {
 }
 
 impl DataDir {
-    /// Returns a handle for undoing the first start, unless the log or the state holds anything that must be kept.
+    /// Returns a handle for undoing the first start, or `None` if the log or the state machine holds anything that must
+    /// be kept.
     pub fn if_unused(&self, log: &Recovered, store: &Store<RocksEngine>) -> Option<UnusedDir> {
-        // Pre-vote keeps the term at 0 until a peer has accepted this member, or until it leads alone.
+        // With pre-vote, the term stays 0 until a peer has accepted this member, or until this member elects itself as
+        // the only voter.
         let is_log_unused = log.hard_state.term == 0 && log.last.index == 0 && log.install_intent.is_none();
         (is_log_unused && (store.is_empty() || has_only_initial_members(store))).then(|| UnusedDir {
             root: self.root.clone(),
@@ -42,7 +44,8 @@ impl DataDir {
     }
 }
 
-/// A restored directory has an empty log too, but its cluster ID and version differ from those of a new cluster.
+/// Returns whether the store holds nothing but the initial membership of a new cluster. The cluster ID and version are
+/// checked to rule out a restored directory, which also has an empty log.
 fn has_only_initial_members(store: &Store<RocksEngine>) -> bool {
     let membership = store.membership();
     let ids: Vec<MemberId> = membership.members.iter().map(|member| MemberId(member.id)).collect();
@@ -69,7 +72,8 @@ impl UnusedDir {
             return Ok(false);
         }
         self.format.undo_begin()?;
-        // FORMAT goes last: without it, a start refuses leftovers in raft/ and kv/ as foreign data.
+        // Remove FORMAT last. If it were missing after a crash, startup would reject the leftovers in raft/ and kv/ as
+        // foreign data.
         let mut paths = vec![data.raft, data.kv, self.root.join("PEERS")];
         paths.extend(self.wal_dir.iter().map(|wal_dir| wal_dir.join("FORMAT")));
         paths.push(self.root.join("FORMAT"));

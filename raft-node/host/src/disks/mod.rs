@@ -18,13 +18,13 @@ use slog::{Logger, info, warn};
 use self::shares::DiskContents;
 pub use self::shares::{Shares, owed_bytes};
 
-/// Name of the reserve file, in the directory of the state or the log.
+/// Name of the reserve file, which is created in the directory of the state machine or of the log.
 pub(crate) const RESERVE: &str = "RESERVE";
 
 /// The disks that a member writes to.
 pub struct Disks {
     state: Disk,
-    /// The log's disk, if it differs from the state's.
+    /// The disk of the Raft log, if it is not the disk of the state machine.
     log: Option<Disk>,
 }
 
@@ -39,18 +39,19 @@ impl Disks {
         })
     }
 
-    /// Returns the space budgets of the state's disk and the log's disk.
+    /// Returns the space budgets of the state machine's disk and of the log's disk.
     pub fn shares(&self) -> (Shares, Shares) {
         (self.state.shares, self.log.as_ref().unwrap_or(&self.state).shares)
     }
 
-    /// Returns whether the state's disk is so low on space that reproducible files should be dropped.
+    /// Returns whether the state machine's disk is so low on space that files which can be recreated should be deleted.
     pub fn is_short(&self) -> bool {
         free_bytes(&self.state.directory).is_some_and(|free| free < self.state.shares.free_bytes_min)
     }
 
-    /// Returns how many more bytes may be admitted before writes that grow the database are rejected. Subtracts
-    /// `owed_bytes` and the pending values, each of which is written to the log, to its key and to its event.
+    /// Returns how many more bytes may be admitted before writes that grow the database are rejected. Subtracts the
+    /// space that earlier writes may still need (`owed_bytes`). Also subtracts `pending_bytes` once for each copy of a
+    /// pending value: in the log, in the key's record and in the event.
     pub fn left(&mut self, owed_bytes: u64, pending_bytes: u64) -> u64 {
         match &mut self.log {
             None => self.state.left(owed_bytes + 3 * pending_bytes),
@@ -87,7 +88,7 @@ struct Disk {
 
 impl Disk {
     fn find(directory: &Path, with: Option<&Path>, holds: DiskContents) -> io::Result<Self> {
-        // Startup may need the space that an earlier run reserved.
+        // Delete the reserve file of an earlier run, because startup may need its space.
         match fs::remove_file(directory.join(RESERVE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -155,7 +156,8 @@ impl Drop for Disk {
     }
 }
 
-/// Returns how many bytes can be written to `directory` without using space that the state in `state` may need.
+/// Returns how many bytes can be written to `directory`. If it is on the same disk as the state directory `state`, the
+/// space that the member must keep free is excluded.
 pub fn available_bytes_beside(directory: &Path, state: &Path) -> Option<u64> {
     let free = free_bytes(directory)?;
     let device = |path| fs::metadata(path).map(|found| found.dev()).ok();

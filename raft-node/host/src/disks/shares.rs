@@ -22,9 +22,9 @@
 //!
 //! With enough cores and space, several compactions run concurrently, and space is kept for each.
 //!
-//! The threshold is raised by the bytes already owed: admitted writes that are not flushed yet, and the records that
-//! deleting every key would write before any space is freed. A delete writes little per key, but it rewrites the whole
-//! value if a compaction has dropped the event that created it.
+//! The threshold is raised by the space that existing data may still need: admitted writes that are not flushed yet,
+//! and the records that deleting every key would write before any space is freed. A delete writes little per key, but
+//! it rewrites the whole value if a compaction has dropped the event that created it.
 //!
 //! `disks` measures the disks.
 
@@ -32,7 +32,7 @@ use kv::{RocksOptions, engine::rocks::COMPACTION_FILES_MAX};
 
 use crate::limits::COMPACTIONS_MAX;
 
-/// Number of table files that fit in the available space of a small disk.
+/// Divisor for the table file size: on a small disk, a file is the available space divided by this value.
 const ROOM_FILES: u64 = 256;
 /// Minimum table file size. It holds 1 or 2 values of 1 MiB, the largest that clients usually send.
 const FILE_BYTES_MIN: u64 = 2 << 20;
@@ -46,11 +46,12 @@ const RESERVE_FILES: u64 = 4;
 /// Bytes written per deleted key: an event, a record by key, a record by revision, and a tombstone for the old record.
 /// Table files compress common key prefixes.
 const DELETE_BYTES: u64 = 160;
-/// Maximum space kept for deletes. Deleting more than this in one go is treated as exceptional.
+/// Maximum space kept free for deletes. A single delete that needs more is treated as exceptional.
 const DELETES_BYTES_MAX: u64 = 1 << 30;
 
-/// Returns the disk space that the state may still need without new writes: `unflushed_bytes` of entries, whose values
-/// are written to both key and event, plus deleting all `keys`, which rewrites `held_bytes` of values.
+/// Returns the disk space that the state machine may still need even if no new write is admitted. That is the space to
+/// flush `unflushed_bytes` of entries, whose values go to both the key's record and the event, plus the space to delete
+/// all `keys`, which rewrites `held_bytes` of values.
 pub fn owed_bytes(unflushed_bytes: u64, keys: u64, held_bytes: u64) -> u64 {
     2 * unflushed_bytes + (keys * DELETE_BYTES + held_bytes).min(DELETES_BYTES_MAX)
 }
@@ -58,7 +59,7 @@ pub fn owed_bytes(unflushed_bytes: u64, keys: u64, held_bytes: u64) -> u64 {
 /// The data that a disk holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskContents {
-    /// The state, and the log unless it has its own disk.
+    /// The state machine, and also the log unless the log has its own disk.
     State,
     /// Only the log.
     Log,

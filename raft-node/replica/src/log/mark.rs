@@ -1,7 +1,8 @@
 //! The `MARK` file, which records outside RocksDB how far the log is known to be durable.
 //!
 //! RocksDB cannot tell a torn tail, which a power failure may leave and which was never acknowledged, from a corrupt
-//! record that was synced and acknowledged. MARK can: entries up to it must exist, and later ones may be torn.
+//! record that was synced and acknowledged. MARK makes the distinction: entries up to the index in MARK must exist, and
+//! later entries may be torn.
 //!
 //! ```text
 //!   event                              MARK                                   crash in between leaves

@@ -68,7 +68,7 @@ impl MemoryLog {
         self.unsynced.len()
     }
 
-    /// Simulates a power failure that only the first `keep` unsynced groups survive.
+    /// Simulates a power failure. Only the first `keep` unsynced groups survive it.
     pub fn crash(&mut self, keep: usize) {
         for group in self.unsynced.drain(..).take(keep) {
             self.durable.write(&group);

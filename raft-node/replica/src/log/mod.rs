@@ -90,14 +90,15 @@ pub trait Log: Send + 'static {
     /// Releases memory after a burst of writes. Does not wait for the disk.
     fn settle(&mut self);
 
-    /// Drops the entries up to and including `to`, which must be in the log; an older `to` changes nothing.
+    /// Drops the entries up to and including `to`, which must be in the log. Does nothing if the log already starts
+    /// after `to`.
     fn truncate(&mut self, to: EntryId);
 
     /// Empties the log after a snapshot installation so that it starts after `to`, and atomically clears the install
     /// intent.
     fn reset(&mut self, to: EntryId, hard_state: &HardState);
 
-    /// Writes or removes the install intent, synced.
+    /// Durably writes the install intent, or removes it if `intent` is `None`.
     fn set_install_intent(&mut self, intent: Option<InstallIntent>);
 
     /// Returns the approximate size of the log in bytes.

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_record_is_damage_up_to_mark_and_torn_tail_after_it() {
+    fn bad_record_is_corruption_up_to_durable_index_and_torn_tail_after() {
         for (mark_at, broken_at) in (0..=10).flat_map(|mark| (1..=10).map(move |broken| (mark, broken))) {
             let breaks: [fn(&mut Rows, usize); 4] = [
                 |rows, at| drop(rows.remove(at)),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_vote_is_damage() {
+    fn log_missing_a_synced_vote_is_reported_as_damaged() {
         let mark = Mark {
             term: 5,
             vote: 2,
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncation_covers_mark_below_it() {
+    fn log_truncated_past_its_durable_index_is_valid() {
         let (mut rows, links) = rows(10);
         let metadata = LogMetadata {
             truncated: links[6],

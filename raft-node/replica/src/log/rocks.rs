@@ -73,7 +73,7 @@ impl RocksLog {
         self.reader.verify_checksums()
     }
 
-    /// Returns the link of an entry in the log, or of the truncation point.
+    /// Returns the ID and chain hash of an entry in the log, or of the truncation point.
     fn link(&self, index: u64) -> Link {
         match index {
             index if index == self.last.id.index => self.last,
@@ -346,7 +346,7 @@ impl RocksReader {
         })
     }
 
-    /// Returns an entry and its link, if it is in the log.
+    /// Returns the entry at `index` with its ID and chain hash, or `None` if it is not in the log.
     fn row(&self, index: u64) -> Option<(Entry, Link)> {
         let row = self
             .db
@@ -378,7 +378,7 @@ impl RocksReader {
 
     fn write_synced(&self, batch: WriteBatch) {
         let mut options = WriteOptions::default();
-        // False only in the build that the durability tests must reject.
+        // Always fsync, unless the `no-sync` bug is injected to check that the durability tests detect it.
         options.set_sync(!kv::mutants::is("no-sync"));
         self.synced(self.db.write_opt(batch, &options));
     }

@@ -166,7 +166,7 @@ fn lagging_learner_is_not_promoted() {
 }
 
 #[test]
-fn a_leader_is_removed_by_the_next_one() {
+fn leader_transfers_leadership_before_it_is_removed() {
     let mut trio = Trio::led();
     trio.propose(1, change(Change::Remove(1)), 1);
     for _ in 0..40 {
@@ -182,7 +182,7 @@ fn a_leader_is_removed_by_the_next_one() {
 }
 
 #[test]
-fn removed_member_is_ignored() {
+fn messages_from_removed_member_are_ignored() {
     let mut trio = Trio::led();
     trio.propose(1, change(Change::Remove(3)), 1);
     run_without(&mut trio, 3);

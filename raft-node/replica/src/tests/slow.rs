@@ -1,4 +1,4 @@
-//! A slow network, slow timing flags or a stalled apply delay requests, but break none of them.
+//! Tests that a slow network, long timing flags or a stalled apply thread delay requests but do not make them fail.
 
 use proto::{
     etcdserverpb::LeaseRevokeRequest,
@@ -42,7 +42,7 @@ impl Trio {
         self.ask(member, Input::LeaseRenew { ids, waiter, deadline });
     }
 
-    /// Stalls the leader's apply behind `command`, which the followers apply.
+    /// Stalls the leader's apply thread so that it does not apply `command`. The followers apply it normally.
     fn stall_apply_at(&mut self, command: Command) {
         self.peer(1).apply_stalls = true;
         self.propose(1, command, 0);
@@ -72,7 +72,7 @@ fn renewals_are_answered_while_apply_stalls() {
 }
 
 #[test]
-fn unapplied_revoke_is_never_renewed_and_delays_no_other_lease() {
+fn lease_with_unapplied_revoke_is_not_renewed_and_delays_no_other_lease() {
     for member in [1, 2] {
         let mut trio = Trio::led();
         trio.grant(LEASE);
@@ -90,7 +90,7 @@ fn unapplied_revoke_is_never_renewed_and_delays_no_other_lease() {
 }
 
 #[test]
-fn unapplied_grant_is_never_reported_missing() {
+fn lease_with_unapplied_grant_is_not_reported_missing() {
     let mut trio = Trio::led();
     trio.stall_apply_at(Command::from(Op::LeaseGrant(LeaseGrantRequest { id: LEASE, ttl: 2 })));
     trio.renew(2, &[LEASE], 1);
@@ -139,7 +139,7 @@ fn stalled_leader_reads_renewals_before_it_expires_leases() {
 }
 
 #[test]
-fn late_response_to_a_resent_read_counts() {
+fn late_response_completes_a_resent_read() {
     let mut trio = Trio::led();
     trio.grant(LEASE);
     trio.read(2, 1);

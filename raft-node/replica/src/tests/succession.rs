@@ -1,4 +1,4 @@
-//! When a leader is replaced, and when it is not.
+//! Tests which failures cause a leader to be replaced, and which do not.
 
 use super::*;
 
@@ -75,7 +75,7 @@ fn one_broken_link_does_not_depose_leader() {
     for witness in [2, 3] {
         let mut trio = Trio::led();
         let term = trio.status(1).term;
-        // The witness wrongly believes that the leader has exited.
+        // Member `witness` wrongly believes that the leader's process has exited.
         for _ in 0..20 {
             trio.ask(witness, Input::Gone { member: 1 });
             trio.go_on(limits::TICK * 5, |sent| !is_between(sent, 1, witness));
@@ -103,9 +103,9 @@ fn stalled_member_does_not_start_election() {
     let mut trio = Trio::led();
     let term = trio.status(1).term;
     let timeout = limits::TICK * 15;
-    for (stands_still, pause) in [(1, 9), (2, 30), (3, 500), (2, 12)] {
+    for (stalled, pause) in [(1, 9), (2, 30), (3, 500), (2, 12)] {
         // The other members keep running, and the stalled member reads none of their messages.
-        let others = IDS.into_iter().filter(|id| *id != stands_still);
+        let others = IDS.into_iter().filter(|id| *id != stalled);
         let others: Vec<u64> = others.collect();
         for _ in 0..pause {
             trio.now += limits::TICK;
@@ -113,20 +113,20 @@ fn stalled_member_does_not_start_election() {
             for id in &others {
                 trio.step(*id, now);
             }
-            trio.settle_if(|sent| sent.to != stands_still);
+            trio.settle_if(|sent| sent.to != stalled);
         }
         // The stalled member checks its clock before it reads its connections.
         for _ in 0..3 {
             trio.now += limits::TICK;
             let now = trio.now;
-            trio.step(stands_still, now);
+            trio.step(stalled, now);
         }
         assert!(trio.hold(|sent| sent.is(MessageType::MsgRequestPreVote)).is_empty());
         trio.go_on(timeout, |_| true);
         assert_eq!(
             (trio.status(1).role, trio.status(1).term),
             (Role::Leader, term),
-            "{stands_still}"
+            "{stalled}"
         );
     }
 }

@@ -26,11 +26,11 @@ const WRITE_BUFFER_COUNT_MAX: i32 = 4;
 const WRITE_BUFFERS_PER_FLUSH: i32 = 2;
 /// WAL files kept for recycling: as many as are in use at the same time.
 const SPARE_WALS_MAX: usize = 4;
-/// With SST files below this size, the log minimizes disk usage. It recycles no WALs, because each stays as large as
-/// its largest batch. It also compacts after every flush, or truncated entries in the newest files would keep their
-/// space.
+/// If the SST file size is below this value, the log minimizes its disk usage. It does not recycle WALs, because a
+/// recycled WAL never shrinks. It also compacts after every flush, because truncated entries in the newest files would
+/// otherwise keep their space.
 const THRIFTY_FILE_BYTES: u64 = 16 << 20;
-/// Size of level 1 and, below, the maximum input of one compaction, both in SST files.
+/// Size of level 1, as a number of SST files. The next constant limits the input of one compaction in the same unit.
 const LEVEL_FILES: u64 = 4;
 const COMPACTION_FILES_MAX: u64 = 12;
 /// Spreads the write-back of a flush, so that a WAL sync does not wait behind all of it.
@@ -52,14 +52,14 @@ impl RocksLog {
         let complaints = Arc::new(Mutex::new(Vec::new()));
         Self::open_validated(directory, file_bytes, &complaints).map_err(|error| {
             let complaints = complaints.lock().unwrap_or_else(PoisonError::into_inner);
-            // RocksDB reports records that it was not permitted to read only in its log.
+            // If RocksDB lacks permission to read some records, it reports that only as a warning in its info log.
             let refusals = complaints.iter().map(|complaint| FileError::of_rocksdb(complaint));
             let refusal = refusals
                 .into_iter()
                 .find(|error| matches!(error, FileError::Refused(_)));
             match refusal.unwrap_or(error) {
                 FileError::Damaged(what) => FileError::Damaged(damage_text(directory, &what, &complaints)),
-                // RocksDB has no error kind of its own for its lock.
+                // RocksDB has no error kind for a lock conflict, so match on the message.
                 FileError::Refused(what) if what.contains("lock file") || what.contains("lock hold by") => {
                     FileError::Refused(format!("{} is in use by another process: {what}", directory.display()))
                 }

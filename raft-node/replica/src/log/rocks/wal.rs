@@ -4,9 +4,9 @@
 //! members on one ext4, that is 240 vs. 137 us of latency and 94 vs. 46 us of CPU. RocksDB therefore recycles old WAL
 //! files. A newly opened log has none yet, so one is prepared for it.
 //!
-//! The drawback is that stale data follows the last record. RocksDB tells them apart by the WAL number in each record,
-//! but does not report whether it dropped a torn record or stale data. Only a torn record deserves a warning, so this
-//! module finds the end itself, using RocksDB's format (`db/log_format.h`):
+//! The drawback is that stale data follows the last record. RocksDB distinguishes current from stale records by the WAL
+//! number in each record, but does not report whether it dropped a torn record or stale data. Only a torn record
+//! deserves a warning, so this module finds the end itself, using RocksDB's format (`db/log_format.h`):
 //!
 //! ```text
 //!   block of 32 KiB   record*  zeros where no header fits
