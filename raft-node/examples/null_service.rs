@@ -31,7 +31,7 @@ const VALUE_BYTES: usize = 256;
 /// Maximum number of accepted connections queued for one runtime.
 const WAITING_MAX: usize = 1024;
 
-/// Returns an `Option` because that is the type of the `header` field.
+/// Returns the fixed response header, as an `Option` like the `header` field.
 #[allow(clippy::unnecessary_wraps)]
 fn header() -> Option<ResponseHeader> {
     Some(ResponseHeader {

@@ -21,9 +21,10 @@ use std::{
     thread::{self, ThreadId},
 };
 
-/// Longer than the pause between two batches, but short enough to release memory soon after a burst of large requests.
+/// How long mimalloc keeps freed pages: longer than the pause between two batches, but short enough to release memory
+/// soon after a burst of large requests.
 const PURGE_DELAY_MS: c_long = 1_000;
-/// Two full memtables, which is what a flush frees.
+/// Free memory that the C library keeps at the end of a heap: two full memtables, which is what a flush frees.
 const KEPT_BYTES: c_int = 64 << 20;
 /// The mmap threshold. It exceeds a memtable's 1 MiB blocks, so that they are allocated from the heap and return to it.
 const MAPPED_BYTES: c_int = 32 << 20;
@@ -35,7 +36,8 @@ const ANCHOR_BYTES: usize = 64 << 10;
 /// mimalloc's `mi_option_purge_delay`, which its crate does not name.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// One anchor per thread that has written since memory was last released: at most the Raft, log and apply threads.
+/// One `Anchor` for each thread that has written to a memtable since memory was last released. Only the Raft, log and
+/// apply threads do so.
 static ANCHORS: Mutex<Vec<Anchor>> = Mutex::new(Vec::new());
 
 /// Configures both allocators. Must be called before any thread is spawned.
@@ -82,12 +84,12 @@ pub fn release_freed_memory() {
         libmimalloc_sys::mi_collect(true);
         libc::malloc_trim(0);
     }
-    // Last, because `malloc_trim` coalesces free blocks, which may extend the free end of a heap.
+    // Drop the anchors last, because `malloc_trim` coalesces free blocks, which may extend the free end of a heap.
     drop(anchors);
 }
 
-/// A block in a thread's heap that is freed to trim that heap. `malloc_trim` does not release the free end of a
-/// per-thread heap. The C library does so only when a large block of that heap is freed.
+/// A block that is allocated in a thread's heap only so that freeing it later trims that heap. `malloc_trim` does not
+/// release the free end of a per-thread heap. The C library releases it only when a large block of that heap is freed.
 struct Anchor {
     thread: ThreadId,
     block: AtomicPtr<c_void>,
@@ -134,8 +136,8 @@ mod tests {
             let name = thread::current().name().unwrap().to_owned();
             let mut alone = Command::new(env::current_exe().unwrap());
             let output = alone.args(["--exact", &name]).env(IS_ALONE, "1").output().unwrap();
-            let said = String::from_utf8_lossy(&output.stdout);
-            return assert!(said.contains("ok. 1 passed"), "{said}");
+            let printed = String::from_utf8_lossy(&output.stdout);
+            return assert!(printed.contains("ok. 1 passed"), "{printed}");
         }
         keep_freed_memory();
         for burst in 0..2 {

@@ -67,7 +67,8 @@ impl Bound for Unbounded {
     fn output<T>(_: Result<(), T>) {}
 }
 
-/// When a push wakes the sleeping consumer. Nothing is woken until the [`Priority`] of a queued item makes it due.
+/// Specifies when a push wakes the sleeping consumer. In all cases, the consumer is woken only once a queued item is
+/// due according to its [`Priority`].
 #[derive(Clone, Copy, Debug)]
 pub enum Wake {
     /// Wakes the consumer's thread immediately.
@@ -83,8 +84,8 @@ pub enum Wake {
 pub enum Priority {
     /// Always due.
     Urgent,
-    /// Due once the total queued weight reaches [`WakePolicy::weight_min`]. For items that the consumer could not act
-    /// on before an event that it already expects.
+    /// Due once the total queued weight reaches [`WakePolicy::weight_min`]. Use this for items that the consumer cannot
+    /// process until some other event wakes it anyway.
     Weight(usize),
     /// Due unless [`WakePolicy::ignores_quiet`] is set.
     Quiet,

@@ -7,8 +7,8 @@ use std::time::Duration;
 pub const CONFIG_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Bytes of entries applied before a new `View` is published.
 pub const APPLY_SLICE_BYTES: usize = 1 << 20;
-/// After a burst of at least this many bytes and the idle times below, the log's memtables and then the state are
-/// flushed, and their memory is released.
+/// Minimum size of a burst of writes that triggers an idle flush. The log's memtables are flushed after
+/// `SETTLE_LOG_AFTER` without writes, and the state after `SETTLE_AFTER`. Their memory is then released.
 pub const SETTLE_BYTES: usize = 4 << 20;
 pub const SETTLE_LOG_AFTER: Duration = Duration::from_secs(1);
 pub const SETTLE_AFTER: Duration = Duration::from_secs(4);
@@ -18,7 +18,8 @@ pub const FLUSHED_POLL_EVERY: Duration = Duration::from_secs(1);
 pub const FLUSHED_POLL_BYTES: usize = 8 << 20;
 /// Delay before a failed checkpoint is retried. A full disk needs a moment to free space.
 pub const CHECKPOINT_RETRY: Duration = Duration::from_secs(1);
-/// Time within which sending a new checkpoint starts. Raft requests it with the next heartbeats.
+/// Maximum expected time between making a checkpoint and starting to send it. Raft requests it with the next
+/// heartbeats.
 pub const CHECKPOINT_LEAVES_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum number of directories queued for deletion. Further ones are deleted at the next start.
 pub const REMOVALS_WAITING_MAX: usize = 64;
@@ -38,8 +39,8 @@ pub const LATE_FORWARDS: Duration = Duration::from_millis(150);
 pub const BLOCKING_THREADS: usize = 8;
 /// How many of those threads may serve single-key reads. The rest stay free for other reads when the disk is slow.
 pub const LOOKUP_THREADS: usize = BLOCKING_THREADS / 2;
-/// Queued single-key reads at which another thread is started: about one batch from one connection. At 100 us per read,
-/// the last one waits about 1 ms.
+/// Number of queued single-key reads at which another thread is started: about one batch from one connection. At 100 us
+/// per read, the last read in the queue waits about 1 ms.
 pub const LOOKUPS_PER_THREAD: usize = 8;
 /// Maximum number of reads queued for or running on the blocking threads.
 pub const BLOCKING_WAITING_MAX: usize = 4096;
@@ -56,20 +57,22 @@ pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 pub const QUOTA_ALARM_MIN: Duration = Duration::from_secs(10);
 /// Garbage ratio at which blob files are rewritten. At this ratio, 2 bytes are written for each byte freed.
 pub const BLOB_GARBAGE_RATIO_MIN: f64 = 1.0 / 3.0;
-/// The ratio on a full disk, where nothing else is written and operators are waiting for space.
+/// The lower garbage ratio that applies on a full disk, where nothing else is written and operators are waiting for
+/// space.
 pub const BLOB_GARBAGE_RATIO_MIN_WHEN_FULL: f64 = 0.05;
 /// Interval between free-space checks while there is plenty of space.
 pub const SPACE_POLL_EVERY: Duration = Duration::from_millis(500);
-/// The interval when space is low. A check takes about 1 us.
+/// Interval between free-space checks when space is low. A check takes about 1 us.
 pub const SPACE_POLL_EVERY_MIN: Duration = Duration::from_millis(20);
-/// How long a disk must be full before a member writes to free space. Whatever filled it has usually finished by then.
+/// How long a disk must have been full before the member starts writes that reclaim space. The process that filled the
+/// disk has usually finished by then.
 pub const RECLAIM_SPACE_AFTER: Duration = Duration::from_millis(200);
 /// Upper bound on how fast a disk can fill: 2 GB/s.
 pub const DISK_BYTES_PER_MS_MAX: u64 = 2_000_000;
 /// Number of steps in which startup preallocates a recyclable WAL file of the size of a log memtable. Small steps keep
 /// the fsyncs of entries fast.
 pub const SPARE_WAL_STEPS: usize = 128;
-/// Pause between two steps. RocksDB notices a recyclable file within this time.
+/// Pause between two WAL preallocation steps. RocksDB notices a recyclable file within this time.
 pub const SPARE_WAL_PAUSE: Duration = Duration::from_millis(2);
 /// Preallocation stops if a step takes longer than this.
 pub const SPARE_WAL_STEP_MAX: Duration = Duration::from_millis(100);
@@ -84,11 +87,12 @@ pub const BACKUP_RETRY: Duration = Duration::from_mins(1);
 
 /// Interval at which the leader compares the members' states, with one small request to each.
 pub const STATES_COMPARED_EVERY: Duration = Duration::from_secs(10);
-/// Comparisons without a majority result before all members stop. An absent member has this long to return.
+/// Number of state comparisons in which no hash has a quorum before all members stop serving. This gives an unreachable
+/// member time to return.
 pub const INCONCLUSIVE_COMPARISONS_MAX: u32 = 3;
 /// Shortest time between two checks of all keys.
 pub const KEY_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(20);
-/// The default interval between full checks is this many times the duration of one.
+/// Ratio of the default interval between full key checks to the duration of one check.
 pub const KEY_CHECK_SLEEP_RATIO: u32 = 50;
 /// Interval at which a member checks for a CORRUPT alarm.
 pub const ALARM_POLL_EVERY: Duration = Duration::from_millis(200);
@@ -110,14 +114,14 @@ pub const QUOTA_DEFAULT_BYTES: u64 = 2 << 30;
 pub const LEARNERS_MAX: u64 = 32;
 /// Time after which a removed member exits even if no peer has confirmed its removal.
 pub const REMOVAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a member that removes itself on request waits for its other clients to disconnect. Together with the
-/// leadership transfer it leaves half of [`STOP_DRAIN`] for the commit.
+/// How long a member that removes itself on request waits for its other clients to disconnect. This wait and the
+/// leadership transfer together leave half of [`STOP_DRAIN`] for committing the removal.
 pub const LEAVE_DRAIN_MAX: Duration = Duration::from_millis(500);
 /// Maximum lag, in entries, at which a learner replaces a voter.
 pub const REPLACEMENT_LAG_MAX: u64 = 1000;
 /// How long a joining member keeps trying to reach the cluster.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between those attempts.
+/// Interval between a joining member's attempts to reach the cluster.
 pub const JOIN_RETRY_EVERY: Duration = Duration::from_secs(1);
 
 /// Minimum value of `--backup-interval`. Below it a member would do little else.
@@ -128,14 +132,15 @@ pub const BACKUPS_KEPT_MAX: u64 = 10_000;
 pub const LOG_LINES_QUEUED_MAX: usize = 4096;
 
 // Peers. The timeouts for dials, stalls and silence are minimums: see `peer/timeouts.rs`.
-/// Timeout of a TCP connect. It covers the kernel's first retransmission of the SYN, after 1 s. Later ones come at longer
-/// intervals than a new dial does.
+/// Timeout of a TCP connect. It covers the kernel's first SYN retransmission, after 1 s. Later retransmissions are so
+/// far apart that dialling again is faster.
 pub const PEER_DIAL: Duration = Duration::from_millis(1_500);
 /// Timeout of a DNS lookup, for a resolver that hangs. The C library gives up sooner by default: after 2 attempts of 5 s
 /// for each of 3 name servers. Giving up earlier would only discard a slow response and start the same lookup again.
 pub const PEER_LOOKUP_MAX: Duration = Duration::from_mins(1);
-/// Immediate redials after a stream ends, to detect that the peer's process has exited. The kernel closes its listener
-/// after its streams, so the first dial is often accepted and reset, and only the second is refused.
+/// Number of redials without backoff after a stream ends. They detect that the peer's process has exited. The kernel
+/// closes a process's listener after its streams, so the first dial is often accepted and reset, and only the second is
+/// refused.
 pub const PEER_IMMEDIATE_DIALS: u32 = 2;
 /// Backoff after the first failed dial. It prevents a busy loop when the peer refuses connections.
 pub const PEER_REDIAL_MIN: Duration = Duration::from_millis(50);
@@ -143,7 +148,8 @@ pub const PEER_REDIAL_MIN: Duration = Duration::from_millis(50);
 pub const PEER_REDIAL_MAX: Duration = Duration::from_millis(500);
 /// Backoff after a rejected handshake, which usually needs an operator to fix.
 pub const PEER_REFUSED: Duration = Duration::from_secs(2);
-/// Maximum size of a Welcome or a Pong, which are below 200 bytes. Earlier releases apply it to a Hello too.
+/// Maximum size of a Welcome or Pong message. Both are below 200 bytes in practice. Earlier releases also apply this
+/// limit to a Hello.
 pub const PEER_HANDSHAKE_BYTES_MAX: usize = 4 << 10;
 /// Maximum size of a Hello with a member table: 8 bytes for each of 16,000 members that were ever added.
 pub const PEER_HELLO_BYTES_MAX: usize = 128 << 10;
@@ -181,7 +187,8 @@ pub const PEER_STALL_SNAPSHOT: Duration = Duration::from_secs(30);
 pub const PEER_SILENCE_URGENT: Duration = Duration::from_secs(3);
 /// Timeout for a pong on the bulk lane, and for a ping on any accepted connection.
 pub const PEER_SILENCE: Duration = Duration::from_secs(10);
-/// Maximum size of one write to a peer, plus at most one frame. This bounds the buffer, not the batch.
+/// Size at which no further frames are added to one socket write to a peer. It bounds the write buffer; a larger batch
+/// takes several writes.
 pub const PEER_WRITE_BYTES: usize = 1 << 20;
 /// Maximum bytes that the Raft thread writes to a peer directly. Encoding and checksumming more would delay its work.
 pub const PEER_DIRECT_WRITE_BYTES: usize = 64 << 10;

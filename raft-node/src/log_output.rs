@@ -298,8 +298,8 @@ pub fn rfc3339(now: SystemTime) -> String {
     )
 }
 
-// Years that begin in March have their leap day at the end, so that months are found by one division (the well-known
-// days-from-civil arithmetic; eras have 146,097 days, day 0 is 1970-01-01).
+// Converts days since 1970-01-01 to (year, month, day), with the well-known civil-from-days algorithm. It treats years
+// as beginning in March, so that the leap day comes last and one division finds the month. An era has 146,097 days.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let (era, in_era) = (days / 146_097, days % 146_097);
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_can_change() {
+    fn log_level_can_change_at_runtime() {
         let captured = Captured::default();
         let (logger, lines) = start_log_to(captured.clone(), Level::Error, LogFormat::Json).unwrap();
         slog::info!(logger, "unheard");
@@ -392,13 +392,13 @@ mod tests {
         slog::debug!(logger, "heard");
         slog::crit!(logger, "last");
         lines.flush(Duration::from_secs(10));
-        let said: Vec<_> = captured
+        let logged: Vec<_> = captured
             .lines()
             .iter()
             .map(|line| (line["level"].clone(), line["msg"].clone()))
             .collect();
         assert_eq!(
-            said,
+            logged,
             [("debug".into(), "heard".into()), ("fatal".into(), "last".into())]
         );
     }
@@ -434,13 +434,13 @@ mod tests {
         assert!((0..10_000_000).any(|_| lines.flush(Duration::from_secs(10))));
         slog::info!(logger, "again");
         lines.flush(Duration::from_secs(10));
-        let said = captured.lines();
+        let logged = captured.lines();
         assert!(
-            said.iter().any(|line| line["dropped-total"].as_u64() >= Some(99)),
+            logged.iter().any(|line| line["dropped-total"].as_u64() >= Some(99)),
             "{:?}",
-            said.last()
+            logged.last()
         );
-        assert_eq!(said.last().unwrap()["msg"], "again");
+        assert_eq!(logged.last().unwrap()["msg"], "again");
     }
 
     #[test]

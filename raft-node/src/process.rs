@@ -120,8 +120,8 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         .map_err(|error| StartError::unusable("main".as_ref(), "starting its runtime", &error))?;
     let mut prepared = supervisor.extend_timeout_during(|| node::prepare(&mut config, logger))?;
     let unused = prepared.unused.take();
-    // Until now a signal exits immediately. From here on the member may be the leader and must transfer leadership
-    // first.
+    // Up to this point, a signal exits the process immediately. From here on the member may be the leader, and must
+    // transfer leadership before it exits.
     let stops = {
         let _entered = runtime.enter();
         StopSignals::listen()

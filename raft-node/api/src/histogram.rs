@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_double_and_are_inclusive() {
+    fn bucket_bounds_double_and_are_inclusive() {
         let mut histogram = Small::new();
         for duration in [
             us(0),

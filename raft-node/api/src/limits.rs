@@ -26,11 +26,11 @@ pub const WATCH_CATCH_UP_BYTES: usize = 128 << 10;
 pub const WATCH_PAGES_PER_ITERATION: usize = 128;
 /// Bytes of responses collected per iteration. A stream whose client does not read holds this plus one response.
 pub const WATCH_ITERATION_BYTES: usize = 16 << 10;
-/// Bytes that a stream copies into one HTTP/2 chunk: the largest frame that clients accept by default. An event of this
-/// size or more is sent without a copy.
+/// Maximum bytes that a stream copies into one HTTP/2 chunk. It equals the largest frame that clients accept by
+/// default. An event of this size or more is sent without a copy.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 10;
-/// The chunk size once the unsent chunks of all streams reach `WATCH_COPIED_BYTES`. Two chunks for each of 10,000
-/// clients that do not read then add 20 MB.
+/// The reduced chunk size that applies once the unsent chunks of all streams total `WATCH_COPIED_BYTES`. At this size,
+/// 10,000 clients that do not read, each holding 2 chunks, add 20 MB.
 pub const WATCH_CHUNK_BYTES_MIN: usize = 1 << 10;
 pub const WATCH_COPIED_BYTES: usize = 32 << 20;
 /// Size of the cache of encoded events, in addition to those that streams still hold. It spans many pages, because
@@ -65,11 +65,12 @@ pub const GATEWAY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 pub const WEBSOCKET_BUFFER_BYTES: usize = 4 << 10;
 /// Maximum large responses built in memory concurrently, each on a thread; see `rpc/response_budget.rs`.
 pub const LARGE_RESPONSES_CONCURRENT_MAX: usize = 4;
-/// Unsent bytes of such responses at which no further one is built.
+/// Limit on the unsent bytes of all large responses. While it is reached, no further large response is built.
 pub const LARGE_RESPONSES_UNSENT_BYTES_MAX: usize = 512 << 20;
 /// Largest range limit that needs no permit for a large response. Kubernetes requests 500 keys per page.
 pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
-/// Interval at which a waiting request checks the unsent bytes again.
+/// Interval at which a request that waits to build a large response checks whether the unsent bytes are below their
+/// limit.
 pub const UNSENT_POLL_EVERY: Duration = Duration::from_millis(20);
 /// Bytes in one message of a RangeStream: large enough to be cheap, small enough for 1,000 slow readers.
 pub const RANGE_CHUNK_BYTES: usize = 128 << 10;
@@ -111,8 +112,8 @@ pub const BLOCKING_RETRY: Duration = Duration::from_millis(10);
 pub const LEASE_TTL_MIN: i64 = 2;
 /// Leases of one keep-alive stream that are renewed in one round. 100,000 leases take 25 rounds.
 pub const LEASES_PER_RENEWAL_MAX: usize = 4096;
-/// Maximum number of undecided leases on one keep-alive stream, which then stops reading requests. They are all
-/// requested again in each round, in about 600 kB.
+/// Maximum number of leases on one keep-alive stream whose renewal must be retried (`LEASE_UNDECIDED`). At this limit
+/// the stream stops reading requests. Every renewal round retries all of them, which takes about 600 kB.
 pub const LEASES_UNDECIDED_MAX: usize = 16 * LEASES_PER_RENEWAL_MAX;
 /// Maximum lease TTL in seconds, as in etcd.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
@@ -126,7 +127,7 @@ pub const PASSWORD_CACHE_ENTRIES_MAX: usize = 10_000;
 /// Delay between closing two watch streams when authentication is enabled and their clients must log in. 1,000 streams
 /// take 5 s.
 pub const LOGIN_SPACING: Duration = Duration::from_millis(5);
-/// Number of slots in that schedule, which bounds the delay of a watch to 20 s.
+/// Number of distinct closing times, `LOGIN_SPACING` apart. This bounds the delay of a watch stream to 20 s.
 pub const LOGIN_SLOTS: usize = 4_000;
 /// Maximum entries in the cache of verified tokens. Other tokens are verified on every request.
 pub const TOKEN_CACHE_ENTRIES_MAX: usize = 100_000;
@@ -146,5 +147,5 @@ pub const USAGE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Default number of changes in one response with a key's history.
 pub const HISTORY_CHANGES: usize = 10;
-/// Bytes of changes at which a history response ends. It always has at least one change.
+/// Size at which no further changes are added to a history response. The first change is added whatever its size.
 pub const HISTORY_BYTES: usize = 1 << 20;

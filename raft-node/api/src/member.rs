@@ -64,7 +64,7 @@ impl Limits {
 /// A member's current view of the cluster's status.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterStatus {
-    /// The leader's id; 0 is none.
+    /// The leader's id, or 0 if no leader is known.
     pub leader: u64,
     /// The Raft term.
     pub term: u64,
@@ -116,7 +116,7 @@ pub trait Member: Send + Sync + 'static {
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send + 'static;
-    /// Like [`Self::blocking`] for a read of one key, which shares a thread with other queued reads.
+    /// Like [`Self::blocking`], but for a single-key read. Such reads are queued and share a thread.
     fn look_up<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -141,8 +141,8 @@ pub trait Member: Send + Sync + 'static {
     fn watchers(&self) -> &Watchers;
     /// Returns a positive lease id that is unique across calls and members.
     fn next_lease_id(&self) -> i64;
-    /// Renews leases on the leader in one round. Returns for each its granted TTL, 0 if it does not exist, or
-    /// `LEASE_UNDECIDED` if it must be requested again.
+    /// Renews a batch of leases on the leader. The result for each lease is its granted TTL, 0 if the lease does not
+    /// exist, or `LEASE_UNDECIDED` if the renewal must be retried.
     fn lease_renew(&self, ids: Vec<i64>, deadline: Instant) -> impl Future<Output = Result<Vec<i64>, Error>> + Send;
     /// Returns a lease's remaining seconds by the leader's clock, or -1 if it does not exist.
     fn lease_remaining(&self, id: i64, deadline: Instant) -> impl Future<Output = Result<i64, Error>> + Send;

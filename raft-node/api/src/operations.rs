@@ -139,9 +139,9 @@ pub struct Session<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
     caller: Caller,
-    /// `None` once the client has been told that the member is stopping.
+    /// Signals that the member is stopping. `None` once the client has been notified of that.
     shutdown: Option<StreamShutdown>,
-    /// `None` once the client has half-closed.
+    /// The client's request stream. `None` once the client has half-closed it.
     requests: Option<Streaming<OperationsRequest>>,
     in_flight: HashMap<u64, InFlight>,
     /// Total request bytes of the operations in `in_flight`.

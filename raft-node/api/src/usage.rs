@@ -105,7 +105,8 @@ impl Lists {
     }
 }
 
-/// Returns the first two components of a `/`-separated key, or the first component if it has only two.
+/// Returns the prefix under which a `/`-separated key is counted: its first two components, or only the first if the
+/// key has just two.
 fn prefix(key: &[u8]) -> &[u8] {
     let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
     let last = slashes.take(2).last();
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn full_list_keeps_heavy_hitters() {
+    fn full_usage_list_keeps_rows_with_most_operations() {
         let mut list = List::default();
         let one = &request("", b"").asked;
         for number in 0..10 * USAGE_ROWS_MAX as u64 {

@@ -17,7 +17,8 @@ use std::{
 
 use tokio::sync::Notify;
 
-/// A queue with one async consumer, which is woken separately from adding items. Its users bound its length.
+/// A queue with one async consumer. Adding an item does not wake the consumer; that is a separate call. The queue has
+/// no capacity limit, so callers must bound its length.
 pub struct WakeQueue<T> {
     items: Mutex<Vec<T>>,
     notify: Notify,
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn announcement_to_busy_consumer_is_kept() {
+    fn wake_up_is_not_lost_while_consumer_is_busy() {
         let queue = WakeQueue::default();
         queue.put(1);
         queue.announce();
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn cancelled_wait_keeps_announcement() {
+    fn wake_up_is_not_lost_when_wait_is_cancelled() {
         let queue = WakeQueue::default();
         let mut wait = Box::pin(queue.arrived());
         assert!(wait.as_mut().now_or_never().is_none());
@@ -183,7 +184,8 @@ mod tests {
         assert!(is_announced(&queue));
     }
 
-    /// Each producer waits for its item before it sends the next, so one that is left in the queue stalls it.
+    /// Each producer waits until its item is delivered before it sends the next, so a lost wake-up would stall that
+    /// producer.
     #[tokio::test]
     async fn concurrent_producers_lose_no_wake_up() {
         let queue = WakeQueue::spawn(|delivered: oneshot::Sender<()>| delivered.send(()).unwrap());

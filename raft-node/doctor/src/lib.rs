@@ -59,14 +59,14 @@ pub struct Status {
     pub term: u64,
     pub applied_index: u64,
     pub used_bytes: u64,
-    /// 0 if there is no quota.
+    /// The storage quota, or 0 if there is no quota.
     pub quota_bytes: u64,
 }
 
 /// A member's version, flags and clock offset, which should agree across members. etcd does not report them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberConfig {
-    /// Empty for releases that do not report it.
+    /// The member's Dipper version. Empty for releases that do not report it.
     pub version: String,
     pub flags: BTreeMap<String, String>,
     /// The member's clock offset from the local clock, and its uncertainty, in milliseconds.

@@ -44,8 +44,8 @@ impl Metrics {
         from.map_while(move |(name, number)| Some((name.strip_prefix(prefix)?, *number)))
     }
 
-    /// Returns a histogram's p99 since `before`, or over its lifetime if there are too few new observations. `labels`
-    /// has the form `a="b",`.
+    /// Returns the p99 of the observations that a histogram gained since the sample `before`. If there are too few of
+    /// those, uses all observations. `labels` has the form `a="b",`.
     pub fn p99(&self, before: &Self, histogram: &str, labels: &str) -> Option<P99Bounds> {
         let prefix = format!("{histogram}_bucket{{{labels}le=\"");
         let earlier: BTreeMap<_, _> = before.with_prefix(&prefix).collect();

@@ -87,20 +87,20 @@ pub fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
 
 /// Like [`resolve`], but retries for up to 30 s and logs each failure. Blocks.
 pub fn look_up(host: &str, logger: &Logger) -> io::Result<Vec<IpAddr>> {
-    let ask = || resolve(host);
+    let attempt = || resolve(host);
     let failed = |error: &io::Error| warn!(logger, "cannot resolve a host name yet"; "host" => host, "error" => %error);
-    retry(ask, failed, RESOLVE_EVERY, RESOLVE_MAX)
+    retry(attempt, failed, RESOLVE_EVERY, RESOLVE_MAX)
 }
 
 fn retry<T>(
-    ask: impl Fn() -> io::Result<T>,
+    attempt: impl Fn() -> io::Result<T>,
     failed: impl Fn(&io::Error),
     every: Duration,
     max: Duration,
 ) -> io::Result<T> {
     let began = Instant::now();
     loop {
-        match ask() {
+        match attempt() {
             Err(error) if began.elapsed() + every < max => failed(&error),
             answer => return answer,
         }
@@ -170,19 +170,19 @@ mod tests {
 
     #[test]
     fn failed_dns_lookup_is_retried() {
-        let asked = Cell::new(0);
-        let ask = || {
-            asked.set(asked.get() + 1);
-            if asked.get() < 3 {
+        let attempts = Cell::new(0);
+        let attempt = || {
+            attempts.set(attempts.get() + 1);
+            if attempts.get() < 3 {
                 Err(io::Error::other("not yet"))
             } else {
-                Ok(asked.get())
+                Ok(attempts.get())
             }
         };
         let soon = Duration::from_micros(1);
-        assert_eq!(retry(ask, |_| {}, soon, Duration::from_mins(1)).unwrap(), 3);
-        asked.set(0);
-        assert_eq!(retry(ask, |_| {}, soon, soon).unwrap_err().to_string(), "not yet");
-        assert_eq!(asked.get(), 1);
+        assert_eq!(retry(attempt, |_| {}, soon, Duration::from_mins(1)).unwrap(), 3);
+        attempts.set(0);
+        assert_eq!(retry(attempt, |_| {}, soon, soon).unwrap_err().to_string(), "not yet");
+        assert_eq!(attempts.get(), 1);
     }
 }

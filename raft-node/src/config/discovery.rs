@@ -17,14 +17,14 @@ use host::{Cause, StartError, Url, dns::Srv, initial_cluster};
 use super::Config;
 
 impl Config {
-    /// Discovers the initial members if `--discovery-srv` is set. `ask` returns the SRV records of a name, and
+    /// Discovers the initial members if `--discovery-srv` is set. `query_srv` returns the SRV records of a name, and
     /// `resolve` the addresses of a host.
     ///
     /// etcd skips a member whose host does not resolve. That would bootstrap a different cluster than intended, so it
     /// is an error here.
     pub fn discover(
         &mut self,
-        ask: impl Fn(&str) -> io::Result<Vec<Srv>>,
+        query_srv: impl Fn(&str) -> io::Result<Vec<Srv>>,
         resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>,
     ) -> Result<(), StartError> {
         let Some(discovery) = &self.discovery else {
@@ -50,7 +50,7 @@ impl Config {
             own.push((url, addresses(url)?));
         }
         let mut members: Vec<(String, Vec<Url>)> = Vec::new();
-        for url in discovery.urls("etcd-server", ask).map_err(refused)? {
+        for url in discovery.urls("etcd-server", query_srv).map_err(refused)? {
             let found = addresses(&url)?;
             let is_own =
                 |(_, addresses): &&(&Url, Vec<SocketAddr>)| addresses.iter().any(|place| found.contains(place));
@@ -97,7 +97,7 @@ mod tests {
         let Parsed::Run { mut config, .. } = parsed else {
             panic!("not a run")
         };
-        let ask = |name: &str| {
+        let query_srv = |name: &str| {
             let (_, found) = RECORDS
                 .iter()
                 .find(|(known, _)| *known == name)
@@ -114,7 +114,9 @@ mod tests {
             "b.example.com" => Ok(vec!["10.0.0.2".parse().unwrap()]),
             _ => Err(io::Error::other("unknown")),
         };
-        config.discover(ask, resolve).map_err(|refusal| refusal.to_string())?;
+        config
+            .discover(query_srv, resolve)
+            .map_err(|refusal| refusal.to_string())?;
         let urls = |urls: &[Url]| urls.iter().map(Url::to_string).collect::<Vec<_>>().join(" ");
         let mut all: Vec<_> = config
             .initial_cluster

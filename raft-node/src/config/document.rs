@@ -13,7 +13,7 @@ const DEPTH_MAX: usize = 16;
 /// A YAML value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Node {
-    /// The text as written. `is_quoted` distinguishes `"null"` from `null`.
+    /// A scalar, with its text as written. `is_quoted` distinguishes `"null"` from `null`.
     Scalar {
         text: String,
         is_quoted: bool,
@@ -228,7 +228,7 @@ mod tests {
 
     /// If aliases were copied, 10 levels of 10 aliases would expand to 10^10 nodes.
     #[test]
-    fn aliases_take_no_memory() {
+    fn yaml_aliases_share_nodes_instead_of_copying() {
         let level = |level: usize| {
             let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
             format!("a{level}: &a{level} [{aliases}]\n")

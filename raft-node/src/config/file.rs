@@ -179,8 +179,8 @@ impl Reader<'_> {
         });
     }
 
-    /// Supplies the default for `advertise-client-urls`. On the command line `--listen-client-urls` requires that flag,
-    /// but in etcd's files it is optional, and those files must work here.
+    /// Supplies the default for `advertise-client-urls`. On the command line, `--listen-client-urls` requires that
+    /// flag. etcd's configuration files may omit it, and Dipper must accept those files.
     fn advertise_as_etcd(&mut self) {
         let (listen, advertise) = ("listen-client-urls", "advertise-client-urls");
         let values = &mut self.given.values;

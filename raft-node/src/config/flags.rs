@@ -17,7 +17,8 @@ use super::{LogNote, checks, file, nearest::suggestion, values};
 #[derive(Clone, Debug)]
 pub struct Value {
     pub text: String,
-    /// `--name`, `ETCD_NAME`, `name (FILE, line 3)`, or the flag's name when the text is the default.
+    /// Where the value came from, for messages: `--name`, `ETCD_NAME`, `name (FILE, line 3)`, or just the flag's name
+    /// for a default.
     pub origin: String,
     /// Whether a flag, a variable or the configuration file set the value.
     pub given: bool,
@@ -168,8 +169,8 @@ fn command() -> Command {
         .args_override_self(true)
 }
 
-// Go's flag package takes `-name` and `--name` alike; clap would read `-name` as four short flags. A value is passed
-// on as it is, dash or not.
+// Rewrites `-name` to `--name`. Go's flag package accepts both, but clap would read `-name` as four short flags. Flag
+// values are left unchanged, even if they start with a dash.
 fn normalised(args: impl Iterator<Item = OsString>) -> Result<Vec<String>, StartError> {
     let mut out = vec!["dipper".to_owned()];
     let mut value_next = false;

@@ -14,7 +14,7 @@ enum Stage {
 struct Gate {
     name: &'static str,
     stage: Stage,
-    /// Why the gate has no effect; empty if it has one.
+    /// The reason why the gate has no effect in Dipper. Empty if the gate does have an effect.
     why: &'static str,
 }
 
@@ -45,7 +45,7 @@ pub struct Gates(Vec<(String, bool)>);
 
 /// Parses `A=true,B=false`. `AllAlpha` and `AllBeta` set all gates of a stage.
 pub fn read(text: &str) -> Result<Gates, String> {
-    let mut said = Vec::new();
+    let mut settings = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, value) = part
             .split_once('=')
@@ -56,9 +56,9 @@ pub fn read(text: &str) -> Result<Gates, String> {
             return Err(format!("unrecognized feature gate: {name}{}", suggestion(name, known)));
         }
         let is_on = switch(value.trim()).map_err(|why| format!("{name}: {why}"))?;
-        said.push((name.to_owned(), is_on));
+        settings.push((name.to_owned(), is_on));
     }
-    let gates = Gates(said);
+    let gates = Gates(settings);
     if gates.is_on("LeaseCheckpointPersist") && !gates.is_on("LeaseCheckpoint") {
         return Err(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint".to_owned(),
@@ -68,21 +68,24 @@ pub fn read(text: &str) -> Result<Gates, String> {
 }
 
 impl Gates {
-    /// Returns whether a gate is enabled: by its own setting, else by that of its stage, else by default.
+    /// Returns whether a gate is enabled. The gate's own setting takes precedence over `AllAlpha` and `AllBeta`, which
+    /// take precedence over the default.
     pub fn is_on(&self, name: &str) -> bool {
         let stage = GATES.iter().find(|gate| gate.name == name).map(|gate| gate.stage);
         let all = match stage {
             Some(Stage::Beta) => "AllBeta",
             _ => "AllAlpha",
         };
-        let said = |name: &str| {
+        let setting_of = |name: &str| {
             self.0
                 .iter()
                 .rev()
-                .find(|(said, _)| said == name)
+                .find(|(gate_name, _)| gate_name == name)
                 .map(|(_, is_on)| *is_on)
         };
-        said(name).or_else(|| said(all)).unwrap_or(stage == Some(Stage::Beta))
+        setting_of(name)
+            .or_else(|| setting_of(all))
+            .unwrap_or(stage == Some(Stage::Beta))
     }
 
     /// Returns a log note for each gate that was set but has no effect.

@@ -45,7 +45,7 @@ pub struct LogConfig {
     pub level: Level,
     pub format: LogFormat,
     pub outputs: Vec<LogOutput>,
-    /// Applies to the single file in `outputs`.
+    /// Rotation settings for the single log file in `outputs`.
     pub rotation: Option<Rotation>,
 }
 
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_go_to_streams_and_files() {
+    fn log_outputs_accept_standard_streams_and_files() {
         for (text, wanted) in [
             ("default", vec![LogOutput::Stderr]),
             ("stderr,systemd/journal", vec![LogOutput::Stderr]),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_is_counted_in_mebibytes_and_days() {
+    fn log_rotation_limits_are_parsed_as_mebibytes_and_days() {
         let read = rotation(r#"{"maxsize": 2, "maxAge": 3, "maxbackups": 4, "localtime": false, "compress": true}"#);
         let wanted = Rotation {
             file_bytes_max: 2 << 20,

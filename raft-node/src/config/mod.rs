@@ -88,7 +88,7 @@ pub struct Config {
     pub flags: BTreeMap<&'static str, String>,
     pub name: String,
     pub data_dir: PathBuf,
-    /// With `None`, the WAL is in the data directory.
+    /// The directory of the Raft log. With `None`, the log is in the data directory.
     pub wal_dir: Option<PathBuf>,
     pub listen_peer_urls: Vec<ListenUrl>,
     pub listen_client_urls: Vec<ListenUrl>,
@@ -102,7 +102,7 @@ pub struct Config {
     pub advertise_client_urls: Vec<Url>,
     /// The DNS domain from which the initial members are discovered.
     pub discovery: Option<Discovery>,
-    /// Sorted by id; this member is among them.
+    /// The members of `--initial-cluster`, including this member, sorted by id.
     pub initial_cluster: Vec<InitialMember>,
     pub initial_cluster_state: ClusterState,
     pub initial_cluster_token: String,
@@ -121,15 +121,15 @@ pub struct Config {
     /// Interval and timeout of pings to idle clients. `None` disables them.
     pub grpc_keepalive: Option<(Duration, Duration)>,
     pub ports: Ports,
-    /// `None` disables the quota.
+    /// The storage quota. `None` disables it.
     pub quota_backend_bytes: Option<u64>,
-    /// `None` disables automatic compaction.
+    /// How much history automatic compaction keeps. `None` disables automatic compaction.
     pub auto_compaction: Option<Retention>,
     pub watch_progress_notify_interval: Duration,
     /// Interval between integrity checks. With `None`, it adapts to keep their CPU cost low.
     pub corrupt_check_time: Option<Duration>,
     pub initial_corrupt_check: bool,
-    /// `None` disables scheduled backups.
+    /// The schedule of automatic backups. `None` disables them.
     pub backups: Option<Schedule>,
     /// The continuous archive and its retention. A retention of `None` is unlimited.
     pub archive: Option<(Archive, Option<Duration>)>,
@@ -143,7 +143,7 @@ pub struct Config {
     /// Whether each gRPC method gets histograms.
     pub extensive_metrics: bool,
     pub slow: Slow,
-    /// `None` disables tracing.
+    /// The settings for distributed tracing. `None` disables tracing.
     pub tracing: Option<tracing::Settings>,
     pub log: LogConfig,
 }

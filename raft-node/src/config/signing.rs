@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_read_as_etcd_spells_them() {
+    fn auth_token_options_are_parsed_in_etcd_syntax() {
         assert_eq!(signing("simple"), Ok(Signing::Simple));
         let read = signing("jwt,pub-key=/a.pub,priv-key=/a.key,sign-method=ES256,ttl=10m").unwrap();
         let wanted = Signing::Jwt {

@@ -32,7 +32,8 @@ pub enum Effect {
     Read,
     /// The flag is only logged, because every value gives the same result.
     Nothing,
-    /// The default or an empty value is logged. Any other is rejected, because the requested behaviour is unsupported.
+    /// The feature is unsupported. Setting the flag to its default or to an empty value is only logged; any other value
+    /// is an error.
     Refused,
 }
 
@@ -40,9 +41,9 @@ pub enum Effect {
 #[derive(Debug)]
 pub struct Flag {
     pub name: &'static str,
-    /// Its names in older etcd releases.
+    /// The flag's names in older etcd releases.
     pub older: &'static [&'static str],
-    /// Dipper's default for [`Effect::Read`], otherwise etcd's.
+    /// The default value: Dipper's for a flag with [`Effect::Read`], and etcd's for any other flag.
     pub default: &'static str,
     /// The help text, or the reason why the flag has no effect.
     pub about: &'static str,
@@ -63,7 +64,7 @@ pub enum Kind {
 impl Flag {
     /// Returns the type of the flag's value.
     pub fn kind(&self) -> Kind {
-        // A number without a unit counts hours or revisions.
+        // The retention is not a plain duration: a number without a unit counts hours or revisions.
         let is_retention = self.name == "auto-compaction-retention";
         if self.is_switch() {
             Kind::Switch
@@ -81,7 +82,8 @@ impl Flag {
         ["true", "false"].contains(&self.default)
     }
 
-    /// Returns whether repeated occurrences add up. Of every other flag, lists included, etcd keeps only the last.
+    /// Returns whether the values of a repeated flag are combined. For all other flags, even lists, etcd keeps only the
+    /// last value.
     pub fn accumulates(&self) -> bool {
         self.name == "feature-gates"
     }

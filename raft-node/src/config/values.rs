@@ -81,15 +81,14 @@ impl fmt::Display for Retention {
     }
 }
 
-/// Reads `--auto-compaction-retention` where it counts revisions; zero switches compaction off.
+/// Parses `--auto-compaction-retention` as a number of revisions. Zero disables compaction.
 pub fn revisions(text: &str, interval: Duration) -> Result<Option<Retention>, String> {
     let count = text.parse::<i64>().ok().filter(|count| *count >= 0);
     let count = count.ok_or("a number of revisions is needed")?;
     Ok((count > 0).then_some(Retention::Revisions { count, interval }))
 }
 
-/// Reads `--auto-compaction-retention` where it is a time: without a unit the number counts hours; zero switches
-/// compaction off.
+/// Parses `--auto-compaction-retention` as a duration. A number without a unit means hours. Zero disables compaction.
 pub fn retention(text: &str) -> Result<Option<Retention>, String> {
     let retention = match text.parse::<u64>() {
         Ok(hours) => Duration::from_secs(hours.checked_mul(3600).ok_or("value out of range")?),
@@ -115,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_as_go_reads_them() {
+    fn durations_are_parsed_in_go_syntax() {
         let cases = [
             ("10m", 600_000),
             ("1h30m", 5_400_000),

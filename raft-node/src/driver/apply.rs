@@ -66,7 +66,7 @@ use crate::limits;
 
 /// The parts of an installed state that the Raft thread needs.
 pub struct Installed {
-    /// (id, TTL).
+    /// The id and TTL of each lease.
     pub leases: Vec<(i64, i64)>,
     pub members: Arc<Membership>,
 }
@@ -123,9 +123,9 @@ pub struct ApplyThread {
 enum Checkpoint {
     /// No checkpoint is requested.
     Unwanted,
-    /// Requested in this directory, to start no earlier than this time.
+    /// A checkpoint is requested in the given directory, and must not start before the given time.
     Wanted(PathBuf, Instant),
-    /// In progress on the flush thread since this time.
+    /// The flush thread has been making a checkpoint in the given directory since the given time.
     InProgress(PathBuf, Instant),
 }
 
@@ -353,7 +353,7 @@ impl ApplyThread {
     fn sweep(&mut self) {
         let before = self.store.view();
         while self.inbox.is_empty() && self.store.sweep() {
-            // Their space is freed only by a flush, so schedule one.
+            // The deleted records free their disk space only after a flush, so schedule a flush.
             self.burst_bytes = self.burst_bytes.max(limits::SETTLE_BYTES);
         }
         let after = self.store.view();

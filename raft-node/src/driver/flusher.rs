@@ -62,7 +62,7 @@ enum Task<E> {
     /// Flush, and make a checkpoint in this directory.
     Checkpoint(Flush<E>, E, PathBuf),
     Remove(PathBuf),
-    /// Close a replaced state, unless a reader still holds it. Closing takes as long as a flush.
+    /// Close the engine of a replaced state, unless a reader still holds it. Closing takes as long as a flush.
     Supersede(E, PathBuf),
     Stop,
 }
@@ -294,7 +294,8 @@ mod tests {
 
     use super::*;
 
-    /// An engine whose flushes, and checkpoints after copying their records, block while the test holds a mutex.
+    /// An engine that blocks while the test holds a mutex: during each flush, and during each checkpoint after the
+    /// records are copied.
     #[derive(Clone, Default)]
     struct Gated {
         inner: MemoryEngine,

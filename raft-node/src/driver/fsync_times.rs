@@ -36,7 +36,7 @@ impl FsyncTimes {
     /// Returns the start and end of the write that contained an entry.
     pub fn of(&self, index: u64) -> Option<(Instant, Instant)> {
         let fsyncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // If older writes were evicted, the entry may precede the oldest one kept.
+        // If older writes were evicted, the entry may belong to one of them rather than to the oldest write kept.
         let at = fsyncs.iter().position(|sync| sync.last_index >= index)?;
         let is_known = at > 0 || fsyncs.len() < KEPT_MAX;
         is_known.then(|| (fsyncs[at].began, fsyncs[at].ended))

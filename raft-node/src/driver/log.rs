@@ -147,8 +147,8 @@ impl<L: Log> LogWriter<L> {
         if let Some(write) = following {
             self.log.write(&[write]);
         }
-        // These counters live outside `Status` because only the Raft thread stores that. Update them before notifying
-        // it: it publishes them immediately, and then not again for 1 s.
+        // These counters live outside `Status` because only the Raft thread writes `Status`. Update them before
+        // notifying the Raft thread, which publishes them immediately and then not again for 1 s.
         self.published.installing.store(0, Ordering::Relaxed);
         self.published.installed.fetch_add(1, Ordering::Relaxed);
         let installed = Input::Installed {

@@ -83,11 +83,11 @@ pub struct Published {
     pub watchers: Watchers,
     /// Whether a disk is low on space, so that work which frees space should run now.
     pub is_short_of_space: AtomicBool,
-    /// See [`host::disks::owed_bytes`].
+    /// Disk space that the state will need even without new writes. See [`host::disks::owed_bytes`].
     pub owed_bytes: AtomicU64,
     /// The reason why this member must stop, if any.
     pub fatal: watch::Sender<Option<host::FatalError>>,
-    /// Set when this member learns of its removal, to a text that says how it learned.
+    /// Set when this member learns that it has been removed. The text names the source of that information.
     pub removed: watch::Sender<Option<String>>,
     /// The member table that Raft currently uses.
     pub members: watch::Sender<Arc<Membership>>,
@@ -181,7 +181,7 @@ pub struct DriverParts<L: Log> {
     pub logger: Logger,
 }
 
-/// See [`DriverParts::slow`].
+/// The durations above which an apply or a request is logged as slow.
 #[derive(Clone, Copy, Debug)]
 pub struct Slow {
     pub apply: Duration,

@@ -179,7 +179,8 @@ impl<R: LogReader> RaftLoop<R> {
         }
         let leadership = (raft.leader, raft.term, raft.role, raft.serving);
         let previous = (self.last.leader, self.last.term, self.last.role, self.last.serving);
-        // Other threads' counters may be up to 1 s stale, and Raft's own fields one tick. Role changes are not delayed.
+        // Published counters of other threads may be up to 1 s stale, and Raft's own fields up to one tick. Role
+        // changes are published immediately.
         let now = self.clock.elapsed();
         let age = now.saturating_sub(self.published_at);
         if leadership == previous && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
@@ -257,9 +258,9 @@ impl<R: LogReader> RaftLoop<R> {
     }
 }
 
-/// Returns whether waking the apply thread can wait for the next iteration, which acknowledges the pending write to the
-/// leader. A woken thread may preempt this one, so it is woken immediately only if clients wait or nothing is being
-/// written.
+/// Returns whether waking the apply thread can be deferred to the next iteration. That is the case if a log write is in
+/// progress and no client waits for these entries. The woken thread could preempt this thread, and so delay
+/// acknowledging the write to the leader.
 fn can_wait<W>(committed: &[Committed<W>], is_writing: bool) -> bool {
     is_writing && committed.iter().all(|entry| entry.waiters.is_empty())
 }
@@ -279,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn awaited_entries_wake_apply_immediately() {
+    fn entries_with_waiting_clients_wake_apply_thread_immediately() {
         let entries = |waiters: &[Vec<(usize, ())>]| {
             let committed = waiters.iter().map(|waiters| Committed {
                 entry: LogEntry::default(),

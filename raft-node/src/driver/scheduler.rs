@@ -69,7 +69,7 @@ pub trait Writer {
 /// FIFO queue of log tasks.
 #[derive(Default)]
 pub struct LogQueue {
-    // Bounded by the replica: it limits what is not yet persisted.
+    // The queued tasks. Their number is bounded because the replica limits unpersisted entries.
     tasks: Mutex<Vec<LogTask>>,
     log_thread: OnceLock<Thread>,
 }
@@ -138,7 +138,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
         self.queue.wake_log_thread();
     }
 
-    /// Writes the queued entries, or wakes the log thread if that should write them.
+    /// Writes the queued entries on this thread, or wakes the log thread if the tasks are meant for it.
     fn write_queued(&self) {
         loop {
             let mut writer = {

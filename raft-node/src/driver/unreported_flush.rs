@@ -15,7 +15,7 @@ pub struct UnreportedFlush {
 }
 
 impl UnreportedFlush {
-    /// Takes the flush, unless a recent checkpoint still needs the log.
+    /// Returns and clears the unreported flush. Returns `None` while a recent checkpoint still needs the log.
     pub fn take(&mut self, now: Instant) -> Option<EntryId> {
         let is_held = |made_at: Instant| now.saturating_duration_since(made_at) < limits::CHECKPOINT_LEAVES_WITHIN;
         if self.made_at.is_some_and(is_held) {

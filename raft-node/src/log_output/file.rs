@@ -77,7 +77,8 @@ impl LogFile {
         let mut files = self.rotated_files()?;
         // The names contain the time, so this sorts by age.
         files.sort();
-        // Names that sort after the newest file date from before the clock was set back.
+        // Files whose names sort after the newest file were rotated before the clock was set back, so treat them as the
+        // oldest.
         let up_to_newest = files.partition_point(|file| file <= newest || file.with_extension("") == newest);
         files.rotate_left(up_to_newest);
         let too_many = files.len().saturating_sub(rotation.files_max.unwrap_or(usize::MAX));

@@ -55,15 +55,15 @@ pub fn force(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger
         .map(|id| id.to_string())
         .collect();
     let (applied, revision) = (store.applied(), store.view().revision());
-    let said = format!(
+    let warning = format!(
         "forcing a one-member cluster (--force-new-cluster): this member has all writes up to revision {revision} \
          (entry {}, term {}). Any later writes that other members acknowledged are lost. Removed: {}",
         applied.index,
         applied.term,
         others.join(", ")
     );
-    eprintln!("dipper: {said}");
-    warn!(logger, "{}", said);
+    eprintln!("dipper: {warning}");
+    warn!(logger, "{}", warning);
     store.keep_only(data_dir.member.0);
     data_dir.record_forced(true)
 }

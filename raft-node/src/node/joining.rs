@@ -24,16 +24,16 @@ use super::{Node, others::fan_out};
 use crate::{
     config::{Config, are_same_addresses, resolve},
     limits,
-    peer::{Page, PeerUrls, ask_within},
+    peer::{Page, PeerUrls, http_get_within},
 };
 
 /// The cluster as a peer describes it.
 #[derive(Debug)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// The member that has this one's peer URLs.
+    /// The id of the listed member whose peer URLs match this process's.
     pub own: MemberId,
-    /// Whether that member has published client URLs, which it does the first time it serves.
+    /// Whether the member `own` has published its client URLs, which a member does the first time it serves.
     pub is_started: bool,
     pub others: Vec<PeerUrls>,
 }
@@ -46,14 +46,15 @@ impl Cluster {
         }
     }
 
-    /// Returns whether an unused directory should give up its identity for this one. A lagging peer may still list the
-    /// member that this one replaces, so another member of the same cluster counts only if it has never started.
+    /// Returns whether the identity that the cluster reports should replace the identity in an unused data directory.
+    /// Within the same cluster, that requires a different member id that has never started, because a lagging peer may
+    /// still list the old member that is being replaced.
     pub(super) fn supersedes(&self, unused: &DataDir) -> bool {
         self.id != unused.cluster || (self.own != unused.member && !self.is_started)
     }
 }
 
-/// The reason why no peer told this member its identity.
+/// The reason why this member could not learn its identity from any peer.
 #[derive(Debug)]
 pub struct NotFound {
     why: String,
@@ -89,7 +90,7 @@ impl JoinUrls {
     }
 
     /// Queries all peers concurrently and returns the first response that lists this member.
-    pub fn ask(&self) -> Result<Cluster, NotFound> {
+    pub fn query_peers(&self) -> Result<Cluster, NotFound> {
         let (mut failures, mut is_unlisted) = (Vec::new(), false);
         for (url, page) in request_members(&self.others, self.tls.as_ref()) {
             is_unlisted |= page.is_ok();
@@ -103,11 +104,11 @@ impl JoinUrls {
         Err(NotFound { why, is_unlisted })
     }
 
-    /// Repeats [`Self::ask`] for [`limits::JOIN_TIMEOUT`]. A request in flight is never cut short.
-    fn ask_with_retries(&self, logger: &Logger) -> Result<Cluster, NotFound> {
+    /// Retries [`Self::query_peers`] for [`limits::JOIN_TIMEOUT`]. A request in flight is never cut short.
+    fn query_with_retries(&self, logger: &Logger) -> Result<Cluster, NotFound> {
         let began = Instant::now();
         loop {
-            match self.ask() {
+            match self.query_peers() {
                 Ok(cluster) => {
                     info!(logger, "joining a cluster"; "cluster" => %cluster.id, "member" => %cluster.own);
                     return Ok(cluster);
@@ -141,7 +142,7 @@ pub(super) fn request_members(
 ) -> mpsc::IntoIter<(String, Result<Page, String>)> {
     let (tls, timeouts) = (tls.cloned(), (STARTUP_REQUEST_TIMEOUT, STARTUP_REQUEST_TIMEOUT));
     fan_out(urls.to_vec(), move |url| {
-        ask_within(url, "/members", tls.as_ref(), timeouts)
+        http_get_within(url, "/members", tls.as_ref(), timeouts)
     })
 }
 
@@ -153,7 +154,7 @@ pub fn find(config: &Config, tls: Option<&Arc<Tls>>, logger: &Logger) -> Result<
          'dipperctl member add' or 'member replace'";
         return Err(StartError::new(Cause::Joining, text));
     }
-    urls.ask_with_retries(logger).map_err(NotFound::into_refusal)
+    urls.query_with_retries(logger).map_err(NotFound::into_refusal)
 }
 
 /// Like [`find`], but returns `None` if no peer responds.
@@ -166,7 +167,7 @@ pub(super) fn find_if_reachable(
     if urls.others.is_empty() {
         return Ok(None);
     }
-    match urls.ask_with_retries(logger) {
+    match urls.query_with_retries(logger) {
         Ok(cluster) => Ok(Some(cluster)),
         Err(failure) if failure.is_unlisted => Err(failure.into_refusal()),
         Err(_) => Ok(None),
@@ -175,8 +176,8 @@ pub(super) fn find_if_reachable(
 
 fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<Cluster, String> {
     let mut members = listed(&page.body).ok_or("its member list is malformed")?;
-    // A replacement, which is a learner that has not started, may have the URLs of the member that it replaces. Trying
-    // it first also avoids resolving the other members' host names.
+    // Try learners that have not started first. Such a learner may be a replacement that reuses the URLs of the member
+    // it replaces. This order also avoids resolving the other members' host names.
     members.sort_by_key(|member| (member.is_started, !member.is_learner));
     let mut unknown = String::new();
     let is_own = |member: &&Listed| {
@@ -232,8 +233,8 @@ fn listed(body: &str) -> Option<Vec<Listed>> {
 pub async fn follow(node: Arc<Node>, urls: JoinUrls) {
     while node.published.members.borrow().members.is_empty() {
         tokio::time::sleep(limits::JOIN_RETRY_EVERY).await;
-        let asked = urls.clone();
-        let answer = tokio::task::spawn_blocking(move || asked.ask()).await;
+        let urls_copy = urls.clone();
+        let answer = tokio::task::spawn_blocking(move || urls_copy.query_peers()).await;
         // The first snapshot may have come meanwhile.
         if let Ok(Ok(cluster)) = answer
             && node.published.members.borrow().members.is_empty()
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_is_preferred_without_dns_lookups() {
+    fn joining_member_matches_replacement_learner_without_dns_lookups() {
         let body = r#"[{"id":1,"peerURLs":["http://a:1"],"clientURLs":["http://a:2"]},
             {"id":2,"peerURLs":["http://b:1"],"clientURLs":[]},
             {"id":3,"peerURLs":["http://b:1"],"clientURLs":[],"isLearner":true}]"#;

@@ -76,7 +76,7 @@ impl HealthSource for Source {
     }
 
     fn metrics(&self) -> MetricsSnapshot {
-        self.0.facts()
+        self.0.metrics_snapshot()
     }
 }
 
@@ -95,7 +95,7 @@ impl Node {
     }
 
     /// Collects the values of the member's metrics.
-    pub fn facts(&self) -> MetricsSnapshot {
+    pub fn metrics_snapshot(&self) -> MetricsSnapshot {
         let view = self.latest();
         let stats = self.peers.stats();
         let peers = stats.peers.into_iter().map(|(id, counts)| PeerMetrics {

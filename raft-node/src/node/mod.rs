@@ -91,7 +91,7 @@ pub struct Node {
     blocking_permits: Arc<Semaphore>,
     lookups: Lookups,
     peers: Arc<PeerNet>,
-    looks: StatusSamples,
+    status_samples: StatusSamples,
     lookers: UsageSubscribers,
     /// Set once the server is running.
     traffic: ArcSwapOption<Traffic>,
@@ -128,9 +128,9 @@ impl Node {
         deadline: tokio::time::Instant,
         input: impl FnOnce(Waiter, Time) -> Input<Waiter>,
     ) -> Result<Outcome, Error> {
-        // Accept requests even while stopping. The client may have sent this one before it saw the connection close,
-        // and could not know the outcome of a rejected write. Streams and new connections are closed, and the drain
-        // timeout bounds the rest.
+        // Accept requests even while stopping. The client may have sent this request before it saw the connection
+        // close, and could not know the outcome of a rejected write. Shutdown still completes: streams and new
+        // connections are closed, and the remaining requests are limited by the drain timeout.
         let (reply, outcome) = Waiter::new();
         let input = input(reply, self.time(deadline));
         // The runtime wakes the Raft thread when it parks, so a batch of requests costs one wakeup.
@@ -206,8 +206,8 @@ impl Running {
         self.end(logger, false).await;
     }
 
-    /// Like [`Self::stop`], but leaves the cluster after draining its clients. That takes until the other members can
-    /// continue without this one.
+    /// Like [`Self::stop`], but also leaves the cluster after draining the clients. Returns once the other members can
+    /// continue without this member.
     pub async fn leave(self, logger: &Logger) {
         info!(logger, "this member was dismissed: it leaves the cluster");
         self.end(logger, true).await;
@@ -215,17 +215,17 @@ impl Running {
 
     async fn end(self, logger: &Logger, leaves: bool) {
         info!(logger, "stopping: no new connections are taken");
-        let give_up = tokio::time::Instant::now() + limits::STOP_DRAIN;
+        let drain_deadline = tokio::time::Instant::now() + limits::STOP_DRAIN;
         let is_former_leader = self.node.transfer_leadership(logger).await;
         let late_forwards = Instant::now() + limits::LATE_FORWARDS;
         self.node.stopping.send_replace(true);
         let inbox = Arc::clone(&self.node.inbox);
         self.background.spawn(async move {
-            tokio::time::sleep_until(give_up).await;
+            tokio::time::sleep_until(drain_deadline).await;
             inbox.push(Input::GiveUp, Unbounded, Wake::Now(Urgent));
         });
         let finish = move || {
-            self.server.stop((give_up + limits::RESPONSE_GRACE).into_std());
+            self.server.stop((drain_deadline + limits::RESPONSE_GRACE).into_std());
             if leaves {
                 self.background.block_on(self.node.remove_itself());
             }

@@ -73,8 +73,9 @@ impl Storage {
         self.data_dir.if_unused(self.log.recovered(), &self.store)
     }
 
-    /// Looks this member up in the cluster again if an earlier start ended before it took part. The member may have
-    /// been removed and added again since, in which case an unused directory takes the new identity.
+    /// Queries the cluster for this member's identity again if an earlier start ended before the member took part in
+    /// the cluster. The member may have been removed and added again since. In that case an unused data directory takes
+    /// the new identity.
     pub(super) fn rejoin(
         self,
         config: &mut Config,
@@ -90,7 +91,8 @@ impl Storage {
         let cluster = if self.store.is_empty() {
             Some(joining::find(config, tls, logger)?)
         } else {
-            // These may be the initial members before their first election. One of them has to start.
+            // Do not require a response. The peers may be initial members that are all still starting, and would wait
+            // for each other.
             joining::find_if_reachable(config, tls, logger)?
         };
         match (unused, cluster) {
@@ -223,7 +225,8 @@ fn open_files(
     Ok((log, state_directory))
 }
 
-/// Rejects flags that belong to another member of the same cluster. Otherwise the data directory decides the identity.
+/// Fails if the flags describe a different member of the same cluster. In all other cases, the identity in the data
+/// directory takes precedence over the flags.
 fn check_flags(config: &Config, dir: &DataDir, known: &Membership, logger: &Logger) -> Result<(), StartError> {
     let flags = config.member_id();
     if flags != dir.member && known.members.iter().any(|member| member.id == flags.0) {

@@ -10,7 +10,7 @@ use api::tls::Tls;
 use proto::node::Member;
 
 use super::Node;
-use crate::peer::ask;
+use crate::peer::http_get;
 
 /// A peer to send requests to.
 pub struct Peer<'a> {
@@ -24,7 +24,7 @@ impl Peer<'_> {
     pub fn page(&self, path: &str) -> Result<String, String> {
         let mut why = "it has no peer URLs".to_owned();
         for url in &self.member.peer_urls {
-            match ask(url, path, self.tls, self.election_timeout) {
+            match http_get(url, path, self.tls, self.election_timeout) {
                 Ok(page) => return Ok(page.body),
                 Err(error) => why = error,
             }
@@ -74,7 +74,8 @@ pub(super) fn fan_out<Target: Clone + Send + 'static, T: Send + 'static>(
             let result = request(&target);
             drop(results.send((target, result)));
         };
-        // Without a thread the request runs here: skipping it would report a live peer as unreachable.
+        // If no thread can be spawned, run the request on this thread. Skipping it would report a live peer as
+        // unreachable.
         let thread = thread::Builder::new().name("ask".to_owned());
         if thread.spawn(run.clone()).is_err() {
             run();

@@ -56,7 +56,7 @@ use crate::{
 struct Listeners {
     peer: Vec<Listener>,
     client: Vec<Listener>,
-    /// Served in the same way as `client`.
+    /// Listeners for the HTTP endpoints. They are served in the same way as `client`.
     client_http: Vec<Listener>,
     client_sockets: Vec<Listener<UnixListener>>,
     pages: Vec<Listener>,
@@ -103,12 +103,12 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
         cluster_id: data_dir.cluster.0,
         member_id: data_dir.member.0,
     };
-    let said = if data_dir.is_new {
+    let message = if data_dir.is_new {
         "starting for the first time"
     } else {
         "restarting: the initial cluster flags are ignored"
     };
-    info!(logger, "{}", said; "member" => %data_dir.member, "cluster" => %data_dir.cluster);
+    info!(logger, "{}", message; "member" => %data_dir.member, "cluster" => %data_dir.cluster);
     let opened = open(config, storage, joined, peers, logger)?;
     Ok(Prepared {
         identity,
@@ -264,8 +264,8 @@ impl Core {
         };
         let (format, state_root) = (data_dir.format.clone(), data_dir.kv.clone());
         let node_slot = Arc::new(NodeSlot::new());
-        let told = (Arc::clone(&published), Arc::clone(&node_slot));
-        let mut peer_config = peer_config(config, others, identity, data_dir, &state_directory, listeners, told);
+        let pages = (Arc::clone(&published), Arc::clone(&node_slot));
+        let mut peer_config = peer_config(config, others, identity, data_dir, &state_directory, listeners, pages);
         peer_config.tls.clone_from(&certificates.peers);
         let peers = PeerNet::start(peer_config, logger.clone(), sink).map_err(|why| unusable("peer streams", &why))?;
         let peers = Arc::new(peers);
@@ -325,7 +325,7 @@ impl Core {
             blocking_permits: Arc::new(Semaphore::new(limits::BLOCKING_WAITING_MAX)),
             lookups: Lookups::new(background.handle().clone()),
             peers: Arc::clone(&self.peers),
-            looks: StatusSamples::default(),
+            status_samples: StatusSamples::default(),
             lookers: UsageSubscribers::default(),
             traffic: ArcSwapOption::empty(),
             counters: Arc::new(RpcCounters::new(CallObservers {
@@ -414,7 +414,8 @@ fn peer_config(
         table,
         election_timeout: config.election_timeout,
         known: Box::new(StoredIncarnations(data_dir.peers)),
-        // Not this member's `max_request_bytes`: a peer may accept larger requests, and every entry must replicate.
+        // Do not derive this from the local `max_request_bytes`: a peer may accept larger requests, and every entry
+        // must replicate.
         frame_bytes_max: limits::PEER_FRAME_BYTES_MAX + limits::REQUEST_BYTES_MAX as usize,
         urgent_bytes_max: limits::PEER_URGENT_BYTES_MAX,
         bulk_bytes_max: limits::PEER_BULK_BYTES_MAX,

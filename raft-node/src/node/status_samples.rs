@@ -40,14 +40,14 @@ impl StatusSamples {
             let known = look.cluster.members.iter().find(|known| known.id == member)?;
             known.report.as_ref().ok()
         });
-        first.map(|told| told.now.clone()).unwrap_or_default()
+        first.map(|member_report| member_report.now.clone()).unwrap_or_default()
     }
 }
 
 impl Node {
     /// Returns the status of all members, now and a few seconds ago. Concurrent callers share one sample.
     pub async fn cluster_sample(&self) -> Arc<Cluster> {
-        let mut samples = self.looks.0.lock().await;
+        let mut samples = self.status_samples.0.lock().await;
         if let Some(last) = samples
             .back()
             .filter(|last| last.at.elapsed() < limits::STATUS_SAMPLE_EVERY)
@@ -77,11 +77,11 @@ impl Node {
     async fn sample_all(&self, samples: &VecDeque<Sample>) -> Sample {
         let (view, at) = (self.latest(), Instant::now());
         let own = read(&self.status_page(), unix_ms());
-        let mut told = self.request_from_peers(sample_peer).await;
-        told.insert(self.identity.member_id, own);
+        let mut reports = self.request_from_peers(sample_peer).await;
+        reports.insert(self.identity.member_id, own);
         let described = |member: Member| {
-            let told = told.remove(&member.id);
-            let told = told.unwrap_or_else(|| Err("this member is shutting down".to_owned()));
+            let member_report = reports.remove(&member.id);
+            let member_report = member_report.unwrap_or_else(|| Err("this member is shutting down".to_owned()));
             doctor::Member {
                 id: member.id,
                 has_started: !member.name.is_empty(),
@@ -92,9 +92,9 @@ impl Node {
                 },
                 is_learner: member.is_learner,
                 endpoint: member.client_urls.into_iter().next().unwrap_or_default(),
-                report: told.map(|told| MemberReport {
+                report: member_report.map(|member_report| MemberReport {
                     before: StatusSamples::before(samples, member.id),
-                    ..told
+                    ..member_report
                 }),
             }
         };
@@ -114,16 +114,16 @@ impl Node {
 
     /// Returns this member's status page.
     pub fn status_page(&self) -> String {
-        let facts = self.facts();
+        let snapshot = self.metrics_snapshot();
         let status = Status {
-            leader: facts.status.raft.leader,
-            term: facts.status.raft.term,
-            applied_index: facts.status.raft.applied,
-            used_bytes: facts.store.live_bytes,
-            quota_bytes: facts.quota_bytes.unwrap_or_default(),
+            leader: snapshot.status.raft.leader,
+            term: snapshot.status.raft.term,
+            applied_index: snapshot.status.raft.applied,
+            used_bytes: snapshot.store.live_bytes,
+            quota_bytes: snapshot.quota_bytes.unwrap_or_default(),
         };
         let mut metrics = exposition::Page::default();
-        render(&mut metrics, &facts, &Process::this());
+        render(&mut metrics, &snapshot, &Process::this());
         doctor::StatusReport {
             status,
             metrics: &metrics.into_text(),

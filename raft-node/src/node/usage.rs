@@ -42,30 +42,33 @@ impl UsageSubscribers {
     }
 }
 
-/// Returns the report for the subscriber that `path` names. Subscribers beyond the limit get none, and see only their
-/// own member's usage.
+/// Returns the usage report for the subscriber that `path` names. Returns `None` if there are too many subscribers;
+/// such a subscriber sees only its own member's usage.
 pub fn page(node: &Node, view: &View, path: &str) -> Option<String> {
     let (member, rest) = path.strip_prefix(PAGE)?.split_once('/')?;
-    let (looker, order) = rest.split_once('/')?;
-    let asks = (u64::from_str_radix(member, 16).ok()?, looker.parse().ok()?);
+    let (subscriber, order) = rest.split_once('/')?;
+    let subscriber_id = (u64::from_str_radix(member, 16).ok()?, subscriber.parse().ok()?);
     let order = Order::try_from(order.parse::<i32>().ok()?).ok()?;
-    view.membership().members.iter().find(|member| member.id == asks.0)?;
-    let mut lookers = node.lookers.all();
-    if lookers.len() >= limits::USAGE_SUBSCRIBERS_MAX && !lookers.contains_key(&asks) {
+    view.membership()
+        .members
+        .iter()
+        .find(|member| member.id == subscriber_id.0)?;
+    let mut subscribers = node.subscribers.all();
+    if subscribers.len() >= limits::USAGE_SUBSCRIBERS_MAX && !subscribers.contains_key(&subscriber_id) {
         return None;
     }
     let now = Instant::now();
-    let (looker, since) = lookers.entry(asks).or_insert_with(|| {
+    let (subscription, since) = subscribers.entry(subscriber_id).or_insert_with(|| {
         (
             Subscription::new(Arc::clone(node.counters.usage()), TopRequest::default()),
             now,
         )
     });
     let micros = (now - std::mem::replace(since, now)).as_micros() as u64;
-    let lists = looker.take();
-    drop(lookers);
-    let told = usage::report(lists, &node.published.watchers, micros, (USAGE_PEER_ROWS, order));
-    Some(STANDARD.encode(told.encode_to_vec()))
+    let lists = subscription.take();
+    drop(subscribers);
+    let report = usage::report(lists, &node.published.watchers, micros, (USAGE_PEER_ROWS, order));
+    Some(STANDARD.encode(report.encode_to_vec()))
 }
 
 fn read(page: &str) -> Result<TopResponse, String> {
@@ -74,11 +77,11 @@ fn read(page: &str) -> Result<TopResponse, String> {
 }
 
 impl Node {
-    /// Returns the peers' counts for subscriber `looker` since the last request. Skips unreachable peers, which the
-    /// overview shows.
-    pub async fn request_peer_usage(&self, looker: u64, order: Order) -> Vec<TopResponse> {
-        let path = format!("{PAGE}{:x}/{looker}/{}", self.identity.member_id, order as i32);
-        let told = self.request_from_peers(move |other| read(&other.page(&path)?)).await;
-        told.into_values().filter_map(Result::ok).collect()
+    /// Returns the usage that the peers have counted for `subscriber` since the last request. Skips unreachable peers,
+    /// because the overview reports those.
+    pub async fn request_peer_usage(&self, subscriber: u64, order: Order) -> Vec<TopResponse> {
+        let path = format!("{PAGE}{:x}/{subscriber}/{}", self.identity.member_id, order as i32);
+        let peer_reports = self.request_from_peers(move |other| read(&other.page(&path)?)).await;
+        peer_reports.into_values().filter_map(Result::ok).collect()
     }
 }

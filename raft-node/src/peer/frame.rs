@@ -113,7 +113,8 @@ pub async fn read<M: Message + Default>(
 
 /// Reads more bytes into `buffer` and returns their number.
 pub async fn fill(stream: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut) -> Result<usize, FrameError> {
-    // Retained entries pin the whole buffer that they are slices of, so fill it before allocating another.
+    // Retained entries are slices of this buffer and keep all of it alive, so fill the buffer before allocating
+    // another.
     if buffer.capacity() - buffer.len() < READ_SPARE_BYTES {
         // Grow by doubling, so that an announced length alone allocates nothing.
         buffer.reserve(READ_BYTES.max(buffer.len()));
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn flipped_bit_in_checksum_or_body_is_detected() {
         let whole = encoded(&[7]);
         for bit in 32..whole.len() * 8 {
             let mut damaged = whole.clone();
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_over_the_limit_is_refused_before_it_is_allocated() {
+    fn oversized_frame_is_rejected_before_allocation() {
         let mut buffer = BytesMut::from(&[0xff_u8; HEADER_BYTES][..]);
         let capacity = buffer.capacity();
         let error = take::<PeerFrame>(&mut buffer, 1 << 20).unwrap_err();

@@ -80,11 +80,11 @@ pub(super) fn hex(incarnation: &[u8; 16]) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Greeting {
     Plain,
-    /// For a peer that does not know the sender: see `provisional`.
+    /// The Hello includes the table. Used for a peer that does not know the sender; see `provisional`.
     WithTable,
 }
 
-/// Dials a member at each of its URLs until it responds there.
+/// Dials a member, trying its URLs in order until the member responds.
 pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greeting) -> Result<Stream, DialError> {
     let (mut failures, mut are_closed, mut wrong_listener) = (Vec::new(), true, None);
     for url in link.urls() {

@@ -31,14 +31,14 @@ const CLUSTER_ID: &str = "X-Etcd-Cluster-Id";
 pub struct Page {
     /// The cluster that the member is in.
     pub cluster_id: u64,
-    /// JSON.
+    /// The response body, in JSON.
     pub body: String,
 }
 
 /// Sends a `GET` to the member at a peer URL. Blocks, with the timeouts of other peer connections, which grow with
 /// `election_timeout`.
-pub fn ask(url: &str, path: &str, tls: Option<&Arc<Tls>>, election_timeout: Duration) -> Result<Page, String> {
-    ask_within(url, path, tls, request_timeouts(election_timeout))
+pub fn http_get(url: &str, path: &str, tls: Option<&Arc<Tls>>, election_timeout: Duration) -> Result<Page, String> {
+    http_get_within(url, path, tls, request_timeouts(election_timeout))
 }
 
 /// Returns the timeouts for connecting and for each read or write.
@@ -47,8 +47,8 @@ fn request_timeouts(election: Duration) -> (Duration, Duration) {
     (timeouts.connect(), timeouts.handshake())
 }
 
-/// Like [`ask`], with the given timeouts for connecting and for each read or write.
-pub fn ask_within(
+/// Like [`http_get`], with the given timeouts for connecting and for each read or write.
+pub fn http_get_within(
     url: &str,
     path: &str,
     tls: Option<&Arc<Tls>>,
@@ -174,7 +174,7 @@ mod tests {
             thread::sleep(PEER_HANDSHAKE + Duration::from_millis(500));
             stream.write_all(reply(7, Some("{}".to_owned())).as_bytes()).unwrap();
         });
-        let page = ask(&url, "/version", None, Duration::from_secs(30)).unwrap();
+        let page = http_get(&url, "/version", None, Duration::from_secs(30)).unwrap();
         assert_eq!((page.cluster_id, page.body.as_str()), (7, "{}"));
         server.join().unwrap();
     }

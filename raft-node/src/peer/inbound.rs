@@ -54,7 +54,7 @@ struct Greeted {
 struct Inbound {
     local: Arc<Local>,
     greetings: JoinSet<Option<Greeted>>,
-    /// Handles of `greetings`, oldest first.
+    /// Abort handles of the tasks in `greetings`, oldest first.
     order: VecDeque<AbortHandle>,
     streams: JoinSet<()>,
     /// Handles of `streams`, by member and lane.

@@ -110,7 +110,7 @@ pub(super) struct Link {
     /// The newest cluster version that the peer supports, or 0 before the first handshake.
     version: AtomicU32,
     counts: Mutex<PeerCounts>,
-    // Counted per frame, so outside the lock.
+    // Bytes sent to the peer. This is updated for every frame, so it is an atomic rather than behind the lock.
     sent_bytes: AtomicU64,
     received_bytes: AtomicU64,
     drops: AtomicU64,
@@ -413,7 +413,8 @@ impl Queue {
         sent
     }
 
-    // These are functions so that no guard outlives its statement and two locks are never held together.
+    // Returns the queued bytes. Accessors like this release the lock before returning, so that two locks are never held
+    // together.
     fn bytes(&self) -> usize {
         self.lock().bytes
     }

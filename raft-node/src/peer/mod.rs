@@ -48,7 +48,7 @@ mod snapshot_receiver;
 mod timeouts;
 
 pub use handshake::{Incarnations, OtherIncarnation, PROTOCOL_VERSION};
-pub use http::{Page, ask, ask_within};
+pub use http::{Page, http_get, http_get_within};
 pub use link::{PeerCounts, RTT_BUCKETS, RoundTrips, Sent};
 pub use proto::node::Lane;
 pub use snapshot::{ReceivedSnapshot, SnapshotSource};
@@ -70,9 +70,9 @@ pub struct PeerConfig {
     pub member_id: u64,
     /// Incarnation of this member's data directory.
     pub incarnation: [u8; 16],
-    /// Already bound, so that a port in use is a startup error.
+    /// The peer listeners. They are already bound, so that a port in use is a startup error.
     pub listeners: Vec<Listener>,
-    /// For members whose URLs are `https://`.
+    /// The TLS configuration for dialling members whose URLs are `https://`.
     pub tls: Option<Arc<Tls>>,
     /// The other members.
     pub peers: Vec<PeerUrls>,
@@ -87,7 +87,8 @@ pub struct PeerConfig {
     pub urgent_bytes_max: usize,
     /// Maximum bytes queued for one peer's bulk lane.
     pub bulk_bytes_max: usize,
-    /// Where snapshots arrive. Must exist, be on the file system of the state, and hold nothing else.
+    /// The directory for incoming snapshots. It must exist, be on the same file system as the state directory, and hold
+    /// nothing else.
     pub incoming: PathBuf,
     pub pages: Pages,
 }
@@ -98,19 +99,20 @@ pub trait PeerSink: Send + Sync + 'static {
     fn frame(&self, from: u64, frame: PeerFrame);
     /// Signals that all frames received so far have been delivered.
     fn flush_inbox(&self);
-    /// Both lanes to `peer` are open.
+    /// Reports that both lanes to `peer` are open.
     fn connected(&self, peer: u64);
-    /// A dial failed, or a stream in either direction ended. Queued and in-flight frames may be lost.
+    /// Reports that a dial failed, or that a stream in either direction ended. Queued and in-flight frames may be lost.
     fn unreachable(&self, peer: u64);
-    /// The peer's process has exited: its streams are closed in both directions, and its port refuses connections.
+    /// Reports that the peer's process has exited: its streams are closed in both directions, and its port refuses
+    /// connections.
     fn gone(&self, peer: u64);
-    /// The cluster knows this member with a different data directory. The process must exit with this message.
+    /// Reports that the cluster knows this member with a different data directory. The process must exit with `reason`.
     fn amnesia(&self, reason: String);
-    /// The cluster has removed this member. The process must exit.
+    /// Reports that the cluster has removed this member. The process must exit.
     fn removed(&self, reason: String);
-    /// A snapshot has been received, verified and fsynced. The sink now owns its directory.
+    /// Delivers a snapshot that has been received, verified and fsynced. The sink now owns its directory.
     fn snapshot_received(&self, from: u64, snapshot: ReceivedSnapshot);
-    /// The outcome of `send_snapshot`; the source directory may be removed.
+    /// Reports the outcome of `send_snapshot`. The source directory may now be removed.
     fn snapshot_sent(&self, to: u64, ok: bool);
 }
 
@@ -148,7 +150,7 @@ struct Local {
     tls: Option<Arc<Tls>>,
     sink: Arc<dyn PeerSink>,
     logger: Logger,
-    /// Written by the peer thread, read by the driver without a lock.
+    /// The link to each peer. Written by the peer thread, and read by the driver without a lock.
     links: ArcSwap<BTreeMap<u64, Arc<Link>>>,
     snapshot_receiver: SnapshotReceiver,
     garbage: AtomicU64,
@@ -160,7 +162,7 @@ impl Local {
         self.links.load().get(&peer).cloned()
     }
 
-    /// Durably records a peer's incarnation. The error names the one that is already recorded.
+    /// Durably records a peer's incarnation. If a different incarnation is already recorded, fails and names it.
     fn learn(&self, peer: u64, incarnation: &[u8]) -> Result<(), String> {
         let incarnation: [u8; 16] = incarnation
             .try_into()

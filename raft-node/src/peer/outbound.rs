@@ -64,7 +64,8 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                 run_stream(&local, &link, lane, stream).await
             }
             Err(error) => {
-                // Only a member from the local table is trusted to stop this one.
+                // An amnesia rejection stops this member, so ignore it from a provisional peer, which is not in the
+                // local member table.
                 if let DialError::Refused(Refusal::Amnesia, reason) = &error
                     && !local.provisional.contains(link.id)
                 {
@@ -116,7 +117,7 @@ async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Stream, DialErro
     }
 }
 
-/// Waits between two dials. Ends early if the peer connects to this member, but never below the minimum backoff.
+/// Waits `pause` before the next dial. If the peer connects to this member, the wait is cut to the minimum backoff.
 async fn wait(queue: &Queue, pause: Duration) {
     sleep(limits::PEER_REDIAL_MIN).await;
     let rest = pause.saturating_sub(limits::PEER_REDIAL_MIN);

@@ -39,7 +39,7 @@ impl<'a> Progress<'a> {
     }
 
     fn percent(&self) -> u64 {
-        // Uses `u128` because the sizes come from a peer and could overflow.
+        // Compute in `u128`, because the sizes come from a peer and could overflow.
         let percent = u128::from(self.done) * 100 / u128::from(self.bytes.max(1));
         percent.min(100) as u64
     }

@@ -59,13 +59,14 @@ impl ProvisionalPeers {
         self.peers.borrow().contains_key(&id)
     }
 
-    /// Drops the peers that `table` has decided on. Returns the ids of those that are not members.
+    /// Drops the provisional peers that `table` now lists, removes or contradicts. Returns the ids of the dropped peers
+    /// that are not members.
     pub fn prune(&self, table: &Membership) -> Vec<u64> {
         let mut rejected = Vec::new();
         self.peers.send_if_modified(|peers| {
             let decided = peers.extract_if(.., |id, claim| !joined_later(self.own_id, table, *id, &claim.ids));
             rejected.extend(decided.map(|(id, _)| id).filter(|id| table.member(*id).is_none()));
-            // The caller is the subscriber.
+            // Do not notify: the only subscriber is the caller.
             false
         });
         rejected

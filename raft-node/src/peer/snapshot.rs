@@ -50,11 +50,11 @@ use crate::limits;
 /// A checkpoint to send. Nothing in its directory may change until `PeerSink::snapshot_sent`.
 #[derive(Clone, Debug)]
 pub struct SnapshotSource {
-    /// Unique per checkpoint, because the receiver uses it to resume a transfer.
+    /// The snapshot's id. It must be unique per checkpoint, because the receiver uses it to resume a transfer.
     pub id: u64,
     pub index: u64,
     pub term: u64,
-    /// Holds files only, no directories.
+    /// The checkpoint directory. It must not contain subdirectories.
     pub directory: PathBuf,
     /// The message that installs the snapshot, opaque here.
     pub install: Bytes,
@@ -278,12 +278,12 @@ fn list(directory: &Path) -> io::Result<Vec<SnapshotFile>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let facts = entry.metadata()?;
-        let name = entry.file_name().into_string().ok().filter(|_| facts.is_file());
+        let file_metadata = entry.metadata()?;
+        let name = entry.file_name().into_string().ok().filter(|_| file_metadata.is_file());
         let name = name.ok_or_else(|| io::Error::other(format!("{} cannot be sent", entry.path().display())))?;
         files.push(SnapshotFile {
             name,
-            bytes: facts.len(),
+            bytes: file_metadata.len(),
         });
     }
     files.sort_by(|a, b| a.name.cmp(&b.name));

@@ -7,8 +7,8 @@
 //!   interrupted when               on disk                      resumes from
 //!   a file is received             part-<id>/<name>.part        its length; all of it is verified at its end
 //!   a file was verified            part-<id>/<name>             the next file; this one is not sent again
-//!   renamed, the sink not told     snap-<id>/                   start renames it back; all files are there
-//!   the sink told, not installed   snap-<id>/                   as above, unless boot has installed it before
+//!   renamed, sink not notified     snap-<id>/                   start renames it back; all files are there
+//!   sink notified, not installed   snap-<id>/                   as above, unless boot has installed it before
 //!   another snapshot begins        part-<other id>/             removed before a byte of the new one is written
 //! ```
 //! A `.part` file that lost bytes with the page cache fails its checksum and is sent again from the start.
@@ -70,7 +70,7 @@ impl SnapshotReceiver {
             let path = entry.map_err(named)?.path();
             if let Some(path) = as_partial(&incoming, path).map_err(named)? {
                 partial.push((
-                    fs::metadata(&path).and_then(|facts| facts.modified()).map_err(named)?,
+                    fs::metadata(&path).and_then(|stat| stat.modified()).map_err(named)?,
                     path,
                 ));
             }
@@ -145,7 +145,8 @@ fn has_prefix(path: &Path, prefix: &str) -> bool {
         .is_some_and(|name| name.to_string_lossy().starts_with(prefix))
 }
 
-/// Returns a leftover as a partial transfer. A complete snapshot that was never installed is renamed back to one.
+/// Returns the directory from which a transfer left over at `path` can be resumed, or `None` if `path` is no transfer.
+/// A complete snapshot that was never installed is renamed back to a partial transfer.
 fn as_partial(incoming: &Path, path: PathBuf) -> io::Result<Option<PathBuf>> {
     let name = path
         .file_name()
@@ -297,7 +298,7 @@ fn scan_partial(partial: &Path, files: &[SnapshotFile]) -> io::Result<Vec<FileHa
             fs::remove_file(entry.path())?;
         }
     }
-    let length = |name: &str| fs::metadata(partial.join(name)).map(|facts| facts.len()).ok();
+    let length = |name: &str| fs::metadata(partial.join(name)).map(|stat| stat.len()).ok();
     let have = |file: &SnapshotFile| match length(&file.name) {
         Some(bytes) if bytes == file.bytes => FileHave { bytes, verified: true },
         _ => {

@@ -1,4 +1,4 @@
-//! Timeouts of peer connections. A raised `--election-timeout` says that the network is slow, so they grow with it.
+//! Timeouts of peer connections. They grow with `--election-timeout`, because a high value indicates a slow network.
 
 use std::time::Duration;
 

@@ -10,9 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Set when the command line turns out to start a member, for which a stop on request is a success.
+/// Set once the command line is known to start a member. A signal then exits with code 0, because a requested stop is a
+/// success.
 static IS_MEMBER: AtomicBool = AtomicBool::new(false);
-/// Set once [`StopSignals`] receives the signals. tokio's handler keeps calling the one that it replaced.
+/// Set once [`StopSignals`] handles the signals. It disables the immediate exit, whose handler tokio's handler keeps
+/// calling.
 static IS_GRACEFUL: AtomicBool = AtomicBool::new(false);
 
 /// Makes both signals exit the process immediately, with code 128 plus the signal's number.
@@ -23,7 +25,7 @@ pub fn exit_on_signal() {
     }
 }
 
-/// Makes that exit code 0, as after a graceful stop.
+/// Makes the immediate exit on a signal use code 0, as after a graceful stop.
 pub fn treat_signal_as_clean_stop() {
     IS_MEMBER.store(true, Ordering::SeqCst);
 }
@@ -41,7 +43,7 @@ extern "C" fn on_signal(number: libc::c_int) {
     unsafe { libc::_exit(code) }
 }
 
-/// Requests for a graceful stop.
+/// Receives SIGTERM and SIGINT as requests for a graceful stop.
 pub struct StopSignals(Option<(Signal, Signal)>);
 
 impl StopSignals {

@@ -153,9 +153,9 @@ fn a_refused_start_leaves_the_volumes_empty() {
     }
 }
 
-/// Earlier releases leave the same files after a refused start.
+/// Earlier releases leave the same files after a refused start, so this test covers that case too.
 #[test]
-fn a_start_killed_before_any_peer_responded_can_be_added_again() {
+fn member_killed_before_any_peer_responded_can_be_added_again() {
     let mut cluster = cluster_with_key();
     lose_volumes(&mut cluster, true);
     (0..LOST).for_each(|i| cluster.kill(i));
@@ -166,7 +166,7 @@ fn a_start_killed_before_any_peer_responded_can_be_added_again() {
 }
 
 #[test]
-fn a_start_with_the_wrong_cluster_token_can_be_added_again() {
+fn member_started_with_wrong_cluster_token_can_be_added_again() {
     let mut cluster = cluster_with_key();
     lose_volumes(&mut cluster, false);
     set_flag(&mut cluster, "initial-cluster-token", "another");

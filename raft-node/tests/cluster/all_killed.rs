@@ -16,7 +16,7 @@ const WRITERS: usize = 32;
 const ROUNDS: usize = 5;
 /// Minimum duration of the load before each kill.
 const LOADED_FOR: Duration = Duration::from_millis(800);
-/// Number of sequential reads that the load outlasts, so that a slow machine also records enough requests.
+/// The load runs for at least this many sequential reads, so that a slow machine also records enough requests.
 const LOADED_FOR_READS: usize = 30;
 
 #[test]
@@ -84,17 +84,20 @@ fn check_reads(writes: &[Write], reads: &[Read]) {
         })
         .collect();
     let linearizable = reads.iter().filter(|read| !read.is_serializable);
-    let told_by_any = linearizable.clone().filter_map(told).chain(acks.iter().copied());
-    let checked = assert_not_older(linearizable, told_by_any.collect());
+    let returned_by_any = linearizable
+        .clone()
+        .filter_map(returned_revision)
+        .chain(acks.iter().copied());
+    let checked = assert_not_older(linearizable, returned_by_any.collect());
     println!("linearizable reads: {checked}");
     assert!(checked > 100, "too few linearizable reads to prove anything");
     for member in 0..3 {
         let own = reads.iter().filter(|read| read.member == member);
-        let told_here = own
+        let returned_here = own
             .clone()
-            .filter_map(told)
+            .filter_map(returned_revision)
             .chain(acks.iter().copied().filter(|ack| ack.1 == member));
-        let checked = assert_not_older(own, told_here.collect());
+        let checked = assert_not_older(own, returned_here.collect());
         println!("reads of member {member}, serializable ones included: {checked}");
         assert!(checked > 100, "too few reads of member {member} to prove anything");
     }
@@ -107,23 +110,23 @@ fn check_reads(writes: &[Write], reads: &[Read]) {
     println!("reads that failed: {failed}; the longest wait of an answered one: {waited:?}");
 }
 
-fn told(read: &Read) -> Option<(Instant, usize, i64)> {
+fn returned_revision(read: &Read) -> Option<(Instant, usize, i64)> {
     Some((read.ended, read.member, *read.revision.as_ref().ok()?))
 }
 
 /// Checks each successful read against the highest revision returned before it was sent. Returns the number checked.
-fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut told: Vec<(Instant, usize, i64)>) -> usize {
-    told.sort_unstable();
+fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut returned: Vec<(Instant, usize, i64)>) -> usize {
+    returned.sort_unstable();
     let mut largest = 0;
-    for (.., revision) in &mut told {
+    for (.., revision) in &mut returned {
         largest = largest.max(*revision);
         *revision = largest;
     }
     let mut checked = 0;
     for read in reads {
         let Ok(revision) = &read.revision else { continue };
-        let before = told.partition_point(|(at, ..)| *at < read.sent);
-        let known = before.checked_sub(1).map_or(0, |i| told[i].2);
+        let before = returned.partition_point(|(at, ..)| *at < read.sent);
+        let known = before.checked_sub(1).map_or(0, |i| returned[i].2);
         assert!(
             *revision >= known,
             "stale read: {read:?}, but revision {known} was returned earlier"
@@ -137,7 +140,8 @@ fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut told: Vec<(In
 fn survivor_without_quorum_has_applied_every_write_from_before_an_idle_period() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let put = Rpc::connect(cluster.client_url(0)).put(b"key", b"value").unwrap();
-    // No event shows that the commit index is on disk. This is ten times the delay of that write.
+    // There is no way to observe that the commit index has reached the disk, so sleep for 10 times the delay of that
+    // write.
     std::thread::sleep(Duration::from_secs(2));
     for i in 0..3 {
         cluster.kill(i);

@@ -870,7 +870,7 @@ fn open_watches(cluster: &Cluster) -> f64 {
 const WATCHES: usize = 10_000;
 
 #[test]
-fn ten_thousand_watches_on_one_stream() {
+fn member_serves_ten_thousand_watches_on_one_stream() {
     check_watches_on_one_stream();
 }
 
@@ -921,7 +921,7 @@ fn check_watches_on_one_stream() -> u64 {
 }
 
 #[test]
-fn ten_thousand_watches_on_as_many_streams() {
+fn member_serves_ten_thousand_watch_streams() {
     check_watches_on_separate_streams();
 }
 

@@ -8,7 +8,7 @@ use std::{
 use proto::{Error, etcdserverpb::RangeRequest};
 use testkit::{Cluster, Kind, rpc::Rpc};
 
-/// Many times the compaction intervals of these tests.
+/// Timeout for a compaction: many times the compaction intervals of these tests.
 const COMPACTED_WITHIN: Duration = Duration::from_secs(20);
 
 fn at(rpc: &Rpc, revision: i64) -> Result<(), String> {

@@ -235,7 +235,7 @@ fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
 }
 
 #[test]
-fn example_starts_the_same_member_in_every_encoding() {
+fn example_config_file_starts_same_member_in_every_encoding() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let yaml = example(&cluster);
     let path = cluster.directory().join("dipper.yaml");

@@ -125,7 +125,7 @@ fn a_member_joins_through_a_slow_peer() {
     member.arguments.push("--initial-cluster-state=existing".to_owned());
     member.spawn();
     while !member.log_text().contains("joining a cluster") {
-        // It gives up after 30 s.
+        // The loop needs no timeout: a member that cannot join exits after 30 s, which fails this assertion.
         assert!(member.exited().is_none(), "{}", member.log_tail());
         thread::sleep(Duration::from_millis(20));
     }
@@ -143,7 +143,7 @@ fn force_new_cluster_does_not_mistake_a_slow_peer_for_a_lost_one() {
     let started = files::start(cluster.member_mut(0));
     let phrase = host::Cause::QuorumReachable.phrase();
     assert!(
-        matches!(&started, files::Started::Refused(said) if said.contains(phrase)),
+        matches!(&started, files::Started::Refused(output_text) if output_text.contains(phrase)),
         "{started:?}"
     );
     peer.join().unwrap();

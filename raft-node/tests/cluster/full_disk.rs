@@ -96,8 +96,8 @@ fn fill(rpc: &Rpc, from: u64, value_bytes: usize) -> u64 {
     panic!("the disk is never full");
 }
 
-/// Repeats `fill` until idling frees little more space, because flushes and compactions use space temporarily. Returns
-/// the number of the rejected value.
+/// Repeats `fill`, letting the member idle in between, until a pass adds at most 10% more values. One pass is not
+/// enough, because flushes and compactions use space temporarily. Returns the number of the last rejected value.
 fn fill_up(small: &Small, rpc: &Rpc, value_bytes: usize) -> u64 {
     let mut taken = 0;
     loop {
@@ -178,7 +178,8 @@ fn deletes_free_space_on_a_full_disk() {
             "values of {value_bytes} bytes: {} MB were taken",
             taken_bytes / 1_000_000
         );
-        // A small value is stored twice, with its key and with its event, and is smaller than its metadata.
+        // Fewer bytes fit with small values: each is stored twice (with its key and with its event), and its metadata
+        // is larger than the value.
         let least = if value_bytes > 1_000 { 55_000_000 } else { 15_000_000 };
         assert!(taken_bytes >= least, "only {taken_bytes} bytes of values");
         // Obsolete files may have been deleted since the last put. If so, fill the disk again.
@@ -257,13 +258,13 @@ fn member_releases_its_reserve_when_another_process_fills_the_disk() {
 #[ignore = "make test-faults: needs root to mount a small disk"]
 fn full_wal_disk_rejects_puts() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
-    let place = cluster.directory().join("log");
-    let disk = SmallDisk::mount(&place, 100);
+    let wal_path = cluster.directory().join("log");
+    let disk = SmallDisk::mount(&wal_path, 100);
     disk.serve(cluster.member_mut(0));
     cluster
         .member_mut(0)
         .arguments
-        .push(format!("--wal-dir={}", place.display()));
+        .push(format!("--wal-dir={}", wal_path.display()));
     let started = start(cluster.member_mut(0));
     assert!(matches!(started, Started::Serves), "{started:?}");
     let rpc = Rpc::connect(cluster.client_url(0));

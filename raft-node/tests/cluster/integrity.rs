@@ -50,8 +50,8 @@ fn assert_corruption_is_detected(mut cluster: Cluster) {
     };
     println!("found after {:?} and {puts} puts", began.elapsed());
     assert_eq!(exit.code(), Some(1));
-    let said = cluster.member(2).log_text();
-    assert!(said.contains("is damaged (alarm CORRUPT)"), "{said}");
+    let output_text = cluster.member(2).log_text();
+    assert!(output_text.contains("is damaged (alarm CORRUPT)"), "{output_text}");
     let alarms = block_on(sound.alarms()).unwrap().alarms;
     assert_eq!(
         alarms
@@ -122,9 +122,9 @@ fn initial_corrupt_check_rejects_corrupt_state() {
         .push("--feature-gates=InitialCorruptCheck=true".to_owned());
     member.spawn();
     assert_eq!(member.await_exit(Duration::from_secs(20)).code(), Some(1));
-    let said = member.log_text();
+    let output_text = member.log_text();
     assert!(
-        said.contains("is damaged: its keys differ from what was written"),
-        "{said}"
+        output_text.contains("is damaged: its keys differ from what was written"),
+        "{output_text}"
     );
 }

@@ -221,13 +221,13 @@ async fn elect(urls: Vec<String>) {
     let mut seen = soon(seen).await.unwrap().unwrap().into_inner();
     let next = tokio::spawn(async move { two.campaign(campaign(b, "b")).await });
     until(&client, &format!("e/{b:x}"), true).await;
-    let mut told = Vec::new();
+    let mut observed_values = Vec::new();
     let mut hear = async |count: usize| {
         for _ in 0..count {
             let by_service = soon(seen.message()).await.unwrap().unwrap().kv.unwrap();
             let by_client = soon(seen_by_client.next()).await.unwrap().kvs.remove(0);
             assert_eq!(by_service, by_client);
-            told.push(by_service.value);
+            observed_values.push(by_service.value);
         }
     };
     hear(1).await;
@@ -254,7 +254,7 @@ async fn elect(urls: Vec<String>) {
     assert_eq!(next.key, format!("e/{b:x}"));
     assert!(leader.rev < next.rev);
     hear(1).await;
-    assert_eq!(told, ["a", "a2", "a3", "b"]);
+    assert_eq!(observed_values, ["a", "a2", "a3", "b"]);
     assert_eq!(
         refusal(one.proclaim(proclaim("a4")).await),
         (Code::Unknown, "election: not leader".to_owned())
@@ -438,7 +438,7 @@ fn retry_after_a_timeout_keeps_the_lock() {
 }
 
 #[test]
-fn delayed_cleanup_spares_a_retry_on_another_member() {
+fn delayed_lock_cleanup_keeps_key_of_retry_on_another_member() {
     with_each_service(&async |queue| {
         let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
         let first = queue.enqueue(FOLLOWER, lease, 1).await;
@@ -452,7 +452,7 @@ fn delayed_cleanup_spares_a_retry_on_another_member() {
 }
 
 #[test]
-fn delayed_cleanup_spares_an_earlier_call_that_got_the_lock() {
+fn delayed_lock_cleanup_keeps_key_of_earlier_lock_holder() {
     with_each_service(&async |queue| {
         let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
         let first = queue.enqueue(HEALTHY, lease, 1).await;

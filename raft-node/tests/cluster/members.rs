@@ -154,10 +154,10 @@ fn learner_is_added_and_promoted_and_a_voter_is_removed() {
     let left = remove(&rpc, gone).unwrap();
     assert!(left.len() == 3 && left.iter().all(|member| member.id != gone));
     let exit = cluster.member_mut(2).await_exit(Duration::from_secs(10));
-    let said = cluster.member(2).log_tail();
+    let output_text = cluster.member(2).log_tail();
     assert!(
-        exit.success() && said.contains("was removed from the cluster"),
-        "{exit}: {said}"
+        exit.success() && output_text.contains("was removed from the cluster"),
+        "{exit}: {output_text}"
     );
     // After a restart, the removed member exits again.
     cluster.member_mut(2).spawn();
@@ -277,19 +277,19 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     cluster.member_mut(0).arguments.push(force);
     cluster.member_mut(0).spawn();
     let exit = cluster.member_mut(0).await_exit(Duration::from_secs(20));
-    let said = cluster.member(0).log_tail();
+    let output_text = cluster.member(0).log_tail();
     assert!(
-        !exit.success() && said.contains("a quorum is still reachable"),
-        "{exit}: {said}"
+        !exit.success() && output_text.contains("a quorum is still reachable"),
+        "{exit}: {output_text}"
     );
 
     cluster.kill(1);
     cluster.kill(2);
     cluster.restart_ready(0);
-    let said = cluster.member(0).log_text();
+    let output_text = cluster.member(0).log_text();
     assert!(
-        said.contains("Any later writes that other members acknowledged are lost"),
-        "{said}"
+        output_text.contains("Any later writes that other members acknowledged are lost"),
+        "{output_text}"
     );
     for i in 0..50 {
         assert_eq!(survivor.get(format!("k{i}").as_bytes()).unwrap().kvs.len(), 1, "k{i}");
@@ -352,7 +352,7 @@ fn returning_member_votes_for_and_follows_a_member_that_joined_meanwhile() {
     when_accepted(|| remove(&rpc, leaving));
     rpc.put(b"key", b"value").unwrap();
 
-    // The new member now has no quorum without the vote of one that has never heard of it.
+    // The new member can now reach a quorum only with the vote of a member that has never heard of it.
     cluster.kill(2);
     cluster.kill(new);
     cluster.restart(new);

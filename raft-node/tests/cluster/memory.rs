@@ -198,7 +198,7 @@ fn requests_over_large_ranges_use_bounded_memory() {
         let result = result.map_or_else(|status| status.message().to_owned(), |()| "ok".to_owned());
         let growth = (resident_bytes_peak(cluster.pid(0)) - before) / MIB;
         println!("{name}: {growth} MiB, {result}");
-        // Up to 64 MiB of a range are collected before it is measured.
+        // The limit allows for the 64 MiB of a range that the member collects before it computes the response size.
         if growth > 250 || !result.contains(expected) {
             failures.push(format!("{name}: {growth} MiB, {result}"));
         }

@@ -250,34 +250,34 @@ fn ask_with(rpc: &Rpc, deadline: Option<Duration>) -> Vec<PendingRequest> {
     let kv = || rpc.kv.clone();
     let lease = rpc.lease.clone();
     vec![
-        ask("put", deadline, put(), {
+        start_request("put", deadline, put(), {
             let mut kv = kv();
             async move |r| kv.put(r).await.map(drop)
         }),
-        ask("range", deadline, range, {
+        start_request("range", deadline, range, {
             let mut kv = kv();
             async move |r| kv.range(r).await.map(drop)
         }),
-        ask("delete", deadline, delete, {
+        start_request("delete", deadline, delete, {
             let mut kv = kv();
             async move |r| kv.delete_range(r).await.map(drop)
         }),
-        ask("txn", deadline, txn, {
+        start_request("txn", deadline, txn, {
             let mut kv = kv();
             async move |r| kv.txn(r).await.map(drop)
         }),
-        ask("compact", deadline, compact, {
+        start_request("compact", deadline, compact, {
             let mut kv = kv();
             async move |r| kv.compact(r).await.map(drop)
         }),
-        ask("grant", deadline, grant, {
+        start_request("grant", deadline, grant, {
             let mut lease = lease;
             async move |r| lease.lease_grant(r).await.map(drop)
         }),
     ]
 }
 
-fn ask<R, C, F>(what: &'static str, deadline: Option<Duration>, message: R, call: C) -> PendingRequest
+fn start_request<R, C, F>(what: &'static str, deadline: Option<Duration>, message: R, call: C) -> PendingRequest
 where
     C: FnOnce(Request<R>) -> F,
     F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -286,10 +286,10 @@ where
     if let Some(deadline) = deadline {
         request.set_timeout(deadline);
     }
-    let asked = call(request);
+    let response_future = call(request);
     let answer = runtime().spawn(async move {
         let began = Instant::now();
-        let answer = asked.await;
+        let answer = response_future.await;
         (began.elapsed(), answer)
     });
     let deadline = deadline.unwrap_or(DEFAULT_TIMEOUT);
@@ -429,7 +429,7 @@ fn check_stream(end: End, what: &str, gone_at: Instant, timing: Timing) {
 
 /// Checks that writes in flight completed in time with an accurate outcome.
 fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor, timing: Timing) {
-    let mut said = std::collections::BTreeMap::<&str, usize>::new();
+    let mut outcome_counts = std::collections::BTreeMap::<&str, usize>::new();
     for write in writes {
         if timing == Timing::Checked {
             let took = write.ended - write.sent;
@@ -439,7 +439,7 @@ fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor
             Outcome::Acked(_) => "acknowledged",
             Outcome::Refused(text) | Outcome::Unknown(text) => text,
         };
-        *said.entry(text).or_default() += 1;
+        *outcome_counts.entry(text).or_default() += 1;
         let is_named =
             matches!(write.outcome, Outcome::Acked(_)) || text == NO_LEADER || IN_FLIGHT_ERRORS.contains(&text);
         assert!(is_named, "unexpected error: {write:?}");
@@ -448,11 +448,14 @@ fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor
             "failed before the fault: {write:?}"
         );
     }
-    println!("{survivor:?}: {said:?}");
+    println!("{survivor:?}: {outcome_counts:?}");
     if timing == Timing::Unchecked {
         return;
     }
-    assert!(said.len() > 1, "no write was in flight when the quorum was lost");
+    assert!(
+        outcome_counts.len() > 1,
+        "no write was in flight when the quorum was lost"
+    );
     if survivor == Survivor::Leader {
         let sent = writes
             .iter()
@@ -460,7 +463,7 @@ fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor
             .count();
         assert!(
             sent > 0,
-            "no write was in the leader's log when the quorum was lost: {said:?}"
+            "no write was in the leader's log when the quorum was lost: {outcome_counts:?}"
         );
     }
 }

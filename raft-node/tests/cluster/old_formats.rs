@@ -79,7 +79,7 @@ fn member_with_fixture(version: u64) -> Cluster {
 
 fn refusal(cluster: &mut Cluster) -> String {
     match start(cluster.member_mut(0)) {
-        Started::Refused(said) => said,
+        Started::Refused(output_text) => output_text,
         Started::Serves => panic!(
             "the member serves data of an unknown format:\n{}",
             cluster.member(0).log_tail()
@@ -220,13 +220,13 @@ fn newer_format_is_rejected_with_its_version() {
     let newer = text.replace(&says(FORMAT_VERSION), &says(FORMAT_VERSION + 1));
     assert_ne!(newer, text);
     fs::write(&path, newer).expect("a newer FORMAT");
-    let said = refusal(&mut cluster);
+    let output_text = refusal(&mut cluster);
     let versions = format!(
         "format {}); this build reads up to {FORMAT_VERSION}",
         FORMAT_VERSION + 1
     );
     for words in [Cause::Newer.phrase(), "FORMAT", &versions] {
-        assert!(said.contains(words), "the error lacks {words}: {said}");
+        assert!(output_text.contains(words), "the error lacks {words}: {output_text}");
     }
     // The rejected start changed nothing: with `FORMAT` restored, the directory opens.
     fs::write(&path, text).expect("the old FORMAT");
@@ -275,10 +275,11 @@ fn unknown_command_stops_the_member_with_a_clear_error() {
         let mut cluster = member_with_fixture(FORMAT_VERSION);
         let index = append_committed(&cluster.member(0).data_dir.join("raft"), &batch);
         for _ in 0..2 {
-            let said = refusal(&mut cluster);
+            let output_text = refusal(&mut cluster);
             assert!(
-                said.contains(&format!("entry {index} was written by a newer dipper")) && said.contains(words),
-                "{said}"
+                output_text.contains(&format!("entry {index} was written by a newer dipper"))
+                    && output_text.contains(words),
+                "{output_text}"
             );
         }
     }

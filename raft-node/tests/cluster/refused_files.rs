@@ -160,8 +160,11 @@ fn assert_child_is_refused(what: &str, directory: &Path) {
         .env(DIRECTORY, directory)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&child.stdout) + String::from_utf8_lossy(&child.stderr);
-    assert!(child.status.success() && said.contains("1 passed"), "{said}");
+    let output_text = String::from_utf8_lossy(&child.stdout) + String::from_utf8_lossy(&child.stderr);
+    assert!(
+        child.status.success() && output_text.contains("1 passed"),
+        "{output_text}"
+    );
 }
 
 #[test]
@@ -207,14 +210,14 @@ fn full_disk_at_startup_is_not_reported_as_corruption() {
     rpc.put(b"key", b"value").unwrap();
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     disk.fill(0);
-    let Started::Refused(said) = start(cluster.member_mut(0)) else {
+    let Started::Refused(output_text) = start(cluster.member_mut(0)) else {
         panic!("the member started on a full disk")
     };
     for words in ["cannot use", "No space left on device", "Free some space on its disk"] {
-        assert!(said.contains(words), "{said}");
+        assert!(output_text.contains(words), "{output_text}");
     }
     for lie in ["damaged", "delete", "replace the member", "panicked"] {
-        assert!(!said.contains(lie), "{said}");
+        assert!(!output_text.contains(lie), "{output_text}");
     }
     disk.empty();
     assert!(matches!(start(cluster.member_mut(0)), Started::Serves));

@@ -123,10 +123,10 @@ fn leader_stopped_under_load_transfers_leadership_and_loses_nothing() {
             .await_exit(raft_node::limits::STOP_MAX + SLACK);
         let took = began.elapsed();
         assert_eq!(exit.code(), Some(0), "{}", cluster.member(leader).log_tail());
-        let said = files::log_from(cluster.member(leader), from);
+        let output_text = files::log_from(cluster.member(leader), from);
         assert!(
-            said.contains("leadership handed over") && said.contains(r#""msg":"stopped""#),
-            "{said}"
+            output_text.contains("leadership handed over") && output_text.contains(r#""msg":"stopped""#),
+            "{output_text}"
         );
         let next = cluster.await_leader(LEADER_WITHIN);
         assert_ne!(next, leader);
@@ -454,7 +454,7 @@ fn pid_1_exits_on_a_signal_while_it_waits_to_join() {
     }
 }
 
-/// A FIFO stands for any system call that blocks, such as a DNS lookup or a read from a slow disk.
+/// Reading a FIFO simulates any system call that blocks, such as a DNS lookup or a read from a slow disk.
 #[test]
 #[ignore = "make test-faults: needs a PID namespace"]
 fn pid_1_exits_on_a_signal_while_a_read_blocks() {

@@ -18,7 +18,7 @@ use testkit::{
     rpc::{Rpc, block_on, within},
 };
 
-/// Enough for a start on a busy machine.
+/// Timeout that is long enough for a start on a busy machine.
 const SOON: Duration = Duration::from_secs(30);
 /// The value of `WatchdogSec=`.
 const WATCHDOG: Duration = Duration::from_secs(1);
@@ -173,10 +173,10 @@ fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
     }
     member.spawn();
     for _ in 0..2 {
-        let said = systemd.wait_for("", SOON).unwrap();
+        let reported = systemd.wait_for("", SOON).unwrap();
         assert!(
-            said.starts_with("EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Receiving a snapshot, "),
-            "{said}"
+            reported.starts_with("EXTEND_TIMEOUT_USEC=90000000\nSTATUS=Receiving a snapshot, "),
+            "{reported}"
         );
     }
     assert!(
@@ -238,8 +238,8 @@ fn invalid_notify_socket_is_logged() {
     ] {
         let mut cluster = cluster(1, socket, &[]);
         cluster.restart_ready(0);
-        let said = log_lines(&cluster, "cannot notify the service manager");
-        assert!(said.len() == 1 && said[0].contains(why), "{said:?}");
+        let reported = log_lines(&cluster, "cannot notify the service manager");
+        assert!(reported.len() == 1 && reported[0].contains(why), "{reported:?}");
     }
 }
 
@@ -274,13 +274,13 @@ fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
             .read_line(&mut line)
             .unwrap();
         assert!(line.contains("attached"), "{line}");
-        let said = log_lines(&cluster, "a thread is hung: not pinging the systemd watchdog");
+        let reported = log_lines(&cluster, "a thread is hung: not pinging the systemd watchdog");
         while systemd.wait_for("WATCHDOG=1", Duration::from_millis(1)).is_some() {}
         assert_eq!(systemd.wait_for("WATCHDOG=1", WATCHDOG), None);
         holder.kill().unwrap();
         holder.wait().unwrap();
         let name = format!("\"thread\":\"{thread}\"");
-        assert!(said.iter().all(|line| line.contains(&name)), "{said:?}");
+        assert!(reported.iter().all(|line| line.contains(&name)), "{reported:?}");
     }
 }
 

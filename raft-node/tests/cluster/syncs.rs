@@ -10,7 +10,8 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::{Cluster, Kind, programs, rpc::Rpc};
 
-/// Enough puts that the fsyncs of `MARK`, 10 per second, cannot pass for those of the writes.
+/// Number of puts. It is high enough that the fsyncs of `MARK`, 10 per second, cannot be mistaken for those of the
+/// writes.
 const PUTS: usize = 400;
 
 #[test]
@@ -85,18 +86,18 @@ impl Trace {
             .stderr(Stdio::piped())
             .spawn()
             .expect("strace starts");
-        let mut said = BufReader::new(child.stderr.take().expect("its stderr is a pipe"));
+        let mut strace_output = BufReader::new(child.stderr.take().expect("its stderr is a pipe"));
         let mut line = String::new();
         while !line.contains("attached") {
             line.clear();
-            let length = said.read_line(&mut line).expect("what strace says");
+            let length = strace_output.read_line(&mut line).expect("what strace says");
             assert!(
                 length > 0,
                 "strace ended without attaching to {pid}: may this process trace another one?"
             );
         }
         // strace prints a line for each new thread. Drain the pipe, so that it does not block.
-        std::thread::spawn(move || std::io::copy(&mut said, &mut std::io::sink()));
+        std::thread::spawn(move || std::io::copy(&mut strace_output, &mut std::io::sink()));
         Trace {
             child,
             report: report.to_owned(),

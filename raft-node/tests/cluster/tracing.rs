@@ -219,16 +219,16 @@ fn unreachable_collector_is_logged_and_blocks_no_request() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &flags);
     let url = cluster.client_url(0).to_owned();
     let began = Instant::now();
-    let said = loop {
+    let output_text = loop {
         let rpc = testkit::rpc::Rpc::connect(&url);
         rpc.put(b"k", b"v").unwrap();
-        let said = cluster.member(0).log_text();
-        if said.contains("cannot export traces") {
-            break said;
+        let output_text = cluster.member(0).log_text();
+        if output_text.contains("cannot export traces") {
+            break output_text;
         }
-        assert!(began.elapsed() < WITHIN, "{said}");
+        assert!(began.elapsed() < WITHIN, "{output_text}");
         std::thread::sleep(Duration::from_millis(50));
     };
-    assert!(said.contains(&address), "{said}");
+    assert!(output_text.contains(&address), "{output_text}");
     assert!(cluster.stop(0, Duration::from_secs(10)).success());
 }

@@ -433,7 +433,7 @@ fn mask_columns(line: &str, columns: &[usize]) -> String {
     }
     let (separator, first) = if line.starts_with("| ") { ("|", 1) } else { (", ", 0) };
     let cells: Vec<&str> = line.split(separator).map(str::trim).collect();
-    // Headings and other lines have no number to hide.
+    // Mask only cells that start with a digit, which leaves headings unchanged.
     let digits = |cell: &str| cell.starts_with(|c: char| c.is_ascii_digit());
     let cell = |(i, cell): (usize, &&str)| {
         let hidden = i >= first && columns.contains(&(i - first)) && digits(cell);

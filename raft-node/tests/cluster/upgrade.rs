@@ -25,7 +25,7 @@ const STOPS_WITHIN: Duration = Duration::from_secs(20);
 /// Duration of the load on each mix of versions. Longer than a leader takes to raise the cluster version.
 const MIXED_FOR: Duration = Duration::from_secs(3);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
-/// Low enough that restarted members need snapshots from members of the other release.
+/// A snapshot count low enough that restarted members need snapshots from members of the other release.
 const SNAPSHOT_COUNT: &str = "--snapshot-count=500";
 
 fn format_of(cluster: &Cluster, member: usize) -> u64 {
@@ -107,7 +107,10 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster.member_mut(0).binary.clone_from(previous);
     match start(cluster.member_mut(0)) {
-        Started::Refused(said) => assert!(said.contains("written by a newer dipper (format 5)"), "{said}"),
+        Started::Refused(output_text) => assert!(
+            output_text.contains("written by a newer dipper (format 5)"),
+            "{output_text}"
+        ),
         Started::Serves => {
             assert_eq!(format, FORMAT, "an old release opened a format that it cannot read");
             assert!(cluster.stop(0, STOPS_WITHIN).success());

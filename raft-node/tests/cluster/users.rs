@@ -63,7 +63,7 @@ fn files_with(text: &str, below: &Path, found: &mut Vec<String>) {
 }
 
 #[test]
-fn a_password_is_in_no_file_and_no_log_line() {
+fn plaintext_passwords_never_reach_disk_or_logs() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &["--log-level=debug"]);
     let urls = urls(&cluster);
     block_on(async {

@@ -22,7 +22,7 @@ use testkit::{
 
 const DEADLINE: Duration = Duration::from_mins(1);
 const YEAR_S: i64 = 365 * 86_400;
-/// Any two of these differ by more than the default token TTL.
+/// The members' wall-clock offsets. Any two differ by more than the default token TTL.
 const SKEWS_S: [i64; 3] = [0, 600, -600];
 
 fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {

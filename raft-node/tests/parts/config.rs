@@ -21,7 +21,7 @@ fn texts(urls: &[Url]) -> Vec<&str> {
 }
 
 #[test]
-fn no_flags_start_one_member() {
+fn default_flags_configure_single_member_cluster() {
     let (config, notes) = parse(&[], &[]);
     assert_eq!(
         (config.name.as_str(), config.data_dir, config.wal_dir),
@@ -57,7 +57,7 @@ fn no_flags_start_one_member() {
 }
 
 #[test]
-fn ids_are_those_that_etcd_computes_from_the_same_flags() {
+fn member_and_cluster_ids_match_etcd_for_same_flags() {
     let (config, _) = parse(&[], &[]);
     assert_eq!(config.member_id().to_string(), "8e9e05c52164694d");
     assert_eq!(config.cluster_id().to_string(), "cdf818194e3a8c32");
@@ -98,7 +98,7 @@ fn flags_accept_one_or_two_dashes_and_both_value_forms() {
 }
 
 #[test]
-fn variables_set_flags_and_are_noted() {
+fn environment_variables_set_flags_and_are_logged() {
     let (config, notes) = parse(
         &["--name=a"],
         &[
@@ -121,7 +121,7 @@ fn variables_set_flags_and_are_noted() {
 }
 
 #[test]
-fn advertised_client_port_0_is_accepted_and_noted() {
+fn advertised_client_port_0_is_accepted_and_logged() {
     let url = "http://127.0.0.1:0";
     let (config, notes) = parse(&["--listen-client-urls", url, "--advertise-client-urls", url], &[]);
     assert_eq!(config.advertise_client_urls[0].as_str(), url);
@@ -140,7 +140,7 @@ fn without_effect(notes: &[LogNote]) -> Vec<&str> {
 }
 
 #[test]
-fn every_flag_of_etcd_is_accepted_at_its_default_and_noted() {
+fn every_etcd_flag_is_accepted_at_its_default_and_logged() {
     for flag in FLAGS.iter().filter(|flag| flag.effect != Effect::Read) {
         for name in flag.names() {
             let (_, notes) = parse(&[&format!("--{name}={}", flag.default)], &[]);
@@ -208,7 +208,7 @@ fn repeated_feature_gates_accumulate() {
 }
 
 #[test]
-fn last_occurrence_of_another_list_flag_wins() {
+fn repeated_list_flag_keeps_only_last_value() {
     let flags = [
         "--advertise-client-urls=http://a:1,http://b:1",
         "--advertise-client-urls=http://c:1",
@@ -218,7 +218,7 @@ fn last_occurrence_of_another_list_flag_wins() {
 
 /// Uses the flags and variables that kubeadm, an operator and the Bitnami chart pass to etcd.
 #[test]
-fn manifests_for_etcd_start_a_member() {
+fn flags_from_common_etcd_manifests_are_accepted() {
     let kubeadm = "--advertise-client-urls=https://10.0.0.1:2379 --cert-file=/pki/server.crt --client-cert-auth=true \
                    --data-dir=/var/lib/etcd \
                    --experimental-initial-corrupt-check=true --experimental-watch-progress-notify-interval=5s \
@@ -267,7 +267,7 @@ fn explicit_flag_overrides_a_derived_default() {
 }
 
 #[test]
-fn out_of_range_numbers_are_replaced_as_in_etcd_and_noted() {
+fn out_of_range_numbers_are_replaced_as_in_etcd_and_logged() {
     let (config, notes) = parse(
         &[
             "--snapshot-count=0",
@@ -390,16 +390,18 @@ fn a_member_may_have_several_urls() {
 
 #[test]
 fn help_and_version_are_returned_as_text() {
-    let ask = |arg: &str| Config::parse(std::iter::once(arg.into()), std::iter::empty()).unwrap();
+    let parse_arg = |arg: &str| Config::parse(std::iter::once(arg.into()), std::iter::empty()).unwrap();
     for arg in ["-h", "--help", "-help"] {
-        let Parsed::Help(text) = ask(arg) else { panic!("{arg}") };
+        let Parsed::Help(text) = parse_arg(arg) else {
+            panic!("{arg}")
+        };
         assert!(
             text.contains("--initial-cluster-token <VALUE>") && text.contains("ETCD_DATA_DIR"),
             "{text}"
         );
     }
     for arg in ["--version", "-version"] {
-        let Parsed::Version(text) = ask(arg) else {
+        let Parsed::Version(text) = parse_arg(arg) else {
             panic!("{arg}")
         };
         assert_eq!(

@@ -127,9 +127,10 @@ fn interrupted_first_start_is_redone() {
     }
 }
 
-/// Otherwise the next start would skip `--discovery-srv` and form a cluster of one.
+/// If an incomplete directory counted as a member, the next start would skip `--discovery-srv` and form a single-member
+/// cluster.
 #[test]
-fn an_incomplete_first_start_is_not_a_member() {
+fn directory_of_incomplete_first_start_holds_no_member() {
     let dir = tempfile::tempdir().unwrap();
     let (mut made, _lock) = open(dir.path(), None);
     assert!(!holds_member(dir.path()));

@@ -172,7 +172,7 @@ fn slow_response_is_accepted() {
 }
 
 #[test]
-fn a_fallback_server_without_records_does_not_overtake_a_slow_one() {
+fn slow_dns_response_wins_over_fallback_server_without_records() {
     let (slow, answered) = serve_slowly(Duration::from_millis(2500));
     let (fallback, denied) = serve(1, Answers::Unknown);
     assert_eq!(
@@ -217,7 +217,7 @@ fn a_lookup_times_out_if_all_servers_are_silent() {
 }
 
 #[test]
-fn the_next_server_is_asked_when_one_refuses() {
+fn refused_dns_query_falls_back_to_next_server() {
     let (refusing, refused) = serve(1, Answers::Refused);
     let (answering, answered) = serve(1, Answers::Whole);
     let records = NameServers(vec![refusing, answering]).srv(NAME).unwrap();

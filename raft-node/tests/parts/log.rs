@@ -265,10 +265,10 @@ macro_rules! broken_promises {
             use super::*;
             #[test]
             #[should_panic(expected = $text)]
-            fn memory() { broken_promise(MemoryLog::new(), $write); }
+            fn memory_log_panics() { broken_promise(MemoryLog::new(), $write); }
             #[test]
             #[should_panic(expected = $text)]
-            fn rocks() {
+            fn rocks_log_panics() {
                 let directory = tempfile::tempdir().unwrap();
                 broken_promise(RocksLog::open(directory.path()).unwrap(), $write);
             }
@@ -286,7 +286,7 @@ broken_promises! {
 }
 
 #[test]
-fn a_crash_keeps_what_was_synced_and_a_prefix_of_the_rest() {
+fn crash_keeps_synced_writes_and_prefix_of_unsynced_writes() {
     let mut log = MemoryLog::new();
     log.write(&[entries(1, 2, 1)]);
     let write = |log: &mut MemoryLog| {
@@ -379,7 +379,7 @@ fn mark_is_synced_with_a_vote_and_lowered_before_an_overwrite() {
 }
 
 #[test]
-fn random_operations_agree_with_a_vec() {
+fn random_log_operations_match_reference_model() {
     proptest!(ProptestConfig { cases: 60, rng_seed: proptest::test_runner::RngSeed::Fixed(7), ..ProptestConfig::default() }, |(steps in prop::collection::vec(step(), 1..40))| {
         check_against_model::<Files>(&steps);
         check_against_model::<Memory>(&steps);

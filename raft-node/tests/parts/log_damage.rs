@@ -196,7 +196,7 @@ fn every_damaged_file_is_reported_or_harmless() {
                     assert!(!is_spare, "{what}: refused for a file that nothing needs: {text}");
                     counts[2] += 1;
                     let named = text.contains(file.to_str().unwrap());
-                    // Nothing on disk remembers the name of a WAL that is gone.
+                    // The error cannot name a missing WAL file, because no other file records its name.
                     let named = named || (damaged_away && text.contains("the files were"));
                     assert!(named, "{what}: the text does not name the file: {text}");
                 }
@@ -214,7 +214,8 @@ fn every_damaged_file_is_reported_or_harmless() {
     }
 }
 
-/// Flipped bits and cuts in the first `length` bytes, and None for the missing file.
+/// Returns damaged versions of `content`: bit flips and truncations within the first `length` bytes, and `None` for a
+/// missing file.
 fn faults(content: &[u8], length: u64) -> Vec<(String, Option<Vec<u8>>)> {
     let mut faults = vec![("missing".to_owned(), None)];
     let places: std::collections::BTreeSet<u64> = (0..PLACES)
@@ -295,7 +296,7 @@ fn intact_records_after_a_corrupt_one_count_as_torn() {
 }
 
 #[test]
-fn a_wal_cut_before_mark_is_refused() {
+fn wal_truncated_below_durable_index_is_rejected() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     let directory = copy(whole.path());
@@ -310,7 +311,7 @@ fn a_wal_cut_before_mark_is_refused() {
 }
 
 #[test]
-fn a_log_without_its_mark_or_a_mark_without_its_log_is_refused() {
+fn open_fails_if_either_log_or_mark_file_is_missing() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     let without_mark = copy(whole.path());
@@ -372,7 +373,8 @@ fn mark_is_lowered_before_an_overwrite_and_raised_after_a_vote() {
         open_and_check(crashed.path(), "lowered only"),
         Outcome::Intact { last: LAST, cut: 0 }
     ));
-    // The opposite order would leave these files, which are rejected. That is why `MARK` is lowered first.
+    // Lowering `MARK` after the overwrite would leave these files in a crash, and they are rejected. That is why `MARK`
+    // is lowered first.
     let wrong = copy(overwritten.path());
     fs::copy(before.path().join(MARK_FILE), wrong.path().join(MARK_FILE)).unwrap();
     let Err(error) = RocksLog::open(wrong.path()) else {
@@ -411,7 +413,7 @@ fn mark_is_lowered_before_an_overwrite_and_raised_after_a_vote() {
 
 /// Copies the files of an open log, as a kill would leave them. Every completed `write` must be present.
 #[test]
-fn a_killed_process_loses_nothing() {
+fn completed_log_writes_survive_process_kill() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open(directory.path()).unwrap();
     recycle(&mut log, directory.path(), 1);
@@ -441,7 +443,7 @@ fn second_open_reports_the_log_as_in_use() {
 
 /// The scrub reads from disk while the log is open, and its error names the file.
 #[test]
-fn a_scrub_finds_a_file_damaged_under_an_open_log() {
+fn scrub_detects_file_corrupted_while_log_is_open() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     let log = RocksLog::open(whole.path()).unwrap();

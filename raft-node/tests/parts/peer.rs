@@ -610,7 +610,7 @@ fn nowhere(id: u64) -> (u64, Vec<String>) {
 }
 
 #[test]
-fn later_member_is_admitted_until_the_table_removes_it() {
+fn provisional_peer_is_accepted_until_member_table_removes_it() {
     let (mut returning, mut later) = (MemberState::new(1), MemberState::new(4));
     let old = [(1, returning.url()), nowhere(2), nowhere(3)];
     let new = [(1, returning.url()), nowhere(3), (4, later.url())];
@@ -629,7 +629,7 @@ fn later_member_is_admitted_until_the_table_removes_it() {
 }
 
 #[test]
-fn member_of_an_unrelated_table_is_refused() {
+fn peer_with_unrelated_member_table_is_rejected() {
     let (mut own, mut stranger) = (MemberState::new(1), MemberState::new(4));
     let ours = [(1, own.url()), nowhere(2), nowhere(3)];
     let theirs = [(1, own.url()), nowhere(2), (4, stranger.url())];

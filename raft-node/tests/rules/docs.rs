@@ -91,7 +91,7 @@ fn broken(pages: &Pages, page: &Path, link: &str) -> Option<String> {
 }
 
 #[test]
-fn every_link_leads_to_a_file_and_a_heading() {
+fn every_doc_link_resolves_to_a_file_and_heading() {
     let pages = pages();
     let all = pages
         .iter()
@@ -101,7 +101,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
 }
 
 #[test]
-fn a_broken_link_is_found() {
+fn broken_doc_link_is_reported() {
     let page = |name: &str, text: &str| (PathBuf::from(name), without_code_blocks(text));
     let code = "\n```\n# not a heading\n```\n";
     let pages = Pages::from([

@@ -32,7 +32,7 @@ pub struct TokenClocks {
 #[derive(Clone, Copy)]
 struct Reading {
     ms: u64,
-    /// This process's clock at the time of the reading; negative for a reading from before its start.
+    /// The value of this process's clock when the reading was taken. Negative if that was before this process started.
     taken_at_ms: i64,
 }
 
@@ -85,7 +85,7 @@ impl TokenClocks {
         clocks.join(",")
     }
 
-    /// Adds the readings that another member sent, unless later ones are known. Skips malformed entries.
+    /// Merges the readings that another member sent, keeping the later reading of each clock. Skips malformed entries.
     pub fn merge(&self, encoded: &str) {
         let (mut others, now_ms) = (self.others(), self.own_ms());
         let readings = encoded.split(',').filter_map(|entry| decode(entry, now_ms));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_of_an_exited_process_is_passed_on_and_keeps_advancing() {
+    fn exited_process_clock_spreads_to_peers_and_keeps_advancing() {
         let (first, second) = (TokenClocks::start(), TokenClocks::start());
         first.merge(&format!("a.{}.{}", 5 * HOUR_MS, 2 * HOUR_MS));
         second.merge(&first.encode_all());
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_reading_replaces_a_known_one() {
+    fn clock_reading_is_replaced_only_by_a_later_reading() {
         let clocks = TokenClocks::start();
         clocks.merge(&format!("a.{}.{}", 5 * HOUR_MS, 2 * HOUR_MS));
         clocks.merge(&format!("a.{}.0,a.{HOUR_MS}.0", 5 * HOUR_MS));

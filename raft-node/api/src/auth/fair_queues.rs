@@ -20,7 +20,7 @@ pub struct FairQueues {
 
 #[derive(Default)]
 struct Waiting {
-    /// Contains no empty queue.
+    /// The pending jobs of each queue. A queue is removed as soon as it is empty.
     queues: HashMap<Bytes, VecDeque<Job>>,
     /// The name of each queue, in service order.
     rotation: VecDeque<Bytes>,

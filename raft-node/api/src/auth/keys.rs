@@ -70,7 +70,7 @@ impl SignMethod {
 pub struct Keys {
     method: SignMethod,
     private: Option<Private>,
-    /// `None` for HMAC, which has only a secret key.
+    /// The public key. `None` for HMAC, which has only a secret key.
     public: Option<ParsedPublicKey>,
 }
 

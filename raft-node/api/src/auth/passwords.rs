@@ -90,7 +90,7 @@ impl Passwords {
         self.run(NEW, move || hashed(password, cost)).await?
     }
 
-    /// Returns whether `password` matches `hash`. Without a hash it returns `false`, but takes just as long.
+    /// Returns whether `password` matches `hash`. If `hash` is `None`, returns `false` after the same amount of work.
     pub async fn verify(&self, password: String, hash: Option<Bytes>) -> Result<bool, Error> {
         // Keep only the bytes that bcrypt reads, or queued passwords could exhaust memory.
         let password = password.as_bytes()[..password.len().min(BYTES_MAX)].to_vec();
@@ -190,10 +190,10 @@ mod tests {
         assert_eq!(passwords.hash("x".repeat(73)).await, Err(TOO_LONG));
 
         let slow = Bytes::from(hashed("slow", 12).unwrap());
-        let asked = (0..PASSWORDS_WAITING_MAX * 2).map(|_| verify("guess", &slow));
-        let mut asked: Vec<_> = asked.map(Box::pin).collect();
+        let attempts = (0..PASSWORDS_WAITING_MAX * 2).map(|_| verify("guess", &slow));
+        let mut attempts: Vec<_> = attempts.map(Box::pin).collect();
         let mut refused = 0;
-        for attempt in &mut asked {
+        for attempt in &mut attempts {
             let now = std::future::poll_fn(|cx| std::task::Poll::Ready(attempt.as_mut().poll(cx)));
             refused += usize::from(now.await == std::task::Poll::Ready(Err(TOO_MANY)));
         }
@@ -201,7 +201,7 @@ mod tests {
         // Other users have their own queues.
         let other = Bytes::from(hashed("other", 4).unwrap());
         assert!(verify("other", &other).await.unwrap());
-        assert!(asked.iter_mut().any(|attempt| {
+        assert!(attempts.iter_mut().any(|attempt| {
             let mut context = std::task::Context::from_waker(std::task::Waker::noop());
             attempt.as_mut().poll(&mut context).is_pending()
         }));

@@ -151,7 +151,7 @@ impl Tokens {
             Issued::CLAIM: issued.to_json(),
         });
         let token = match &self.configured_keys {
-            // A restored cluster has no key until its first leader generates one.
+            // A restored cluster has no signing key until its first leader generates it.
             None if auth.token_key().is_empty() => return Err(Error::NoLeader),
             None => Keys::of_secret(auth.token_key()).sign(&claims),
             Some(keys) if !keys.can_sign() => return Err(VERIFY_ONLY),
@@ -191,7 +191,7 @@ impl Tokens {
 
     fn check(&self, auth: &Auth, token: &[u8]) -> Option<Principal> {
         let claims = match &self.configured_keys {
-            // An attacker could sign with the empty key.
+            // Reject all tokens while the cluster has no key, because anyone could sign with the empty key.
             None if auth.token_key().is_empty() => return None,
             None => Keys::of_secret(auth.token_key()).claims(token)?,
             Some(keys) => keys.claims(token)?,

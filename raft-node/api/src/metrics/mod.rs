@@ -182,7 +182,7 @@ fn server(page: &mut Page, status: &Status, quota_bytes: Option<u64>) {
 }
 
 fn outcomes(page: &mut Page, status: &Status) {
-    // Despite their `_total` suffix, the first two are gauges in etcd.
+    // Despite their `_total` suffix, the committed and applied proposal counts are gauges in etcd.
     page.gauge(
         "etcd_server_proposals_committed_total",
         "The total number of consensus proposals committed.",
@@ -240,9 +240,9 @@ fn disk(page: &mut Page, status: &Status) {
 }
 
 fn store(page: &mut Page, store: &StoreMetrics, member_id: u64) {
-    // Both metrics report live bytes. etcd's quota alert divides the first by the quota, which counts live bytes. Its
-    // fragmentation alert divides the second by the first, and Dipper never needs defragmenting. The actual file size
-    // is in `dipper_store_disk_bytes`.
+    // Both size metrics report live bytes. etcd's quota alert compares the total size with the quota, and Dipper's
+    // quota counts live bytes. etcd's fragmentation alert divides the size in use by the total size, and must not fire
+    // because Dipper never needs defragmenting. The actual file size is in `dipper_store_disk_bytes`.
     for (name, help) in [
         (
             "etcd_mvcc_db_total_size_in_bytes",

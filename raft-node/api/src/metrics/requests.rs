@@ -25,7 +25,7 @@ pub struct RpcMetrics {
     pub sent: u64,
     /// Latency of failed and successful calls.
     pub took: [SlowHistogram; 2],
-    /// Set only with `--metrics=extensive`.
+    /// The histogram behind `grpc_server_handling_seconds`. Set only with `--metrics=extensive`.
     pub handling: Option<Handling>,
 }
 

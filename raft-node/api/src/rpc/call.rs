@@ -130,7 +130,7 @@ impl<M: Member> Context<M> {
         }
         match (token, &self.certificate_user) {
             (Some(token), _) => self.member.tokens().principal(auth, token),
-            // A certificate is presented on every new connection, so it gets the current auth revision.
+            // A certificate involves no login that could be outdated, so its user gets the current auth revision.
             (None, Some(name)) => Ok(Principal {
                 name: name.clone(),
                 revision: auth.revision(),
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_grpc_timeouts() {
+    fn grpc_timeout_header_is_parsed() {
         for (text, timeout) in [
             ("7S", Some(Duration::from_secs(7))),
             ("250m", Some(Duration::from_millis(250))),
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn hasleader_must_be_exactly_true() {
+    fn hasleader_metadata_applies_only_if_its_value_is_true() {
         assert!(requires_leader(&metadata("hasleader", "true")));
         assert!(!requires_leader(&metadata("hasleader", "1")));
     }

@@ -16,7 +16,8 @@ use proto::{
     operations::{OperationsResponse, outcome},
 };
 
-/// Size of a piece, give or take one pair. A response up to this size is encoded immediately.
+/// Target size of a piece. The actual size may differ by one key-value pair. A response up to this size is encoded
+/// immediately.
 pub const PIECE_BYTES: usize = 256 << 10;
 
 /// A response that can hold many key-value pairs.

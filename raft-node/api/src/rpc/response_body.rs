@@ -100,8 +100,8 @@ impl Pieces {
         Self::with_others(message, Vec::new(), 0, None)
     }
 
-    /// Builds a message from `part`, which is encoded here, followed by the already encoded `others` and then by
-    /// `later_bytes` bytes from `later`.
+    /// Builds a message from three consecutive sections: `part`, which is encoded here; `others`, which are already
+    /// encoded; and `later_bytes` bytes that `later` produces while the message is sent.
     pub(crate) fn with_others(
         part: &impl Message,
         others: Vec<Bytes>,

@@ -84,7 +84,7 @@ pub(crate) fn body(response: impl Large) -> Result<Pieces, Status> {
 /// A permit to build a large response. It is held until the response is built.
 pub(crate) type Permit = SemaphorePermit<'static>;
 
-/// Returns whether the response may be large. A request with a small limit is not.
+/// Returns whether the response to `request` may be large. A small `limit` rules that out.
 pub(crate) fn may_be_large(request: &RangeRequest) -> bool {
     let is_page = (1..=SMALL_RANGE_LIMIT_MAX).contains(&request.limit);
     !request.range_end.is_empty() && !request.count_only && !request.keys_only && !is_page

@@ -16,7 +16,7 @@ pub fn header<M: Member>(member: &M, revision: i64) -> ResponseHeader {
     }
 }
 
-/// Completes a header produced by the state machine. Without one, uses the current revision.
+/// Completes a header produced by the state machine. If `from_state` is `None`, uses the current revision.
 pub fn filled<M: Member>(member: &M, from_state: Option<ResponseHeader>) -> ResponseHeader {
     let revision = from_state.map_or_else(|| member.view().revision(), |header| header.revision);
     header(member, revision)

@@ -85,7 +85,7 @@ pub async fn user_add<M: Member>(
     Ok(AuthUserAddResponse { header })
 }
 
-/// Changes a password. A request without a password carries a hash instead, copied from another cluster.
+/// Changes a user's password. If the request has no plaintext password, it carries a hash copied from another cluster.
 pub async fn user_change_password<M: Member>(
     member: &M,
     mut request: AuthUserChangePasswordRequest,
@@ -103,8 +103,8 @@ async fn hashed<M: Member>(member: &M, password: &mut String) -> Result<String, 
     Ok(kv::auth::encoded(&hash))
 }
 
-/// Replaces etcd's `Unavailable` texts. etcd's Go client permanently closes a watch whose login fails with a text that
-/// it recognizes, whatever the status code.
+/// Replaces etcd's `Unavailable` error texts with texts that etcd's Go client does not recognize. That client
+/// permanently closes a watch if its login fails with a known text, whatever the status code.
 fn reword_unavailable(error: Error) -> Error {
     match error.code() {
         Code::Unavailable => Error::Unavailable("auth: login is temporarily unavailable on this member, try again"),
@@ -128,7 +128,8 @@ pub async fn authenticate<M: Member>(
     if !checked.map_err(|_| TOO_MANY)?? {
         return Err(Error::AuthFailed);
     }
-    // Use the view that had the hash, so that the token is invalid if the password has changed since.
+    // Issue the token from the view that the password hash came from, so that a password change since then invalidates
+    // it.
     let token = member
         .tokens()
         .issue(view.auth(), &request.name)

@@ -127,7 +127,7 @@ fn header_and_members<M: Member>(member: &M) -> (Option<ResponseHeader>, Vec<etc
     (Some(header(member, 0)), members)
 }
 
-/// Converts a member to etcd's message. It has no name or client URLs until it has published them.
+/// Converts a member to etcd's message. The name and client URLs are empty until the member has published them.
 fn to_etcd(member: &NodeMember) -> etcdserverpb::Member {
     etcdserverpb::Member {
         id: member.id,

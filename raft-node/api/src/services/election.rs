@@ -153,7 +153,7 @@ impl<M: Member> Observer<M> {
                 self.leader = Some((key, next));
                 return Ok(());
             }
-            // A page scans a bounded number of events, so the one that woke this observer may be on a later page.
+            // A page scans a bounded number of events, so the event that woke this observer may be on a later page.
             if next > view.revision() {
                 self.queue.wait(&watched).await?;
             }

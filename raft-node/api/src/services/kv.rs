@@ -167,7 +167,7 @@ pub async fn txn<M: Member>(member: &M, request: TxnRequest, caller: &Caller) ->
     txn_with(member, request, caller, None).await
 }
 
-/// Runs a transaction. If it is read-only and may be large, it holds one of `permits` while it reads.
+/// Runs a transaction. A read-only transaction whose response may be large holds one of `permits` while it reads.
 pub(crate) async fn txn_with<M: Member>(
     member: &M,
     request: TxnRequest,
@@ -241,7 +241,7 @@ pub async fn range<M: Member>(member: &M, request: RangeRequest, caller: &Caller
     range_with(member, request, caller, None).await
 }
 
-/// Reads a range. If it may be large, it holds one of `permits` while it reads.
+/// Reads a range. If the response may be large, holds one of `permits` during the read.
 pub(crate) async fn range_with<M: Member>(
     member: &M,
     request: RangeRequest,
@@ -335,11 +335,11 @@ async fn range_stream<M: Member>(
     member.blocking(move || view.range_chunks(request)).await?
 }
 
-/// The remaining records of a large response. One batch is read ahead while the previous one is sent, which bounds the
-/// cost of a client that does not read. With many such responses, nothing is read ahead.
+/// The remaining records of a large response. At most one batch is read ahead while the previous batch is sent, which
+/// bounds the cost of a client that does not read. Read-ahead is disabled while many large responses are in flight.
 pub struct Tail<M: Member> {
     member: Arc<M>,
-    /// `None` after the last batch.
+    /// The next batch of records. `None` after the last batch.
     next: Option<Next<M::Engine>>,
 }
 
@@ -389,7 +389,7 @@ impl<M: Member> Source for Tail<M> {
                 self.next = next(&*self.member, rows);
                 Some(Ok(pieces))
             }
-            // Part of the message has been sent, so the error aborts both it and the stream.
+            // Part of the message has already been sent, so the error aborts both the message and the stream.
             Err(error) => Some(Err(Status::new(Code::from_i32(error.code() as i32), error.text()))),
         }
     }

@@ -102,7 +102,8 @@ pub async fn grant<M: Member>(
                 });
             }
             Ok(other) => panic!("a grant was applied as {other:?}"),
-            // The generated id collides with one that a client chose. The caller never saw it, so try another.
+            // The generated lease id collides with an id that a client chose. The caller never saw the generated id, so
+            // try another.
             Err(Error::LeaseExist) if chosen_here && Instant::now() < caller.deadline => {}
             Err(error) => return Err(error),
         }
@@ -173,7 +174,7 @@ pub struct KeepAlives<M: Member> {
     shutdown: StreamShutdown,
     /// Unsent responses of the last round.
     unsent: VecDeque<LeaseKeepAliveResponse>,
-    /// Leases to request again in the next round, each with the number of responses that it is owed.
+    /// Leases whose renewal must be retried in the next round, each with the number of requests that await a response.
     undecided: BTreeMap<i64, usize>,
     /// How the stream ends, once `unsent` has been sent.
     end: Option<Result<(), Status>>,
@@ -208,7 +209,8 @@ impl<M: Member> KeepAlives<M> {
         }
     }
 
-    /// Runs one round for the undecided leases and all requests that have arrived. Waits while there are neither.
+    /// Renews one batch of leases: those whose renewal must be retried (`undecided`), and those in newly arrived
+    /// requests. If there is nothing to renew, waits for the next request.
     async fn renew(&mut self) {
         let mut ids = Vec::new();
         tokio::select! {
@@ -251,7 +253,8 @@ impl<M: Member> KeepAlives<M> {
         }
     }
 
-    /// Queues the responses of a round. `owed` has the number of requests for each of the leading responses.
+    /// Queues the responses of one renewal round, and records the leases whose renewal must be retried. `owed` yields
+    /// the number of requests that each response answers. Responses beyond the end of `owed` answer one request each.
     fn queue(&mut self, responses: Vec<LeaseKeepAliveResponse>, owed: impl Iterator<Item = usize>) {
         for (response, count) in responses.into_iter().zip(owed.chain(std::iter::repeat(1))) {
             if response.ttl == LEASE_UNDECIDED {
@@ -283,7 +286,8 @@ async fn renewed<M: Member>(
         let may = move || ids.iter().all(|id| view.is_attached_within(*id, &writable));
         allowed(member.blocking(may).await?)?;
     }
-    // Before the renewal, as in etcd: the revision may be a little old, never too new.
+    // Read the revision before renewing, as etcd does. The header's revision may then be slightly old, but never too
+    // new.
     let header = header(member, member.view().revision());
     let deadline = Instant::now() + member.limits().request_timeout;
     let ttls = member.lease_renew(ids.clone(), deadline).await?;

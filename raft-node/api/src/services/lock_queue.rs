@@ -51,7 +51,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(LEASE_TTL as u64 / 3);
 pub(crate) struct LockQueue<M: Member> {
     pub member: Arc<M>,
     caller: Caller,
-    /// The client's deadline, if it set one.
+    /// The client's deadline, or `None` if the client set no deadline.
     until: Option<Instant>,
     /// The lease granted for this call, or 0 if the client named its own.
     own_lease: i64,
@@ -100,7 +100,7 @@ impl<M: Member> LockQueue<M> {
         }
     }
 
-    /// Creates or claims the key of `lease` in the queue `name`. With `value` unset, an existing key keeps its value.
+    /// Creates or claims the key of `lease` in the queue `name`. If `value` is `None`, an existing key keeps its value.
     pub async fn enter(
         &mut self,
         name: &Bytes,
@@ -117,8 +117,9 @@ impl<M: Member> LockQueue<M> {
         };
         let mut expected = None;
         loop {
-            // An attempt runs in its own task, so that its key is cleaned up even if the call ends first. The loop ends
-            // with the call, so the delayed attempt of an abandoned call cannot take the claim from its retry.
+            // Each attempt runs in its own task, so that its key is cleaned up even if the call is cancelled first. The
+            // retry loop itself stops with the call. A cancelled call therefore cannot take the claim back from the
+            // client's next call.
             let claim = self.detached().claim(name.clone(), value.clone(), lease, expected);
             let claim = tokio::select! {
                 claim = tokio::spawn(claim) => claim.map_err(|_| Error::Stopped)??,
@@ -243,7 +244,7 @@ impl<M: Member> LockQueue<M> {
                     return Err(Error::DeadlineExceeded);
                 }
             }
-            // The TTL leaves time for another attempt if this one fails.
+            // Ignore a failed renewal: the lease's TTL leaves time for another attempt.
             drop(
                 self.member
                     .lease_renew(vec![self.own_lease], self.request_caller().deadline)
@@ -283,7 +284,7 @@ impl<M: Member> Cleanup<M> {
 impl<M: Member> Drop for Cleanup<M> {
     fn drop(&mut self) {
         if let Some((queue, entry)) = self.0.take().map(|armed| *armed) {
-            // If this fails, the key is deleted when its lease ends.
+            // If the deletion fails, the key is deleted when its lease expires or is revoked.
             tokio::spawn(
                 async move { drop(kv::txn(&*queue.member, withdrawal(&entry), &queue.request_caller()).await) },
             );
@@ -424,7 +425,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_those_of_etcds_clients() {
+    fn lock_key_format_matches_etcd() {
         assert_eq!((hex(0x694d), hex(-7)), ("694d".to_owned(), "-7".to_owned()));
         let range = queue_range(&"a".into());
         assert!(range.contains(b"a/1") && !range.contains(b"a") && !range.contains(b"a0") && !range.contains(b"ab/1"));

@@ -27,7 +27,8 @@ use crate::{
 /// Polling interval while waiting for the membership to change.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// Returns the membership without its view. A waiting request must not hold a view, which pins the state's files.
+/// Returns the current membership without keeping the view alive. A view pins the state's files, so a waiting request
+/// must not hold a view.
 fn members<M: Member>(member: &M) -> Arc<Membership> {
     Arc::clone(member.view().membership())
 }
@@ -43,7 +44,7 @@ pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) ->
     Ok(new)
 }
 
-/// Adds a learner to replace voter `id`. If one has already been added, returns that one.
+/// Adds a learner to replace voter `id`. If such a learner already exists, returns it instead.
 pub async fn replace<M: Member>(
     member: &M,
     id: u64,

@@ -45,7 +45,7 @@ fn member_overview(cluster: &Cluster, member: &doctor::Member) -> overview::Memb
         ..overview::Member::default()
     };
     match &member.report {
-        Ok(told) => with_metrics(known, cluster, told),
+        Ok(sampled) => with_metrics(known, cluster, sampled),
         Err(why) => overview::Member {
             silent: why.clone(),
             ..known
@@ -53,11 +53,11 @@ fn member_overview(cluster: &Cluster, member: &doctor::Member) -> overview::Memb
     }
 }
 
-fn with_metrics(known: overview::Member, cluster: &Cluster, told: &MemberReport) -> overview::Member {
-    let number = |series: &str| told.now.get(series).unwrap_or_default();
-    let rate = |series: &str| told.increase(series) / cluster.sample_interval.as_secs_f64().max(0.001);
+fn with_metrics(known: overview::Member, cluster: &Cluster, sampled: &MemberReport) -> overview::Member {
+    let number = |series: &str| sampled.now.get(series).unwrap_or_default();
+    let rate = |series: &str| sampled.increase(series) / cluster.sample_interval.as_secs_f64().max(0.001);
     let slowest = |histogram: &str, labels: &str| {
-        let slowest = told.now.p99(&told.before, histogram, labels);
+        let slowest = sampled.now.p99(&sampled.before, histogram, labels);
         // The last bucket is unbounded, so report its lower bound.
         slowest.map_or(0.0, |slowest| {
             if slowest.upper.is_finite() {
@@ -72,21 +72,21 @@ fn with_metrics(known: overview::Member, cluster: &Cluster, told: &MemberReport)
         slowest("etcd_network_peer_round_trip_time_seconds", &labels)
     });
     let started = "grpc_server_started_total{";
-    let calls = told
+    let calls = sampled
         .now
         .with_prefix(started)
         .map(|(labels, _)| rate(&format!("{started}{labels}")));
-    let certificates = told.now.with_prefix("dipper_certificate_ends_seconds{");
+    let certificates = sampled.now.with_prefix("dipper_certificate_ends_seconds{");
     overview::Member {
-        is_leader: told.status.leader == known.id,
-        version: told
+        is_leader: sampled.status.leader == known.id,
+        version: sampled
             .config
             .as_ref()
             .map(|start| start.version.clone())
             .unwrap_or_default(),
         started: number("process_start_time_seconds"),
-        used_bytes: told.status.used_bytes,
-        quota_bytes: told.status.quota_bytes,
+        used_bytes: sampled.status.used_bytes,
+        quota_bytes: sampled.status.quota_bytes,
         memory_bytes: number("process_resident_memory_bytes") as u64,
         keys: number("etcd_debugging_mvcc_keys_total") as u64,
         leases: number("dipper_leases") as u64,

@@ -60,8 +60,8 @@ pub enum TxnRead {
     Serializable,
 }
 
-/// Classifies a transaction as etcd does: a nested one always goes through the log, and one without any
-/// operation is serializable.
+/// Classifies a transaction as etcd does. A transaction that contains another transaction always goes through the log,
+/// and an empty transaction is serializable.
 pub fn txn_read(request: &TxnRequest) -> TxnRead {
     let mut serializable = true;
     for op in request.success.iter().chain(&request.failure) {

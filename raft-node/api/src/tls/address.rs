@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn names_match_as_in_etcd() {
+    fn certificate_host_names_are_matched_as_in_etcd() {
         let is_match = |host: &str, name: &str| check_reverse(&[host.to_owned()], &[name.to_owned()]).is_ok();
         for (host, name) in [
             ("*.x.test", "m1.x.test"),

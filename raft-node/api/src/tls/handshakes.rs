@@ -17,7 +17,7 @@ use crate::limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX};
 
 /// The thread that runs all TLS handshakes.
 pub struct Handshakes {
-    /// `None` only during drop.
+    /// The handshake thread's runtime. `None` only during drop.
     runtime: Option<Runtime>,
     /// Handshakes in progress, oldest first.
     pending: Mutex<VecDeque<AbortHandle>>,

@@ -149,7 +149,7 @@ pub struct Acceptor {
     allows_plaintext: bool,
 }
 
-/// A bound TCP port or Unix socket, and its acceptor.
+/// A bound TCP port or Unix socket, and the `Acceptor` for its connections.
 pub struct Listener<L = TcpListener> {
     pub socket: L,
     pub acceptor: Acceptor,

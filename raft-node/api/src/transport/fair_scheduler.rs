@@ -39,7 +39,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor
     }
 }
 
-/// Wakes a connection unless it is about to be polled anyway. Otherwise each response would trigger an extra poll.
+/// A waker that wakes its connection only if the connection is not about to be polled anyway. This avoids an extra poll
+/// per response.
 #[derive(Default)]
 struct ConnectionWaker {
     is_next: AtomicBool,

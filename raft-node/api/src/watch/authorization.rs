@@ -31,8 +31,8 @@ pub struct WatchAuth {
     principal: Result<Principal, Error>,
     /// The users and roles against which all watches were last authorized.
     auth: Arc<Auth>,
-    /// Whether the stream opened while authentication was disabled. On a later anonymous stream, each watch is rejected
-    /// individually, as in etcd.
+    /// Whether the stream was opened while authentication was disabled. If an anonymous stream is opened after
+    /// authentication was enabled, each of its watches is rejected individually, as in etcd.
     opened_without_auth: bool,
 }
 
@@ -87,16 +87,17 @@ impl WatchAuth {
     }
 }
 
-/// Returns the watches that would get an event from before their creation if resumed, each with the revision after
-/// which it must resume. etcd's Go client resumes a watch that has received nothing at the revision at which it was
-/// opened, instead of after it.
+/// Finds the watches that would receive an event from before their creation if the client resumed them now. Returns
+/// each watch's id and the revision after which it must resume. The cause is etcd's Go client: if a watch has received
+/// nothing, the client resumes it at the revision at which it was opened, instead of at the next revision.
 pub fn resumed_too_early<E: Engine>(view: &View<E>, cursors: &HashMap<i64, Cursor>) -> Vec<(i64, i64)> {
     let everything = KeyRange::From(Bytes::new());
     let mut pages = HashMap::new();
     let mut is_early = |opened_at: i64, range: &KeyRange| {
         let read = || view.events_in_memory(&everything, opened_at, 1, PrevKv::Without);
         let page = pages.entry(opened_at).or_insert_with(read);
-        // An uncached revision may have had such an event, and an extra notification is harmless.
+        // If the revision is not cached, assume that it had a matching event. An extra progress notification is
+        // harmless.
         let Some(Ok(page)) = page else { return true };
         let mut events = page.events.iter().take_while(|event| event.revision == opened_at);
         events.any(|event| range.contains(&event.key))

@@ -24,10 +24,11 @@ pub struct Cursor {
     phase: Phase,
     /// The first revision that the watch has not seen. The index may show that later ones had no matching event.
     next: i64,
-    /// Whether the watch must pull events. If not, it has seen all events except those of a pending mark.
+    /// Whether the watch has events to pull. If `false`, the only events that it has not seen are those of a pending
+    /// mark.
     lagging: bool,
     options: Options,
-    /// Whether it had events since the last progress tick.
+    /// Whether the watch has had events since the last progress tick.
     active: bool,
 }
 
@@ -118,7 +119,8 @@ impl Cursor {
         request: &WatchCreateRequest,
     ) -> Result<(Self, i64), Error> {
         let (registration, unmarked_to) = watchers.register(stream, watch_id, range)?;
-        // Read after registering, so that it covers every revision that the index will not mark.
+        // Read the revision after registering, so that it covers every event for which the index will not mark this
+        // watch.
         let revision = published();
         let event_options = EventOptions {
             puts: !request.filters.contains(&(FilterType::Noput as i32)),
@@ -156,8 +158,8 @@ impl Cursor {
         watchers.unregister(&self.registration);
     }
 
-    /// Consumes a pending mark, and returns whether the watch has just started to lag. A watch that is already lagging
-    /// ignores the mark, because its last pull uses a view at least as new.
+    /// Consumes the watch's pending mark, and returns whether that made the watch start lagging. A watch that is
+    /// already lagging ignores the mark, because it will pull from a view that includes the marked event.
     pub fn follow_mark(&mut self) -> bool {
         let Some(revision) = self.registration.take_mark() else {
             return false;
@@ -211,12 +213,12 @@ impl Cursor {
         !std::mem::take(&mut self.active)
     }
 
-    /// Returns the header revision for the events of `page`.
+    /// Returns the header revision for the response that carries `page`.
     ///
-    /// While the watch catches up this is the store's revision, as in etcd, and events up to it may still follow.
-    /// Clients resume after the last event, and use the header only of responses without events, which a page never
-    /// produces. Once the watch has caught up, the header never passes an unsent event, even when a burst takes several
-    /// pages.
+    /// While the watch is catching up, this is the store's revision, as in etcd, even though older events may still
+    /// follow. That is safe because clients resume after the last event they received. They use the header's revision
+    /// only if a response has no events, and a page never produces such a response. Once the watch has caught up, the
+    /// header's revision is always below that of any unsent event, even when a burst takes several pages.
     pub fn header_revision(&self, page: &EncodedPage) -> i64 {
         if self.phase == Phase::CatchingUp {
             page.revision

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_encoded_once_for_each_form() {
+    fn event_is_encoded_once_with_and_once_without_prev_kv() {
         let encodings = Encodings::default();
         let one = |event: &Event, prev_kv| Arc::clone(&encodings.of([event].into_iter(), prev_kv)[0]);
         let (first, again) = (event(5, 10, true), event(5, 10, true));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_copy_less_when_much_is_unsent() {
+    fn chunk_size_shrinks_when_unsent_bytes_reach_limit() {
         let encodings = Arc::new(Encodings::default());
         assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES);
         let unsent = encodings.copied(BytesMut::zeroed(WATCH_COPIED_BYTES));

@@ -67,8 +67,8 @@ impl EventsResponse {
         message
     }
 
-    /// Splits the response between events into fragments below `bytes_max`, unless a single event is larger. All but
-    /// the last have `fragment` set.
+    /// Splits the response at event boundaries into fragments smaller than `bytes_max`. An event that is larger gets
+    /// its own fragment. All fragments but the last have `fragment` set.
     pub fn fragments(self, bytes_max: usize, out: &mut Outbox) {
         if self.bytes < bytes_max || self.range.len() < 2 {
             out.push(self);
@@ -136,7 +136,8 @@ pub enum Chunk {
 #[derive(Default)]
 pub struct Chunks {
     replies: VecDeque<EventsResponse>,
-    /// Events of the first response that have been written; `None` until its own fields have been.
+    /// Number of events of the first queued response that have been written. `None` until its other fields have been
+    /// written.
     sent: Option<usize>,
     copied: BytesMut,
 }
@@ -283,7 +284,7 @@ mod tests {
     ];
 
     #[test]
-    fn fragments_are_below_the_limit_and_add_up() {
+    fn fragments_stay_below_size_limit_and_contain_all_events() {
         for sizes in SIZES {
             let whole = decoded(&EventsResponse::new(own(3), events(sizes)));
             assert_eq!(whole.events.len(), sizes.len());

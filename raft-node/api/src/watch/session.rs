@@ -77,11 +77,11 @@ pub struct Session<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
     trace: Trace,
-    /// `None` once the client has half-closed. Its watches continue.
+    /// The client's request stream. `None` once the client has half-closed it, which does not cancel its watches.
     requests: Option<Streaming<WatchRequest>>,
     shutdown: StreamShutdown,
     auth: WatchAuth,
-    /// The number of streams when this one opened. Used to stagger the streams' timers.
+    /// The number of streams that were open when this stream opened. Used to stagger the streams' timers.
     number: usize,
     stream: Arc<Stream>,
     cursors: HashMap<i64, Cursor>,
@@ -387,8 +387,8 @@ impl<M: Member> Session<M> {
         self.context.member.watchers().encodings()
     }
 
-    /// Cancels a compacted watch. This is a separate response after `created`, with revision 0, by which clients
-    /// distinguish it from an error.
+    /// Cancels a watch whose next revision has been compacted. The cancellation is a separate response after `created`
+    /// and has revision 0, which is how clients distinguish it from an error.
     fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
         if let Some(cursor) = self.cursors.remove(&watch_id) {
             cursor.close(self.context.member.watchers());
@@ -414,7 +414,7 @@ impl<M: Member> Session<M> {
         if !self.lagging.is_empty() {
             return;
         }
-        // Read before checking the marks, so that they are complete up to this revision.
+        // Read `notified` before checking the marks, so that all marks up to that revision are already set.
         let notified = self.context.member.watchers().notified();
         let needed = self
             .cursors

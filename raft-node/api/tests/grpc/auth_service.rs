@@ -143,7 +143,7 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
         Rpc::MemberList => (Allowed::Users, MemberListRequest { linearizable: true }.encode_to_vec()),
         Rpc::Status | Rpc::Look | Rpc::RevisionAt => (Allowed::Users, none()),
         Rpc::KeyHistory | Rpc::RangeHistory => {
-            // The field has the same number in both.
+            // One encoding serves both RPCs, because their requests use the same field number.
             let key = "k".into();
             let history = KeyHistoryRequest {
                 key,
@@ -152,7 +152,7 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
             (Allowed::App, history.encode_to_vec())
         }
         Rpc::Follow => (Allowed::Root, none()),
-        // A lease that is in the queue already need not wait.
+        // This lease already has a key in the queue, so the call does not wait.
         Rpc::Lock => {
             let (name, lease) = ("queue".into(), LEASE);
             (Allowed::Root, LockRequest { name, lease }.encode_to_vec())
@@ -168,7 +168,7 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
         }
         Rpc::Leader | Rpc::Observe => (Allowed::Root, LeaderRequest { name: "queue".into() }.encode_to_vec()),
         Rpc::Proclaim | Rpc::Resign => {
-            // The field has the same number in both.
+            // One encoding serves both RPCs, because their requests use the same field number.
             let key = "k".into();
             let leader = Some(LeaderKey {
                 key,
@@ -223,7 +223,12 @@ fn with_token<T>(message: T, token: Option<&str>) -> Request<T> {
 }
 
 /// Returns the first response message or the error. On the wire, a unary call is a stream of one message.
-async fn ask(served: &Served, rpc: Rpc, request: Vec<u8>, token: Option<&str>) -> Result<Option<Bytes>, Status> {
+async fn first_response(
+    served: &Served,
+    rpc: Rpc,
+    request: Vec<u8>,
+    token: Option<&str>,
+) -> Result<Option<Bytes>, Status> {
     let mut client = tonic::client::Grpc::new(served.channel.clone());
     client.ready().await.unwrap();
     let path = PathAndQuery::try_from(format!("/{}/{}", rpc.service(), rpc.method())).unwrap();
@@ -234,7 +239,7 @@ async fn ask(served: &Served, rpc: Rpc, request: Vec<u8>, token: Option<&str>) -
 
 /// Returns the text of an authentication or permission error, from either the status or the response body.
 async fn refused(served: &Served, rpc: Rpc, token: Option<&str>) -> Option<String> {
-    let text = match ask(served, rpc, matrix_row(rpc).1, token).await {
+    let text = match first_response(served, rpc, matrix_row(rpc).1, token).await {
         Err(status) => status.message().to_owned(),
         Ok(Some(message)) if rpc == Rpc::Watch => {
             let response = WatchResponse::decode(message).unwrap();
@@ -572,10 +577,10 @@ async fn watch_continues_while_its_user_has_permission() {
     assert_eq!(value_seen(&mut known).await, "enabled");
 
     // The anonymous watch first gets a progress notification, so that it resumes after the earlier put.
-    let told = unknown.1.message().await.unwrap().unwrap();
+    let watch_response = unknown.1.message().await.unwrap().unwrap();
     let revision = served.fake.view().revision();
-    assert_eq!((told.events.len(), told.canceled), (0, false));
-    assert_eq!(told.header.unwrap().revision, revision - 1);
+    assert_eq!((watch_response.events.len(), watch_response.canceled), (0, false));
+    assert_eq!(watch_response.header.unwrap().revision, revision - 1);
     let cut_off = refusal(unknown.1.message().await);
     assert_eq!(cut_off.0, Code::Unavailable, "{cut_off:?}");
     assert!(cut_off.1.contains("log in"), "{cut_off:?}");
@@ -623,8 +628,11 @@ async fn close_anonymous_streams() -> (Duration, Duration) {
     let ended = watches.into_iter().map(|mut watch| {
         tokio::spawn(async move {
             // A progress notification with the resume revision may come first.
-            while let Ok(told) = watch.1.message().await {
-                assert!(told.is_some_and(|told| told.events.is_empty() && !told.canceled));
+            while let Ok(watch_response) = watch.1.message().await {
+                assert!(
+                    watch_response
+                        .is_some_and(|watch_response| watch_response.events.is_empty() && !watch_response.canceled)
+                );
             }
             began.elapsed()
         })

@@ -87,7 +87,7 @@ async fn members_can_be_added_updated_promoted_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_changes_have_etcds_codes_and_texts() {
+async fn rejected_membership_changes_return_etcd_errors() {
     let served = Served::start();
     let mut operator = Operator::of(&served);
     for urls in [

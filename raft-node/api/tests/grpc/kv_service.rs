@@ -260,7 +260,7 @@ async fn compressed_requests_are_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_large_requests_are_refused_in_two_ways() {
+async fn oversized_requests_fail_at_request_limit_or_grpc_limit() {
     let served = Served::start();
     let mut kv = client(&served).max_encoding_message_size(usize::MAX);
     let of = |bytes: usize| PutRequest {
@@ -313,7 +313,7 @@ async fn framed(served: &Served, frames: &[&[u8]]) -> Status {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_are_read_from_frames_of_any_size_and_broken_ones_refused() {
+async fn request_split_across_frames_is_served_unless_malformed() {
     let served = Served::start();
     let message = put("a", "1").encode_to_vec();
     let whole = [prefix(0, message.len()), message.clone()].concat();

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use tonic::{Code, Request};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_from_grant_to_revoke() {
+async fn lease_can_be_granted_queried_and_revoked() {
     let served = Served::start();
     let mut lease = LeaseClient::new(served.channel.clone());
     let mut kv = KvClient::new(served.channel.clone());
@@ -48,20 +48,28 @@ async fn a_lease_from_grant_to_revoke() {
         .await
         .unwrap();
     }
-    let ask = |id, keys| LeaseTimeToLiveRequest { id, keys };
-    let left = lease.lease_time_to_live(ask(100, true)).await.unwrap().into_inner();
+    let ttl_request = |id, keys| LeaseTimeToLiveRequest { id, keys };
+    let left = lease
+        .lease_time_to_live(ttl_request(100, true))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((left.id, left.ttl, left.granted_ttl), (100, 30, 30));
     assert_eq!(left.keys, ["a", "b"]);
     assert!(
         lease
-            .lease_time_to_live(ask(100, false))
+            .lease_time_to_live(ttl_request(100, false))
             .await
             .unwrap()
             .into_inner()
             .keys
             .is_empty()
     );
-    let unknown = lease.lease_time_to_live(ask(7, true)).await.unwrap().into_inner();
+    let unknown = lease
+        .lease_time_to_live(ttl_request(7, true))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((unknown.id, unknown.ttl, unknown.granted_ttl), (7, -1, 0));
 
     let ids: Vec<i64> = lease

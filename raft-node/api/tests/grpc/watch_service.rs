@@ -190,7 +190,7 @@ async fn events_follow_created_and_include_prev_kv() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_revision_is_one_response_in_the_order_of_its_operations() {
+async fn events_of_one_revision_arrive_in_one_response_in_order() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream.create(everything()).await;
@@ -296,7 +296,7 @@ impl Served {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_key_is_the_smallest_one() {
+async fn watch_treats_empty_key_as_smallest_key() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream
@@ -369,7 +369,7 @@ async fn future_start_revision_gets_no_earlier_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn progress_waits_until_everything_before_was_sent() {
+async fn progress_response_follows_all_earlier_events() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     // A stream without watches gets no progress response.
@@ -467,7 +467,7 @@ async fn large_revisions_are_fragmented_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn require_leader_applies_at_open_and_afterwards() {
+async fn require_leader_watch_fails_without_leader_at_open_and_later() {
     let served = Served::start();
     let mut stream = Stream::try_open(&served, true).await.unwrap();
     let mut tolerant = Stream::open(&served).await;
@@ -504,7 +504,7 @@ async fn watch_continues_after_the_client_half_closes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn uncached_history_is_read_on_a_busy_pool() {
+async fn watch_retries_history_read_when_blocking_pool_is_full() {
     let served = Served::with(limits(), 4096);
     for i in 0..3000 {
         put(&served, if i % 3 == 0 { "a" } else { "b" }, &"v".repeat(300));
@@ -549,7 +549,8 @@ async fn catching_up_watch_reports_the_store_revision() {
         loop {
             let response = stream.next().await;
             assert_eq!(header_revision(&response), last);
-            // Clients resume after the header of a response without events, so that one must come last.
+            // Clients resume after the header revision of an empty response, so an empty response must follow all
+            // events.
             if response.events.is_empty() {
                 break;
             }

@@ -18,9 +18,9 @@ const WARN_EVERY: Duration = Duration::from_hours(24);
 pub async fn watch(node: Arc<Node>) {
     let mut warned_at: Option<Instant> = None;
     while node.certificates.iter().next().is_some() {
-        let looked = Arc::clone(&node);
+        let task_node = Arc::clone(&node);
         // The files may be on a network file system, so reading them can block.
-        drop(spawn_blocking(move || looked.certificates.iter().for_each(|tls| tls.refresh())).await);
+        drop(spawn_blocking(move || task_node.certificates.iter().for_each(|tls| tls.refresh())).await);
         if warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARN_EVERY) {
             for tls in node.certificates.iter() {
                 let left = tls.expires_at() - seconds_since_1970();

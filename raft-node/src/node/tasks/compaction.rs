@@ -14,12 +14,12 @@ use crate::{config::Retention, node::Node};
 /// Periodically compacts the history that exceeds `retention`.
 pub(super) async fn keep(node: Arc<Node>, retention: Retention) {
     // As in etcd, take 10 samples per period, with the period capped at 1 hour.
-    let look_every = match retention {
+    let sample_interval = match retention {
         Retention::Time(time) => (time / 10).clamp(Duration::from_millis(10), Duration::from_mins(6)),
         Retention::Revisions { interval, .. } => interval,
     };
     let mut samples: VecDeque<(Instant, i64)> = VecDeque::new();
-    let mut ticks = interval(look_every);
+    let mut ticks = interval(sample_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     if matches!(retention, Retention::Revisions { .. }) {
         // Skips the immediate first tick: after a restart, clients get a whole interval to resume their watches.

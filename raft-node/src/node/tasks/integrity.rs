@@ -158,7 +158,8 @@ async fn raise_alarm(node: &Node, member: u64) {
     }
 }
 
-/// Verifies all keys repeatedly: at the interval `every`, or else as often as a small CPU budget allows.
+/// Repeatedly verifies the checksums of all keys. Runs at the interval `every`, or, if that is `None`, as often as a
+/// small CPU budget allows.
 pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     if !wait_until_serving(&node).await {
         return;
@@ -172,7 +173,7 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     };
     loop {
         let began = Instant::now();
-        // Corruption persists, so a second pass distinguishes it from a transient hardware error.
+        // Check twice: real corruption fails both passes, whereas a transient hardware error does not.
         if !reader.verify(node.latest()).await && !reader.verify(node.latest()).await {
             error!(
                 node.logger,

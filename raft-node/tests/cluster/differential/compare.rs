@@ -16,8 +16,8 @@ use super::request::{Answer, Request};
 /// Allowed TTL difference, in seconds. The two systems have separate clocks and grant at different times.
 const TTL_TOLERANCE_S: i64 = 5;
 
-/// etcd 3.7 omits the lease from `keys_only` responses, unless they are sorted by value. Dipper keeps it, as earlier
-/// versions do, so only the comparisons with those check it.
+/// The etcd version from which `keys_only` responses omit the lease, unless they are sorted by value. Dipper keeps the
+/// lease, as earlier versions do, so it is compared only against those versions.
 const KEYS_ONLY_OMITS_LEASE_SINCE: (u32, u32) = (3, 7);
 
 /// A known difference between etcd versions, with a rewrite from the older response to that of version `since`.
@@ -25,7 +25,7 @@ pub struct Allowed {
     pub name: &'static str,
     pub since: (u32, u32),
     pub changed: &'static str,
-    /// Also receives the newer response, for fields that the older one lacks.
+    /// Rewrites the older response. It also receives the newer response, to copy fields that the older response lacks.
     pub rewrite: fn(&Request, &mut Answer, &Answer),
 }
 
@@ -146,8 +146,8 @@ fn each_response(txn: &TxnRequest, done: &mut TxnResponse, visit: &mut dyn FnMut
     }
 }
 
-/// Sorts tied keys by key. If the limit splits the last tie, any of its keys may be returned, so only the sort field is
-/// kept for them.
+/// Normalizes the order of keys that tie on the sort field, by sorting them by key. If the limit cuts through the last
+/// group of ties, a server may return any of its keys, so only the sort field of those keys is compared.
 fn ties_as_sets(range: &RangeRequest, found: &mut RangeResponse) {
     // The response is sorted by values that it omits, so ties cannot be identified.
     if range.keys_only && range.sort_target == 4 {

@@ -160,7 +160,8 @@ fn revision(random: &mut Random, known: &Known) -> i64 {
     }
 }
 
-/// Mostly returns the current revision, because a failing range fails a whole write transaction.
+/// Returns the revision for a range inside a transaction. It is mostly 0 (current), because a failing range fails a
+/// whole write transaction.
 fn txn_revision(random: &mut Random, known: &Known) -> i64 {
     if random.percent(80) || !known.txn_ranges_may_fail {
         0

@@ -51,7 +51,7 @@ struct Opened {
     id: i64,
     request: WatchCreateRequest,
     start: i64,
-    /// Canceled after this revision.
+    /// The revision after which the watch was canceled, if it was.
     until: Option<i64>,
     /// The compaction revision when it was opened.
     compact_revision: i64,
@@ -65,7 +65,7 @@ fn depends_on_the_moment(request: &Request, oracle: (u32, u32)) -> bool {
 }
 
 impl Pair {
-    /// Both systems must be fresh.
+    /// Pairs two systems, which must both be freshly started.
     pub async fn new(oracle: Side, subject: Side, differences_max: usize) -> Pair {
         let mut truth = WatchStream::open(&oracle.rpcs[0], 0);
         let everything = WatchCreateRequest {

@@ -96,13 +96,13 @@ impl Side {
                 key: b"\0".to_vec().into(),
                 ..RangeRequest::default()
             };
-            // An error would show in the step itself.
+            // Ignore errors here: the step that follows would report them.
             let _ = within(kv.range(request)).await;
         }
     }
 }
 
-// By value, as `unwrap_or_else` gives it.
+// Converts an error status to an `Answer`. Takes it by value, so that it can be passed to `unwrap_or_else`.
 #[allow(clippy::needless_pass_by_value)]
 pub fn refused(status: Status) -> Answer {
     Answer::Refused {

@@ -23,7 +23,8 @@ use testkit::rpc::within;
 const USERS: [&str; 4] = ["root", "ann", "bob", ""];
 const ROLES: [&str; 4] = ["root", "a", "b", ""];
 const KEYS: [&str; 5] = ["a", "b", "b1", "c", "d"];
-/// Ranges that roles are granted, one per start key. With several, etcd may keep a permission that was replaced.
+/// The ranges that roles are granted. Each has a different start key, because otherwise etcd may keep a permission that
+/// was replaced.
 const RANGES: [(&str, &str); 5] = [("a", ""), ("b", "c"), ("b1", ""), ("c", "\0"), ("d", "")];
 
 /// One of the two systems.
@@ -169,7 +170,7 @@ fn step(random: &mut Random) -> Step {
 }
 
 /// Awaits a call and formats its response without the header. Errors pass through.
-macro_rules! said {
+macro_rules! response_text {
     ($call:expr) => {
         within($call).await.map(|mut answer| {
             answer.header = None;
@@ -216,45 +217,45 @@ impl Side {
         }
         let text = |text: &str| text.to_owned();
         match step.clone() {
-            Step::Enable => said!(auth.auth_enable(by!(AuthEnableRequest {}))),
-            Step::Disable => said!(auth.auth_disable(by!(AuthDisableRequest {}))),
-            Step::Status => said!(auth.auth_status(by!(AuthStatusRequest {}))),
-            Step::AddUser(add) => said!(auth.user_add(by!(add))),
-            Step::DeleteUser(name) => said!(auth.user_delete(by!(AuthUserDeleteRequest { name: text(name) }))),
-            Step::GetUser(name) => said!(auth.user_get(by!(AuthUserGetRequest { name: text(name) }))),
-            Step::Users => said!(auth.user_list(by!(AuthUserListRequest {}))),
+            Step::Enable => response_text!(auth.auth_enable(by!(AuthEnableRequest {}))),
+            Step::Disable => response_text!(auth.auth_disable(by!(AuthDisableRequest {}))),
+            Step::Status => response_text!(auth.auth_status(by!(AuthStatusRequest {}))),
+            Step::AddUser(add) => response_text!(auth.user_add(by!(add))),
+            Step::DeleteUser(name) => response_text!(auth.user_delete(by!(AuthUserDeleteRequest { name: text(name) }))),
+            Step::GetUser(name) => response_text!(auth.user_get(by!(AuthUserGetRequest { name: text(name) }))),
+            Step::Users => response_text!(auth.user_list(by!(AuthUserListRequest {}))),
             Step::Password(name, password) => {
                 let change = AuthUserChangePasswordRequest {
                     name: text(name),
                     password: text(password),
                     ..AuthUserChangePasswordRequest::default()
                 };
-                said!(auth.user_change_password(by!(change)))
+                response_text!(auth.user_change_password(by!(change)))
             }
             Step::GrantRole(user, role) => {
                 let (user, role) = (text(user), text(role));
-                said!(auth.user_grant_role(by!(AuthUserGrantRoleRequest { user, role })))
+                response_text!(auth.user_grant_role(by!(AuthUserGrantRoleRequest { user, role })))
             }
             Step::RevokeRole(user, role) => {
                 let (name, role) = (text(user), text(role));
-                said!(auth.user_revoke_role(by!(AuthUserRevokeRoleRequest { name, role })))
+                response_text!(auth.user_revoke_role(by!(AuthUserRevokeRoleRequest { name, role })))
             }
-            Step::AddRole(name) => said!(auth.role_add(by!(AuthRoleAddRequest { name: text(name) }))),
-            Step::DeleteRole(role) => said!(auth.role_delete(by!(AuthRoleDeleteRequest { role: text(role) }))),
-            Step::GetRole(role) => said!(auth.role_get(by!(AuthRoleGetRequest { role: text(role) }))),
-            Step::Roles => said!(auth.role_list(by!(AuthRoleListRequest {}))),
+            Step::AddRole(name) => response_text!(auth.role_add(by!(AuthRoleAddRequest { name: text(name) }))),
+            Step::DeleteRole(role) => response_text!(auth.role_delete(by!(AuthRoleDeleteRequest { role: text(role) }))),
+            Step::GetRole(role) => response_text!(auth.role_get(by!(AuthRoleGetRequest { role: text(role) }))),
+            Step::Roles => response_text!(auth.role_list(by!(AuthRoleListRequest {}))),
             Step::Grant(role, permission) => {
                 let (name, perm) = (text(role), Some(permission));
-                said!(auth.role_grant_permission(by!(AuthRoleGrantPermissionRequest { name, perm })))
+                response_text!(auth.role_grant_permission(by!(AuthRoleGrantPermissionRequest { name, perm })))
             }
             Step::Revoke(role, key, range_end) => {
                 let role = text(role);
                 let revoke = AuthRoleRevokePermissionRequest { role, key, range_end };
-                said!(auth.role_revoke_permission(by!(revoke)))
+                response_text!(auth.role_revoke_permission(by!(revoke)))
             }
-            Step::Range(range) => said!(kv.range(by!(range))),
-            Step::Put(put) => said!(kv.put(by!(put))),
-            Step::Delete(delete) => said!(kv.delete_range(by!(delete))),
+            Step::Range(range) => response_text!(kv.range(by!(range))),
+            Step::Put(put) => response_text!(kv.put(by!(put))),
+            Step::Delete(delete) => response_text!(kv.delete_range(by!(delete))),
             Step::Txn(txn) => within(kv.txn(by!(txn)))
                 .await
                 .map(|answer| format!("{}", answer.succeeded)),

@@ -56,7 +56,7 @@ impl WatchStream {
         let (requests, outgoing) = mpsc::channel(64);
         let (incoming, responses) = mpsc::channel(RESPONSES);
         let mut client = rpc.watch.clone();
-        // Ends when either end of the stream is dropped.
+        // This task exits when either end of the stream is dropped.
         runtime().spawn(async move {
             match client.watch(ReceiverStream::new(outgoing)).await {
                 Err(status) => drop(incoming.send(Err(status)).await),

@@ -33,7 +33,7 @@ const CRATES_UNDER_TEST: &[&str] = &[
     "dipper_client",
 ];
 
-/// Words that say nothing about what a type is for.
+/// Words that are banned in type names, because they say nothing about what a type is for.
 const EMPTY_NAMES: &[&str] = &[
     "Manager", "Helper", "Util", "Utils", "Impl", "Data", "Info", "Base", "Common",
 ];
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_code_is_found() {
+    fn generated_code_is_reported() {
         fails("client/src/x.rs", concat!("// @gene", "rated by prost"), "OUT_DIR");
     }
 

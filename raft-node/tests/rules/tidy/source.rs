@@ -5,7 +5,7 @@
 
 /// A Rust source file.
 pub struct Source {
-    /// Relative to the workspace, with forward slashes.
+    /// The file's path relative to the workspace, with forward slashes.
     pub path: String,
     /// The original text.
     pub text: String,

@@ -146,7 +146,7 @@ impl AuthorityFilter {
         let seen = bytes.len().min(PREFACE.len());
         if bytes[..seen] != PREFACE[..seen] {
             self.protocol = Some(Protocol::Http1);
-            return self.give_up(bytes);
+            return self.stop_inspecting(bytes);
         }
         if seen < PREFACE.len() {
             return Step::Wait;
@@ -170,7 +170,7 @@ impl AuthorityFilter {
             return if is_within_limit {
                 Step::Wait
             } else {
-                self.give_up(bytes)
+                self.stop_inspecting(bytes)
             };
         };
         match self.table.read(&block.fields) {
@@ -179,12 +179,12 @@ impl AuthorityFilter {
                 Step::Pass(block.bytes)
             }
             Some(Err(repair)) => Step::Replace(block.bytes, block.repaired(&repair)),
-            None => self.give_up(bytes),
+            None => self.stop_inspecting(bytes),
         }
     }
 
     /// Stops inspecting the connection. Input that cannot be parsed here is left for hyper to handle or reject.
-    fn give_up(&mut self, bytes: &[u8]) -> Step {
+    fn stop_inspecting(&mut self, bytes: &[u8]) -> Step {
         self.next = Next::Passthrough;
         Step::Pass(bytes.len())
     }

@@ -36,7 +36,7 @@ impl Descriptors {
     }
 }
 
-/// Runs `translate`, on the blocking pool if the input is large, so that it does not stall other clients.
+/// Runs `translate` on `text`. Large inputs run on the blocking pool, so that they do not stall other clients.
 pub async fn offload_if_large<M: Member, T: Send + 'static>(
     member: &M,
     text: Bytes,
@@ -74,7 +74,7 @@ fn write_json(descriptor: &MessageDescriptor, message: &[u8], json: &mut Vec<u8>
         let field = descriptor.get_field(number).expect("`split` found it");
         let kind = field.kind();
         let inner = kind.as_message().expect("`split` checked it");
-        // Reopens the object.
+        // Remove the closing brace, so that more fields can be appended to the object.
         json.pop();
         let comma = if json.len() > start + 1 { "," } else { "" };
         let (open, close) = if field.is_list() { ("[", "]}") } else { ("", "}") };

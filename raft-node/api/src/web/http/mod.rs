@@ -99,7 +99,7 @@ pub async fn serve_metrics(
     let (stopped, stopping) = tokio::sync::oneshot::channel();
     let until = async move {
         stop.await;
-        // Sending fails only if the server has already exited.
+        // Ignore the send error, which only means that the server has already exited.
         let _ = stopped.send(());
     };
     let serving = axum::serve(listener, routes).with_graceful_shutdown(until);

@@ -145,7 +145,7 @@ fn unhealthy(reason: &str) -> String {
 }
 
 #[test]
-fn health_tries_alarms_then_leader_then_a_read() {
+fn health_endpoint_checks_alarms_then_leader_then_read() {
     let server = Server::start();
     server.assert("/health", 200, HEALTHY);
     server.set(|fields| fields.linearizable = ReadResult::Now(Err(proto::Error::LeaderChanged)));
