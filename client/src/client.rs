@@ -226,7 +226,8 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the timeout to send to the server. It includes 1 s of slack so that the client's deadline fires first.
+    /// Returns the timeout to send to the server: the remaining time plus 1 s, so that the client's deadline expires
+    /// first.
     pub fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now()) + Duration::from_secs(1)
     }

@@ -156,7 +156,8 @@ pub(crate) fn classify_write(status: &Status) -> Disposition {
             | Code::FailedPrecondition
             | Code::NotFound
             | Code::AlreadyExists => Disposition::Final,
-            // An oversized request is never executed. An oversized response has the same code, so check the text.
+            // An oversized request is never executed. An oversized response has the same status code, so the message
+            // must tell the two apart.
             Code::ResourceExhausted if status.message().contains("received message larger than max") => {
                 Disposition::Final
             }
@@ -165,7 +166,7 @@ pub(crate) fn classify_write(status: &Status) -> Disposition {
     }
 }
 
-/// Classifies a failed read. Any failure that another member might not have is retryable.
+/// Classifies a failed read. The read is retryable if it might succeed on another member.
 pub(crate) fn classify_read(status: &Status) -> Disposition {
     if was_never_sent(status) {
         return Disposition::NotExecuted;
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_errors_are_indeterminate_unless_rejected_up_front() {
+    fn unrecognized_errors_are_indeterminate_unless_request_was_rejected() {
         assert_eq!(
             classify_write(&Status::unavailable("error reading a body")),
             Disposition::Indeterminate

@@ -35,8 +35,8 @@ use crate::{
     },
 };
 
-/// Time to wait for a response before switching to another member. Responses normally take milliseconds. Each attempt
-/// that times out adds this much for the next one, so that a slow cluster can still renew.
+/// Time to wait for a renewal response before switching to another member. Responses normally take milliseconds. After
+/// each timeout, the next attempt waits this much longer, so that renewals still succeed on a slow cluster.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Renewals per TTL. With three, a lease survives two lost responses.
 const RENEWALS_PER_TTL: u32 = 3;
@@ -249,7 +249,8 @@ impl Renewal {
                     break;
                 }
                 StreamEnd::Failed(status) => {
-                    // A timeout after a success is more likely a failed member than a slow cluster.
+                    // Reset the timeout after a successful renewal: the next timeout more likely means a failed member
+                    // than a slow cluster.
                     if lost_at != was_lost_at {
                         response_timeout = RESPONSE_TIMEOUT;
                     } else if began.elapsed() >= response_timeout {
@@ -283,7 +284,8 @@ impl Renewal {
                 Err(_) => return StreamEnd::TtlElapsed,
             };
             let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-            // The leader may have restarted the TTL at any time after the request was sent.
+            // Count the TTL from when the request was sent, the earliest time at which the leader can have restarted
+            // it.
             *lost_at = sent_at + ttl;
             self.state.send_replace(KeepAliveState::Alive(response));
             sleep_until(sent_at + (ttl / RENEWALS_PER_TTL).max(RENEW_INTERVAL_MIN)).await;

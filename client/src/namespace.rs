@@ -92,7 +92,7 @@ impl Client {
 pub(crate) struct Namespace(Arc<[u8]>);
 
 impl Namespace {
-    /// Prefixes a key. The empty key is rejected here, because the server would accept it once it has a prefix.
+    /// Prefixes a key. Rejects the empty key, which is invalid but which the server would accept once it has a prefix.
     fn add_to_key(&self, key: &mut Bytes) -> Result<(), Error> {
         if key.is_empty() {
             return Err(Error::from_text(Code::InvalidArgument, ServerError::EmptyKey.text()));
@@ -105,7 +105,8 @@ impl Namespace {
         self.add_to_key(key)?;
         match end[..] {
             [] => Ok(()),
-            // If the prefix is all 0xff, the range stays unbounded. Every later key then starts with the prefix.
+            // If the prefix is all 0xff, the range stays unbounded. That is correct, because every key after such a
+            // prefix starts with it.
             [0] => {
                 *end = prefix_end(&self.0);
                 Ok(())

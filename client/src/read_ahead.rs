@@ -49,7 +49,8 @@ const REQUEST_CHANNEL_CAPACITY: usize = 8;
 /// it when the application keeps up.
 const READ_AHEAD_BYTES: usize = 8 << 20;
 const READ_AHEAD_EVENTS: usize = 16 << 10;
-/// Minimum size charged per event, so that the byte limit also enforces the event limit.
+/// Minimum number of bytes that an event counts against the buffer, so that the byte limit also bounds the number of
+/// events.
 const EVENT_BYTES_MIN: usize = READ_AHEAD_BYTES / READ_AHEAD_EVENTS;
 
 /// The application's end of the buffer. Dropping it aborts the task and cancels the watch.
@@ -96,7 +97,7 @@ impl Drop for ReadAhead {
 #[derive(Debug)]
 pub(crate) struct Reader {
     client: Client,
-    /// Its `start_revision` is the next revision to receive.
+    /// The watch request. Its `start_revision` is the next revision to receive.
     request: WatchCreateRequest,
     header: ResponseHeader,
     open: Option<WatchStream>,
@@ -345,14 +346,14 @@ impl WatchStream {
 
     fn request_progress(&self) {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        // If the channel is full, it already holds progress requests, and one response satisfies them all.
+        // Ignore a full channel: it already holds progress requests, and one response satisfies them all.
         let _ = self.requests.try_send(WatchRequest {
             request_union: Some(progress),
         });
     }
 }
 
-/// Returns the buffer space charged for a batch. A batch larger than the buffer takes all of it.
+/// Returns the number of buffer bytes to reserve for a batch. A batch larger than the buffer reserves the whole buffer.
 fn charged_bytes(events: &[Event]) -> usize {
     let bytes = events.iter().map(|event| event.encoded_len().max(EVENT_BYTES_MIN));
     bytes.sum::<usize>().clamp(EVENT_BYTES_MIN, READ_AHEAD_BYTES)

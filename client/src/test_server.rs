@@ -98,7 +98,7 @@ fn new_directory() -> io::Result<PathBuf> {
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let directory = env::temp_dir().join(format!("dipper-test-{}-{number}", process::id()));
         match fs::create_dir(&directory) {
-            // Left over from a test that was killed.
+            // Skip a directory that a killed test left behind.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             created => return created.map(|()| directory),
         }

@@ -118,7 +118,8 @@ pub struct Batch {
 #[derive(Debug)]
 pub struct Watcher {
     client: Client,
-    /// Its keys include the namespace's prefix, and its `start_revision` is the next revision to deliver.
+    /// The watch request. Its keys include the namespace's prefix, and its `start_revision` is the next revision to
+    /// deliver.
     request: WatchCreateRequest,
     header: ResponseHeader,
     ahead: ReadAhead,

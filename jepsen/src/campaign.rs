@@ -291,8 +291,8 @@ pub fn history_of(plan: &Plan) -> Option<(Vec<Record>, Vec<Anomaly>)> {
 }
 
 fn run_catching_panics(plan: &Plan) -> Verdict {
-    // A violated invariant panics, as it does in a real member. The message is returned, so do not also print it.
-    // Panics on other threads, such as those of concurrent tests, still reach the previous hook.
+    // A violated invariant panics, as it does in a real member. The caller receives the panic message, so the hook does
+    // not print it. Panics on other threads, such as those of concurrent tests, still reach the previous hook.
     thread_local!(static IS_SIMULATING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
     static INSTALL_HOOK: std::sync::Once = std::sync::Once::new();
     INSTALL_HOOK.call_once(|| {

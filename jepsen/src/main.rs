@@ -4,7 +4,7 @@ use clap::Parser;
 use jepsen::commands::Command;
 use std::process::ExitCode;
 
-/// The C library's allocator would take 20% of a simulation's time.
+/// Uses mimalloc, because the C library's allocator takes 20% of a simulation's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -25,7 +25,7 @@ use std::{
 pub const FILE: &str = "results.jsonl";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Line {
+pub enum ResultLine {
     Began(Began),
     Seeds(Seeds),
     Scenario(Scenario),
@@ -211,7 +211,7 @@ pub struct Broken {
     pub why: String,
 }
 
-impl Line {
+impl ResultLine {
     /// Returns the part that this line belongs to, or `None` for `Began`.
     pub fn part(&self) -> Option<Part> {
         match self {
@@ -250,7 +250,7 @@ impl Mutant {
 pub struct ResultsFile {
     directory: PathBuf,
     file: File,
-    pub lines: Vec<Line>,
+    pub lines: Vec<ResultLine>,
 }
 
 impl ResultsFile {
@@ -277,7 +277,7 @@ impl ResultsFile {
     }
 
     /// Appends a line with a single write, so that an interruption leaves no partial line.
-    pub fn append(&mut self, line: Line) -> Result<(), String> {
+    pub fn append(&mut self, line: ResultLine) -> Result<(), String> {
         let mut text = serde_json::to_string(&line).map_err(|error| error.to_string())?;
         text.push('\n');
         let written = self.file.write_all(text.as_bytes());
@@ -288,7 +288,7 @@ impl ResultsFile {
 }
 
 /// Reads all lines of the results file in `directory`.
-pub fn read(directory: &Path) -> Result<Vec<Line>, String> {
+pub fn read(directory: &Path) -> Result<Vec<ResultLine>, String> {
     let path = directory.join(FILE);
     let with_path = |why: String| format!("{}: {why}", path.display());
     let file = File::open(&path).map_err(|error| with_path(error.to_string()))?;
@@ -338,13 +338,13 @@ mod tests {
     fn results_file_round_trips_across_reopen() {
         let directory = std::env::temp_dir().join(format!("jepsen-book-{}", std::process::id()));
         let mut results = ResultsFile::open(&directory).unwrap();
-        let steady = Line::Steady(Steady {
+        let steady = ResultLine::Steady(Steady {
             seconds: 600,
             ..Steady::default()
         });
         results.append(steady.clone()).unwrap();
         let mut again = ResultsFile::open(&directory).unwrap();
-        let broken = Line::Broken(Broken {
+        let broken = ResultLine::Broken(Broken {
             part: Part::Failover,
             name: "Kill".to_owned(),
             why: "no leader".to_owned(),

@@ -45,8 +45,8 @@ pub enum Expected {
     Sound,
     /// Like `Sound`, and no request fails or has an unknown outcome.
     Flawless,
-    /// Some seeds must report the first anomaly, which proves that the checkers can detect it. The second anomaly is
-    /// the same flaw without data loss, and is allowed. Any other anomaly fails the scenario.
+    /// At least one seed must report the first named anomaly, which proves that the checkers can detect it. The second
+    /// named anomaly is the same flaw without data loss, and is allowed. Any other anomaly fails the scenario.
     Anomaly(&'static str, &'static str),
 }
 
@@ -154,7 +154,8 @@ pub const ALL: &[Scenario] = &[
         name: "rot",
         shows: Expected::Sound,
         world: |swarm| {
-            // No members are added, because the limit on damaged members is computed from these 5.
+            // Add no members during the run, because the number of members that may be corrupted is computed from these
+            // 5.
             (swarm.members, swarm.newcomers) = (5, 0);
             swarm.harms = vec![Harm::Rot, Harm::PowerLoss, Harm::SyncFails];
         },
@@ -182,7 +183,7 @@ fn calm(swarm: &mut Swarm) {
     (swarm.loss, swarm.duplicates, swarm.spike) = (0, 0, 0);
     (swarm.delay, swarm.sync, swarm.apply) = (US * 1000, MS * 2, MS);
     swarm.ordered = true;
-    swarm.is_patient = true;
+    swarm.has_long_timeouts = true;
 }
 
 impl Scenario {
@@ -198,7 +199,7 @@ impl Scenario {
     }
 
     /// Runs `seeds` seeds and checks them against the expected result.
-    pub fn judge(&self, seeds: u64) -> Result<String, String> {
+    pub fn check(&self, seeds: u64) -> Result<String, String> {
         let verdicts: Vec<(u64, Verdict)> = (0..seeds).map(|seed| (seed, self.run(seed))).collect();
         if let Expected::Anomaly(name, harmless) = self.shows {
             let found = verdicts
@@ -235,7 +236,7 @@ impl Scenarios {
             if self.only.as_deref().is_some_and(|only| only != scenario.name) {
                 continue;
             }
-            match scenario.judge(self.seeds) {
+            match scenario.check(self.seeds) {
                 Ok(what) => println!("{}: ok, {what}", scenario.name),
                 Err(why) => {
                     all_well = false;

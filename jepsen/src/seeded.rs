@@ -5,7 +5,7 @@
 
 use crate::{
     campaign::run_and_check,
-    results::{Line, Mutant as Caught},
+    results::{Mutant as Caught, ResultLine},
     world::sim::{
         Plan,
         mutant::{Mutant, SEEDED, Seeded},
@@ -83,7 +83,7 @@ impl Mutants {
 
     fn print_json(&self, caught: &Caught) {
         if self.json {
-            let line = serde_json::to_string(&Line::Mutant(caught.clone()));
+            let line = serde_json::to_string(&ResultLine::Mutant(caught.clone()));
             println!("{}", line.expect("a result serializes to JSON"));
         }
     }

@@ -53,7 +53,7 @@ pub fn total(history: &[Record]) -> Tally {
     tally
 }
 
-/// Counts operations by workload name. Requests of no workload, such as the final ones of a run, are left out.
+/// Counts operations by workload name. Omits requests that belong to no workload, such as the final requests of a run.
 pub fn by_workload(history: &[Record]) -> BTreeMap<String, Tally> {
     let mut kinds: BTreeMap<u32, Kind> = BTreeMap::new();
     for operation in operations(history) {
@@ -162,7 +162,8 @@ mod tests {
             let (all, tallies) = (total(&history), by_workload(&history));
             let own: u64 = tallies.values().map(|tally| tally.operations).sum();
             assert!(own > 50, "{kind:?}: {tallies:?}");
-            // The rest are the final requests of the run, and lease requests of processes that never used a key.
+            // The unattributed operations are the final requests of the run, and lease requests of processes that never
+            // used a key.
             assert!(own * 10 > all.operations * 6, "{kind:?}: {all:?}: {tallies:?}");
             // Until its first compaction, an admin process looks like a `KvMix` process.
             let is_own = |name: &String| *name == format!("{kind:?}") || (kind == Kind::Admin && name == "KvMix");

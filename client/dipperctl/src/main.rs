@@ -15,7 +15,7 @@ mod failure;
 mod output;
 mod support;
 
-/// With the C library's allocator, allocation takes about 20% of the client's CPU time per request.
+/// Uses mimalloc, because the C library's allocator takes about 20% of the client's CPU time per request.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -167,8 +167,8 @@ fn main() -> ExitCode {
 
 /// Warns about `ETCDCTL_*` variables that match no flag, so that a mistyped setting is not silently ignored.
 fn warn_about_unknown_variables() {
-    // These are valid without a global flag: older etcdctl versions need `ETCDCTL_API`, and `watch` reads the other
-    // two.
+    // These variables are valid although they match no global flag. Older etcdctl versions need `ETCDCTL_API`, and
+    // `watch` reads the other two.
     let exempt = ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
     let set = std::env::vars_os().map(|(name, _)| name);
     let is_candidate = |name: &OsString| {

@@ -11,7 +11,8 @@ use proto::{
 
 use crate::{Client, Error, client::request_under};
 
-/// Sends a membership change as a write. After an unknown outcome, the member list shows whether it was applied.
+/// Sends a membership change with the retry policy for writes, so it is never repeated once it may have been executed.
+/// After `Error::UnknownOutcome`, the caller can list the members to see whether it was applied.
 macro_rules! change {
     ($self:ident, $client:ident, $method:ident, $request:expr) => {{
         let request = $request;

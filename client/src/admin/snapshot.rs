@@ -9,7 +9,7 @@ use tonic::{Request, Status, Streaming};
 
 use crate::{Client, Error, error::from_status};
 
-/// Maximum wait for the next chunk. A member scans its keys before sending, at a few million keys per second.
+/// Timeout for each chunk. It is long because a member first scans all its keys, at a few million keys per second.
 const CHUNK_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A snapshot download, created by [`Client::snapshot`]. Dropping it cancels the download.

@@ -1,4 +1,5 @@
-//! The first position in a queue, released on drop. This is the state behind a lock guard and an election's leader.
+//! The state shared by [`LockGuard`](crate::LockGuard) and [`Leadership`](crate::Leadership): the first position in a
+//! queue, which is released on drop.
 
 use std::time::Duration;
 
@@ -19,10 +20,11 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    /// Joins the queue `name` and waits until it is first. Leaves the queue if it fails or is cancelled.
+    /// Joins the queue `name` and waits to reach its front. Leaves the queue on an error or if the future is dropped.
     pub async fn acquire(client: &Client, name: Bytes, value: Bytes, ttl_seconds: i64) -> Result<Self, Error> {
         let granted = grant(client, ttl_seconds).await?;
-        // Created before the key is. If the key's creation is still in flight when the lease is revoked, it fails.
+        // Create the guard before the key, so that cancellation leaves no key behind. A put that is still in flight
+        // when the lease is revoked fails.
         let lease = RevokeOnDrop {
             client: Some(client.clone()),
             id: granted.id,
@@ -47,7 +49,8 @@ impl Holder {
     }
 }
 
-/// Grants a lease. An unknown outcome is safe to retry, because a lease without keys blocks no client and expires.
+/// Grants a lease, retrying after an unknown outcome. That is safe because a duplicate lease has no keys, so it blocks
+/// no client and eventually expires.
 async fn grant(client: &Client, ttl_seconds: i64) -> Result<LeaseGrantResponse, Error> {
     let deadline = client.deadline();
     loop {
@@ -65,7 +68,8 @@ struct RevokeOnDrop {
     client: Option<Client>,
     id: i64,
     ttl: Duration,
-    /// Kept so that the guard can be dropped on any thread. A runtime that has shut down discards the task.
+    /// The runtime for the revocation task, stored so that the guard can be dropped on any thread. A runtime that has
+    /// shut down discards the task.
     runtime: Handle,
 }
 

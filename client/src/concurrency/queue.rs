@@ -180,7 +180,8 @@ impl Place {
     /// Like [`Place::lost`], but also returns as soon as the key is deleted.
     pub(super) async fn lost_or_deleted(&self) -> Error {
         let deleted = async {
-            // A failure does not mean that the position is lost. If the cluster stays unreachable, the lease will be.
+            // A failed watch does not mean that the position is lost, so retry. If the cluster stays unreachable, the
+            // lease is reported as lost instead.
             while self.wait_for_deletion().await.is_err() {
                 sleep(WATCH_RETRY_DELAY).await;
             }

@@ -36,7 +36,7 @@ pub(crate) struct Login {
 #[derive(Clone)]
 pub(crate) struct Token {
     obtained_at: Instant,
-    /// `None` if authentication is disabled.
+    /// The token, or `None` if authentication is disabled.
     pub text: Option<HeaderValue>,
 }
 
@@ -74,8 +74,8 @@ impl Login {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Logs in and caches the token. The request waiting for it has not been sent, so no failure here makes that
-    /// request's outcome unknown.
+    /// Logs in and caches the token. The request that needs the token has not been sent yet, so a failed login never
+    /// makes that request's outcome unknown.
     pub async fn log_in(&self, wire: &Wire) -> Result<Option<HeaderValue>, Status> {
         let text = match self.authenticate(wire).await {
             Ok(response) => {
@@ -119,8 +119,8 @@ impl Login {
         })
     }
 
-    /// Returns whether a new token might fix `error`, and if so drops the cached one. A token obtained after `began` is
-    /// kept, because a concurrent call has already renewed it.
+    /// Drops the cached token and returns true if a new token might fix `error`. A token obtained after `began` is
+    /// kept, because a concurrent call has already logged in again.
     pub fn invalidate(&self, error: &Error, began: Instant) -> bool {
         use proto::Error::{AuthOldRevision, InvalidAuthToken, UserEmpty};
         let is_refused = matches!(error.row(), Some(InvalidAuthToken | AuthOldRevision | UserEmpty));

@@ -59,7 +59,8 @@ operations! {
     PutRequest => Put, PutResponse, |put| put;
     RangeRequest => Range, RangeResponse, |range| range;
     DeleteRangeRequest => DeleteRange, DeleteRangeResponse, |delete| delete;
-    // Sent as bytes and decoded separately, so that a too deeply nested transaction cannot fail the whole stream.
+    // A transaction is sent as opaque bytes, so that one that is too deeply nested to decode fails alone instead of
+    // failing the whole stream.
     TxnRequest => Txn, TxnResponse, |txn| txn.encode_to_vec().into();
 }
 
@@ -82,7 +83,7 @@ impl Client {
                 Err(OperationError::Unsupported) => endpoint.streams_unsupported.store(true, Ordering::Relaxed),
             }
         }
-        // Boxed because this future would dominate the size of the caller's, and the stream path does not need it.
+        // Box this large future. Otherwise it would enlarge the caller's future even when the stream is used.
         Box::pin(operation.call(&endpoint.wire, attempt)).await
     }
 }

@@ -304,8 +304,8 @@ async fn exchange(
             response = responses.message() => match response {
                 Ok(Some(response)) => {
                     if response.closing || rejects_token(&response) {
-                        // Half-close the stream. Operations in flight still get responses. The rest go to another
-                        // member, or over a new stream with a fresh token.
+                        // Half-close the stream. Operations in flight still get responses. Queued operations are sent
+                        // to another member, or over a new stream with a fresh token.
                         requests = None;
                         shared.start_draining();
                     }

@@ -171,8 +171,8 @@ impl Route {
         })
     }
 
-    /// Drops the cached token if `error` rejects it. Returns whether a call started at `began` should be retried with a
-    /// new one.
+    /// Drops the cached token if `error` says that it was rejected. Returns whether the call, which started at `began`,
+    /// should be retried with a new token.
     pub fn invalidate_token(&self, error: &Error, began: Instant) -> bool {
         self.credentials
             .login
@@ -257,7 +257,8 @@ impl Route {
         self.state().leader = Some(Leader { endpoint, term });
     }
 
-    /// Returns the configured endpoint that matches `url`, or a new one, since the leader may not be configured.
+    /// Returns the configured endpoint that matches `url`. Creates an endpoint if none matches, because the leader need
+    /// not be among the configured ones.
     fn endpoint_of(&self, url: &str, options: &ConnectOptions) -> Option<Arc<Endpoint>> {
         let found = Endpoint::new(url, options, &self.credentials).ok()?;
         let known = self.endpoints.iter().find(|each| each.address_key == found.address_key);
@@ -323,8 +324,8 @@ impl Client {
     }
 }
 
-/// Returns whether the write failed because of a leader failure and the member already knows the new leader. Such a
-/// member is healthy, and moving on from it could select the failed leader.
+/// Returns whether the write failed because the leader failed, and the responding member already knows the new leader.
+/// The client stays with such a member, because it is healthy and the next endpoint could be the failed leader.
 pub(crate) fn knows_new_leader(status: &Status) -> bool {
     status.message() == proto::Error::TimeoutDueToLeaderFail.text() && status.metadata().contains_key(LEADER_HINT)
 }
@@ -437,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn member_is_kept_if_it_knows_the_new_leader() {
+    fn client_stays_with_member_that_knows_the_new_leader() {
         let mut status = Status::unavailable(proto::Error::TimeoutDueToLeaderFail.text());
         assert!(
             !knows_new_leader(&status),

@@ -25,7 +25,8 @@ const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 const TRUE: HeaderValue = HeaderValue::from_static("true");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
-/// Granularity of `grpc-timeout`. HPACK encodes a repeated header value in one byte.
+/// Step to which `grpc-timeout` is rounded up, so that its value repeats. HPACK encodes a repeated header value in one
+/// byte.
 const TIMEOUT_STEP: Duration = Duration::from_millis(100);
 
 /// Calls the RPC at the path `method`.

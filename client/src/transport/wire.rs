@@ -167,8 +167,8 @@ impl Wire {
     pub async fn call(&self, mut request: http::Request<()>, message: Bytes) -> Result<Response, Status> {
         self.add_token(&mut request).await?;
         let (response, mut messages, call) = self.begin(request).await.map_err(not_sent)?;
-        // Queue the body right after the headers, so that both go out in one write. If this fails, the response reports
-        // why.
+        // Queue the body right after the headers, so that both go out in one write. An error can be ignored here,
+        // because awaiting the response returns it too.
         let _ = messages.send_data(message, true);
         drop(messages);
         let response = response.await.map_err(no_response)?;
@@ -328,7 +328,8 @@ impl Shared {
         if let Some(open) = self.open() {
             return Ok(open);
         }
-        // A dial finished while this caller waited for the lock. Share its failure.
+        // Another caller dialed while this one waited for the lock. If that dial failed, return its error instead of
+        // dialing again.
         if self.dials.load(Ordering::Acquire) != known
             && let Some(failure) = &*failure
         {
@@ -357,8 +358,9 @@ impl Shared {
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 // Frames may still arrive for streams that this client cancelled. Do not treat them as abuse.
                 .max_local_error_reset_streams(None)
-                // By default h2 closes a connection with about 50,000 small unread frames, which watch events can reach
-                // while the application is busy. The flow-control windows already bound them.
+                // By default, h2 closes a connection that has about 50,000 small unread frames. Watch events can reach
+                // that number while the application is busy. Lift the limit, because the flow-control windows already
+                // bound unread data.
                 .data_frame_budget(usize::MAX)
                 .handshake(socket.clone());
             let (sender, connection) = connection.await.map_err(io::Error::other)?;
@@ -505,7 +507,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_beyond_goaway_is_not_executed() {
+    async fn request_after_goaway_last_stream_id_counts_as_not_executed() {
         assert_eq!(classify_after_goaway(0).await, Disposition::NotExecuted);
         assert_eq!(
             classify_after_goaway(1).await,

@@ -28,13 +28,13 @@ async fn connect(cluster: &Cluster) -> Client {
 }
 
 #[tokio::test]
-async fn put_get_delete_and_pages() {
+async fn put_get_delete_and_pagination_return_expected_keys() {
     check_pages(&Kind::Dipper).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd"]
-async fn put_get_delete_and_pages_on_etcd() {
+async fn put_get_delete_and_pagination_return_expected_keys_on_etcd() {
     check_pages(&Kind::etcd()).await;
 }
 
@@ -173,13 +173,13 @@ async fn check_streams_option(kind: &Kind) {
 }
 
 #[tokio::test]
-async fn transactions_take_one_branch() {
+async fn transaction_runs_only_the_branch_its_conditions_select() {
     check_transactions(&Kind::Dipper).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd"]
-async fn transactions_take_one_branch_on_etcd() {
+async fn transaction_runs_only_the_branch_its_conditions_select_on_etcd() {
     check_transactions(&Kind::etcd()).await;
 }
 
@@ -615,8 +615,8 @@ async fn write_outcome_is_unknown_only_if_it_was_sent() {
         }
     });
     // The handshake must complete before the deadline, even on a busy machine.
-    let patient = client.with_deadline(Duration::from_secs(2));
-    let error = patient.put("a", "1").send().await.unwrap_err();
+    let with_long_deadline = client.with_deadline(Duration::from_secs(2));
+    let error = with_long_deadline.put("a", "1").send().await.unwrap_err();
     assert!(error.is_unknown_outcome(), "{error:?}");
     let error = client.get("a").send().await.unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error:?}");

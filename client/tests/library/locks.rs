@@ -111,7 +111,7 @@ async fn cancelled_lock_leaves_no_waiter() {
                 Poll::Pending
             }
         });
-        // Once the attempt waits for the holder, nothing wakes it.
+        // The lock future is never woken once it waits for the holder, so this needs a timeout.
         let _ = timeout(Duration::from_millis(200), poll).await;
     }
     assert!(can_write(&client, &guard).await);
@@ -136,7 +136,7 @@ async fn revoked_lease_loses_lock_and_fences_writes() {
 }
 
 #[tokio::test]
-async fn deleted_key_loses_lock() {
+async fn lock_is_lost_when_its_key_is_deleted() {
     let (_server, client) = start().await;
     let guard = lock(&client).await;
     let mut lost = pin!(guard.lost());
@@ -147,7 +147,7 @@ async fn deleted_key_loses_lock() {
 }
 
 #[test]
-fn unreachable_cluster_loses_lock() {
+fn lock_is_lost_when_cluster_is_unreachable() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let runtime = Runtime::new().unwrap();
     let client = runtime.block_on(connect(&cluster.endpoints()));

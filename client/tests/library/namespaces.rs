@@ -57,8 +57,8 @@ async fn namespace_confines_reads() {
     assert_eq!(keys_of(&pages.next().await.unwrap().unwrap().kvs), ["c"]);
     assert!(pages.next().await.is_none());
 
-    let patient = app.with_deadline(Duration::from_mins(1));
-    assert_eq!(keys(patient.get("").prefix()).await, ["a", "b", "c"]);
+    let with_long_deadline = app.with_deadline(Duration::from_mins(1));
+    assert_eq!(keys(with_long_deadline.get("").prefix()).await, ["a", "b", "c"]);
 }
 
 #[tokio::test]
@@ -189,7 +189,7 @@ async fn namespace_filters_lease_keys() {
 }
 
 #[tokio::test]
-async fn namespaces_nest() {
+async fn nested_namespaces_concatenate_their_prefixes() {
     let (_server, root) = start().await;
     let outer = root.namespace("outer/");
     let inner = outer.namespace("").namespace("inner/");

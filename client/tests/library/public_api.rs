@@ -240,7 +240,7 @@ async fn version_0_1_0_program_compiles_and_builds_same_requests() {
     }
 }
 
-/// The items added after 0.1.0.
+/// Uses the public items that were added after version 0.1.0.
 #[expect(dead_code, reason = "this only has to compile")]
 async fn locks_elections_and_namespaces(client: &Client) -> Result<(), Error> {
     use dipper_client::{Election, Leadership, Lock, LockGuard};

@@ -9,7 +9,7 @@ use tokio::{net::TcpListener, task::JoinSet, time::Instant};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
-/// Longer than the client's first response timeout.
+/// The mock server's response delay. It is longer than the client's initial response timeout.
 const DELAY: Duration = Duration::from_secs(2);
 
 /// Responds to each renewal after [`DELAY`], with the lease id as the TTL.
@@ -74,7 +74,7 @@ async fn connect() -> (Client, JoinSet<()>) {
 }
 
 #[tokio::test]
-async fn slow_responses_still_renew() {
+async fn keep_alive_succeeds_when_server_responds_slowly() {
     let (client, _server) = connect().await;
     let mut keep_alive = client.lease_keep_alive(60);
     let (once, state) = tokio::join!(client.lease_keep_alive_once(60), keep_alive.changed());
@@ -83,14 +83,14 @@ async fn slow_responses_still_renew() {
 }
 
 #[tokio::test]
-async fn ttl_counts_from_the_request() {
+async fn keep_alive_counts_ttl_from_when_the_request_was_sent() {
     let (client, _server) = connect().await;
     // The second response arrives 2 s after the first, but 4 s after the first request.
     let mut keep_alive = client.lease_keep_alive(3);
-    let give_up = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(20);
     while !matches!(keep_alive.changed().await, Some(KeepAliveState::Lost(_))) {
         assert!(
-            Instant::now() < give_up,
+            Instant::now() < deadline,
             "the holder trusts a lease that may have expired"
         );
     }

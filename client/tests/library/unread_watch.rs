@@ -235,7 +235,7 @@ impl watch_server::Watch for Service {
 impl Kv for Service {
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
 
-    /// Returns 1 MiB, which can arrive only if the connection has flow-control window left.
+    /// Responds with 1 MiB, which reaches the client only if the connection's flow-control window is not exhausted.
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
         let kv = KeyValue {
             key: request.into_inner().key,

@@ -129,7 +129,8 @@ struct FullWatches {
 
 #[derive(Default)]
 struct Session {
-    /// Whether the watcher started at the first revision and every request since, including resumes, was a full watch.
+    /// Whether the watcher started at the first revision, and all its requests, including those that resumed it,
+    /// covered all keys without filters.
     is_full: bool,
     pending: Vec<Event>,
 }
@@ -166,7 +167,7 @@ impl FullWatches {
         }
     }
 
-    /// Records a complete response, as one report per revision.
+    /// Records the events of a reassembled watch response, grouped by revision.
     fn note(&mut self, index: usize, events: &[Event]) {
         for events in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
             let events: Vec<_> = events.iter().map(without_prev).collect();

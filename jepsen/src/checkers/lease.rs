@@ -101,7 +101,7 @@ fn leases_of<'a>(history: &'a [Record], log: &Log, claims: &Claims) -> BTreeMap<
     for (revision, events) in log.from(2) {
         let claimed_by = claims.index_of(revision);
         let is_revoke = |index: usize| matches!(&history[index], Record::Operation(operation) if matches!(operation.request, Request::LeaseRevoke { .. }));
-        // An explicit delete of all its keys does not end a lease.
+        // A delete request that removes all keys of a lease does not end the lease.
         if claimed_by.is_none_or(is_revoke)
             && let Some(id) = lease_of_end(log.at(revision - 1), events)
         {
@@ -234,7 +234,8 @@ impl<'a> Observations<'a> {
         Observations { by_call, lowest }
     }
 
-    /// Returns the operations called after `time`, or none if all of them observed `revision` or later.
+    /// Returns the operations called after `time`. The result is empty if all of them observed `revision` or a later
+    /// revision.
     fn after(&self, time: u64, revision: Option<i64>) -> impl Iterator<Item = &(usize, &'a Operation, i64)> {
         let first = self
             .by_call

@@ -298,7 +298,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Checks that a watch that is still open at the end of a drained run has received everything.
+    /// Checks that a watch that is still open at the end of the run has received all events. Applies only if the run
+    /// gave watches time to catch up.
     fn end(&self, watcher: u32, log: &Log) -> Option<Anomaly> {
         if self.ended {
             return None;

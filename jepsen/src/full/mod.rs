@@ -16,7 +16,7 @@ mod simulated;
 
 use crate::{
     report::targets::{self, Verdict},
-    results::{Broken, Line, Part, ResultsFile},
+    results::{Broken, Part, ResultLine, ResultsFile},
     world::process::entry,
 };
 use clap::Args;
@@ -127,7 +127,7 @@ impl Full {
         }
         let began = machine::begin(self.commit.clone(), &parts);
         println!("dipper {} at {}, {} cores", began.version, began.commit, began.cores);
-        results.append(Line::Began(began))?;
+        results.append(ResultLine::Began(began))?;
         self.print_plan(&parts);
         entry::remove_worlds_on_signal();
         let mut session = Session {
@@ -184,7 +184,7 @@ impl Full {
 }
 
 /// Prints the targets of these parts that are not met, and returns whether all are met.
-fn conclude(lines: &[Line], parts: &[Part]) -> bool {
+fn conclude(lines: &[ResultLine], parts: &[Part]) -> bool {
     let mut all_met = true;
     for target in targets::of(lines) {
         if parts.contains(&target.part) && target.verdict != Verdict::Met {
@@ -216,7 +216,7 @@ impl Session<'_> {
 
     fn broken(&mut self, part: Part, name: &str, why: String) -> Result<(), String> {
         println!("{name}: FAILED: {why}");
-        self.results.append(Line::Broken(Broken {
+        self.results.append(ResultLine::Broken(Broken {
             part,
             name: name.to_owned(),
             why,
@@ -225,7 +225,8 @@ impl Session<'_> {
 
     /// Returns whether the item is recorded as having failed without a result. Such an item is not run again.
     fn is_broken(&self, part: Part, name: &str) -> bool {
-        let is_match = |line: &Line| matches!(line, Line::Broken(broken) if broken.part == part && broken.name == name);
+        let is_match =
+            |line: &ResultLine| matches!(line, ResultLine::Broken(item) if item.part == part && item.name == name);
         self.results.lines.iter().any(is_match)
     }
 }

@@ -4,7 +4,7 @@ use super::{Session, Sizes, bar, keep};
 use crate::{
     checkers::Anomaly,
     report::targets::Results,
-    results::{Failover, Line, Part, Real, Steady},
+    results::{Failover, Part, Real, ResultLine, Steady},
     tally,
     world::process::{
         command::{self, Error},
@@ -54,7 +54,7 @@ impl Session<'_> {
     }
 
     pub(super) fn steady(&mut self) -> Result<(), String> {
-        let is_done = |line: &Line| line.part() == Some(Part::Steady);
+        let is_done = |line: &ResultLine| line.part() == Some(Part::Steady);
         if self.results.lines.iter().any(is_done) || self.is_out_of_time(Part::Steady) {
             return Ok(());
         }
@@ -69,7 +69,7 @@ impl Session<'_> {
                     "no election in {time:?} of full load: term {}, {} writes acknowledged, {} not",
                     steady.term, steady.acknowledged, steady.refused
                 );
-                self.results.append(Line::Steady(Steady {
+                self.results.append(ResultLine::Steady(Steady {
                     seconds: time.as_secs(),
                     term: steady.term,
                     acknowledged: steady.acknowledged as u64,
@@ -86,7 +86,7 @@ impl Session<'_> {
         let bar = bar(Part::Failover, cases.len() as u64);
         for case in cases {
             let name = format!("{case:?}");
-            let is_done = |line: &Line| matches!(line, Line::Failover(round) if round.case == name);
+            let is_done = |line: &ResultLine| matches!(line, ResultLine::Failover(round) if round.case == name);
             let is_done = self.results.lines.iter().any(is_done) || self.is_broken(Part::Failover, &name);
             if is_done || self.is_out_of_time(Part::Failover) {
                 continue;
@@ -96,7 +96,7 @@ impl Session<'_> {
                 Ok(gaps) => {
                     bar.suspend(|| println!("{}", gaps.line(*case)));
                     for round in rounds(*case, &gaps) {
-                        self.results.append(Line::Failover(round))?;
+                        self.results.append(ResultLine::Failover(round))?;
                     }
                 }
                 Err(error) => bar.suspend(|| self.broken(Part::Failover, &name, error.to_string()))?,
@@ -111,7 +111,8 @@ impl Session<'_> {
         let system = self.system()?;
         let scenarios = chosen(&self.full.sizes);
         let bar = bar(Part::Process, scenarios.len() as u64);
-        // The operation count depends on disk speed. Until it is high enough, scenarios with faults run a second time.
+        // The operation count depends on disk speed. If it is below the target, run the scenarios with faults a second
+        // time until the target is reached.
         let has_faults = |scenario: &&Scenario| scenario.fault != Fault::None && !scenario.must_fail;
         let again = scenarios
             .iter()
@@ -134,7 +135,7 @@ impl Session<'_> {
             bar.set_message(scenario.name);
             let real = self.scenario(scenario, &system, seed)?;
             bar.suspend(|| println!("{:28} {}", real.name, summary(&real)));
-            self.results.append(Line::Real(Box::new(real)))?;
+            self.results.append(ResultLine::Real(Box::new(real)))?;
             bar.inc(1);
         }
         bar.finish_and_clear();

@@ -4,7 +4,7 @@ use super::{Session, Sizes, bar, keep};
 use crate::{
     campaign::{cpu_seconds, regressions, run_all},
     report::targets::{LONG_SECONDS, SEARCHED_SECONDS},
-    results::{Failure, Line, Part, Scenario, Seeds},
+    results::{Failure, Part, ResultLine, Scenario, Seeds},
     rng::Rng,
     scenarios::ALL,
     world::sim::{Plan, swarm::Swarm},
@@ -43,7 +43,7 @@ impl Session<'_> {
     }
 
     fn scenarios(&mut self) -> Result<(), String> {
-        let is_done = |line: &Line, name| matches!(line, Line::Scenario(scenario) if scenario.name == name);
+        let is_done = |line: &ResultLine, name| matches!(line, ResultLine::Scenario(scenario) if scenario.name == name);
         for scenario in ALL {
             if self.results.lines.iter().any(|line| is_done(line, scenario.name)) {
                 continue;
@@ -52,14 +52,14 @@ impl Session<'_> {
                 return Ok(());
             }
             let began = Instant::now();
-            let verdict = scenario.judge(self.full.sizes.scenario_seeds);
+            let verdict = scenario.check(self.full.sizes.scenario_seeds);
             let well = verdict.is_ok();
             let what = verdict.unwrap_or_else(|why| why);
             println!("{:24} {}, {what}", scenario.name, if well { "ok" } else { "FAILED" });
             if !well {
                 println!("  replay: jepsen scenarios --only {}", scenario.name);
             }
-            self.results.append(Line::Scenario(Scenario {
+            self.results.append(ResultLine::Scenario(Scenario {
                 name: scenario.name.to_owned(),
                 shows: format!("{:?}", scenario.shows),
                 seeds: self.full.sizes.scenario_seeds,
@@ -98,7 +98,7 @@ impl Session<'_> {
 
     fn seeds_of(&self, searched: bool) -> Vec<&Seeds> {
         let seeds = self.results.lines.iter().filter_map(|line| match line {
-            Line::Seeds(seeds) if seeds.searched == searched => Some(seeds),
+            ResultLine::Seeds(seeds) if seeds.searched == searched => Some(seeds),
             _ => None,
         });
         seeds.collect()
@@ -144,7 +144,7 @@ impl Session<'_> {
                 seeds.failures.len()
             );
         });
-        self.results.append(Line::Seeds(seeds))
+        self.results.append(ResultLine::Seeds(seeds))
     }
 
     fn failure(&self, plan: &Plan, why: &str) -> Result<Failure, String> {
@@ -190,8 +190,9 @@ impl Session<'_> {
         let output = child.stdout.take().expect("stdout is piped");
         for line in BufReader::new(output).lines() {
             let line = line.map_err(|error| error.to_string())?;
-            let line: Line = serde_json::from_str(&line).map_err(|error| format!("{}: {error}", path.display()))?;
-            if let Line::Mutant(mutant) = &line {
+            let line: ResultLine =
+                serde_json::from_str(&line).map_err(|error| format!("{}: {error}", path.display()))?;
+            if let ResultLine::Mutant(mutant) = &line {
                 let seen = mutant
                     .median()
                     .map_or("NOT DETECTED".to_owned(), |median| format!("detected, median {median}"));
@@ -199,7 +200,7 @@ impl Session<'_> {
             }
             self.results.append(line)?;
         }
-        // The lines say which bugs were detected. Only the exit status shows whether the child crashed.
+        // The output lists the detected bugs, but only the exit status shows whether the child process crashed.
         let status = child.wait().map_err(|error| error.to_string())?;
         if status.code().is_none_or(|code| code > 1) {
             return self.broken(Part::Mutants, "mutants", format!("{status}"));
@@ -208,9 +209,9 @@ impl Session<'_> {
     }
 }
 
-fn number(line: &Line) -> Option<String> {
+fn number(line: &ResultLine) -> Option<String> {
     match line {
-        Line::Mutant(mutant) => Some(mutant.number.clone()),
+        ResultLine::Mutant(mutant) => Some(mutant.number.clone()),
         _ => None,
     }
 }

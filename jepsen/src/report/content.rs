@@ -9,7 +9,7 @@ use super::{
     worlds,
 };
 use crate::{
-    results::{Began, Failover, Line, Part},
+    results::{Began, Failover, Part, ResultLine},
     world::sim::mutant::SEEDED,
 };
 
@@ -92,7 +92,7 @@ pub struct Report {
 }
 
 /// Builds the report from the results.
-pub fn of(lines: &[Line]) -> Report {
+pub fn of(lines: &[ResultLine]) -> Report {
     let results = Results::of(lines);
     let began: Vec<&Began> = lines.iter().filter_map(began).collect();
     let date = began.last().map_or("unknown date", |began| began.date.as_str());
@@ -113,9 +113,9 @@ pub fn of(lines: &[Line]) -> Report {
     }
 }
 
-fn began(line: &Line) -> Option<&Began> {
+fn began(line: &ResultLine) -> Option<&Began> {
     match line {
-        Line::Began(began) => Some(began),
+        ResultLine::Began(began) => Some(began),
         _ => None,
     }
 }

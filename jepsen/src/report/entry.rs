@@ -3,7 +3,7 @@
 //! Missed targets appear in the report but do not affect the exit code, because `jepsen full` already fails on them.
 
 use super::{content, markdown, page, plot, targets::Results};
-use crate::results::{self, Line};
+use crate::results::{self, ResultLine};
 use clap::Args;
 use std::{fs, path::PathBuf, process::ExitCode};
 
@@ -29,12 +29,12 @@ pub struct Rendered {
 }
 
 /// Returns the counter-example timelines to copy next to the report. Their histories are not copied.
-fn drawings(lines: &[Line]) -> Vec<&str> {
+fn drawings(lines: &[ResultLine]) -> Vec<&str> {
     let mut kept: Vec<Option<&String>> = Vec::new();
     for line in lines {
         match line {
-            Line::Seeds(seeds) => kept.extend(seeds.failures.iter().map(|failure| failure.kept.as_ref())),
-            Line::Real(real) => kept.push(real.kept.as_ref()),
+            ResultLine::Seeds(seeds) => kept.extend(seeds.failures.iter().map(|failure| failure.kept.as_ref())),
+            ResultLine::Real(real) => kept.push(real.kept.as_ref()),
             _ => {}
         }
     }
@@ -42,7 +42,7 @@ fn drawings(lines: &[Line]) -> Vec<&str> {
 }
 
 /// Renders the results in each output format.
-pub fn render(lines: &[Line]) -> Rendered {
+pub fn render(lines: &[ResultLine]) -> Rendered {
     let report = content::of(lines);
     let svg = plot::draw(&Results::of(lines));
     Rendered {

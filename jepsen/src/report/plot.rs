@@ -78,7 +78,7 @@ fn panels(results: &Results) -> Vec<Panel> {
     for panel in &mut panels {
         let rounds = panel.cases.iter().flat_map(|(_, rounds)| rounds);
         let longest = rounds.fold(0.0, |longest, round| round.client_ms.max(round.cluster_ms).max(longest));
-        // Round the axis up to a multiple of 25% of the limit, and to at least 125%.
+        // Extend the axis to at least 125% of the limit, rounded up to a multiple of 25% of the limit.
         panel.until_ms = ((longest / panel.limit_ms * 4.0).ceil().max(5.0)) / 4.0 * panel.limit_ms;
     }
     panels

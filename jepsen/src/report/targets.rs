@@ -3,7 +3,7 @@
 //! A target is met, missed or not run. Missing results and items that failed without a result never count as met.
 
 use crate::{
-    results::{Failover, Line, Mutant, Part, Real, Scenario, Seeds, Steady},
+    results::{Failover, Mutant, Part, Real, ResultLine, Scenario, Seeds, Steady},
     scenarios,
     world::{process::failover::Case, sim::mutant::SEEDED},
 };
@@ -15,7 +15,7 @@ pub const SEEDS: u64 = 10_000;
 pub const LONG_SECONDS: f64 = 60.0;
 pub const SIMULATED_OPERATIONS: u64 = 50_000_000;
 pub const SEARCHED_SEEDS: u64 = 300;
-/// Duration of a searched seed, short enough for the linearizability search.
+/// Duration of a run that is also checked by the linearizability search, which is feasible only for short runs.
 pub const SEARCHED_SECONDS: f64 = 20.0;
 /// Required simulation speed, in cluster-hours per CPU-hour.
 pub const SPEED: f64 = 170.0;
@@ -67,19 +67,19 @@ pub struct Results<'a> {
 }
 
 impl<'a> Results<'a> {
-    pub fn of(lines: &'a [Line]) -> Self {
+    pub fn of(lines: &'a [ResultLine]) -> Self {
         let mut results = Self::default();
         for line in lines {
             match line {
-                Line::Began(_) => {}
-                Line::Seeds(seeds) if seeds.searched => results.searched.push(seeds),
-                Line::Seeds(seeds) => results.long.push(seeds),
-                Line::Scenario(scenario) => results.scenarios.push(scenario),
-                Line::Mutant(mutant) => results.mutants.push(mutant),
-                Line::Real(real) => results.real.push(real),
-                Line::Failover(round) => results.failovers.push(round),
-                Line::Steady(steady) => results.steady = Some(steady),
-                Line::Broken(broken) => results.broken.push((broken.part, &broken.name, &broken.why)),
+                ResultLine::Began(_) => {}
+                ResultLine::Seeds(seeds) if seeds.searched => results.searched.push(seeds),
+                ResultLine::Seeds(seeds) => results.long.push(seeds),
+                ResultLine::Scenario(scenario) => results.scenarios.push(scenario),
+                ResultLine::Mutant(mutant) => results.mutants.push(mutant),
+                ResultLine::Real(real) => results.real.push(real),
+                ResultLine::Failover(round) => results.failovers.push(round),
+                ResultLine::Steady(steady) => results.steady = Some(steady),
+                ResultLine::Broken(broken) => results.broken.push((broken.part, &broken.name, &broken.why)),
             }
         }
         results
@@ -130,7 +130,7 @@ pub fn cases() -> Vec<String> {
 }
 
 /// Evaluates all targets, in report order.
-pub fn of(lines: &[Line]) -> Vec<Target> {
+pub fn of(lines: &[ResultLine]) -> Vec<Target> {
     let results = Results::of(lines);
     let mut targets = simulated(&results);
     targets.push(searched(&results));
@@ -389,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_names_are_readable() {
+    fn numbers_get_commas_and_variant_names_become_words() {
         assert_eq!(with_commas(0), "0");
         assert_eq!(with_commas(999), "999");
         assert_eq!(with_commas(1_234_567), "1,234,567");

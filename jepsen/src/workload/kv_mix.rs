@@ -45,7 +45,7 @@ impl SeenRevision {
             15..=17 => self.txn(values, rng, 1),
             _ => self.txn(values, rng, 0),
         };
-        Step::Ask(request)
+        Step::Request(request)
     }
 
     pub fn next_of_admin(&mut self, values: &mut Values, rng: &mut Rng) -> Step {
@@ -60,7 +60,7 @@ impl SeenRevision {
             },
             _ => return Step::Rest,
         };
-        Step::Ask(request)
+        Step::Request(request)
     }
 
     pub fn done(&mut self, outcome: &Outcome) {
@@ -126,8 +126,8 @@ impl SeenRevision {
         })
     }
 
-    /// Builds a nested transaction. It compares the key that the outer one writes, and must not see that write. It
-    /// writes a different key, because a transaction may not write a key twice.
+    /// Builds a nested transaction that compares the key written by the outer transaction. The compare must not see
+    /// that write. The nested transaction writes a different key, because a request may not write a key twice.
     fn inner(&self, outer: String, values: &mut Values, rng: &mut Rng) -> Request {
         let compares = vec![Compare {
             key: outer,

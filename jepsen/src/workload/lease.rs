@@ -21,7 +21,7 @@ impl OwnedLeases {
         let key = format!("lease/{}", rng.below(KEYS));
         if self.leases.is_empty() || (self.leases.len() < OWNED_MAX && rng.permille(100)) {
             let ttl_s = 2 + rng.below(3) as i64;
-            return Step::Ask(Request::LeaseGrant { id: values.id(), ttl_s });
+            return Step::Request(Request::LeaseGrant { id: values.id(), ttl_s });
         }
         let id = self.leases[rng.below(self.leases.len() as u64) as usize];
         let request = match rng.below(20) {
@@ -48,7 +48,7 @@ impl OwnedLeases {
             16 => return Step::Rest,
             _ => get(key),
         };
-        Step::Ask(request)
+        Step::Request(request)
     }
 
     pub fn done(&mut self, request: &Request, outcome: &Outcome) {

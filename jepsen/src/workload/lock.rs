@@ -94,7 +94,8 @@ impl Hold {
             Phase::Held(..) => get(self.list()),
             Phase::Read(lease, taken, list) => {
                 if rng.permille(100) {
-                    // Pause at the worst moment, so that the list may be stale when it is written.
+                    // Pause between reading and writing the list, so that the lease may expire and the list may become
+                    // stale.
                     self.rests = rng.below(8) as u32;
                 }
                 self.phase = Phase::Held(lease, taken);
@@ -103,7 +104,7 @@ impl Hold {
             }
             Phase::Over(id) => Request::LeaseRevoke { id },
         };
-        Step::Ask(request)
+        Step::Request(request)
     }
 
     fn take(&self, lease: i64) -> Request {

@@ -30,7 +30,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub enum Step {
     /// Sends a request and waits for its outcome.
-    Ask(Request),
+    Request(Request),
     /// Opens a watch that runs in the background.
     Watch(WatchRequest),
     /// Does nothing for a while.

@@ -27,7 +27,7 @@ impl Teller {
         if !self.is_open {
             let compares = vec![equal(account(0), CompareTarget::Create(0))];
             let success = (0..ACCOUNTS).map(|number| put(account(number), BALANCE.to_string()));
-            return Step::Ask(Request::Txn(Txn {
+            return Step::Request(Request::Txn(Txn {
                 compares,
                 success: success.collect(),
                 failure: Vec::new(),
@@ -40,18 +40,18 @@ impl Teller {
                 put(from.0.clone(), (from.1 - amount).to_string()),
                 put(to.0.clone(), (to.1 + amount).to_string()),
             ];
-            return Step::Ask(Request::Txn(Txn {
+            return Step::Request(Request::Txn(Txn {
                 compares: compares.into(),
                 success,
                 failure: Vec::new(),
             }));
         }
         if rng.permille(300) {
-            return Step::Ask(Request::Range(list("bank/")));
+            return Step::Request(Request::Range(list("bank/")));
         }
         let from = rng.below(ACCOUNTS);
         let to = (from + 1 + rng.below(ACCOUNTS - 1)) % ACCOUNTS;
-        Step::Ask(Request::Txn(Txn {
+        Step::Request(Request::Txn(Txn {
             success: vec![get(account(from)), get(account(to))],
             ..Txn::default()
         }))
@@ -84,7 +84,7 @@ const PAYERS: u64 = 3;
 enum Paying {
     #[default]
     Nothing,
-    /// A payment which may have been tried before.
+    /// A payment that is not confirmed yet. An earlier attempt may already have applied it.
     Owed(Payment),
     /// A payment, with the balance and mod revision that were read for both accounts.
     Ready(Payment, [(i64, i64); 2]),
@@ -113,7 +113,7 @@ impl Payer {
     pub fn next(&mut self, values: &mut Values, rng: &mut Rng) -> Step {
         if !self.is_open {
             let success = (0..PAYERS).map(|number| put(paid(number), BALANCE.to_string()));
-            return Step::Ask(Request::Txn(Txn {
+            return Step::Request(Request::Txn(Txn {
                 compares: vec![equal(paid(0), CompareTarget::Create(0))],
                 success: success.collect(),
                 failure: Vec::new(),
@@ -133,7 +133,7 @@ impl Payer {
             Paying::Owed(payment) => payment.read_state(),
             Paying::Nothing => return Step::Rest,
         };
-        Step::Ask(request)
+        Step::Request(request)
     }
 
     pub fn done(&mut self, _: &Request, outcome: &Outcome) {

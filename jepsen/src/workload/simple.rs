@@ -47,13 +47,13 @@ impl Seen {
             }
             _ => get(key),
         };
-        Step::Ask(request)
+        Step::Request(request)
     }
 
     pub fn next_of_set(&mut self, values: &mut Values, rng: &mut Rng) -> Step {
         let set = format!("set/{}", self.round);
         if !self.known || self.key != set || rng.permille(200) {
-            return Step::Ask(get(set));
+            return Step::Request(get(set));
         }
         self.known = false;
         let elements = self.value.as_deref().unwrap_or_default();
@@ -61,7 +61,7 @@ impl Seen {
             self.round += 1;
         }
         let more = appended(elements, &values.next());
-        Step::Ask(if_unchanged(&set, self.modified, vec![put(set.clone(), more)]))
+        Step::Request(if_unchanged(&set, self.modified, vec![put(set.clone(), more)]))
     }
 
     pub fn done(&mut self, request: &Request, outcome: &Outcome) {
@@ -131,7 +131,7 @@ impl Objects {
             }
             _ => Request::Range(list("pods/")),
         };
-        Step::Ask(request)
+        Step::Request(request)
     }
 
     pub fn done(&mut self, outcome: &Outcome) {
@@ -166,21 +166,21 @@ pub fn write_and_watch(values: &mut Values, rng: &mut Rng) -> Step {
     let key = format!("watch/{}", rng.below(WATCHED));
     match rng.below(100) {
         0 | 1 => Step::Watch(any_watch(key, rng)),
-        2..=70 => Step::Ask(put(key, values.next())),
-        71..=85 => Step::Ask(Request::DeleteRange(DeleteRange {
+        2..=70 => Step::Request(put(key, values.next())),
+        71..=85 => Step::Request(Request::DeleteRange(DeleteRange {
             key,
             prev_kv: true,
             ..DeleteRange::default()
         })),
         _ => {
-            // Several events in one revision. The deleted key is outside the keys that are put.
+            // Produce several events in one revision. The deleted key is never one of the keys that are put.
             let other = format!("watch/{}", WATCHED + rng.below(WATCHED));
             let delete = Request::DeleteRange(DeleteRange {
                 key: other,
                 ..DeleteRange::default()
             });
             let success = vec![put(key, values.next()), put("watch/both", values.next()), delete];
-            Step::Ask(Request::Txn(Txn {
+            Step::Request(Request::Txn(Txn {
                 success,
                 ..Txn::default()
             }))

@@ -26,7 +26,7 @@ impl Lists {
     pub fn next(&mut self, values: &mut Values, rng: &mut Rng) -> Step {
         let seen = std::mem::take(&mut self.seen);
         if seen.is_empty() {
-            return Step::Ask(reads(&keys(self.round, rng)));
+            return Step::Request(reads(&keys(self.round, rng)));
         }
         if seen.values().any(|(value, _)| value.split(',').count() >= ELEMENTS_MAX) {
             self.round += 1;
@@ -44,7 +44,7 @@ impl Lists {
             }
         }
         let failure = seen.keys().map(|key| get(key.clone())).collect();
-        Step::Ask(Request::Txn(Txn {
+        Step::Request(Request::Txn(Txn {
             compares,
             success,
             failure,
@@ -97,7 +97,7 @@ pub fn read_and_write(values: &mut Values, rng: &mut Rng) -> Step {
         }
     });
     let success = success.collect();
-    Step::Ask(Request::Txn(Txn {
+    Step::Request(Request::Txn(Txn {
         success,
         ..Txn::default()
     }))

@@ -10,7 +10,7 @@ const JEPSEN: &str = env!("CARGO_BIN_EXE_jepsen");
 
 #[test]
 #[ignore = "make test-faults: needs root"]
-fn short_set_finds_no_anomalies() {
+fn short_scenario_set_finds_no_anomalies() {
     let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "short"])
         .status()
@@ -31,7 +31,7 @@ fn locks_auth_and_mixed_versions_hold_under_faults() {
 
 #[test]
 #[ignore = "make test-faults: needs root, and injects a bug"]
-fn an_unguarded_lock_cleanup_is_found() {
+fn injected_lock_cleanup_bug_is_reported_as_two_holders() {
     let ran = Command::new(JEPSEN)
         .args([
             "process",
@@ -58,9 +58,9 @@ fn run_fails_if_the_binary_is_missing() {
         .args(["process", "--binary", "no-such-dipper", "run", "--set", "short"])
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&ran.stderr);
+    let stderr = String::from_utf8_lossy(&ran.stderr);
     assert!(
-        !ran.status.success() && said.contains("there is no no-such-dipper"),
-        "{said}"
+        !ran.status.success() && stderr.contains("there is no no-such-dipper"),
+        "{stderr}"
     );
 }

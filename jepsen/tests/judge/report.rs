@@ -6,7 +6,7 @@ use jepsen::{
         entry::{Rendered, render},
         targets::{self, Verdict},
     },
-    results::{Began, Broken, Failover, Failure, Line, Mutant, Part, Real, ResultsFile, Scenario, Seeds, Steady},
+    results::{Began, Broken, Failover, Failure, Mutant, Part, Real, ResultLine, ResultsFile, Scenario, Seeds, Steady},
     scenarios::ALL,
     tally::Tally,
     world::sim::{Counts, mutant::SEEDED},
@@ -14,8 +14,8 @@ use jepsen::{
 use std::{collections::BTreeMap, path::Path, process::Command};
 
 /// Returns results that meet every target.
-fn good() -> Vec<Line> {
-    let mut lines = vec![Line::Began(Began {
+fn good() -> Vec<ResultLine> {
+    let mut lines = vec![ResultLine::Began(Began {
         date: "2026-11-22T21:40Z".to_owned(),
         version: "0.1.0".to_owned(),
         commit: "b4ccc5d".to_owned(),
@@ -23,9 +23,9 @@ fn good() -> Vec<Line> {
         memory_mib: 24_000,
         parts: Part::ALL.to_vec(),
     })];
-    lines.extend([seeds(false, 15_000), seeds(true, 300)].map(Line::Seeds));
+    lines.extend([seeds(false, 15_000), seeds(true, 300)].map(ResultLine::Seeds));
     lines.extend(ALL.iter().map(|scenario| {
-        Line::Scenario(Scenario {
+        ResultLine::Scenario(Scenario {
             name: scenario.name.to_owned(),
             shows: "Sound".to_owned(),
             seeds: 20,
@@ -34,17 +34,17 @@ fn good() -> Vec<Line> {
             elapsed_s: 1.0,
         })
     }));
-    lines.extend((0..40).map(|number| Line::Real(Box::new(real(number)))));
-    lines.push(Line::Real(Box::new(Real {
+    lines.extend((0..40).map(|number| ResultLine::Real(Box::new(real(number)))));
+    lines.push(ResultLine::Real(Box::new(Real {
         name: "unguarded-lock".to_owned(),
         must_fail: true,
         anomalies: 3,
         ..real(99)
     })));
     for (case, limit_ms) in CASES {
-        lines.extend((1..=20).map(|number| Line::Failover(round(case, number, limit_ms))));
+        lines.extend((1..=20).map(|number| ResultLine::Failover(round(case, number, limit_ms))));
     }
-    lines.push(Line::Steady(Steady {
+    lines.push(ResultLine::Steady(Steady {
         seconds: 600,
         term: 1,
         acknowledged: 5_000_000,
@@ -52,7 +52,7 @@ fn good() -> Vec<Line> {
     }));
     let hunted = SEEDED.iter();
     lines.extend(hunted.map(|seeded| {
-        Line::Mutant(Mutant {
+        ResultLine::Mutant(Mutant {
             seeds: vec![Some(3), None, Some(5)],
             seeds_max: 200,
             first_seed: Some(2),
@@ -127,7 +127,7 @@ fn round(case: &str, round: u64, limit_ms: f64) -> Failover {
     }
 }
 
-fn missed(lines: &[Line]) -> Vec<String> {
+fn missed(lines: &[ResultLine]) -> Vec<String> {
     let targets = targets::of(lines).into_iter();
     let missed = targets.filter(|target| target.verdict != Verdict::Met);
     missed
@@ -136,7 +136,7 @@ fn missed(lines: &[Line]) -> Vec<String> {
 }
 
 /// Returns the results of `good` with `change` applied to every line.
-fn changed(change: impl Fn(&mut Line)) -> Vec<Line> {
+fn changed(change: impl Fn(&mut ResultLine)) -> Vec<ResultLine> {
     let mut lines = good();
     lines.iter_mut().for_each(change);
     lines
@@ -165,7 +165,7 @@ fn passing_run_meets_every_target() {
 #[test]
 fn anomalies_appear_in_the_report() {
     let lines = changed(|line| match line {
-        Line::Seeds(seeds) if !seeds.searched => seeds.failures.push(Failure {
+        ResultLine::Seeds(seeds) if !seeds.searched => seeds.failures.push(Failure {
             seed: 4711,
             seconds: 60.0,
             why: "1 anomalies, the first: lost write (revision): put a=1 <b>|".to_owned(),
@@ -173,7 +173,7 @@ fn anomalies_appear_in_the_report() {
             faults: vec!["PowerLoss".to_owned()],
             kept: Some("counter-examples/sim-seed-4711.html".to_owned()),
         }),
-        Line::Real(real) if real.name == "kill-7" => {
+        ResultLine::Real(real) if real.name == "kill-7" => {
             real.anomalies = 2;
             real.first = vec!["stale read (revision): r".to_owned()];
         }
@@ -222,7 +222,7 @@ fn missing_part_is_reported_as_not_run() {
 fn write_gap_above_the_limit_misses_its_target() {
     let slow = |case: &'static str| {
         changed(move |line| match line {
-            Line::Failover(round) if round.case == case && round.round == 13 => round.client_ms = 1234.0,
+            ResultLine::Failover(round) if round.case == case && round.round == 13 => round.client_ms = 1234.0,
             _ => {}
         })
     };
@@ -240,13 +240,13 @@ fn write_gap_above_the_limit_misses_its_target() {
         ["write gap during failover: slow disk: missed"]
     );
     let refused = changed(|line| match line {
-        Line::Failover(round) if round.round == 2 => round.not_acknowledged = 1,
+        ResultLine::Failover(round) if round.round == 2 => round.not_acknowledged = 1,
         _ => {}
     });
     assert_eq!(missed(&refused), ["write gap during failover: stop: missed"]);
     let few = {
         let mut lines = good();
-        lines.retain(|line| !matches!(line, Line::Failover(round) if round.case == "Pause" && round.round > 3));
+        lines.retain(|line| !matches!(line, ResultLine::Failover(round) if round.case == "Pause" && round.round > 3));
         lines
     };
     assert_eq!(missed(&few), ["write gap during failover: pause: missed"]);
@@ -256,7 +256,7 @@ fn write_gap_above_the_limit_misses_its_target() {
 fn item_without_a_result_misses_its_target() {
     let broken = |part: Part, name: &str| {
         let mut lines = good();
-        lines.push(Line::Broken(Broken {
+        lines.push(ResultLine::Broken(Broken {
             part,
             name: name.to_owned(),
             why: "an election without a fault".to_owned(),
@@ -276,7 +276,7 @@ fn item_without_a_result_misses_its_target() {
         ["seeded bugs detected: missed"]
     );
     let without_verdict = changed(|line| match line {
-        Line::Real(real) if real.name == "kill-3" => real.skipped = Some("nft is not installed".to_owned()),
+        ResultLine::Real(real) if real.name == "kill-3" => real.skipped = Some("nft is not installed".to_owned()),
         _ => {}
     });
     assert_eq!(
@@ -289,12 +289,12 @@ fn item_without_a_result_misses_its_target() {
         "{text}"
     );
     let blind = changed(|line| match line {
-        Line::Real(real) if real.must_fail => real.anomalies = 0,
+        ResultLine::Real(real) if real.must_fail => real.anomalies = 0,
         _ => {}
     });
     assert_eq!(missed(&blind), ["the unguarded lock's failure is detected: missed"]);
     let unseen = changed(|line| match line {
-        Line::Mutant(mutant) if mutant.number == "m4" => mutant.seeds = vec![None, Some(1), None],
+        ResultLine::Mutant(mutant) if mutant.number == "m4" => mutant.seeds = vec![None, Some(1), None],
         _ => {}
     });
     assert_eq!(missed(&unseen), ["seeded bugs detected: missed"]);
@@ -304,7 +304,7 @@ fn item_without_a_result_misses_its_target() {
 #[test]
 fn fault_free_operations_do_not_count_toward_the_target() {
     let calm = changed(|line| match line {
-        Line::Real(real) if real.name.as_str() > "kill-2" => real.faults = 0,
+        ResultLine::Real(real) if real.name.as_str() > "kill-2" => real.faults = 0,
         _ => {}
     });
     assert_eq!(missed(&calm), ["real operations in scenarios with faults: missed"]);
@@ -313,7 +313,7 @@ fn fault_free_operations_do_not_count_toward_the_target() {
 #[test]
 fn repeated_scenario_counts_once_but_adds_its_operations() {
     let twice = changed(|line| match line {
-        Line::Real(real) if real.name.as_str() > "kill-2" && !real.must_fail => {
+        ResultLine::Real(real) if real.name.as_str() > "kill-2" && !real.must_fail => {
             (real.name, real.seed) = ("kill-0".to_owned(), 2);
         }
         _ => {}
@@ -366,7 +366,7 @@ fn labels(svg: &str) -> Vec<(f64, f64, f64, String)> {
 fn plot_is_well_formed_and_labels_do_not_overlap() {
     for longest in [400.0, 1234.0, 2600.0, 9_000.0] {
         let lines = changed(|line| match line {
-            Line::Failover(round) if round.case == "SlowDisk" => round.client_ms = longest,
+            ResultLine::Failover(round) if round.case == "SlowDisk" => round.client_ms = longest,
             _ => {}
         });
         let svg = render(&lines).svg.unwrap();
@@ -404,7 +404,7 @@ fn full_and_report_commands_write_their_files() {
     let report = ["report", "--from", &path("results"), "--to", &path("report")];
     let (code, stderr) = jepsen(&report);
     assert!(code == Some(2) && stderr.contains("results.jsonl"), "{stderr}");
-    // The sizes miss their targets, so the run fails but keeps its results. A second run then requires `--resume`.
+    // These sizes are below the targets, so the run fails but keeps its results. A second run then requires `--resume`.
     let full = [
         "full",
         "--dir",
@@ -425,7 +425,7 @@ fn full_and_report_commands_write_their_files() {
     let mut results = ResultsFile::open(Path::new(&path("results"))).unwrap();
     let drawn = Some("counter-examples/x.html".to_owned());
     results
-        .append(Line::Real(Box::new(Real {
+        .append(ResultLine::Real(Box::new(Real {
             anomalies: 1,
             kept: drawn,
             ..real(1)

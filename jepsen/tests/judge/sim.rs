@@ -53,7 +53,7 @@ fn check_seeds(seeds: u64) {
         sum.failures.len(),
         plans.len()
     );
-    // A simulation in which nothing happens proves nothing.
+    // Check that the runs had enough activity, because an idle simulation would pass trivially.
     let (counts, each) = (&sum.counts, seeds);
     assert!(
         counts.elections > 10 * each && counts.crashes > 10 * each && counts.snapshots > each,
@@ -86,7 +86,7 @@ fn short_runs_pass_all_checkers() {
 #[ignore = "make test-faults: runs 20 seeds of each scenario"]
 fn every_scenario_has_its_expected_result() {
     let failed = ALL.iter().filter_map(|scenario| {
-        let verdict = scenario.judge(SCENARIO_SEEDS);
+        let verdict = scenario.check(SCENARIO_SEEDS);
         println!("{}: {verdict:?}", scenario.name);
         Some((scenario.name, verdict.err()?))
     });

@@ -65,7 +65,7 @@ impl Kind {
 pub struct Cluster {
     members: Vec<Member>,
     ports: Vec<Port>,
-    // Declared last, so that it is removed after the processes have exited.
+    // The directory for data and logs. It is declared last, so that it is removed after the processes have exited.
     directory: tempfile::TempDir,
 }
 
@@ -372,7 +372,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Runs a blocking [`Rpc`] call. Tokio forbids that inside a runtime, so an async test's call gets its own thread.
+/// Runs a blocking [`Rpc`] call. Inside a tokio runtime, where blocking on a future panics, it runs the call on a
+/// separate thread.
 fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
     if tokio::runtime::Handle::try_current().is_err() {
         return call();

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns whether `url` accepts TCP connections.
 pub fn connects(url: &str) -> bool {
@@ -31,7 +31,7 @@ impl Answer {
 /// Sends a request and reads up to `lines` lines of the response body. Uses HTTP/1.0 to avoid chunked encoding.
 pub fn ask(url: &str, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> Answer {
     let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
     let length = body.len();
     // Use a single write: etcd resets the connection if more of a request arrives after it was rejected.
     let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {length}\r\n{headers}\r\n{body}");

@@ -64,7 +64,7 @@ impl Write {
     }
 }
 
-/// Every 16th value is large enough to be stored out of line.
+/// Interval, in writes, between values that are large enough to be stored out of line.
 const LARGE_EVERY: u64 = 16;
 
 fn value(writer: usize, sequence: u64) -> String {

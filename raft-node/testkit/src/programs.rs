@@ -10,7 +10,8 @@ pub fn dipper() -> PathBuf {
     built("dipper")
 }
 
-/// Returns the path of a binary of this workspace. Cargo puts test executables one directory below those.
+/// Returns the path of a binary of this workspace. Cargo puts binaries in the parent of the test executable's
+/// directory.
 pub fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("the path of the test executable");
     let binary = test.ancestors().nth(2).expect("cargo's output directory").join(name);

@@ -80,11 +80,11 @@ pub fn unary(channel: &Channel, path: &'static str, body: Vec<u8>) -> Result<Vec
         .map(tonic::Response::into_inner)
 }
 
-/// Writes bytes to a port, then reads until the server closes the connection or is idle for `patience`.
-pub fn poke(address: &str, bytes: &[u8], patience: Duration) -> Vec<u8> {
+/// Writes bytes to a port, then reads until the server closes the connection or is idle for `idle_timeout`.
+pub fn poke(address: &str, bytes: &[u8], idle_timeout: Duration) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("a listening port");
-    stream.set_read_timeout(Some(patience)).expect("a timeout");
-    stream.set_write_timeout(Some(patience)).expect("a timeout");
+    stream.set_read_timeout(Some(idle_timeout)).expect("a timeout");
+    stream.set_write_timeout(Some(idle_timeout)).expect("a timeout");
     // The server may close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();

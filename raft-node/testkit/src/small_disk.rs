@@ -17,7 +17,8 @@ use crate::member::Member;
 
 /// Maximum lifetime of the disk, so that a hung test does not leak it.
 const HELD_SECONDS_MAX: u32 = 900;
-/// The disk is filled in steps, with free space rechecked after each, because the member may write concurrently.
+/// Size of each write that fills the disk. Free space is rechecked after each, because the member may write
+/// concurrently.
 const FILL_STEP_BYTES: u64 = 256 << 10;
 
 pub struct SmallDisk {
@@ -43,12 +44,12 @@ impl SmallDisk {
             .stdout(Stdio::piped())
             .spawn()
             .expect("unshare is installed");
-        let mut said = String::new();
+        let mut first_line = String::new();
         let stdout = holder.stdout.take().expect("it is piped");
         BufReader::new(stdout)
-            .read_line(&mut said)
+            .read_line(&mut first_line)
             .expect("the helper's output");
-        assert_eq!(said, "mounted\n", "cannot mount a tmpfs: this test requires root");
+        assert_eq!(first_line, "mounted\n", "cannot mount a tmpfs: this test requires root");
         let at = at.to_owned();
         SmallDisk { holder, at }
     }
@@ -76,8 +77,8 @@ impl SmallDisk {
         self.path().join("of-somebody-else")
     }
 
-    /// Fills the disk with a ballast file until `left_bytes` remain. A running member also writes, so leave it some
-    /// space.
+    /// Fills the disk with a ballast file until `left_bytes` remain free. Leave some space if a member is running,
+    /// because it writes too.
     pub fn fill(&self, left_bytes: u64) {
         let file = File::create(self.ballast()).expect("creating the ballast file");
         let mut taken = 0;

@@ -60,7 +60,8 @@ fn strip_values(args: impl IntoIterator<Item = OsString>, program: &Command) -> 
     args.into_iter().filter_map(strip).collect()
 }
 
-/// Returns the name and value if `argument` is `--name=value` for such a flag of one of `commands`.
+/// Returns the name and value if `argument` is `--name=value`, where `name` is a boolean flag of one of `commands` and
+/// has no environment variable.
 fn flag_value(argument: &OsStr, commands: &[&Command]) -> Option<(String, bool)> {
     let (name, value) = argument.to_str()?.strip_prefix("--")?.split_once('=')?;
     let is_match = |flag: &Arg| flag.get_long() == Some(name) && is_bool_flag(flag) && flag.get_env().is_none();

@@ -12,7 +12,7 @@ use host::{Url, dns::NameServers};
 
 use crate::failure::{Exit, Failure};
 
-// The flag names are derived from the field names.
+// The flags for DNS discovery. Their names are derived from the field names.
 #[allow(clippy::struct_field_names)]
 #[derive(Clone, Debug, Default, Args)]
 pub struct Discovery {

@@ -16,7 +16,7 @@ use crate::{
     output::{Format, Output},
 };
 
-/// etcdctl's default.
+/// Default of `--command-timeout`, the same as in etcdctl.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flags accepted before or after any command.
@@ -141,11 +141,12 @@ pub struct Destination {
 }
 
 impl Global {
-    /// Returns these settings for a destination cluster. It inherits no credentials or TLS trust from the source.
+    /// Returns a copy of the global flags for connecting to a destination cluster. The copy inherits no credentials or
+    /// trusted CAs from the source cluster.
     pub fn for_destination(&self, endpoints: &str, destination: Destination) -> Result<Self, Failure> {
         let is_missing = |user: &Secret| destination.password.is_none() && user.name_and_password().1.is_none();
         let password = if destination.user.as_ref().is_some_and(is_missing) {
-            Some(Secret(secret::ask("Destination Password: ")?))
+            Some(Secret(secret::prompt_password("Destination Password: ")?))
         } else {
             destination.password
         };
@@ -253,7 +254,10 @@ impl Global {
             (_, (name, None)) => {
                 // Prompt only once, even if the command creates several clients.
                 if self.prompted_password.get().is_none() {
-                    drop(self.prompted_password.set(Secret(secret::ask("Password: ")?)));
+                    drop(
+                        self.prompted_password
+                            .set(Secret(secret::prompt_password("Password: ")?)),
+                    );
                 }
                 (
                     name,

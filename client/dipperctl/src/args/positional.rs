@@ -1,5 +1,5 @@
-//! Checks the number of positional arguments. Commands do this themselves, instead of clap, so that the error text and
-//! the exit code match etcdctl's.
+//! Checks the number of positional arguments. The commands check it instead of leaving it to clap, so that the error
+//! text and the exit code match etcdctl's.
 
 use std::path::PathBuf;
 

@@ -33,18 +33,18 @@ impl Secret {
 }
 
 /// Prompts for a password on the terminal, without echo.
-pub fn ask(prompt: &str) -> Result<String, Failure> {
+pub fn prompt_password(prompt: &str) -> Result<String, Failure> {
     let failed = |error| Failure::arguments(format!("failed to ask password: {error}"));
     rpassword::prompt_password(prompt).map_err(failed)
 }
 
 /// Prompts for a user's new password, and again for confirmation.
-pub fn ask_new(user: &str) -> Result<String, Failure> {
-    let password = ask(&format!("Password of {user}: "))?;
+pub fn prompt_new_password(user: &str) -> Result<String, Failure> {
+    let password = prompt_password(&format!("Password of {user}: "))?;
     if password.is_empty() {
         return Err(Failure::arguments("empty password"));
     }
-    if ask(&format!("Type password of {user} again for confirmation: "))? != password {
+    if prompt_password(&format!("Type password of {user} again for confirmation: "))? != password {
         return Err(Failure::arguments("given passwords are different"));
     }
     Ok(password)

@@ -24,7 +24,8 @@ const PERF_DURATION: Duration = Duration::from_mins(1);
 const RATE_FRACTION_MIN: f64 = 0.9;
 const LATENCY_MAX_SECONDS: f64 = 0.5;
 const STDDEV_MAX_SECONDS: f64 = 0.1;
-/// Clients share connections, because the process may not be allowed to open 1,000 of them.
+/// Maximum number of connections. Clients share them, because the open-file limit may not allow one for each of 1,000
+/// clients.
 const CONNECTIONS_MAX: usize = 50;
 
 #[derive(Debug, Subcommand)]

@@ -1,4 +1,4 @@
-//! `defrag`. Only etcd needs it; Dipper responds immediately.
+//! The `defrag` command. Only etcd needs defragmentation, so a Dipper member responds immediately.
 
 use std::{path::PathBuf, time::Instant};
 

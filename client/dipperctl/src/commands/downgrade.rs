@@ -1,5 +1,4 @@
-//! `downgrade`: moves an etcd cluster back to the previous minor version. Dipper has no such version and returns an
-//! error.
+//! `downgrade`: moves an etcd cluster back to the previous minor version. A Dipper cluster rejects these requests.
 
 use clap::Subcommand;
 use dipper_client::etcdserverpb::downgrade_request::DowngradeAction;

@@ -77,8 +77,8 @@ async fn health(clients: &[(Client, String)], output: Output) -> Result<(), Fail
     Ok(())
 }
 
-/// Returns why an endpoint is unhealthy, if it is. It is healthy if a linearizable read succeeds or fails with
-/// "permission denied", and no alarm is active.
+/// Returns the reason why an endpoint is unhealthy, or `None` if it is healthy. Healthy means that no alarm is active
+/// and a linearizable read either succeeds or fails with "permission denied".
 async fn health_error(client: &Client) -> Option<String> {
     match client.get("health").send().await {
         Ok(_) => {}

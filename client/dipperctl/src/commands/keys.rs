@@ -28,7 +28,7 @@ use crate::{
     output::{Format, go_format::quoted, print_line, timestamp},
 };
 
-/// Time that a range delete without `--range` gives the user to cancel it.
+/// Delay before a range is deleted without the `--range` flag, so that the user can still cancel.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
@@ -178,7 +178,8 @@ impl Get {
         }
         let get = get_with(&client, request);
         let response = if is_stream {
-            // The limit applies per message, and a stream's messages are smaller than the combined response.
+            // Disable the size limit. It applies per message, and the merged response is larger than any message of the
+            // stream.
             output.reply_bytes_max = 0;
             get.send_streamed().await?
         } else {
@@ -251,7 +252,7 @@ fn sorting(order: &str, target: &str) -> Result<(i32, i32), Failure> {
         _ => return Err(unknown("target", target)),
     };
     let sort_order = match order.to_uppercase().as_str() {
-        // Keys are already in ascending order, and requesting it would make the server sort them.
+        // Ascending key order is the default. Requesting it explicitly would make the server sort needlessly.
         "ASCEND" if sort_target == SortTarget::Key => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,

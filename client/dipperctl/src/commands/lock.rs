@@ -87,7 +87,8 @@ impl Elect {
     }
 }
 
-/// Waits until `handle` is first. On an interrupt, leaves the queue instead of letting the lease expire.
+/// Waits until `handle` is first in its queue. On an interrupt, leaves the queue immediately, so that other waiters
+/// need not wait for the lease to expire.
 async fn wait(mut handle: Place, interrupts: &mut Interrupts) -> Result<Place, Failure> {
     let waited = tokio::select! {
         waited = handle.wait() => Some(waited),

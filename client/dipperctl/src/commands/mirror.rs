@@ -199,7 +199,8 @@ impl Mirror {
         }
     }
 
-    /// Queues the changes of one revision, first sending the pending transaction if they cannot join it.
+    /// Adds the changes of one revision to the pending transaction. If they cannot be added to it, sends that
+    /// transaction first.
     async fn add(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
         let bytes = changes.iter().map(Change::size).sum();
         let has_duplicate_key = changes.iter().any(|change| self.pending.keys.contains(&change.key));

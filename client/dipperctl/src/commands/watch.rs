@@ -103,7 +103,7 @@ fn canceled(error: &Error) -> Failure {
     Failure::new(Exit::Interrupted, "watch is canceled by the server")
 }
 
-/// Prints events until the watch ends, which is always an error.
+/// Prints events until the watch fails, and returns that error.
 async fn follow(
     mut watcher: Watcher,
     output: Output,

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formatting_matches_go() {
+    fn formatted_values_match_go_output() {
         assert_eq!(quoted(b"\xff\x01\"<\n"), "\"\\xff\\x01\\\"<\\n\"");
         assert_eq!(hex(b"a1"), "\\x61\\x31");
         assert_eq!(duration(Duration::from_nanos(1_188_150)), "1.18815ms");

@@ -171,7 +171,8 @@ pub fn txn(response: &TxnResponse) -> String {
         .end()
 }
 
-/// Encodes one transaction result. Go stores the oneof in a field `Response`; the inner names are those of etcd 3.5+.
+/// Encodes the result of one operation in a transaction. Go stores the oneof in a field named `Response`. The names
+/// inside that field are those of etcd 3.5 and later.
 fn response_op(op: &ResponseOp) -> String {
     let inner = match &op.response {
         Some(Response::ResponseRange(response)) => Object::new().raw("response_range", range(response)).end(),
@@ -299,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base64_pads() {
+    fn base64_output_is_padded() {
         let pairs = [
             ("", "\"\""),
             ("a", "\"YQ==\""),

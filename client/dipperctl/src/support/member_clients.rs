@@ -13,7 +13,7 @@ use crate::{
     failure::{Exit, Failure},
 };
 
-/// A member that takes longer than this to report its status is considered unhealthy.
+/// Timeout for a member's status response. A slower member is considered unhealthy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member list entry and a client connected only to that member.

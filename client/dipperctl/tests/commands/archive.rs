@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::members::{Members, dipperctl, start_member};
 
 const ROUNDS: usize = 6;
-/// Changes are promised to be archived within 5 s; this leaves slack for a busy machine.
+/// Time to wait for a change to be archived. The documented limit is 5 s, and the rest is slack for a busy machine.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A revision, and all keys and values at that revision.

@@ -88,7 +88,7 @@ fn environment(root: &Path, host: usize) -> String {
             format!("ETCD_INITIAL_CLUSTER={}", members.join(","))
         }
         ("ETCD_INITIAL_CLUSTER", _) => line.to_owned(),
-        // Each host has its own 127.0.0.1; here they share one.
+        // Real hosts each have their own 127.0.0.1, but the emulated hosts share it.
         _ => line
             .replace(",http://127.0.0.1:2379", "")
             .replace("10.0.0.1", &format!("10.0.0.{host}"))

@@ -14,7 +14,7 @@ use super::members::{DIPPERCTL, Members};
 const COMMANDS: &str = include_str!("contract/commands");
 const METRICS: &str = include_str!("contract/metrics");
 
-/// Parses a list file into names, each with the reason why it is unsupported, if it is.
+/// Parses a list file into names. Each unsupported name comes with the reason.
 fn rows(text: &'static str) -> impl Iterator<Item = (&'static str, Option<&'static str>)> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| {
@@ -35,8 +35,8 @@ fn table(page: &mut String, heading: &str, column: &str) {
 fn calls(page: &mut String, members: &Members) {
     table(page, "Calls", "gRPC");
     for rpc in Rpc::ALL.iter().filter(|rpc| !rpc.service().starts_with("dipper.")) {
-        // Skip streams, locks and elections: they are supported, and would block. An unsupported RPC returns its
-        // reason.
+        // Probe only unary RPCs. Streams, locks and elections are supported, and calling them would block. An
+        // unsupported RPC returns the reason in its error.
         let is_unary = !rpc.has_response_stream() && rpc.service().starts_with("etcdserverpb.");
         let response = rpc
             .paths()

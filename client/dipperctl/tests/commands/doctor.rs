@@ -7,7 +7,7 @@ use testkit::programs;
 
 use super::members::{DIPPERCTL, Members};
 
-/// Topics on which a busy machine causes real findings.
+/// Topics of the findings that a busy test machine can cause even in a healthy cluster.
 const LOAD_TOPICS: [&str; 6] = ["leader", "disk", "network", "processor", "load", "clocks"];
 
 fn doctor(endpoint: &str) -> (Output, Vec<serde_json::Value>) {
@@ -33,7 +33,7 @@ fn problems_except<'a>(findings: &'a [serde_json::Value], ignored: &[&str]) -> V
 }
 
 #[test]
-fn reports_flag_mismatch_and_dead_member() {
+fn doctor_reports_flag_mismatch_and_dead_member() {
     check_flag_mismatch_and_dead_member(&LOAD_TOPICS);
 }
 
@@ -99,7 +99,8 @@ async fn test_server_with_a_key() -> (TestServer, Client) {
     (server, client)
 }
 
-/// This looks for the directories of every `TestServer` in the process, so no concurrent test may start one.
+/// This test checks the directories of every `TestServer` in the process, so no concurrent test may start a
+/// `TestServer`.
 #[tokio::test]
 async fn test_server_is_healthy_and_cleans_up() {
     let (server, client) = test_server_with_a_key().await;

@@ -77,7 +77,7 @@ fn connects_over_unix_sockets() {
 }
 
 #[test]
-fn protobuf_output_and_message_size_limits() {
+fn protobuf_output_is_printed_and_size_limits_are_enforced() {
     let member = Member::start("unix://DIR/s", &[]);
     member.run("unix://DIR/s", &["put", "key", "value"]);
     for args in [&["get", "key"][..], &["get", "key", "--stream"]] {

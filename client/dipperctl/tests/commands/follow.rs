@@ -87,7 +87,7 @@ pub async fn write_large_revisions(client: &Client) {
     client.lease_revoke(lease).await.unwrap();
     let range = |from, to| client.delete(key(from)).range_end(key(to));
     let delete = |from, to| Request::RequestDeleteRange(range(from, to).into_request());
-    // The put falls between the first two ranges, and a surviving key between the last two.
+    // The put's key lies between the first two deleted ranges, and a key that is not deleted lies between the last two.
     let mixed = client
         .txn()
         .then_put(key(500), "between")
@@ -107,7 +107,7 @@ pub fn follower_of(source: &[&str]) -> Members {
     Members::of(&Kind::Dipper, &[DIPPERCTL, "snapshot", "restore", &file, "--follow"])
 }
 
-/// The worker thread renews the lease while the test blocks on `dipperctl`.
+/// Needs a multi-threaded runtime, so that the lease is renewed while the test thread blocks on `dipperctl`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn follower_rejects_writes_and_keeps_leases_until_opened() {
     let source = Members::start();

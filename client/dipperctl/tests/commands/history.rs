@@ -21,7 +21,7 @@ fn run(endpoint: &str, args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn shows_authors_diffs_and_past_values() {
+async fn history_shows_authors_diffs_and_past_values() {
     let (server, client) = one().await;
     let run = |args: &[&str]| tokio::task::block_in_place(|| run(server.client_url(0), args));
     client.put("app/size", "small").await.unwrap();

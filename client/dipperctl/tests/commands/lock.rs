@@ -44,9 +44,9 @@ impl Running {
     }
 
     fn end(&mut self) -> (Option<i32>, String) {
-        let mut said = String::new();
-        self.child.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-        (self.child.wait().unwrap().code(), said)
+        let mut stderr = String::new();
+        self.child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+        (self.child.wait().unwrap().code(), stderr)
     }
 }
 
@@ -82,7 +82,7 @@ fn await_queue(endpoint: &str, name: &str, length: usize) {
 
 #[test]
 #[ignore = "make test-compat: needs etcd and etcdctl"]
-fn a_lock_is_held_against_etcdctl_and_by_it() {
+fn dipperctl_and_etcdctl_locks_exclude_each_other() {
     let cluster = start(&Kind::etcd(), 1);
     let endpoint = cluster.address(0).to_owned();
     let command = ["lock", "l", "--", "sh", "-c", "env | grep ^ETCD_LOCK | sort; exit 7"];
@@ -100,21 +100,21 @@ fn a_lock_is_held_against_etcdctl_and_by_it() {
         let lines = [waits.line(), waits.line()];
         assert!(lines[0].starts_with("ETCD_LOCK_KEY=l/"), "{lines:?}");
         assert!(lines[1].starts_with("ETCD_LOCK_REV="), "{lines:?}");
-        let (code, said) = waits.end();
-        // etcdctl 3.4 has its own code for every command that fails.
-        assert!(code == Some(7) || waiter == "etcdctl", "{code:?} {said}");
+        let (code, stderr) = waits.end();
+        // etcdctl 3.4 does not pass on the exit code of a failed command.
+        assert!(code == Some(7) || waiter == "etcdctl", "{code:?} {stderr}");
         await_queue(&endpoint, "l", 0);
     }
 }
 
 #[test]
-fn an_election_is_shown_and_a_lost_session_said() {
+fn elect_prints_leader_and_lost_session_is_reported() {
     check_election_and_lost_session(&Kind::Dipper);
 }
 
 #[test]
 #[ignore = "make test-compat: needs etcd"]
-fn an_election_is_shown_and_a_lost_session_said_on_etcd() {
+fn elect_prints_leader_and_lost_session_is_reported_on_etcd() {
     check_election_and_lost_session(&Kind::etcd());
 }
 
@@ -145,7 +145,7 @@ fn check_election_and_lost_session(kind: &Kind) {
 }
 
 #[test]
-fn wrong_arguments_are_refused_as_etcdctl_refuses_them() {
+fn invalid_arguments_are_rejected_like_etcdctl() {
     let dead = Port::reserve();
     for (args, refusal) in [
         (

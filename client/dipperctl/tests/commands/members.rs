@@ -98,7 +98,7 @@ impl Members {
         if let [program, args @ ..] = restore {
             cluster.restore_all(Path::new(program), args);
         }
-        // Earlier versions of etcd have no /readyz.
+        // Older etcd versions have no `/readyz` route.
         let is_etcd = matches!(kind, Kind::Etcd { .. });
         cluster.start_all_and_probe(if is_etcd { "/health" } else { "/readyz" });
         let urls = (0..cluster.len()).map(|at| cluster.client_url(at).to_owned()).collect();
@@ -135,8 +135,8 @@ pub async fn one() -> (Cluster, Client) {
     (cluster, client.unwrap())
 }
 
-/// Starts a single Dipper member whose only flags are its URLs and `flags`, which must include `--data-dir`. Returns a
-/// client that waits for it.
+/// Starts a single Dipper member whose only flags are its URLs and `flags`, which must include `--data-dir`. The
+/// returned client waits for the member to start.
 pub fn start_member(flags: &[&str]) -> (Cluster, Client) {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let member = cluster.member_mut(0);

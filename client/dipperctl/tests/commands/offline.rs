@@ -45,7 +45,7 @@ async fn hashkv_matches_etcdutl() {
     let whole = save("whole");
     let last = client.get("k").send().await.unwrap().header.unwrap().revision;
     let mut compacted = Vec::new();
-    // In the middle, at a revision that deletes, and at the last one.
+    // Compare the hashes at a revision in the middle, at a revision that deletes keys, and at the last revision.
     for revision in [30, 43, last] {
         client.compact(revision).await.unwrap();
         compacted.push(save(&format!("compacted-{revision}")));
@@ -146,9 +146,9 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
     assert!(contents(target.path()).is_empty());
 
     let before = contents(source.path());
-    let said = dipperctl(&save);
+    let printed = dipperctl(&save);
     for words in ["40 keys at revision 53", "replaying the log", "Snapshot saved at"] {
-        assert!(said.contains(words), "{said}");
+        assert!(printed.contains(words), "{printed}");
     }
     assert!(contents(source.path()) == before, "the source has changed");
     assert_eq!(
@@ -198,7 +198,7 @@ async fn an_offline_snapshot_reads_every_released_format() {
 }
 
 #[test]
-fn saving_without_a_quorum_warns() {
+fn snapshot_save_warns_when_member_has_no_quorum() {
     let mut members = Members::start();
     let directory = tempfile::tempdir().unwrap();
     let (file, endpoints) = (directory.path().join("saved.db"), members.endpoints());

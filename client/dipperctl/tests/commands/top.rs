@@ -40,7 +40,7 @@ impl Drop for Paused {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn reports_flooding_client_and_lagging_watch() {
+async fn top_reports_flooding_client_and_lagging_watch() {
     let (server, client) = one().await;
     let watch = Command::new(DIPPERCTL)
         .args(["--endpoints", server.client_url(0), "watch", "--prefix", "large/"])

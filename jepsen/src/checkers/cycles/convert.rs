@@ -120,8 +120,8 @@ fn transactions<M: Semantics>(history: &[Record], prefix: &str, semantics: &M) -
     all
 }
 
-/// Returns every key under `prefix` that any request puts. A range response that lacks one counts as reading it as
-/// absent.
+/// Returns every key under `prefix` that any request puts. If a range response lacks one of these keys, the key counts
+/// as read and found absent.
 fn keys_under(history: &[Record], prefix: &str) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     for (_, operation) in operations(history) {

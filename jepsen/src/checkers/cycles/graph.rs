@@ -84,8 +84,8 @@ impl Graph {
         }
     }
 
-    /// Returns an anomaly for each cycle found, most severe kind first. A component is reported only for its most
-    /// severe kind.
+    /// Returns an anomaly for each cycle found, most severe kind first. Within one strongly connected component, only
+    /// cycles of the most severe kind are reported.
     pub fn cycles(&self) -> Vec<Anomaly> {
         use Edge::{ReadWrite, RealTime, WriteRead, WriteWrite};
         let kinds: [(&str, &[Edge], bool); 8] = [

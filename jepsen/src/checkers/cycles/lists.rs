@@ -272,7 +272,7 @@ fn graph_of(transactions: &[Lists], orders: &BTreeMap<&str, Longest<'_>>, writer
     graph
 }
 
-/// Returns, for each key, the committed transactions with an append that no read shows.
+/// Returns, for each key, the committed transactions that appended an element that was never read.
 fn unread<'a>(transactions: &'a [Lists], orders: &BTreeMap<&str, Longest<'_>>) -> BTreeMap<&'a str, Vec<usize>> {
     let shown: BTreeSet<(&str, &str)> = orders
         .iter()

@@ -34,7 +34,7 @@ const CHECKER: &str = "cycles";
 pub enum Status {
     Committed,
     Aborted,
-    /// Treated as committed if one of its writes was read.
+    /// The outcome is unknown. The transaction counts as committed if one of its writes was read.
     Unknown,
 }
 

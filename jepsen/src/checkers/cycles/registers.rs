@@ -153,7 +153,7 @@ fn writes(transaction: &Registers) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Returns the first read of each key, unless the transaction wrote the key before.
+/// Returns the transaction's first read of each key, omitting keys that it wrote before reading them.
 fn external_reads(transaction: &Registers) -> Vec<(&str, Value<'_>)> {
     let mut known: BTreeSet<&str> = BTreeSet::new();
     let mut external = Vec::new();

@@ -156,7 +156,7 @@ fn operation_of(node: usize) -> usize {
 struct Pending {
     /// Call time of each node.
     calls: Vec<u64>,
-    /// For each node, the earliest call time among it and the later nodes of its list.
+    /// For each node, the earliest call time of that node and all later nodes in the same list.
     earliest: Vec<u64>,
     ends: Vec<u64>,
     /// Operations with an end, in the order to try them.

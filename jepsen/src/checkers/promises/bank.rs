@@ -26,7 +26,7 @@ fn balance(kv: &KeyValue) -> Option<i64> {
     kv.value.parse().ok()
 }
 
-/// Reports the first revision with a wrong total. Later wrong totals follow from it.
+/// Reports the first revision with a wrong total. Later revisions are not reported, because they inherit the error.
 fn states(log: &Log, prefix: &str, total: i64) -> Option<Anomaly> {
     let mut balances: BTreeMap<&str, i64> = BTreeMap::new();
     let mut sum = 0;

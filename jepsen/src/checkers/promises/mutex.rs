@@ -31,7 +31,7 @@ pub fn check(holds: &[Hold]) -> Vec<Anomaly> {
     let mut holds: Vec<&Hold> = holds.iter().collect();
     holds.sort_by_key(|hold| hold.acquired);
     let mut anomalies = Vec::new();
-    // For each name, the earlier hold that ends last.
+    // For each lock name, the hold with the latest release time among the holds processed so far.
     let mut latest: BTreeMap<&str, &Hold> = BTreeMap::new();
     for hold in holds {
         let previous = latest.get(hold.name.as_str()).copied();
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn violations_are_named_and_correct_histories_pass() {
+    fn mutex_checker_reports_violations_and_accepts_valid_holds() {
         let lost = Hold {
             key_existed: false,
             ..hold("a", 1, 0, 10)

@@ -57,7 +57,8 @@ pub fn claims(history: &[Record], log: &Log, floors: &Floors, expectations: &Exp
             anomalies.extend(acknowledged(indexed, reply, log, &mut claims));
         }
     }
-    // Revocations go last, because revoking a lease without keys returns another operation's revision.
+    // Process revocations last. Revoking a lease without keys creates no revision, so its response carries the revision
+    // of another operation.
     for indexed in operations(history) {
         if let (Request::LeaseRevoke { id }, Outcome::Ok(Reply::LeaseRevoke { revision })) =
             (&indexed.1.request, &indexed.1.outcome)
@@ -176,7 +177,8 @@ fn unclaimed(
     let mut anomalies = Vec::new();
     let unknown = Candidates::of(history, |outcome| matches!(outcome, Outcome::Unknown(_)));
     let failed = Candidates::of(history, |outcome| matches!(outcome, Outcome::Failed(_)));
-    // A revision that looks like a lease expiry needs no request, but may also be a delete with an unknown outcome.
+    // A revision that deletes exactly the keys of one lease may be an expiry, which needs no request. It may also be a
+    // delete with an unknown outcome.
     let (ends, open): (Vec<i64>, Vec<i64>) = log
         .from(2)
         .filter(|(revision, events)| claims.index_of(*revision).is_none() && !events.is_empty())

@@ -80,8 +80,8 @@ pub fn is_linearizable(request: &Request) -> bool {
         Request::Range(range) => !range.serializable,
         Request::Txn(txn) => {
             let mut requests = txn.success.iter().chain(&txn.failure);
-            // A transaction that is empty or has only serializable ranges is a local read. One with a nested
-            // transaction never is.
+            // A transaction that is empty or has only serializable ranges is served from local state. A transaction
+            // that contains a nested transaction is always linearizable.
             requests.any(|request| !matches!(request, Request::Range(range) if range.serializable))
         }
         Request::Put(_)

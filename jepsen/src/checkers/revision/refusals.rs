@@ -123,7 +123,8 @@ fn was_missing(log: &Log, key: &str, floor: i64, ceiling: i64) -> bool {
     log.at(floor).get(key).is_none() || (floor + 1..=ceiling).any(|revision| is_its_end(log.events(revision)))
 }
 
-/// The highest revision that can exist at a given time: every write up to it must have been called by then.
+/// An upper bound on the revision at any given time. A revision can exist only after all writes up to it have been
+/// called.
 struct Ceilings {
     /// For each revision from 2 on, the latest call time of the writes up to it.
     begun: Vec<u64>,

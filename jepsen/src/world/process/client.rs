@@ -75,7 +75,7 @@ pub fn connect(
 
 /// Sends a request and waits for its outcome. `ids` holds the member ids by index.
 pub async fn perform(client: &Client, request: &Request, ids: &[u64]) -> (Outcome, Service) {
-    match ask(client, request, ids).await {
+    match send(client, request, ids).await {
         Ok(reply) => (Outcome::Ok(reply), Service::Served),
         Err(error) if error.is_unknown_outcome() => (Outcome::Unknown(error.to_string()), Service::Down),
         Err(error) => {
@@ -118,7 +118,7 @@ fn is_availability_error(row: &ServerError) -> bool {
     )
 }
 
-async fn ask(client: &Client, request: &Request, ids: &[u64]) -> std::result::Result<Reply, Error> {
+async fn send(client: &Client, request: &Request, ids: &[u64]) -> std::result::Result<Reply, Error> {
     Ok(match request {
         Request::Range(range) => Reply::Range(messages::range_reply(&get(client, range).send().await?)),
         Request::Put(put) => messages::put_reply(&described_put(client, put).send().await?),

@@ -34,7 +34,8 @@ pub struct Status {
     pub revision: i64,
 }
 
-// Fields are dropped in this order. The footprint is last, because dropping it removes everything else.
+// The members of a test cluster and their resources. Fields are dropped in declaration order, and the footprint is last
+// because dropping it removes all other resources.
 pub struct Cluster {
     pub network: Network,
     pub members: Vec<Member>,
@@ -93,7 +94,8 @@ impl Cluster {
     /// Runs client code on the calling thread.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let output = self.runtime.block_on(future);
-        // Lets the connections of dropped clients close. A member that is stopped later would wait for them.
+        // Let the connections of dropped clients close. Otherwise a member would wait for them during a graceful
+        // shutdown.
         self.runtime
             .block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
         output
@@ -180,7 +182,8 @@ impl Cluster {
                 return failed(format!("member {member} failed a read: {error}; {}", self.log_tail()));
             }
         }
-        // Lets the connections of dropped clients close. A member that is stopped later would wait for them.
+        // Let the connections of dropped clients close. Otherwise a member would wait for them during a graceful
+        // shutdown.
         self.runtime
             .block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
         Ok(())

@@ -39,14 +39,14 @@ use crate::{checkers::promises::mutex::Hold, rng::Rng, world::messages::text};
 /// Number of queues. Even ones use the Lock service, odd ones the Election service.
 const QUEUES: usize = 12;
 const CLIENTS_PER_QUEUE: usize = 3;
-/// Longer than any run, so that no lease expires.
+/// Lease TTL. It is longer than any run, so that no lease expires.
 const LEASE_TTL_S: i64 = 3600;
 /// Range of the first attempt's deadline. It doubles with each retry, so that a slow machine makes progress too.
 const FIRST_DEADLINE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(150));
 const DEADLINE_MAX: Duration = Duration::from_secs(1);
 const HOLD_TIME: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// A client that makes no progress for this long fails the run.
+/// Time without progress after which a client fails the run.
 const STUCK_AFTER: Duration = Duration::from_mins(1);
 
 /// The running clients. Dropping this stops them.
@@ -133,9 +133,9 @@ async fn run(plan: &Plan, mut rng: Rng, shared: &Arc<Shared>) -> Result<Vec<Hold
 
 struct Contender {
     queue: usize,
-    /// One per member, for the Lock and Election calls.
+    /// One channel per member, for the Lock and Election calls.
     channels: Vec<Channel>,
-    /// For leases and reads.
+    /// The client for lease requests and reads.
     client: Client,
     clock: Clock,
     rng: Rng,
@@ -151,7 +151,7 @@ impl Contender {
                 holds.push(self.hold(&held).await?);
                 self.release(held).await;
             }
-            // Also removes a key that a failed release or an abandoned call has left.
+            // Revoking the lease also deletes any key left behind by a failed release or an abandoned call.
             retry(async || match self.client.lease_revoke(lease).await {
                 Err(error) if error.row() == Some(&ServerError::LeaseNotFound) => Ok(()),
                 revoked => revoked.map(drop),
@@ -180,10 +180,10 @@ impl Contender {
         failed(format!("{} was not acquired within {STUCK_AFTER:?}", self.name()))
     }
 
-    /// Makes one call. For a lock, the result's `rev` is the revision in the response header.
+    /// Makes one Lock or Campaign call. For a lock, the result's `rev` is the revision in the response header.
     async fn attempt(&mut self, lease: i64, deadline: Duration) -> Option<LeaderKey> {
         let (channel, name) = (self.any_member(), self.name().into());
-        // Half of the calls announce their deadline; the others are just cancelled.
+        // Half of the calls send their deadline to the server. The others are cancelled by the client without warning.
         let deadline = self.rng.permille(500).then_some(deadline);
         if self.is_lock() {
             let request = with_deadline(LockRequest { name, lease }, deadline);
@@ -203,8 +203,9 @@ impl Contender {
 
     async fn hold(&mut self, held: &LeaderKey) -> Result<Hold> {
         let acquired = self.clock.now();
-        // A paused or isolated member runs its cleanups when the fault ends, so most locks that are acquired during a
-        // fault are held until then. Every third queue keeps changing hands instead.
+        // A paused or isolated member cleans up its abandoned calls only when the fault ends. Hold the lock until then,
+        // so that a wrong cleanup would break this hold. Every third queue skips the wait, so that some locks still
+        // change owners during faults.
         while !self.queue.is_multiple_of(3) && self.shared.is_faulty.load(Ordering::Relaxed) {
             sleep(HOLD_TIME.0).await;
         }

@@ -80,7 +80,7 @@ impl Drop for Delay {
         let _ = run(&format!("ip netns exec {} iptables-legacy -D {RULE}", self.namespace));
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic in the thread has already shown up as a dead network.
+            // Ignore a panic in the thread: it has already blocked the network, which the run notices.
             let _ = thread.join();
         }
     }

@@ -156,7 +156,7 @@ fn failover(args: &Process, case: Option<Case>, rounds: usize) -> Result<()> {
     for case in cases {
         let gaps = failover::measure(case, &system, rounds)?;
         println!("{}", gaps.line(case));
-        if let Err(error) = gaps.judge(case) {
+        if let Err(error) = gaps.check(case) {
             broken.push(error.to_string());
         }
         measured.insert(format!("{case:?}"), gaps);
@@ -176,7 +176,7 @@ fn failover(args: &Process, case: Option<Case>, rounds: usize) -> Result<()> {
 fn replace(args: &Process, is_killed: bool) -> Result<()> {
     let noticed = replacement::measure(&system(args)?, is_killed)?;
     println!("{}", noticed.line());
-    noticed.judge()
+    noticed.check()
 }
 
 fn steady(args: &Process, minutes: u64) -> Result<()> {

@@ -81,7 +81,8 @@ pub fn measure(case: Case, system: &System, rounds: usize) -> Result<Gaps> {
     let network = Network::new(&footprint, MEMBERS)?;
     let hub = network.namespace(Node::Clients).to_owned();
     let mut system = system.clone();
-    // The production setting. With the other scenarios' setting, the state is flushed several times per second.
+    // Use the production setting. The value that the other scenarios use would flush the state several times per
+    // second.
     system.flags.push("--snapshot-count=10000".to_owned());
     let thread = inside(&hub, move || {
         let cluster = Cluster::prepare(footprint, network, system, MEMBERS)?;
@@ -114,7 +115,7 @@ fn play(case: Case, mut cluster: Cluster, rounds: usize) -> Result<Gaps> {
 
 impl Gaps {
     /// Fails unless every round stayed within the allowed gap.
-    pub fn judge(&self, case: Case) -> Result<()> {
+    pub fn check(&self, case: Case) -> Result<()> {
         let max = case.gap_max().as_secs_f64() * 1000.0;
         let longest = |gaps: &[f64]| gaps.iter().copied().fold(0.0, f64::max);
         let (cluster, client) = (longest(&self.cluster_ms), longest(&self.worst_client_ms));
@@ -181,7 +182,8 @@ pub fn gaps(writes: &[Write], clients: usize, windows: &[(u64, u64)]) -> Gaps {
     gaps
 }
 
-/// Measures from the last ack before the window, so that a gap that starts with the fault counts in full.
+/// Returns the longest gap between acknowledgements in the window. It measures from the last acknowledgement before the
+/// window, so that a gap that starts with the fault counts in full.
 fn longest_gap_ms(mut acks: Vec<u64>, from: u64, until: u64) -> f64 {
     acks.sort_unstable();
     let mut last = acks.iter().copied().rev().find(|at| *at <= from).unwrap_or(from);
@@ -208,18 +210,18 @@ mod tests {
     }
 
     #[test]
-    fn gap_above_the_limit_fails() {
+    fn failover_check_fails_when_write_gap_exceeds_limit() {
         let gaps = |worst: f64, refused: usize| Gaps {
             cluster_ms: vec![worst / 2.0],
             worst_client_ms: vec![worst],
             not_acknowledged: vec![refused],
             errors: BTreeMap::new(),
         };
-        assert!(gaps(999.0, 3).judge(Case::Kill).is_ok());
-        assert!(gaps(1001.0, 0).judge(Case::Kill).is_err());
-        assert!(gaps(1001.0, 0).judge(Case::SlowDisk).is_err());
-        assert!(gaps(99.0, 0).judge(Case::Stop).is_ok());
-        assert!(gaps(101.0, 0).judge(Case::Stop).is_err());
-        assert!(gaps(50.0, 1).judge(Case::Stop).is_err());
+        assert!(gaps(999.0, 3).check(Case::Kill).is_ok());
+        assert!(gaps(1001.0, 0).check(Case::Kill).is_err());
+        assert!(gaps(1001.0, 0).check(Case::SlowDisk).is_err());
+        assert!(gaps(99.0, 0).check(Case::Stop).is_ok());
+        assert!(gaps(101.0, 0).check(Case::Stop).is_err());
+        assert!(gaps(50.0, 1).check(Case::Stop).is_err());
     }
 }

@@ -236,7 +236,7 @@ fn pause(cluster: &mut Cluster, victims: Vec<usize>) -> Result<ActiveFault> {
 fn stop(cluster: &mut Cluster, victims: Vec<usize>) -> Result<ActiveFault> {
     for member in &victims {
         let status = cluster.members[*member].stop(Duration::from_secs(10))?;
-        // etcd raises the signal again once it is done.
+        // After a graceful shutdown, etcd raises SIGTERM again, so its exit status is not a success.
         if !status.success() && !cluster.system.is_etcd {
             return failed(format!("member {member} exited with {status} after SIGTERM"));
         }
@@ -256,7 +256,7 @@ fn cut(cluster: &mut Cluster, what: String, cuts: &[Cut]) -> Result<ActiveFault>
     });
     Ok(ActiveFault {
         what,
-        // One ping is enough evidence, and each takes 1 s.
+        // Ping only one link, because that is enough evidence and each lost ping takes 1 s.
         proofs: to_members.take(1).chain([Proof::PacketsDropped]).collect(),
         undo: vec![Undo::HealNetwork],
     })

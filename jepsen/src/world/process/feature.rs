@@ -17,9 +17,10 @@ use crate::{
 };
 
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
-/// In a mixed cluster, member 0 stays on the previous release, and this member changes its release before each fault.
+/// Index of the member that switches between the two releases before each fault. Member 0 always runs the previous
+/// release.
 const SWITCHING_MEMBER: usize = 1;
-/// This member is upgraded before the load starts.
+/// Index of the member that is upgraded before the load starts.
 const UPGRADED_MEMBER: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -56,7 +56,7 @@ impl Finale<'_> {
                 tally: Arc::default(),
             };
             for request in [last_put(*member), everything()] {
-                let operation = asker.ask(request).await;
+                let operation = asker.send(request).await;
                 let outcome = operation.outcome.clone();
                 self.records.borrow_mut().push(Record::Operation(operation));
                 newest = newest.max(match outcome {
@@ -69,7 +69,8 @@ impl Finale<'_> {
         Ok(newest)
     }
 
-    /// Waits for the watchers to reach `revision`. They share one deadline, so that `drained` holds for each.
+    /// Waits for the watchers to reach `revision`. All share one deadline, so that each has had the full time to catch
+    /// up, as `Expectations::drained` requires.
     async fn await_watchers(&self, members: &[usize], seen: &[Rc<Cell<i64>>], revision: i64) -> Result<()> {
         let deadline = Instant::now() + TIME_MAX;
         for member in members {
@@ -155,7 +156,7 @@ mod tests {
     use std::cell::RefCell;
 
     #[test]
-    fn a_watch_that_is_open_and_silent_has_not_ended() {
+    fn open_watch_without_events_does_not_count_as_ended() {
         let canceled = WatchStep::Canceled {
             revision: 9,
             compact_revision: 7,
@@ -183,7 +184,7 @@ mod tests {
                 })
             };
             let mut history: Vec<Record> = steps.iter().map(|step| of(1, step)).collect();
-            // Another member's watch says nothing of this one.
+            // A record of another member's watch must not affect the result.
             history.push(of(0, &WatchStep::Progress { revision: 5 }));
             let plan = Plan {
                 clock: Clock::start(),

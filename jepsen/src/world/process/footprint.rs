@@ -78,9 +78,10 @@ impl Footprint {
         format!("{own}-{role}")
     }
 
-    /// Records a resource. Call it before creating the resource, except for a process, which has no pid until then.
-    pub fn note(&self, trace: &Resource) -> Result<()> {
-        match trace {
+    /// Records a resource for cleanup. Call this before creating the resource. A process is recorded right after it
+    /// starts, because it has no pid before.
+    pub fn note(&self, resource: &Resource) -> Result<()> {
+        match resource {
             Resource::Namespace(name) => writeln!(&self.file, "namespace {name}"),
             Resource::Process(pid) => writeln!(&self.file, "process {pid} {}", start_time(*pid).unwrap_or_default()),
             Resource::Mount(path) => writeln!(&self.file, "mount {}", path.display()),

@@ -115,7 +115,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Must be called from a thread inside the clients' namespace.
+    /// Starts the clients and watchers. Must be called from a thread inside the clients' namespace.
     pub fn start(plan: Plan, kinds: Vec<Kind>, rng: Rng) -> Self {
         let (phase, phases) = watch::channel(Phase::Running);
         let tally = Arc::new(Tally::default());
@@ -215,7 +215,7 @@ pub fn kind_of(client: usize, plan: &Plan, kinds: &[Kind]) -> Kind {
     kinds[(of_members_before + turn) % kinds.len()]
 }
 
-/// Starts an all-keys watch on each member. Every second one requests fragmented responses.
+/// Starts an all-keys watch on each member. Half of the watches request fragmented responses.
 fn start_watchers(plan: &Rc<Plan>, records: &Records) -> (Vec<JoinHandle<()>>, Vec<Rc<Cell<i64>>>) {
     let mut tasks = Vec::new();
     let mut all_seen = Vec::new();
@@ -270,8 +270,8 @@ impl Requester {
             match workload.next(&mut rng) {
                 Step::Rest => pause = REST,
                 Step::Watch(request) => opened.watch(&self, request),
-                Step::Ask(request) => {
-                    let operation = self.ask(request).await;
+                Step::Request(request) => {
+                    let operation = self.send(request).await;
                     workload.done(&operation.request, &operation.outcome);
                     if matches!(operation.outcome, Outcome::Unknown(_)) {
                         self.process = self.next_process.replace(self.next_process.get() + 1);
@@ -287,7 +287,7 @@ impl Requester {
         opened.close();
     }
 
-    pub async fn ask(&self, request: Request) -> Operation {
+    pub async fn send(&self, request: Request) -> Operation {
         let incarnation = self.plan.starts[self.member].load(Ordering::SeqCst);
         let invoked = self.plan.clock.now();
         let (outcome, service) = perform(&self.client, &request, &self.plan.ids).await;

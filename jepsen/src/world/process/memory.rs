@@ -11,7 +11,7 @@ use super::{
 const V1: &str = "/sys/fs/cgroup/memory";
 const V2: &str = "/sys/fs/cgroup";
 
-/// Must be called before the member starts.
+/// Creates a cgroup for the member. Must be called before the member starts.
 pub fn arrange(member: &mut Member, footprint: &Footprint) -> Result<()> {
     let root = if PathBuf::from(V1).join("memory.limit_in_bytes").exists() {
         V1
@@ -49,7 +49,7 @@ pub fn squeeze(member: &Member) -> Result<()> {
         "memory.current"
     }))?;
     let mut limit: u64 = used.trim().parse().unwrap_or(u64::MAX >> 1);
-    // Shrink, in large steps first, until the kernel rejects the limit (v1) or kills the process (v2).
+    // Lower the limit, in large steps first, until the kernel rejects it (cgroup v1) or kills the process (cgroup v2).
     for step in [10, 50, 400] {
         while limit > 1 << 20 && fs::write(group.join(limit_file(is_v1)), (limit - limit / step).to_string()).is_ok() {
             limit -= limit / step;

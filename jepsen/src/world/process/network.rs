@@ -69,7 +69,8 @@ impl Network {
             let (peer, client) = (peer_address(member), client_address(member));
             run_with(
                 &format!("ip -n {name} -batch -"),
-                // The first address is the source of what this member sends to the others.
+                // Add the peer address first, because the kernel uses the first address as the source of outgoing
+                // connections.
                 &format!(
                     "link set lo up\nlink set eth0 up\naddr add {peer}/24 dev eth0\naddr add {client}/24 dev eth0\n"
                 ),

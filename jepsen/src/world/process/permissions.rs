@@ -23,8 +23,8 @@ const ROOT: &str = "root";
 const GUEST: &str = "guest";
 const PASSWORD: &str = "password";
 const CALL_DEADLINE: Duration = Duration::from_secs(20);
-/// Sequential writes that push a stopped member's position out of the log: more than `--snapshot-count` plus the
-/// entries kept for lagging members.
+/// Number of sequential writes after which a stopped member needs a snapshot to catch up. It exceeds `--snapshot-count`
+/// plus the entries that are kept for lagging members.
 const WRITES_FOR_SNAPSHOT: usize = 200;
 /// Makes snapshots frequent, and password hashing cheap.
 pub const FLAGS: [&str; 2] = ["--snapshot-count=50", "--bcrypt-cost=4"];
@@ -102,10 +102,11 @@ impl Permissions {
             {
                 self.allowed.insert(revoked, false);
             }
-            // Every second round forces a snapshot. In the others, the load decides how the member catches up.
+            // In every second round, write enough that the member must catch up from a snapshot. In the other rounds,
+            // that depends on the regular load.
             if self.round.is_multiple_of(2) {
                 for _ in 0..WRITES_FOR_SNAPSHOT {
-                    // `is_conclusive` checks that this had its effect.
+                    // Ignore errors. `is_conclusive` checks that a snapshot was installed.
                     drop(root.put("guest/filler", "").await);
                 }
             }
@@ -146,14 +147,16 @@ impl Permissions {
             && cluster.members.iter().any(|member| installed(member.log()))
     }
 
-    /// Probes once more, now requiring a verdict for every request. Returns the anomalies and the number of probes.
+    /// Probes all keys a last time, now requiring each request to be either allowed or denied. Returns the anomalies
+    /// and the number of probes.
     pub fn finish(mut self, cluster: &Cluster) -> Result<(Vec<Anomaly>, usize)> {
         let expected = self.probes + 2 * self.allowed.len() * cluster.size();
         self.probe(cluster)?;
         if self.probes < expected && self.anomalies.is_empty() {
             return failed("after the last fault, some of the guest's requests were neither executed nor denied");
         }
-        // The history ends with a read of all keys, which must not return keys whose writes it does not contain.
+        // Delete the guest's keys. Their writes are not in the history, so the final read of all keys must not return
+        // them.
         cluster.block_on(async {
             let root = pinned(0, &cluster.access, CALL_DEADLINE)?;
             let deleted = root.delete("guest/").prefix().await;
@@ -163,7 +166,8 @@ impl Permissions {
     }
 }
 
-/// Returns whether a read and a write were allowed, or `None` for one that failed for another reason.
+/// Reads and writes `key` as the guest, and returns whether each request was allowed. `None` means that the request
+/// failed for a reason other than permissions.
 async fn try_key(guest: &Client, key: &str) -> [(&'static str, Option<bool>); 2] {
     let verdict = |result: std::result::Result<(), Error>| match result {
         Ok(()) => Some(true),

@@ -147,7 +147,7 @@ async fn check_last(writes: &[Write]) -> Result<()> {
     let client = client(&new)?;
     for number in 0..CLIENTS {
         let own = writes.iter().filter(|write| write.client == number);
-        let told_last = own
+        let last_acknowledged = own
             .enumerate()
             .filter(|(_, write)| write.is_acknowledged())
             .map(|(at, _)| at)
@@ -157,9 +157,9 @@ async fn check_last(writes: &[Write]) -> Result<()> {
             .kvs
             .first()
             .and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<usize>().ok());
-        if found < told_last {
+        if found < last_acknowledged {
             return failed(format!(
-                "client {number}: write {told_last:?} was acknowledged, but the key holds {found:?}"
+                "client {number}: write {last_acknowledged:?} was acknowledged, but the key holds {found:?}"
             ));
         }
     }
@@ -179,7 +179,7 @@ impl ClientImpact {
     }
 
     /// Fails if a gap exceeded its limit, or a write failed during a planned replacement.
-    pub fn judge(&self) -> Result<()> {
+    pub fn check(&self) -> Result<()> {
         let max = if self.is_killed {
             UNPLANNED_MS_MAX
         } else {

@@ -32,12 +32,13 @@ use crate::{
 
 /// Minimum throughput. etcd's robustness tests consider a run unreliable below this.
 const OPERATIONS_PER_SECOND_MIN: u64 = 100;
-/// As many as a small machine can drive. With 3 members, that is 12 clients for at most 6 workloads.
+/// Clients per member, limited by what a small machine can run. With 3 members, there are 12 clients for at most 6
+/// workloads.
 const CLIENTS_PER_MEMBER: usize = 4;
 const CALL_DEADLINE: Duration = Duration::from_secs(2);
 /// Minimum and maximum duration of a fault.
 const FAULT_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(2500));
-/// The same for etcd, whose elections take longer.
+/// Minimum and maximum duration of a fault for etcd, whose elections take longer.
 const FAULT_TIME_ETCD: (Duration, Duration) = (Duration::from_millis(2500), Duration::from_millis(4500));
 const CALM_TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1500));
 const SERVING_WITHIN: Duration = Duration::from_secs(20);

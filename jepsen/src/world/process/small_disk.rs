@@ -15,7 +15,7 @@ use super::{
 /// Disk size. Members refuse writes below 256 MiB of free space. The image is sparse, so only written data uses space.
 const SIZE: &str = "768M";
 
-/// Must be called before the member starts.
+/// Mounts a small disk for the member's data. Must be called before the member starts.
 pub fn arrange(member: &Member, footprint: &Footprint) -> Result<()> {
     need(&["mkfs.ext4", "losetup", "mount", "truncate"])?;
     let (image, data) = (member.data.with_extension("img"), member.data.display());
@@ -55,7 +55,7 @@ pub fn empty(member: &Member) -> Result<()> {
 
 pub fn prove(member: &Member) -> Result<()> {
     let free = free_bytes(member)?;
-    // The member frees some space when it removes files.
+    // Allow some free space, because the member may have removed files since the disk was filled.
     if free > 64 << 20 {
         return failed(format!(
             "no effect: the full disk of member {} has {free} bytes free",

@@ -36,7 +36,7 @@ pub fn watch(system: &System, time: Duration) -> Result<Steady> {
         let mut cluster = Cluster::prepare(footprint, network, system, MEMBERS)?;
         cluster.start()?;
         let writers = Writers::start(cluster.clock, cluster.system.is_etcd, CLIENTS, Duration::ZERO);
-        let terms = look(&mut cluster, time);
+        let terms = watch_term(&mut cluster, time);
         let writes = writers.stop()?;
         let acknowledged = writes.iter().filter(|write| write.is_acknowledged()).count();
         Ok(Steady {
@@ -50,7 +50,7 @@ pub fn watch(system: &System, time: Duration) -> Result<Steady> {
         .unwrap_or_else(|_| failed("the steady-load measurement panicked"))
 }
 
-fn look(cluster: &mut Cluster, time: Duration) -> Result<u64> {
+fn watch_term(cluster: &mut Cluster, time: Duration) -> Result<u64> {
     let began = Instant::now();
     let mut first = None;
     while began.elapsed() < time {

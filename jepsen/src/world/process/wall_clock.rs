@@ -29,7 +29,7 @@ fn file_of(member: &Member) -> PathBuf {
     member.data.with_extension("clock")
 }
 
-/// Must be called before the member starts.
+/// Configures the member to load libfaketime. Must be called before the member starts.
 pub fn arrange(member: &mut Member) -> Result<()> {
     let Some(library) = LIBRARY_PATHS.iter().find(|place| Path::new(place).exists()) else {
         return Err(Error::Skipped("libfaketime is not installed".to_owned()));

@@ -29,7 +29,7 @@ use crate::{
 };
 
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
-/// A stream that is silent for this long, despite progress requests, counts as lost.
+/// Time without any response, even to progress requests, after which a stream counts as lost.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
@@ -39,7 +39,7 @@ pub struct Watcher {
     pub member: usize,
     pub starts: Arc<AtomicU32>,
     pub request: WatchRequest,
-    /// Set if authentication is enabled.
+    /// The auth token, if authentication is enabled.
     pub token: Option<String>,
     pub clock: Clock,
     pub records: Records,

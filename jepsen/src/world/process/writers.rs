@@ -49,13 +49,16 @@ impl Writers {
         Self::start_at(MEMBERS, clock, is_etcd, clients, pause)
     }
 
-    /// Starts writers with the endpoints of the first `places` members, some of which may not be running.
-    pub fn start_at(places: usize, clock: Clock, is_etcd: bool, clients: usize, pause: Duration) -> Self {
+    /// Starts writers with the endpoints of the first `member_count` members, some of which may not be running.
+    pub fn start_at(member_count: usize, clock: Clock, is_etcd: bool, clients: usize, pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            LocalSet::new().block_on(&runtime, write_all(places, clock, is_etcd, clients, pause, stopped))
+            LocalSet::new().block_on(
+                &runtime,
+                write_all(member_count, clock, is_etcd, clients, pause, stopped),
+            )
         });
         Self { stop, thread }
     }
@@ -67,7 +70,7 @@ impl Writers {
 }
 
 async fn write_all(
-    places: usize,
+    member_count: usize,
     clock: Clock,
     is_etcd: bool,
     clients: usize,
@@ -76,7 +79,7 @@ async fn write_all(
 ) -> Result<Vec<Write>> {
     let mut tasks = Vec::new();
     for client in 0..clients {
-        let order: Vec<usize> = (0..places).map(|i| (client + i) % places).collect();
+        let order: Vec<usize> = (0..member_count).map(|i| (client + i) % member_count).collect();
         // Half of the clients find the leader, like Dipper's library. The rest use round-robin, like etcd's.
         let writes = if client % 2 == 0 {
             Writes::ToLeader

@@ -14,7 +14,7 @@ use super::{
     swarm::{MS, S, Swarm, US},
     users::by_root,
     watching::Watcher,
-    world::{Event, Index, OpId, World, id_of, tell},
+    world::{Event, Index, OpId, World, id_of, trace_event},
 };
 use crate::{
     history::{NEVER, Operation, Outcome, Record, Reply, Request},
@@ -119,10 +119,11 @@ impl World {
         }
         let random = self.rng.below(self.members() as u64) as usize;
         let own = &mut self.clients.loops[number as usize];
-        own.pinned = own.pinned.filter(|at| self.nodes[*at].place != MachineRole::Removed);
+        own.pinned = own.pinned.filter(|at| self.nodes[*at].role != MachineRole::Removed);
         let at = own.pinned.filter(|_| own.rng.permille(900)).unwrap_or(random);
-        // Patient clients must see no failures, so they use only ready members, as behind a load balancer.
-        let serves = |process: &Process| !self.swarm.is_patient || process.replica.status().serving;
+        // A scenario that sets `has_long_timeouts` may require that no request fails. Its clients therefore use only
+        // members that are serving, as if behind a load balancer.
+        let serves = |process: &Process| !self.swarm.has_long_timeouts || process.replica.status().serving;
         if !self.nodes[at].process.as_ref().is_some_and(serves) {
             self.client_rests(number, 50 * MS);
             return;
@@ -139,10 +140,10 @@ impl World {
                 self.after(US, Event::Watch(number_of_watcher as usize - 1));
                 self.client_rests(number, MS);
             }
-            Step::Ask(request) => {
+            Step::Request(request) => {
                 let process = own.process;
                 let invoked = self.now;
-                self.ask(at, Some(number), process, &request, invoked);
+                self.send_request(at, Some(number), process, &request, invoked);
             }
         }
     }
@@ -153,16 +154,23 @@ impl World {
     }
 
     /// Sends a request to a member.
-    pub fn ask(&mut self, at: Index, client: Option<u32>, process: u32, request: &Request, invoked: Time) -> OpId {
+    pub fn send_request(
+        &mut self,
+        at: Index,
+        client: Option<u32>,
+        process: u32,
+        request: &Request,
+        invoked: Time,
+    ) -> OpId {
         let op = self.clients.next;
         self.clients.next += 1;
-        let wait = if self.is_faulty && !self.swarm.is_patient && self.rng.permille(100) {
+        let wait = if self.is_faulty && !self.swarm.has_long_timeouts && self.rng.permille(100) {
             self.rng.between(MS, 100 * MS)
         } else {
             let wait = self.rng.between(S, 7 * S);
             self.scaled_timeout(wait)
         };
-        let asked = self.asked(at, request);
+        let asked = self.prepare_request(at, request);
         let open = |asked| PendingOp {
             asked,
             at,
@@ -182,19 +190,20 @@ impl World {
             Ok((asked, input)) => {
                 let open = open(asked);
                 self.clients.open.insert(op, open);
-                self.give(at, input(op, deadline));
+                self.queue_input(at, input(op, deadline));
             }
         }
         op
     }
 
-    /// Extends a timeout that suits a fast cluster by what the network and apply of this one may add.
+    /// Returns `timeout` plus an allowance for this run's network latency and apply time.
     pub fn scaled_timeout(&self, timeout: Time) -> Time {
         timeout + 8 * self.swarm.latency + 16 * self.swarm.healthy_apply
     }
 
-    /// Queues an input. As in inbox.rs, a write that would only wait does not wake the Raft thread.
-    fn give(&mut self, at: Index, input: Input<OpId>) {
+    /// Queues an input for a member. As in `inbox.rs`, a proposal does not wake the Raft thread if the replica would
+    /// only hold it for a later batch.
+    fn queue_input(&mut self, at: Index, input: Input<OpId>) {
         let process = self.process(at);
         if process.replica.idle().writes > 1 && matches!(input, Input::Propose { .. }) {
             process.inbox.push(input);
@@ -204,7 +213,7 @@ impl World {
     }
 
     /// Handles a request as the gRPC services do. Returns the input to submit, or an immediate outcome as `Err`.
-    fn asked(&mut self, at: Index, request: &Request) -> Result<(RequestKind, InputBuilder), Outcome> {
+    fn prepare_request(&mut self, at: Index, request: &Request) -> Result<(RequestKind, InputBuilder), Outcome> {
         let write = |op: Op| -> Result<(RequestKind, InputBuilder), Outcome> {
             let command = by_root(op);
             let own = command.clone();
@@ -272,7 +281,7 @@ impl World {
         }
     }
 
-    pub fn ask_to_move(&mut self, at: Index, target: Option<u64>) {
+    pub fn request_leader_transfer(&mut self, at: Index, target: Option<u64>) {
         if self.nodes[at].process.is_none() {
             return;
         }
@@ -440,10 +449,10 @@ impl World {
         let is_sent_again =
             is_unknown && self.mutant == Mutant::ClientRetries && matches!(open.request, Request::Txn(_));
         if is_sent_again && let Some(at) = (0..self.members()).find(|index| self.is_up(*index)) {
-            self.ask(at, open.client, open.process, &open.request, open.invoked);
+            self.send_request(at, open.client, open.process, &open.request, open.invoked);
             return;
         }
-        tell!(
+        trace_event!(
             self,
             "{op} of {} at {}: {:?} -> {outcome:?}",
             open.process,

@@ -105,8 +105,8 @@ impl Disk {
             let index = first - 1;
             let term = self.log.reader().term(index).unwrap_or(self.truncated.term);
             self.mark.entry = EntryId { index, term };
-            // MARK must not cover the old suffix's bytes either, in case the new suffix is lost. A leader of a later
-            // term overwrote the old one, so it was never committed and may be forgotten.
+            // MARK must not cover the bytes of the old suffix either, in case the new suffix is lost. Losing the old
+            // suffix is safe: a leader of a later term overwrote it, so it was never committed.
             self.mark.bytes = 0;
         }
         self.log.write_unsynced(group);
@@ -128,7 +128,7 @@ impl Disk {
         self.append(GROUP, &payload);
     }
 
-    /// Makes all writes durable. Also raises MARK if the term or vote changed, before any peer learns of it.
+    /// Makes all writes durable. If the term or vote changed, also updates MARK before any peer learns of the change.
     pub fn sync(&mut self) {
         self.file.sync();
         self.log.sync();
@@ -280,7 +280,7 @@ impl Disk {
         self.log = log;
         self.before = None;
         if self.mutant != Mutant::PointInTimeRecovery
-            && let Err(why) = judge(self.mark, &recovered, &reader)
+            && let Err(why) = validate_against_mark(self.mark, &recovered, &reader)
         {
             return Recovery::Damaged(why);
         }
@@ -290,7 +290,7 @@ impl Disk {
 }
 
 /// Validates the recovered log against MARK, as `replica::log::recover` does.
-fn judge(mark: Mark, found: &Recovered, reader: &MemoryReader) -> Result<(), String> {
+fn validate_against_mark(mark: Mark, found: &Recovered, reader: &MemoryReader) -> Result<(), String> {
     let hard_state = &found.hard_state;
     let is_forgotten =
         hard_state.term < mark.term || (hard_state.term == mark.term && mark.vote != 0 && hard_state.vote != mark.vote);

@@ -7,7 +7,7 @@ use super::{
     disk::CrashKind,
     members::voters,
     swarm::{Harm, MS, S},
-    world::{Event, Index, MEMBERS_MAX, World, id_of, tell},
+    world::{Event, Index, MEMBERS_MAX, World, id_of, trace_event},
 };
 use crate::history::{Fault, Record};
 
@@ -33,7 +33,7 @@ impl World {
             _ if is_stretched => self.swarm.stretched(long),
             _ => long,
         };
-        tell!(self, "{harm:?} at {index} for {long:?}");
+        trace_event!(self, "{harm:?} at {index} for {long:?}");
         self.judge.faults += 1;
         self.judge.history.push(Record::Fault(Fault {
             from: self.now.as_nanos() as u64,
@@ -106,7 +106,8 @@ impl World {
         self.after(long, Event::Start(index));
     }
 
-    /// Puts a member to sleep if a quorum of voters remains. While one sleeps, adds a voter or makes a newcomer lead.
+    /// Keeps a member down for a long time, provided that a quorum of voters remains. Meanwhile, adds a voter or
+    /// transfers leadership to a newly added member.
     fn sleep(&mut self, index: Index, long: Time) {
         let voters = voters(self.judge.tables.last());
         if self.nodes.iter().any(|node| node.asleep_until > self.now) {
@@ -171,7 +172,7 @@ impl World {
     fn move_leader(&mut self, index: Index) {
         let other = (index + 1) % self.members();
         let target = (!self.rng.permille(300)).then(|| id_of(other));
-        self.ask_to_move(index, target);
+        self.request_leader_transfer(index, target);
     }
 
     pub fn leads(&self, index: Index) -> bool {
@@ -189,7 +190,7 @@ impl World {
             (node.paused_until, node.apply_stalls_until, node.asleep_until) = (self.now, self.now, self.now);
             self.resume(index);
             self.start(index);
-            if self.nodes[index].prints_trace {
+            if self.nodes[index].is_retiring {
                 self.retire(index);
             }
         }
@@ -198,9 +199,9 @@ impl World {
         let quorum = voters.len() / 2 + 1;
         let sound = core.iter().filter(|index| voters.contains(&id_of(**index))).count();
         assert!(sound >= quorum, "only {core:?} are left of {voters:x?}");
-        // Keep all members if clients must see no failures, or if a membership change may be in progress that was safe
-        // only with the members available when it was proposed.
-        let spare = if self.swarm.is_patient || self.swarm.newcomers > 0 {
+        // Leave no member down if clients must see no failures, or if membership can change. A change in progress may
+        // depend on the members that were available when it was proposed.
+        let spare = if self.swarm.has_long_timeouts || self.swarm.newcomers > 0 {
             0
         } else {
             core.len() - quorum
@@ -211,7 +212,7 @@ impl World {
             self.go_down(index, CrashKind::Killed);
             self.nodes[index].is_halted = true;
         }
-        tell!(self, "healed: {core:?}");
+        trace_event!(self, "healed: {core:?}");
     }
 
     /// Returns the current members that are not permanently down.

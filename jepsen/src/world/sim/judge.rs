@@ -25,7 +25,7 @@ use super::{
     engine::SimEngine,
     members::Tables,
     renewals::{Arrivals, lifetime},
-    world::{Index, World, id_of, tell},
+    world::{Index, World, id_of, trace_event},
 };
 use crate::{
     history::{Event, Outcome, Record, Request, WatchStep},
@@ -179,7 +179,7 @@ impl Judge {
         }
     }
 
-    /// Returns until when an acknowledged grant or renewal keeps the lease alive.
+    /// Returns the time until which acknowledged grants and renewals guarantee that the lease lives.
     pub fn promised_until(&self, id: i64) -> Option<Time> {
         self.leases.get(&id).copied()
     }
@@ -210,7 +210,7 @@ impl World {
             assert_eq!(known, id_of(index), "two leaders in term {term}");
             if is_new {
                 self.judge.elections += 1;
-                tell!(self, "{index} leads in term {term}");
+                trace_event!(self, "{index} leads in term {term}");
             }
         }
     }
@@ -240,7 +240,7 @@ impl World {
     /// Checks that an outgoing message promises only what is already durable.
     pub fn check_message(&mut self, from: Index, bytes: &Bytes) {
         let message = Message::parse_from_bytes(bytes).expect("a replica encoded it");
-        tell!(self, "{from} says {message:?}");
+        trace_event!(self, "{from} says {message:?}");
         let durable = &self.nodes[from].durable;
         let kind = message.get_msg_type();
         let is_promise = !matches!(
@@ -297,7 +297,7 @@ impl World {
 
     pub fn check_member_table(&self, index: Index, store: &Store<SimEngine>) {
         if store.is_empty() {
-            // A newcomer before its first snapshot.
+            // A newly added member has no member table until it installs its first snapshot.
             return;
         }
         assert_eq!(

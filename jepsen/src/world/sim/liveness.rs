@@ -18,16 +18,16 @@ use std::collections::BTreeSet;
 
 /// Lease ids of the probes start here, above those of the workloads.
 const PROBE_LEASES: i64 = 1 << 60;
-/// Longer than the liveness phase, so that only the probe's own revoke ends its lease.
+/// TTL of a probe's lease. It is longer than the liveness phase, so that the lease ends only when the probe revokes it.
 const PROBE_TTL_S: i64 = 600;
 /// One-way network delays from an election until a follower serves: 2 to commit the leader's first entry, 2 for a read
 /// round that is already in flight, and 4 for the follower's own read.
 const STARTUP_READ_HOPS: u32 = 8;
 
-/// Returns whether a request to a healed cluster ended as it must.
+/// Returns whether a request to a healed cluster had the expected outcome.
 pub fn is_completed(open: &PendingOp, outcome: &Outcome) -> bool {
     match (&open.asked, outcome) {
-        // The probe adds a member that exists. The leader must propose that, and apply must then refuse it.
+        // The probe adds a member that already exists. The leader must propose the change, and applying it must fail.
         (RequestKind::Change(_), _) => *outcome == Outcome::Failed(Error::MemberExist.text().to_owned()),
         (_, Outcome::Ok(Reply::LeaseKeepAlive { ttl_s, .. } | Reply::LeaseTimeToLive { ttl_s, .. })) => *ttl_s > 0,
         _ => matches!(outcome, Outcome::Ok(_)),
@@ -40,7 +40,8 @@ impl World {
     pub fn live(&mut self) {
         let healed = self.now;
         self.heal();
-        // Apply is fast until there is a leader, so that the bound does not depend on the backlog from the faults.
+        // Make apply fast until there is a leader, so that the time limit for the election does not depend on the
+        // backlog that the faults left.
         let healthy_apply = std::mem::replace(&mut self.swarm.healthy_apply, MS / 20);
         let leader_within = self.swarm.stretched(2 * S) + 20 * self.swarm.latency;
         self.run_until(healed + leader_within);
@@ -69,25 +70,27 @@ impl World {
         // A membership change needs a quorum that has been reachable for 5 s. The workloads' leases expire meanwhile.
         self.run_until(self.now.max(elected + 8 * S));
         for index in self.sound() {
-            self.ask_to_change(index, reconfigure(add(id_of(index), true)));
+            self.submit_operator_command(index, reconfigure(add(id_of(index), true)));
             self.await_responses();
         }
         self.run_until(self.now + self.scaled_timeout(2 * S));
         self.check_end();
     }
 
-    /// Sends requests to every member. `requests` gets a lease id that is the member's own, and a unique value.
+    /// Sends requests to every member. `requests` builds them from a lease id that is unique to the member and a unique
+    /// value.
     fn probe_all(&mut self, requests: impl Fn(i64, String) -> Vec<Request>) {
         for index in self.sound() {
             let value = format!("{PROBES}.{}", self.clients.next);
             for request in requests(PROBE_LEASES + index as i64, value) {
                 let process = PROBES + self.clients.next as u32;
-                self.ask(index, None, process, &request, self.now);
+                self.send_request(index, None, process, &request, self.now);
             }
         }
     }
 
-    /// Runs until no request is open. Every request has a deadline, so one that outlasts it was lost.
+    /// Runs until no request is pending. Every request has a deadline, so a request that is still pending after its
+    /// deadline was lost.
     fn await_responses(&mut self) {
         let end = self.now + self.scaled_timeout(8 * S);
         while !self.clients.open.is_empty() && self.now < end {
@@ -114,7 +117,7 @@ impl World {
         );
     }
 
-    /// Waits for the startup reads, which begin only once there is a leader.
+    /// Waits until the members serve. Each must first complete its startup read, which needs a leader.
     fn await_serving(&mut self) {
         let end = self.now + STARTUP_READ_HOPS * self.swarm.latency;
         while !self.statuses().all(|status| status.serving) {

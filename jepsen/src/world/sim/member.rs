@@ -7,7 +7,7 @@ use super::{
     members::MachineRole,
     mutant::Mutant,
     swarm::{MS, US},
-    world::{Event, Index, Node, OpId, World, id_of, index_of, tell},
+    world::{Event, Index, Node, OpId, World, id_of, index_of, trace_event},
 };
 use api::watch::Watchers;
 use kv::{Flush, Store, StoreOptions};
@@ -39,7 +39,7 @@ pub enum ApplyTask {
 /// A running member.
 pub struct Process {
     pub replica: Replica<OpId, MemoryReader>,
-    /// `None` only while entries are applied.
+    /// The key-value store. `None` only while entries are being applied.
     pub store: Option<Store<SimEngine>>,
     pub born: Time,
     pub inbox: Vec<Input<OpId>>,
@@ -61,7 +61,7 @@ pub struct Process {
     pub contexts: BTreeSet<Vec<u8>>,
     /// The time at which the Raft thread was last notified of a membership change.
     pub members_known_at: Time,
-    /// The member table of its peer transport.
+    /// The member table that the peer transport uses.
     pub table: Arc<Membership>,
 }
 
@@ -114,21 +114,21 @@ impl World {
         if node.asleep_until > self.now {
             return;
         }
-        if node.process.is_some() || node.is_halted || node.place == MachineRole::Spare || node.full_until > self.now {
+        if node.process.is_some() || node.is_halted || node.role == MachineRole::Spare || node.full_until > self.now {
             if node.full_until > self.now {
                 let wait = node.full_until - self.now;
                 self.after(wait, Event::Start(index));
             }
             return;
         }
-        tell!(self, "start {index}");
+        trace_event!(self, "start {index}");
         let is_first = self.nodes[index].incarnation == 0;
         if !is_first && let Err(why) = self.nodes[index].recover_log(index) {
             assert!(
                 self.nodes[index].is_damaged,
                 "member {index} refuses to start, though nothing of its disk was damaged: {why}"
             );
-            tell!(self, "{index} refuses to start: {why}");
+            trace_event!(self, "{index} refuses to start: {why}");
             self.nodes[index].is_halted = true;
             self.judge.refusals += 1;
             return;
@@ -138,7 +138,7 @@ impl World {
         disk.staged.clear();
         let recovered = disk.log.recovered().clone();
         let mut store = Store::open(disk.engine.clone(), self.swarm.store);
-        if store.is_empty() && self.nodes[index].place == MachineRole::Founder {
+        if store.is_empty() && self.nodes[index].role == MachineRole::Founder {
             store.bootstrap((**self.judge.tables.at(0)).clone());
         }
         let config = ReplicaConfig {
@@ -170,7 +170,7 @@ impl World {
         if self.nodes[index].process.is_none() {
             return;
         }
-        tell!(self, "{index} goes down: {how:?}");
+        trace_event!(self, "{index} goes down: {how:?}");
         self.judge.crashes += 1;
         let chance = self.rng.pick(&[0, 300, 700, 1000]);
         let rng = &mut self.rng;
@@ -264,7 +264,7 @@ impl World {
         let (made, image) = found.cloned().expect("the checkpoint exists");
         assert_eq!(at, made, "the checkpoint is for another entry");
         let delay = self.rng.between(MS, 300 * MS);
-        tell!(self, "{from} sends {to:x} a snapshot at {at:?}");
+        trace_event!(self, "{from} sends {to:x} a snapshot at {at:?}");
         let to = index_of(to);
         self.after(
             delay + 3 * self.latency(from, to),

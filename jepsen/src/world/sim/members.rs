@@ -10,7 +10,7 @@ use super::{
     disk::CrashKind,
     swarm::{MS, S},
     users::by_root,
-    world::{Event, Index, MEMBERS_MAX, World, id_of, index_of, tell},
+    world::{Event, Index, MEMBERS_MAX, World, id_of, index_of, trace_event},
 };
 use crate::history::Request;
 use kv::LogEntry;
@@ -67,8 +67,8 @@ impl Tables {
         self.0.iter().any(|(_, table)| voters(table).len() == 1)
     }
 
-    /// Returns the tables under which an entry may have been committed: the last one before it, and the previous one in
-    /// case the leader had not applied the last one yet.
+    /// Returns the member tables under which the entry at `index` may have been committed: the latest table before the
+    /// entry, and that table's predecessor in case the leader had not yet applied the latest.
     fn before(&self, index: u64) -> impl Iterator<Item = &Arc<Membership>> {
         let later = self.0.partition_point(|(from, _)| *from < index);
         self.0[later.saturating_sub(2)..later].iter().map(|(_, table)| table)
@@ -108,12 +108,13 @@ impl World {
         for _ in 0..=self.rng.below(2) {
             let change = self.draw_change();
             let at = self.rng.below(self.members() as u64) as usize;
-            tell!(self, "{at} is asked for {change:?}");
-            self.ask_to_change(at, reconfigure(change));
+            trace_event!(self, "{at} is asked for {change:?}");
+            self.submit_operator_command(at, reconfigure(change));
         }
     }
 
-    /// Takes the next step towards a leader that a sleeping member does not know. Then removes the ones that it knows.
+    /// Takes the next step in replacing the members that a stopped member knows: adds a learner, promotes it, transfers
+    /// leadership to it, and then removes the older members one by one.
     pub fn change_members_during_sleep(&mut self) {
         let Some(leader) = (0..self.members()).find(|index| self.leads(*index)) else {
             return;
@@ -122,11 +123,13 @@ impl World {
         let newest = table
             .members
             .last()
-            .filter(|member| self.nodes[index_of(member.id)].place == MachineRole::Newcomer);
-        let spare = self.nodes.iter().position(|node| node.place == MachineRole::Spare);
+            .filter(|member| self.nodes[index_of(member.id)].role == MachineRole::Newcomer);
+        let spare = self.nodes.iter().position(|node| node.role == MachineRole::Spare);
         let change = match (newest, spare) {
             (Some(learner), _) if learner.is_learner => Change::Promote(learner.id),
-            (Some(voter), _) if voter.id != id_of(leader) => return self.ask_to_move(leader, Some(voter.id)),
+            (Some(voter), _) if voter.id != id_of(leader) => {
+                return self.request_leader_transfer(leader, Some(voter.id));
+            }
             (Some(_), _) => match table.members.iter().find(|member| self.is_up(index_of(member.id))) {
                 Some(oldest) if oldest.id != id_of(leader) => Change::Remove(oldest.id),
                 _ => return,
@@ -134,11 +137,11 @@ impl World {
             (None, Some(spare)) => add(id_of(spare), true),
             (None, None) => return,
         };
-        self.ask_to_change(leader, reconfigure(change));
+        self.submit_operator_command(leader, reconfigure(change));
     }
 
-    /// Returns whether the peer transport of `to` accepts connections from `from`. Removed members get through, so that
-    /// the replica's own defence against them is tested.
+    /// Returns whether the peer transport of `to` accepts connections from `from`. Removed members are accepted, to
+    /// test that the replica itself ignores them.
     pub fn is_admitted(&self, from: Index, to: Index) -> bool {
         let (Some(sender), Some(receiver)) = (&self.nodes[from].process, &self.nodes[to].process) else {
             return true;
@@ -153,7 +156,7 @@ impl World {
 
     fn draw_change(&mut self) -> Change {
         let table = Arc::clone(self.judge.tables.last());
-        let spare = self.nodes.iter().position(|node| node.place == MachineRole::Spare);
+        let spare = self.nodes.iter().position(|node| node.role == MachineRole::Spare);
         let learner = table.members.iter().find(|member| member.is_learner);
         let dice = self.rng.below(3);
         match (dice, spare, learner) {
@@ -164,7 +167,7 @@ impl World {
     }
 
     /// Submits an operator's or the guest's command, which belongs to no workload client.
-    pub fn ask_to_change(&mut self, at: Index, command: Command) {
+    pub fn submit_operator_command(&mut self, at: Index, command: Command) {
         if self.nodes[at].process.is_none() {
             return;
         }
@@ -191,26 +194,28 @@ impl World {
         if table == self.judge.tables.last() {
             return;
         }
-        tell!(self, "since {index} the members are {:?}", table.members);
+        trace_event!(self, "since {index} the members are {:?}", table.members);
         let ids = |table: &Membership| table.members.iter().map(|member| member.id).collect::<Vec<_>>();
         let (before, now) = (ids(self.judge.tables.last()), ids(table));
         self.judge.tables.0.push((index, Arc::clone(table)));
         self.judge.changes += 1;
         for id in now.iter().filter(|id| !before.contains(id)) {
             let newcomer = index_of(*id);
-            self.nodes[newcomer].place = MachineRole::Newcomer;
-            // A late start is a fault too: with 2 voters, the other one has no quorum meanwhile.
+            self.nodes[newcomer].role = MachineRole::Newcomer;
+            // During the fault phase, start the new member late. If it is one of 2 voters, there is no quorum until it
+            // starts.
             let late = if self.is_faulty { 2 * S } else { 10 * MS };
             let delay = self.rng.between(MS, late);
             self.after(delay, Event::Start(newcomer));
         }
         for id in before.iter().filter(|id| !now.contains(id)) {
-            self.nodes[index_of(*id)].place = MachineRole::Removed;
+            self.nodes[index_of(*id)].role = MachineRole::Removed;
         }
     }
 
-    /// Records that a member has adopted a table, and schedules the shutdown of the members that it removes. A removed
-    /// member keeps voting until another member adopts the table, because a crash can make peers forget the removal.
+    /// Records that a member has adopted a member table, and schedules the shutdown of members that the table no longer
+    /// lists. A removed member keeps voting until another member adopts the table, because a crash can make its peers
+    /// forget the removal.
     pub fn members_adopted(&mut self, index: Index, table: &Arc<Membership>) {
         self.process(index).table = Arc::clone(table);
         if table.removed.contains(&id_of(index)) {
@@ -218,7 +223,7 @@ impl World {
         }
         for id in &table.removed {
             let gone = index_of(*id);
-            if !std::mem::replace(&mut self.nodes[gone].prints_trace, true) {
+            if !std::mem::replace(&mut self.nodes[gone].is_retiring, true) {
                 let delay = self.rng.between(10 * MS, RETIRE_DELAY_MAX);
                 self.after(delay, Event::Retire(gone));
             }
@@ -234,7 +239,8 @@ impl World {
     /// Checks that the entry is durable on a quorum of the voters.
     pub fn check_quorum(&self, index: Index, entry: &LogEntry) {
         if entry.changes_members {
-            // The leader must have applied the previous change, or two would overlap.
+            // The leader must have applied the previous membership change, or two changes would be in progress
+            // concurrently.
             let known = self.judge.canon.len() as u64;
             let earlier = self.judge.changes_committed.range(..entry.index).next_back();
             assert!(
@@ -277,6 +283,6 @@ impl World {
 
     /// Returns whether the machine is currently a member.
     pub fn belongs(&self, index: Index) -> bool {
-        matches!(self.nodes[index].place, MachineRole::Founder | MachineRole::Newcomer)
+        matches!(self.nodes[index].role, MachineRole::Founder | MachineRole::Newcomer)
     }
 }

@@ -18,7 +18,7 @@
 //! A seed determines the whole run: `jepsen sim --seed 7` replays it and prints a hash of all events. Threads, gRPC,
 //! RocksDB and the kernel are covered by the real-process backend instead.
 
-// Simulated time never goes back.
+// Subtracting times cannot underflow, because simulated time is monotonic.
 #![allow(clippy::unchecked_time_subtraction)]
 
 mod clients;

@@ -42,14 +42,14 @@ impl World {
     }
 
     fn lost(&mut self, from: Index, to: Index, forward: Option<u64>) {
-        // There may have been no connection to begin with.
+        // Half of the time, simulate a missing connection: the sender learns that the write was not forwarded.
         if let Some(request) = forward
             && self.rng.permille(500)
         {
             self.push(from, Input::NotForwarded { request });
             return;
         }
-        // A connection that breaks is usually noticed.
+        // Sometimes simulate a broken connection: the sender learns, after a delay, that the peer is unreachable.
         if self.rng.permille(200) {
             let delay = self.rng.between(US, 500 * MS);
             let member = id_of(to);

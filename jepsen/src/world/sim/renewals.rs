@@ -16,18 +16,18 @@ use super::{
 pub struct Arrivals {
     /// The TTL of each acknowledged grant.
     pub ttl_s: BTreeMap<i64, i64>,
-    /// By lease and term: until when the leader of that term must not expire the lease.
+    /// For each lease and term, the time before which that term's leader must not expire the lease.
     pub lives_until: BTreeMap<(i64, u64), Time>,
 }
 
-/// The leases that a leader is about to be asked to renew, and its term.
+/// The lease renewals waiting in a leader's inbox, and the leader's term.
 pub struct Arriving {
     term: u64,
     ids: Vec<i64>,
 }
 
 impl World {
-    /// Returns the renewals in a leader's inbox. Called before its step.
+    /// Returns the lease renewals in a leader's inbox. Must be called before the replica processes the inbox.
     pub fn renewals_in_inbox(&self, index: Index) -> Option<Arriving> {
         let process = self.nodes[index].process.as_ref().filter(|_| self.leads(index))?;
         let is_heard =
@@ -43,7 +43,8 @@ impl World {
         Some(Arriving { term, ids })
     }
 
-    /// Records the renewals if the member still leads after its step, and they came before their leases ran out.
+    /// Records the renewals that arrived before their lease's deadline. Does nothing if the member lost leadership
+    /// while processing its inbox.
     pub fn renewals_arrived(&mut self, index: Index, arriving: Option<Arriving>) {
         let Some(Arriving { term, ids }) = arriving else { return };
         if !self.leads(index) || self.process(index).replica.status().term != term {
@@ -61,7 +62,7 @@ impl World {
     }
 }
 
-/// Returns how long a lease lives at least, by the fastest clock that a seed can draw.
+/// Returns the minimum simulated lifetime of a lease with this TTL, allowing for the fastest possible member clock.
 pub fn lifetime(seconds: i64) -> Time {
     let granted = S * seconds as u32;
     granted - granted / 500

@@ -11,7 +11,7 @@ use proto::{
     etcdserverpb::{TxnRequest, request_op},
 };
 
-/// Returns the outcome for an error. A failed read had no effect, but a write that timed out may have.
+/// Returns the outcome for an error. A failed read had no effect, but a write that timed out may have been applied.
 pub fn failed(asked: &RequestKind, error: &Error) -> Outcome {
     let text = error.text().to_owned();
     let is_certain = matches!(

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_power_loss_tears_only_what_is_pending() {
+    fn power_loss_tears_only_unsynced_sectors() {
         let mut file = Sectors::default();
         file.append(&[1; 700]);
         file.sync();

@@ -11,8 +11,8 @@ pub const S: Duration = Duration::from_secs(1);
 
 /// The default of `--election-timeout`.
 const ELECTION_DEFAULT: Duration = Duration::from_millis(500);
-/// Slower heartbeat intervals and election timeouts in ms: etcd's, Kubespray's, the smallest ratio that is allowed, a
-/// raised election timeout with the default heartbeat, and one for a wide-area network.
+/// Non-default (heartbeat interval, election timeout) pairs in ms. In order: etcd's defaults, Kubespray's defaults, the
+/// smallest allowed ratio, a longer election timeout with the default heartbeat, and a setting for a wide-area network.
 const SLOW_TIMING_FLAGS: [(u32, u32); 5] = [(100, 1_000), (250, 5_000), (400, 2_000), (30, 2_000), (300, 3_000)];
 
 /// A kind of fault that the nemesis can inject.
@@ -41,7 +41,7 @@ pub enum Harm {
     MoveLeader,
     /// Members are added, promoted and removed.
     ChangeMembers,
-    /// A member stays down for long, while the membership changes and leadership moves to a newcomer.
+    /// A member stays down for a long time, while the membership changes and leadership moves to a newly added member.
     Sleep,
     /// One entry takes seconds to apply, as a large delete does.
     SlowApply,
@@ -78,9 +78,9 @@ pub struct Swarm {
     /// `--heartbeat-interval` and `--election-timeout`.
     pub heartbeat: Duration,
     pub election: Duration,
-    /// One-way delay of the network. Unlike `delay` it is no fault, and remains after healing.
+    /// One-way network latency. Unlike `delay`, it is not a fault and remains after healing.
     pub latency: Duration,
-    /// The only member whose links have that latency. `None`: all links have it.
+    /// The only member whose links have `latency`, or `None` if all links have it.
     pub far_member: Option<usize>,
     /// Maximum time to apply a slice of entries after healing.
     pub healthy_apply: Duration,
@@ -106,7 +106,7 @@ pub struct Swarm {
     pub engine_flush_every: u64,
     pub store: StoreOptions,
     /// Whether clients always use long timeouts. Otherwise some requests have very short ones.
-    pub is_patient: bool,
+    pub has_long_timeouts: bool,
     /// Whether authentication gets enabled, and a guest attempts forbidden writes.
     pub has_guest: bool,
 }
@@ -142,7 +142,8 @@ impl Swarm {
             ordered: rng.permille(700),
             skew_ppm: rng.pick(&[0, 0, 100, 500]),
             engine_flush_every: rng.pick(&[0, 7, 50]),
-            // Tiny sizes make rare paths common: events from the disk, writes in several pieces.
+            // Tiny sizes make rare code paths common, such as reading events from disk and splitting a write into
+            // several batches.
             store: StoreOptions {
                 event_cache_bytes: rng.pick(&[0, 1 << 10, 64 << 10, 64 << 20]),
                 reference_window_bytes: rng.pick(&[0, 1 << 10, 64 << 20]),
@@ -151,26 +152,27 @@ impl Swarm {
                 write_bytes_max: rng.pick(&[100, 1 << 10, 64 << 20]),
                 out_of_line_bytes_min: rng.pick(&[1, 1 << 20]),
             },
-            is_patient: false,
+            has_long_timeouts: false,
             has_guest: false,
         }
     }
 
-    /// Enables membership changes. Disables corruption, which takes members out permanently without the cluster
-    /// knowing.
+    /// Enables membership changes. Disables corruption faults, because they can stop a member permanently while the
+    /// cluster still counts it as a voter.
     pub fn change_members(&mut self) {
         self.newcomers = 3;
         self.harms.retain(|harm| *harm != Harm::Rot);
         self.harms.extend([Harm::ChangeMembers; 3]);
     }
 
-    /// Draws the timing flags, the network latency and the speed of apply, and adds the faults that go with them.
+    /// Randomly chooses the timing flags, the network latency and the apply speed, and enables the related faults.
     pub fn draw_timing(&mut self, rng: &mut Rng) {
         if rng.permille(300) {
             let (heartbeat_ms, election_ms) = rng.pick(&SLOW_TIMING_FLAGS);
             (self.heartbeat, self.election) = (MS * heartbeat_ms, MS * election_ms);
         }
-        // Raft needs a round trip well below the election timeout: a third here, where etcd advises a tenth.
+        // Raft needs a round trip well below the election timeout. Allow up to 1/3 of the timeout, although etcd
+        // recommends at most 1/10.
         let latency_max = (self.election / 6).min(300 * MS);
         self.latency = if self.election == ELECTION_DEFAULT {
             latency_max * rng.pick(&[0, 0, 0, 0, 1, 4]) / 4
@@ -180,7 +182,8 @@ impl Swarm {
         self.far_member = rng.permille(400).then(|| rng.below(self.members as u64) as usize);
         self.healthy_apply = US * rng.pick(&[50, 50, 20_000, 300_000]);
         if self.newcomers > 0 && self.members >= 3 && rng.permille(300) {
-            // The leader refuses most membership changes unless the cluster has been calm for 5 s.
+            // Keep only one other fault, because the leader rejects most membership changes unless the cluster has been
+            // healthy for 5 s.
             self.harms = vec![rng.pick(&self.harms), Harm::ChangeMembers];
             self.harms.extend([Harm::Sleep; 8]);
             self.fault_every = self.fault_every.min(500 * MS);
@@ -191,7 +194,7 @@ impl Swarm {
         }
     }
 
-    /// Grows a duration that suits the default timing flags in proportion to the election timeout.
+    /// Scales `time`, which was chosen for the default election timeout, in proportion to this run's election timeout.
     pub fn stretched(&self, time: Duration) -> Duration {
         time * (self.election.as_millis() / ELECTION_DEFAULT.as_millis()) as u32
     }

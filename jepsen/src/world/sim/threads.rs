@@ -8,7 +8,7 @@ use super::{
     member::{ApplyTask, LogTask},
     mutant::Mutant,
     swarm::{MS, US},
-    world::{Event, Index, World, tell},
+    world::{Event, Index, World, trace_event},
 };
 use kv::{LeaseChange, LogEntry, Store, engine::Engine as _};
 use prost::Message as _;
@@ -70,7 +70,7 @@ impl World {
             let sync = if self.is_faulty { self.swarm.sync } else { US * 200 };
             self.rng.between(20 * US, sync.max(50 * US))
         };
-        tell!(self, "{index} writes up to {number} in {delay:?}");
+        trace_event!(self, "{index} writes up to {number} in {delay:?}");
         let node = &mut self.nodes[index];
         node.disk.write(&groups);
         node.durable.pending = groups;
@@ -150,7 +150,7 @@ impl World {
     pub fn apply(&mut self, index: Index) {
         let stall = self.nodes[index].apply_stalls_until.saturating_sub(self.now);
         if !stall.is_zero() {
-            // In steps, because healing ends the stall early.
+            // Recheck at least every 100 ms, because healing ends the stall early.
             return self.for_node(index, stall.min(100 * MS), Event::Apply(index));
         }
         let slice = 1 + self.rng.below(6) as usize;
@@ -274,7 +274,7 @@ impl World {
     ) -> Vec<kv::EntryOutcome> {
         let mut outcomes = Vec::with_capacity(entries.len());
         for (position, entry) in entries.iter().enumerate() {
-            // A replay has no waiters.
+            // Entries that are replayed after a restart have no waiting clients.
             let waiters = committed.get(position).map_or(&[][..], |committed| &committed.waiters);
             let mut entry = entry.clone();
             if self.mutant == Mutant::EntryIsSkipped && index == 1 && self.rng.permille(5) {

@@ -88,7 +88,7 @@ impl World {
             Some(change) => by_root(Op::ChangeAuth(ChangeAuth { change: Some(change) })),
             None => self.attempt(),
         };
-        self.ask_to_change(at, command);
+        self.submit_operator_command(at, command);
     }
 
     fn attempt(&mut self) -> Command {

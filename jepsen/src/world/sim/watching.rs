@@ -16,9 +16,9 @@ use prost::Message;
 use proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use std::sync::Arc;
 
-/// Small pages, so that most catch-ups take several.
+/// Page size for reading events. It is small, so that catching up usually takes several pages.
 const PAGE_BYTES: usize = 400;
-/// Small responses, so that fragments are common.
+/// Maximum response size. It is small, so that responses are often fragmented.
 const RESPONSE_BYTES: usize = 600;
 
 /// A watcher, which reconnects to any running member.
@@ -26,7 +26,7 @@ pub struct Watcher {
     number: u32,
     pub at: Index,
     request: WatchRequest,
-    /// The first revision that it has not received, once the watch has been opened.
+    /// The next revision to receive. Valid once the watch has been opened.
     next: i64,
     incarnation: u32,
     open: Option<Open>,

@@ -32,27 +32,27 @@ pub const MEMBERS_MAX: usize = 8;
 /// A simulated machine: its disk, and its process while that runs.
 #[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct Node {
-    pub place: MachineRole,
+    pub role: MachineRole,
     /// Whether the member was removed and its shutdown is scheduled.
-    pub prints_trace: bool,
+    pub is_retiring: bool,
     pub disk: Disk,
     /// An independent record of its durable writes.
     pub durable: Durable,
     pub process: Option<Process>,
     /// Incremented at each crash, which cancels the events that were scheduled for the old process.
     pub life: u64,
-    /// Number of times that it was started.
+    /// Number of times that the member has been started.
     pub incarnation: u32,
     pub paused_until: Time,
-    /// Events that arrived while it was paused.
+    /// Events that arrived while the process was paused.
     pub parked: Vec<Event>,
     pub slow_until: Time,
     pub full_until: Time,
-    /// Its apply thread is busy with one entry until then.
+    /// The time until which the apply thread is stalled on one slow entry.
     pub apply_stalls_until: Time,
-    /// It is not started before then.
+    /// The time before which the member is not restarted.
     pub asleep_until: Time,
-    /// The next sync fails.
+    /// Whether the next fsync fails.
     pub sync_fails: bool,
     /// Whether its disk was corrupted, which allows it to refuse to start.
     pub is_damaged: bool,
@@ -145,15 +145,15 @@ pub struct World {
     pub prints_trace: bool,
 }
 
-macro_rules! tell {
+macro_rules! trace_event {
     ($world:expr, $($text:tt)*) => {
         if $world.prints_trace { println!("{:>12.6} {}", $world.now.as_secs_f64(), format!($($text)*)); }
     };
 }
-pub(super) use tell;
+pub(super) use trace_event;
 
 pub fn id_of(index: Index) -> u64 {
-    // Not 1, 2, 3, so that code that confuses ids with indexes fails.
+    // The ids are not 1, 2, 3, so that code that confuses ids with indexes fails.
     [0x51, 0xa2, 0xf3, 0x144, 0x195, 0x1e6, 0x237, 0x288][index]
 }
 
@@ -168,7 +168,7 @@ impl World {
         let founders = std::iter::repeat_n(MachineRole::Founder, swarm.members);
         let nodes = founders
             .chain(std::iter::repeat_n(MachineRole::Spare, swarm.newcomers))
-            .map(|place| Node::new(place, mutant, &swarm, &mut rng))
+            .map(|role| Node::new(role, mutant, &swarm, &mut rng))
             .collect();
         let clients = Clients::new(&swarm, &mut rng);
         let members = swarm.members;
@@ -190,7 +190,7 @@ impl World {
             trace: seed,
             prints_trace,
         };
-        tell!(world, "{:?}", world.swarm);
+        trace_event!(world, "{:?}", world.swarm);
         for index in 0..world.members() {
             world.start(index);
         }
@@ -357,10 +357,10 @@ impl Event {
 }
 
 impl Node {
-    fn new(place: MachineRole, mutant: Mutant, swarm: &Swarm, rng: &mut Rng) -> Self {
+    fn new(role: MachineRole, mutant: Mutant, swarm: &Swarm, rng: &mut Rng) -> Self {
         Self {
-            place,
-            prints_trace: false,
+            role,
+            is_retiring: false,
             disk: Disk::new(mutant, SimEngine::new(swarm.engine_flush_every, rng.number())),
             durable: Durable::default(),
             process: None,

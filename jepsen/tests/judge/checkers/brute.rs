@@ -106,7 +106,8 @@ fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, reported: &[(u64, i64)], hi
     false
 }
 
-/// Returns whether every watch session delivered a prefix of its expected events, and all of them unless it was lost.
+/// Returns whether every watch session delivered a prefix of its expected events. A session that was not lost must have
+/// delivered all of them.
 fn watches_are_correct(history: &[Record], etcd: &Etcd) -> bool {
     let mut sessions: BTreeMap<(u32, usize), Vec<&WatchStep>> = BTreeMap::new();
     let mut count = 0;

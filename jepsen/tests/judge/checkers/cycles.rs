@@ -143,7 +143,7 @@ fn list_anomalies_are_classified() {
 }
 
 #[test]
-fn real_time_edges_close_cycles() {
+fn cycles_through_real_time_edges_are_detected() {
     // A later read misses an acknowledged append, with and without another read that sees it.
     lists("0-9 ok: a x 1\n 20-30 ok: r x", &["G-single-realtime"]);
     lists(

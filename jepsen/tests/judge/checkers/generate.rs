@@ -413,7 +413,8 @@ impl Generator {
         if !self.watches[at].open {
             self.reopen(at);
         } else if at > 0 && self.random.percent(5) {
-            // The first watch is never lost, because a compaction may prevent the others from resuming.
+            // Never interrupt the first watch, so that the log stays complete even if a compaction prevents the other
+            // watches from resuming.
             self.watches[at].open = false;
             self.step(at, WatchStep::Lost);
         } else {

@@ -42,8 +42,8 @@ fn checkers_agree_with_brute_force_on_mutated_histories() {
                     "{name}, seed {seed}: visible {is_visible}, found {anomalies:?}\n{lines}"
                 ));
             }
-            // The search may miss an anomaly that the other checkers find, but it must not be the only one to report
-            // one.
+            // The linearizability search may miss an anomaly that other checkers find. If it reports an anomaly,
+            // another checker must report one too.
             let by_search = anomalies.iter().any(|anomaly| anomaly.checker == "linearizable");
             let by_others = anomalies.iter().any(|anomaly| anomaly.checker != "linearizable");
             opposed += usize::from(by_search && !by_others);

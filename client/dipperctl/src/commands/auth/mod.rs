@@ -46,7 +46,8 @@ impl Auth {
     }
 }
 
-/// Enables authentication, first granting the `root` role to the `root` user if that is all that is missing.
+/// Enables authentication. If that fails only because the `root` user lacks the `root` role, grants the role and
+/// retries.
 async fn enable(client: &Client) -> Result<(), Error> {
     match client.auth_enable().await {
         Err(error) if error.row() == Some(&ServerError::RootRoleNotExist) => {}

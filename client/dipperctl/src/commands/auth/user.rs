@@ -63,7 +63,7 @@ pub struct PasswordInput {
 impl PasswordInput {
     fn password(&self, user: &str) -> Result<String, Failure> {
         if self.interactive {
-            secret::ask_new(user)
+            secret::prompt_new_password(user)
         } else {
             secret::read()
         }

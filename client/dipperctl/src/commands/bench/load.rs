@@ -110,7 +110,7 @@ pub struct Plan {
     endpoints: Vec<String>,
     /// Template for all clients, without endpoints.
     client: ClientBuilder,
-    /// Waited on twice: when all connections are open, and when timing has started.
+    /// All threads wait here twice: until all connections are open, and until timing has started.
     barrier: Barrier,
     start: OnceLock<Instant>,
     next: AtomicU64,
@@ -423,7 +423,7 @@ impl Worker {
             );
         }
         let reply = txn.or_else_get(key).send().await?;
-        // If the comparison failed on a key from an earlier run, this records its actual revision.
+        // If the comparison failed because an earlier run wrote the key, the response holds the key's actual revision.
         self.revisions.insert(index, kubernetes::revision_after(&reply));
         Ok(())
     }

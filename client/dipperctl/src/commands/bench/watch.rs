@@ -238,7 +238,8 @@ impl Run {
                 let value = event.kv.as_ref().map(|kv| kv.value.as_ref()).unwrap_or_default();
                 if let Some(sent) = value.first_chunk() {
                     let sent = Duration::from_nanos(u64::from_be_bytes(*sent));
-                    // Timestamps written before this run are meaningless, so measure from the start of the run.
+                    // Historical events carry timestamps from an earlier run, so measure their latency from the start
+                    // of this run.
                     let sent = if self.settings.catch_up.is_some() {
                         Duration::ZERO
                     } else {

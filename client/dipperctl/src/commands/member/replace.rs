@@ -62,7 +62,7 @@ pub async fn replace(global: &Global, wanted: &str, peer_urls: &[String], no_wai
 async fn find(client: &Client, wanted: &str) -> Result<Member, Failure> {
     let members = client.member_list().await?.members;
     let id = u64::from_str_radix(wanted, 16).ok();
-    // Skip learners: one with the same name is the replacement that is already joining.
+    // Skip learners, because a learner with the same name is a replacement that is already joining.
     let is_match = |member: &&Member| !member.is_learner && (member.name == wanted || Some(member.id) == id);
     let matching: Vec<&Member> = members.iter().filter(is_match).collect();
     match matching[..] {
@@ -240,8 +240,9 @@ async fn show_progress(global: &Global, mut client: Client, old: &Member, new: u
     }
 }
 
-/// Describes a new member that has no client URLs yet; it publishes them once it has received the state. Until then, a
-/// connection to its peer port shows whether it is running, provided that this machine can reach that port.
+/// Describes the status of a new member that has not published its client URLs, which it does once it has received the
+/// cluster's data. A connection to its peer port shows whether it is running, provided that this machine can reach that
+/// port.
 async fn startup_status(global: &Global, old: &Member, new: &Member) -> String {
     let peer_urls = new.peer_ur_ls.join(",");
     if old.peer_ur_ls == new.peer_ur_ls && is_running(global, old).await {
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn host_names_listen_on_all_interfaces() {
+    fn advertised_host_name_is_bound_on_all_interfaces() {
         for (url, wanted) in [
             ("https://x:2", "https://0.0.0.0:2"),
             ("http://[::1]:1", "http://[::1]:1"),

@@ -26,7 +26,7 @@ use crate::{
 
 /// Delay before retrying a member that failed to respond.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long to keep waiting for a response after it is due.
+/// Extra time to wait for a member's statistics after the end of an interval.
 const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 /// Rows per list when the output is not drawn on a terminal.
 const DEFAULT_ROWS: usize = 5;

@@ -22,7 +22,8 @@ pub struct Cell {
     /// ID of the interned value.
     pub value: u32,
     pub version: i64,
-    /// Revisions of the writes that created and last modified the key. Negative until a response reveals them.
+    /// Revisions of the writes that created and last modified the key. A negative value is a placeholder for a revision
+    /// that no response has revealed yet.
     pub create: i64,
     pub modified: i64,
 }

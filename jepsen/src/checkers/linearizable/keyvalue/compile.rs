@@ -74,7 +74,8 @@ impl<'a> Interner<'a> {
         Some((key, cell))
     }
 
-    /// Returns `None` if a key is outside this partition, because no state can produce such a response.
+    /// Converts the key-values of a response to key numbers and cells. Returns `None` if a key is outside this
+    /// partition, because no state can produce such a response.
     fn cells(&mut self, kvs: &[KeyValue]) -> Option<Vec<(usize, Cell)>> {
         kvs.iter().map(|kv| self.cell(kv)).collect()
     }

@@ -18,7 +18,7 @@ pub enum Action {
     },
     Put {
         key: usize,
-        /// `None` keeps the current value.
+        /// The ID of the new value, or `None` to keep the current value.
         value: Option<u32>,
         /// The returned `prev_kv`, which has at most one entry.
         before: Option<Vec<(usize, Cell)>>,
@@ -43,7 +43,7 @@ pub enum Action {
 pub struct ReadResult {
     pub count: usize,
     pub more: bool,
-    /// `None` for a `count_only` read. Values are not compared for a `keys_only` read.
+    /// The returned keys, or `None` for a `count_only` read. Values are not compared for a `keys_only` read.
     pub cells: Option<Vec<(usize, Cell)>>,
     pub keys_only: bool,
 }
@@ -61,7 +61,7 @@ pub enum Target {
     Create(i64),
     Modified(i64),
     Value(String),
-    /// Partitions with leased keys are not searched, so every key has lease 0.
+    /// A compare of the lease ID. Every key has lease 0 here, because partitions with leased keys are not searched.
     Lease(i64),
 }
 
@@ -200,7 +200,7 @@ fn read(cells: &mut Cells, keys: Range<usize>, limit: usize, returned: &ReadResu
             .all(|((key, cell), at)| key == at && matches_response(cells, *at, Some(cell), returned.keys_only))
 }
 
-/// Returns whether a cell matches the response. The first response that includes an unknown revision fixes it.
+/// Returns whether a cell matches the response. If the cell's revision is still unknown, it is set from the response.
 fn matches_response(cells: &mut Cells, key: usize, returned: Option<&Cell>, keys_only: bool) -> bool {
     let held = cells.get(key);
     let (Some(mut cell), Some(returned)) = (held, returned) else {

@@ -53,7 +53,7 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
             let count = dead.linearized.len();
             let text =
                 format!("no order fits: {count} operations can be ordered, and then this cannot follow: {record}");
-            // Include the last operations of the order as context for the blocked one.
+            // Also report the last operations that were linearized, as context for the operation that did not fit.
             let mut indexes: Vec<_> = dead.linearized[count.saturating_sub(6)..].to_vec();
             indexes.push(dead.blocked);
             vec![Anomaly::new(CHECKER, "not linearizable", text, &indexes)]
@@ -69,8 +69,8 @@ struct Timed<'a> {
     end: u64,
     /// The revision that identifies its writes, or a negative placeholder if that is unknown.
     name: i64,
-    /// Sort key for the order hint: the revision, then the write before the reads, then the call time. Operations
-    /// without a revision sort last.
+    /// Sort key for the order in which operations are tried: by revision, then writes before reads, then by call time.
+    /// Operations without a revision sort last.
     order_hint: (i64, bool, u64),
 }
 
@@ -222,7 +222,7 @@ impl Partitions {
         }
         let mut operations: BTreeMap<usize, Vec<&Timed<'_>>> = BTreeMap::new();
         for timed in timed {
-            // An operation that touches no known key covers a range that is always empty.
+            // An operation that touches no known key belongs to no partition: its range is always empty.
             if let Some(first) = self.touched(&timed.operation.request).first() {
                 operations.entry(self.root(*first)).or_default().push(timed);
             }

@@ -43,12 +43,13 @@ pub struct Lost {
 
 #[derive(Debug)]
 pub struct Journal {
-    /// Keyed by the backing file's inode. The open file prevents reuse of the inode number.
+    /// Files with unsynced writes, by the inode of the backing file. Each file is kept open so that its inode number is
+    /// not reused.
     files: BTreeMap<u64, Unsynced>,
     names: Vec<Change>,
     /// Sequence number of the last write. An fsync covers the writes before it.
     writes: u64,
-    /// Holds removed files until their directory is synced.
+    /// The directory that keeps removed files until their parent directory is synced.
     removed: PathBuf,
     removals: u64,
 }

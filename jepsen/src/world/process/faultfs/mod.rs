@@ -61,7 +61,7 @@ pub struct Seen {
 pub struct FaultFs {
     disk: Arc<Mutex<Disk>>,
     backing: PathBuf,
-    // Declared after `disk`. Dropping it stops the FUSE server.
+    // The FUSE session. Dropping it stops the FUSE server. It is declared after `disk`, so it is dropped after it.
     _session: BackgroundSession,
 }
 

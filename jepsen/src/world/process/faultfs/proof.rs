@@ -82,7 +82,7 @@ fn write(disk: &FaultFs, directory: &Path, bug: Bug) -> Result<u64> {
             }
         }
         let open = file.as_mut().expect("the first record opens a file");
-        // Fail an fsync before the last file, where a loss would look like the end of the log.
+        // Fail an fsync in the middle of the log. In the last file, lost records would look like the end of the log.
         if number == RECORDS / 2 {
             disk.fail_syncs(u32::from(bug == Bug::SyncAgain));
         }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_logs_with_known_bugs_are_caught() {
+    fn power_loss_exposes_known_fsync_bugs_in_sample_logs() {
         let footprint = Footprint::begin().unwrap();
         prove(&footprint).unwrap();
     }
