@@ -2,15 +2,19 @@
 //!
 //! This module handles files and exit codes. `checkers` and `report` do the work.
 
-use crate::checkers::{check_all, expectations_of};
-use crate::history::Record;
-use crate::report::{shrink::shrink, timeline::draw};
+use crate::{
+    checkers::{check_all, expectations_of},
+    history::Record,
+    report::{shrink::shrink, timeline::draw},
+};
 use clap::Args;
-use std::collections::BTreeMap;
-use std::fs::{File, write};
-use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::{
+    collections::BTreeMap,
+    fs::{File, write},
+    io::{BufRead, BufReader},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 /// Check a history. Exits with 0 if it is correct, 1 if it has anomalies, and 2 if it cannot be checked.
 #[derive(Args)]

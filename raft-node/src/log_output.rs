@@ -11,19 +11,25 @@
 
 mod file;
 
-use std::io::{self, Write};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
-use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    io::{self, Write},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicU64, Ordering},
+        mpsc::{self, Receiver, SyncSender, TrySendError},
+    },
+    thread,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use host::StartError;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 use self::file::LogFile;
-use crate::config::{LogConfig, LogFormat, LogOutput};
-use crate::limits::LOG_LINES_QUEUED_MAX;
+use crate::{
+    config::{LogConfig, LogFormat, LogOutput},
+    limits::LOG_LINES_QUEUED_MAX,
+};
 
 /// A handle to the log output: its level, its count of dropped lines, and flushing before exit.
 #[derive(Clone)]

@@ -12,8 +12,7 @@ use super::timeline::{FIRST_REVISION, Snapshot, contains};
 use crate::history::{
     Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyValue, Put, Range, RangeReply, Reply, Request, Txn,
 };
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::{cmp::Ordering, collections::BTreeMap};
 
 /// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]

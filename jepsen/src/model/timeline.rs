@@ -8,8 +8,7 @@
 //! earlier states.
 
 use crate::history::{Event, KeyValue};
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::{collections::BTreeMap, ops::Bound};
 
 /// A fresh store is at revision 1.
 pub const FIRST_REVISION: i64 = 1;

@@ -10,10 +10,14 @@
 //! readable. The output is a self-contained HTML page and a text version. Only records near the marked ones are drawn,
 //! and the page states how many that is.
 
-use crate::checkers::{Anomaly, describe};
-use crate::history::{NEVER, Operation, Outcome, Record, Watch};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
+use crate::{
+    checkers::{Anomaly, describe},
+    history::{NEVER, Operation, Outcome, Record, Watch},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+};
 
 /// Maximum number of records drawn, to keep the timeline readable.
 const RECORDS_MAX: usize = 120;

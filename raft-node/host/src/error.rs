@@ -3,9 +3,7 @@
 //! Each cause has a stable phrase: operators search for it, `docs/errors.md` explains it, and a test checks that
 //! message, phrase and page agree. Errors for clients are `proto::Error`, and broken invariants panic.
 
-use std::fmt;
-use std::io;
-use std::path::Path;
+use std::{fmt, io, path::Path};
 
 use kv::engine::FileError;
 

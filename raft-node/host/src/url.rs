@@ -3,9 +3,11 @@
 //! This is not a general URL parser. It accepts only HTTP or HTTPS with host and port, and Unix sockets for local
 //! clients.
 
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+};
 
 use crate::{Cause, StartError};
 

@@ -3,10 +3,12 @@
 //! One address has several spellings, such as a host name and its IP, or two forms of an IPv6 address. Names are
 //! resolved only if the texts differ. Member ids are computed elsewhere, from the texts as given.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs},
+    thread,
+    time::{Duration, Instant},
+};
 
 use host::{Cause, StartError, Url};
 use slog::{Logger, warn};

@@ -2,16 +2,24 @@
 //!
 //! Flags without an effect become a log note or an error here. The other values are interpreted in `config`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
-use std::path::Path;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsString,
+    path::Path,
+};
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{
+    Arg, ArgAction, ArgMatches, Command,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
 use host::{Cause, StartError};
 
-use super::table::{Effect, FLAGS, Flag};
-use super::{LogNote, checks, file, nearest::suggestion, values};
+use super::{
+    LogNote, checks, file,
+    nearest::suggestion,
+    table::{Effect, FLAGS, Flag},
+    values,
+};
 
 /// A flag's text and where it came from.
 #[derive(Clone, Debug)]

@@ -22,12 +22,14 @@ mod tls;
 mod values;
 mod warnings;
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::io;
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use ::archive::Archive;
 use api::{
@@ -43,17 +45,20 @@ use host::{
     initial_cluster,
 };
 
-pub use self::advertised::{are_same_addresses, look_up, resolve};
-use self::flag_values::Values;
-use self::flags::ParsedArgs;
-pub use self::logging::{LogConfig, LogFormat, LogOutput, Rotation};
-pub use self::table::{Effect, FLAGS, Flag};
-pub use self::values::Retention;
-pub use self::warnings::LogNote;
-use crate::driver::Slow;
-use crate::limits::{
-    BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX, LEARNERS_MAX, QUOTA_DEFAULT_BYTES, REQUEST_BYTES_MAX, SNAPSHOT_COUNT_MAX,
-    TXN_OPS_MAX, WATCH_PROGRESS_INTERVAL_MIN,
+pub use self::{
+    advertised::{are_same_addresses, look_up, resolve},
+    logging::{LogConfig, LogFormat, LogOutput, Rotation},
+    table::{Effect, FLAGS, Flag},
+    values::Retention,
+    warnings::LogNote,
+};
+use self::{flag_values::Values, flags::ParsedArgs};
+use crate::{
+    driver::Slow,
+    limits::{
+        BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX, LEARNERS_MAX, QUOTA_DEFAULT_BYTES, REQUEST_BYTES_MAX,
+        SNAPSHOT_COUNT_MAX, TXN_OPS_MAX, WATCH_PROGRESS_INTERVAL_MIN,
+    },
 };
 
 /// The version of etcd whose API is served; clients read it to decide what they may use.

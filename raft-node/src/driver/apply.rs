@@ -14,55 +14,42 @@
 //!   made                                                                               then the replica keeps the log
 //! ```
 
-use std::collections::BTreeMap;
-use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc;
-use std::time::Duration;
-use std::time::Instant;
+use std::{
+    collections::BTreeMap,
+    io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering, mpsc},
+    time::{Duration, Instant},
+};
 
-use api::status::SlowHistogram;
-use api::tracing::PhaseTimes;
-use api::tracing::Tracer;
-use host::data_dir::FormatFile;
-use host::disks::owed_bytes;
-use host::state_directory::StateDirectory;
-use kv::Applied;
-use kv::LogEntry;
-use kv::RocksEngine;
-use kv::Store;
+use api::{
+    status::SlowHistogram,
+    tracing::{PhaseTimes, Tracer},
+};
+use host::{data_dir::FormatFile, disks::owed_bytes, state_directory::StateDirectory};
+use kv::{Applied, LogEntry, RocksEngine, Store};
 use proto::node::Membership;
-use replica::Committed;
-use replica::Input;
-use replica::log::EntryId;
-use slog::Logger;
-use slog::info;
-use slog::warn;
+use replica::{Committed, Input, log::EntryId};
+use slog::{Logger, info, warn};
 
-use super::Outcome;
-use super::Published;
-use super::RaftInbox;
-use super::Slow;
-use super::Waiter;
-use super::flush_policy::Backlog;
-use super::flush_policy::Job;
-use super::flush_policy::Thresholds;
-use super::flush_policy::{self};
-use super::flusher::Done;
-use super::flusher::ExpectedLoad;
-use super::flusher::Flusher;
-use super::outcomes::Outcomes;
-use super::unreported_flush::UnreportedFlush;
-use crate::allocator;
-use crate::inbox::Inbox;
-use crate::inbox::Priority::Quiet;
-use crate::inbox::Priority::Urgent;
-use crate::inbox::Unbounded;
-use crate::inbox::Wake;
-use crate::inbox::WakePolicy;
-use crate::limits;
+use super::{
+    Outcome, Published, RaftInbox, Slow, Waiter,
+    flush_policy::{
+        Backlog, Job, Thresholds, {self},
+    },
+    flusher::{Done, ExpectedLoad, Flusher},
+    outcomes::Outcomes,
+    unreported_flush::UnreportedFlush,
+};
+use crate::{
+    allocator,
+    inbox::{
+        Inbox,
+        Priority::{Quiet, Urgent},
+        Unbounded, Wake, WakePolicy,
+    },
+    limits,
+};
 
 /// The parts of an installed state that the Raft thread needs.
 pub struct Installed {

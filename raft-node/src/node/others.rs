@@ -1,10 +1,11 @@
 //! Sends HTTP requests to the peer ports of the other members.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::mpsc;
-use std::thread;
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
 use api::tls::Tls;
 use proto::node::Member;

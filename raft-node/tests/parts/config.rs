@@ -1,7 +1,6 @@
 //! Parsing of flags and variables, compatible with etcd: defaults, both spellings, precedence and log notes.
 
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use host::{Cause, MemberId, Url};
 use raft_node::config::{ClusterState, Config, Effect, FLAGS, LogNote, LogOutput, Parsed, Retention};

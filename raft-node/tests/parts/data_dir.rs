@@ -1,8 +1,6 @@
 //! The data directory's public API: interrupted first starts, restarts and peer incarnations.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
 use host::{
     Cause, ClusterId, MemberId, StartError,

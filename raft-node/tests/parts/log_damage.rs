@@ -11,9 +11,11 @@ use replica::log::{
     mark::{MARK_FILE, MarkFile},
     rocks::{RocksLog, wal},
 };
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
 
 const TRUNCATED: u64 = 20;
 const MARKED: u64 = 300;

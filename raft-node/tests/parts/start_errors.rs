@@ -2,18 +2,17 @@
 //!
 //! The last test fails if a cause has no case here or no row in that page.
 
-use std::fs;
-use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
 
 use host::{
     Cause, ClusterId, Discovery, MemberId, StartError, Url,
     data_dir::{DataDir, NewIdentity},
     open_files::check_open_files,
 };
-use raft_node::config::{Config, Parsed};
-use raft_node::node::joining;
+use raft_node::{
+    config::{Config, Parsed},
+    node::joining,
+};
 
 /// Command lines, with any `ETCD_*` variables first, and their error messages.
 const COMMAND_LINES: &[(&str, &str)] = &[

@@ -8,9 +8,11 @@ mod rules;
 mod source;
 
 use source::{Source, is_test};
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 /// Errors that no test triggers yet, each with the missing feature or another reason. Remove an entry once a test
 /// triggers it.

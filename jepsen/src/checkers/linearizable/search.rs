@@ -19,8 +19,10 @@
 
 use super::{DeadEnd, Interval, Model, Verdict};
 use crate::history::NEVER;
-use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::{
+    collections::{HashMap, HashSet},
+    hash::{BuildHasherDefault, Hasher},
+};
 
 pub struct Search<M: Model> {
     model: M,

@@ -9,15 +9,16 @@
 //!
 //! History 095 has no operations because the cluster did not start, so it is skipped.
 
-use jepsen::checkers::linearizable::{Interval, Register, RegisterOperation, Verdict, check_partitions};
-use jepsen::expectations::SearchLimits;
-use jepsen::history::NEVER;
-use std::collections::HashMap;
-use std::path::PathBuf;
-use std::process::Command;
-use std::time::Instant;
-use todc_utils::specifications::etcd::{EtcdSpecification, history_from_log};
-use todc_utils::{History, WGLChecker};
+use jepsen::{
+    checkers::linearizable::{Interval, Register, RegisterOperation, Verdict, check_partitions},
+    expectations::SearchLimits,
+    history::NEVER,
+};
+use std::{collections::HashMap, path::PathBuf, process::Command, time::Instant};
+use todc_utils::{
+    History, WGLChecker,
+    specifications::etcd::{EtcdSpecification, history_from_log},
+};
 
 const LINEARIZABLE: [usize; 23] = [
     2, 5, 7, 18, 25, 31, 38, 45, 48, 49, 51, 53, 56, 67, 75, 76, 80, 87, 92, 98, 100, 101, 102,

@@ -1,11 +1,15 @@
 //! Tests `jepsen check`: shrinking, timelines and exit codes.
 
 use super::generate::{self, Mix, Plan, expectations};
-use jepsen::checkers::check_all;
-use jepsen::history::{Outcome, Record, Reply};
-use jepsen::report::{shrink::shrink, timeline::draw};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use jepsen::{
+    checkers::check_all,
+    history::{Outcome, Record, Reply},
+    report::{shrink::shrink, timeline::draw},
+};
+use std::{
+    path::{Path, PathBuf},
+    process::{Command, Output},
+};
 
 /// Returns a history of 400 operations in which one read returns a wrong value, and the process of that read.
 fn broken() -> (Vec<Record>, u32) {

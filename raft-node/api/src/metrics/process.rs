@@ -4,8 +4,7 @@
 //! exporter.
 
 use super::exposition::Page;
-use std::fs;
-use std::path::Path;
+use std::{fs, path::Path};
 
 /// Resource usage of a process. A field is `None` if the system does not report it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -4,8 +4,10 @@ use super::*;
 use replica::{RaftStatus, Role};
 
 use crate::status::{Queue, SlowHistogram};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// Metrics used by the alert rules and dashboard of etcd's mixin, and by other dashboards.
 const USED_BY_ALERTS_AND_DASHBOARDS: &[&str] = &[

@@ -3,10 +3,12 @@
 //! A volume often has files of its own, or a mode set by its manager. These only cause a warning. Another program's
 //! data is an error: an operator who passes an etcd data directory expects to find its keys.
 
-use std::fs::{self, DirBuilder};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::Path;
+use std::{
+    fs::{self, DirBuilder},
+    io,
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::Path,
+};
 
 use super::small_file::sync_dir;
 use crate::{Cause, StartError};

@@ -24,9 +24,11 @@
 //! An older directory is read as it is. Its version is raised just before the first record that needs the newer format
 //! is written. Until then the previous release can still open it.
 
-use std::fmt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use super::small_file;
 use crate::{Cause, ClusterId, MemberId, StartError};

@@ -33,22 +33,28 @@ mod small_file;
 mod stopped;
 mod unused;
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{self, DirBuilder, File, OpenOptions},
+    io,
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+};
 
 use rustix::fs::{FlockOperation, flock};
 
-pub use self::check::check;
-pub use self::directory::directory_warnings;
-use self::directory::{check_free, is_empty, make_directory, sync_ancestors};
-use self::format::{FIRST_FORMAT, Format, LogLocation};
-pub use self::format::{FORMAT_VERSION, FormatFile, Incarnation};
-pub use self::peers::{Amnesia, KnownPeers};
-pub use self::restoring::Restoring;
-pub use self::stopped::StoppedDir;
-pub use self::unused::UnusedDir;
+pub use self::{
+    check::check,
+    directory::directory_warnings,
+    format::{FORMAT_VERSION, FormatFile, Incarnation},
+    peers::{Amnesia, KnownPeers},
+    restoring::Restoring,
+    stopped::StoppedDir,
+    unused::UnusedDir,
+};
+use self::{
+    directory::{check_free, is_empty, make_directory, sync_ancestors},
+    format::{FIRST_FORMAT, Format, LogLocation},
+};
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 const FORCED: &str = "FORCED";

@@ -4,11 +4,12 @@
 //! incarnation is therefore persisted before the peer's first response is used. A peer that returns with a different
 //! incarnation has lost its votes and acknowledged entries (amnesia) and is rejected.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
-use super::format::Incarnation;
-use super::small_file;
+use super::{format::Incarnation, small_file};
 use crate::{Cause, MemberId, StartError, limits::KNOWN_PEERS_MAX};
 
 const FIRST_LINE: &str = "dipper known peers";

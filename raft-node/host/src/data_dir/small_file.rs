@@ -3,10 +3,12 @@
 //! The last line is a CRC of the rest. A file is written under a temporary name, fsynced and renamed, and then its
 //! directory is fsynced. The log's MARK file changes too often for this method.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, Read, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
 
 use crate::{Cause, StartError, limits::SMALL_FILE_BYTES_MAX};
 

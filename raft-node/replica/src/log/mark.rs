@@ -20,13 +20,14 @@
 //! overwriting allocated blocks costs one. The drawback is that a corrupt slot looks torn, so the previous MARK is
 //! used. Losing a vote undetected then takes two simultaneous corruptions.
 
-use super::row::Link;
-use super::{EntryId, HardState};
+use super::{EntryId, HardState, row::Link};
 use kv::engine::FileError;
-use std::fs::{File, OpenOptions};
-use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{File, OpenOptions},
+    io::Write as _,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+};
 
 /// The file's name in the log's directory.
 pub const MARK_FILE: &str = "MARK";

@@ -17,8 +17,10 @@
 use super::{EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState};
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 /// The writer of a log on a simulated disk.
 #[derive(Default)]

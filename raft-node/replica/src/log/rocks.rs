@@ -23,21 +23,22 @@
 mod opening;
 pub mod wal;
 
-use super::mark::{Mark, MarkFile};
-use super::recover::LogMetadata;
-use super::row::{
-    ENTRIES_END, HARD_STATE_KEY, INSTALL_INTENT_KEY, Link, TRUNCATED_KEY, decode_entry, decode_hard_state,
-    decode_install_intent, decode_truncated, encode_entry, encode_hard_state, encode_install_intent, encode_truncated,
-    entry_bytes, entry_index, entry_key,
+use super::{
+    EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered,
+    mark::{Mark, MarkFile},
+    recover::LogMetadata,
+    row::{
+        ENTRIES_END, HARD_STATE_KEY, INSTALL_INTENT_KEY, Link, TRUNCATED_KEY, decode_entry, decode_hard_state,
+        decode_install_intent, decode_truncated, encode_entry, encode_hard_state, encode_install_intent,
+        encode_truncated, entry_bytes, entry_index, entry_key,
+    },
 };
-use super::{EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered};
 use kv::engine::FileError;
 use raft::eraftpb::{Entry, HardState};
 use rocksdb::{
     DB, FlushOptions, IteratorMode, ReadOptions, WriteBatch, WriteOptions, properties::CURRENT_SUPER_VERSION_NUMBER,
 };
-use std::path::Path;
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 /// Block and readahead size. It is large because reads are long and sequential.
 const BLOCK_BYTES: usize = 64 << 10;

@@ -13,8 +13,10 @@
 //! Two states are equal if their cells are equal. The digest only speeds up hashing and comparison. `machine`
 //! interprets the cells.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
-use std::rc::Rc;
+use std::{
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher},
+    rc::Rc,
+};
 
 /// The value and metadata of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -2,12 +2,15 @@
 //!
 //! `machine` executes the steps.
 
-use super::cells::Cell;
-use super::machine::{Action, Condition, KeyValues, ReadResult, Step, Target};
-use crate::history::{Compare, CompareTarget, KeyValue, Operation, Outcome, Reply, Request, Txn};
-use crate::model::contains;
-use std::collections::HashMap;
-use std::ops::Range;
+use super::{
+    cells::Cell,
+    machine::{Action, Condition, KeyValues, ReadResult, Step, Target},
+};
+use crate::{
+    history::{Compare, CompareTarget, KeyValue, Operation, Outcome, Reply, Request, Txn},
+    model::contains,
+};
+use std::{collections::HashMap, ops::Range};
 
 /// Maps the keys and values of a partition to numbers.
 pub struct Interner<'a> {

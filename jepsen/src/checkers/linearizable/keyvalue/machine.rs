@@ -3,10 +3,8 @@
 //! `compile` assigns the numbers, and `cells` stores the state.
 
 use super::cells::{Cell, Cells};
-use crate::checkers::linearizable::Model;
-use crate::history::CompareResult;
-use std::cmp::Ordering;
-use std::ops::Range;
+use crate::{checkers::linearizable::Model, history::CompareResult};
+use std::{cmp::Ordering, ops::Range};
 
 /// A request with its response. A response field is `None` if it is unknown or not checked.
 #[derive(Clone, Debug)]

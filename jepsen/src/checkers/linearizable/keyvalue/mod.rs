@@ -30,16 +30,20 @@ mod compile;
 mod machine;
 
 use super::{Interval, Verdict, check_partitions};
-use crate::checkers::canonical::Log;
-use crate::checkers::revision::{Claims, Floors, operations};
-use crate::checkers::{Anomaly, describe};
-use crate::expectations::Expectations;
-use crate::history::{NEVER, Operation, Outcome, Record, Reply, Request};
-use crate::model::{contains, revision_of};
+use crate::{
+    checkers::{
+        Anomaly,
+        canonical::Log,
+        describe,
+        revision::{Claims, Floors, operations},
+    },
+    expectations::Expectations,
+    history::{NEVER, Operation, Outcome, Record, Reply, Request},
+    model::{contains, revision_of},
+};
 use compile::Interner;
 use machine::{KeyValues, Step};
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::{collections::BTreeMap, ops::Bound};
 
 const CHECKER: &str = "linearizable";
 

@@ -20,21 +20,18 @@ mod version;
 
 pub use debug::variables;
 
-use crate::metrics::MetricsSnapshot;
-use crate::status::Status;
-use crate::tls::Listener;
-use axum::Router;
-use axum::extract::{Request, State};
-use axum::http::{Method, StatusCode, header};
-use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
-use axum::routing::any;
+use crate::{metrics::MetricsSnapshot, status::Status, tls::Listener};
+use axum::{
+    Router,
+    extract::{Request, State},
+    http::{Method, StatusCode, header},
+    middleware::{self, Next},
+    response::{IntoResponse, Response},
+    routing::any,
+};
 use health::Checks;
 use listener::BoundedListener;
-use std::collections::BTreeMap;
-use std::future::Future;
-use std::sync::Arc;
-use std::time::Duration;
+use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 /// Grace period for in-flight responses when the metrics server stops. A scrape takes milliseconds.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);

@@ -3,9 +3,11 @@
 use replica::RaftStatus;
 
 use super::*;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::Mutex;
+use std::{
+    io::{Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
+    sync::Mutex,
+};
 
 #[derive(Clone)]
 struct Fake(Arc<Mutex<Fields>>);

@@ -2,18 +2,22 @@
 
 #![allow(clippy::disallowed_types, reason = "RocksDB logs warnings from its own threads")]
 
-use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::{fs, io};
+use std::{
+    fs, io,
+    path::Path,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use kv::engine::{FileError, rocks::MANIFEST_STEP_BYTES};
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, InfoLogger, LogLevel, Options, WriteBatch};
 
 use super::{BLOCK_BYTES, RocksLog, RocksReader, wal};
-use crate::log::Recovered;
-use crate::log::mark::{Mark, MarkFile};
-use crate::log::recover::{LogMetadata, ValidatedLog, damage_text, validate};
-use crate::log::row::{ENTRIES_END, entry_key};
+use crate::log::{
+    Recovered,
+    mark::{Mark, MarkFile},
+    recover::{LogMetadata, ValidatedLog, damage_text, validate},
+    row::{ENTRIES_END, entry_key},
+};
 
 /// Size of an SST file when disk space is ample.
 const FILE_BYTES: u64 = 64 << 20;
