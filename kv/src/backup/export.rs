@@ -3,7 +3,9 @@
 //! write.
 
 use std::{
-    io::{self, Write},
+    io::{
+        Write, {self},
+    },
     ops::ControlFlow,
     path::Path,
     sync::Arc,
@@ -59,15 +61,17 @@ struct SmallBucket {
 }
 
 impl<E: Engine> Export<E> {
-    /// Scans the keys of the latest view. Sort runs that do not fit in memory spill to `directory`.
+    /// Prepares an export of the latest view by scanning and sorting its keys. Sort runs that do not fit in memory
+    /// spill to `directory`.
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
             let mut changes = Sorter::new(directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
-            // A later compaction removes those deletes even from an open snapshot, unless they are held for the
-            // archive. Retry with a newer view. Nothing after this point depends on the history.
+            // A compaction past this revision may have removed the delete events just read, even from an open snapshot, unless they are held for the
+            // archive.
+            // Retry with a newer view. Nothing after this point depends on the history.
             if view.is_compacted_by_now(view.revision()) && view.is_history_lost_after(view.revision() - 1) {
                 continue;
             }

@@ -3,10 +3,12 @@
 //! One address has several spellings, such as a host name and its IP, or two forms of an IPv6 address. Names are
 //! resolved only if the texts differ. Member ids are computed elsewhere, from the texts as given.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs},
+    thread,
+    time::{Duration, Instant},
+};
 
 use host::{Cause, StartError, Url};
 use slog::{Logger, warn};
@@ -87,20 +89,20 @@ pub fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
 
 /// Like [`resolve`], but retries for up to 30 s and logs each failure. Blocks.
 pub fn look_up(host: &str, logger: &Logger) -> io::Result<Vec<IpAddr>> {
-    let ask = || resolve(host);
+    let attempt = || resolve(host);
     let failed = |error: &io::Error| warn!(logger, "cannot resolve a host name yet"; "host" => host, "error" => %error);
-    retry(ask, failed, RESOLVE_EVERY, RESOLVE_MAX)
+    retry(attempt, failed, RESOLVE_EVERY, RESOLVE_MAX)
 }
 
 fn retry<T>(
-    ask: impl Fn() -> io::Result<T>,
+    attempt: impl Fn() -> io::Result<T>,
     failed: impl Fn(&io::Error),
     every: Duration,
     max: Duration,
 ) -> io::Result<T> {
     let began = Instant::now();
     loop {
-        match ask() {
+        match attempt() {
             Err(error) if began.elapsed() + every < max => failed(&error),
             answer => return answer,
         }
@@ -170,19 +172,19 @@ mod tests {
 
     #[test]
     fn failed_dns_lookup_is_retried() {
-        let asked = Cell::new(0);
-        let ask = || {
-            asked.set(asked.get() + 1);
-            if asked.get() < 3 {
+        let attempts = Cell::new(0);
+        let attempt = || {
+            attempts.set(attempts.get() + 1);
+            if attempts.get() < 3 {
                 Err(io::Error::other("not yet"))
             } else {
-                Ok(asked.get())
+                Ok(attempts.get())
             }
         };
         let soon = Duration::from_micros(1);
-        assert_eq!(retry(ask, |_| {}, soon, Duration::from_mins(1)).unwrap(), 3);
-        asked.set(0);
-        assert_eq!(retry(ask, |_| {}, soon, soon).unwrap_err().to_string(), "not yet");
-        assert_eq!(asked.get(), 1);
+        assert_eq!(retry(attempt, |_| {}, soon, Duration::from_mins(1)).unwrap(), 3);
+        attempts.set(0);
+        assert_eq!(retry(attempt, |_| {}, soon, soon).unwrap_err().to_string(), "not yet");
+        assert_eq!(attempts.get(), 1);
     }
 }

@@ -14,59 +14,46 @@
 //!   made                                                                               then the replica keeps the log
 //! ```
 
-use std::collections::BTreeMap;
-use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc;
-use std::time::Duration;
-use std::time::Instant;
+use std::{
+    collections::BTreeMap,
+    io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering, mpsc},
+    time::{Duration, Instant},
+};
 
-use api::status::SlowHistogram;
-use api::tracing::PhaseTimes;
-use api::tracing::Tracer;
-use host::data_dir::FormatFile;
-use host::disks::owed_bytes;
-use host::state_directory::StateDirectory;
-use kv::Applied;
-use kv::LogEntry;
-use kv::RocksEngine;
-use kv::Store;
+use api::{
+    status::SlowHistogram,
+    tracing::{PhaseTimes, Tracer},
+};
+use host::{data_dir::FormatFile, disks::owed_bytes, state_directory::StateDirectory};
+use kv::{Applied, LogEntry, RocksEngine, Store};
 use proto::node::Membership;
-use replica::Committed;
-use replica::Input;
-use replica::log::EntryId;
-use slog::Logger;
-use slog::info;
-use slog::warn;
+use replica::{Committed, Input, log::EntryId};
+use slog::{Logger, info, warn};
 
-use super::Outcome;
-use super::Published;
-use super::RaftInbox;
-use super::Slow;
-use super::Waiter;
-use super::flush_policy::Backlog;
-use super::flush_policy::Job;
-use super::flush_policy::Thresholds;
-use super::flush_policy::{self};
-use super::flusher::Done;
-use super::flusher::ExpectedLoad;
-use super::flusher::Flusher;
-use super::outcomes::Outcomes;
-use super::unreported_flush::UnreportedFlush;
-use crate::allocator;
-use crate::inbox::Inbox;
-use crate::inbox::Priority::Quiet;
-use crate::inbox::Priority::Urgent;
-use crate::inbox::Unbounded;
-use crate::inbox::Wake;
-use crate::inbox::WakePolicy;
-use crate::limits;
+use super::{
+    Outcome, Published, RaftInbox, Slow, Waiter,
+    flush_policy::{
+        Backlog, Job, Thresholds, {self},
+    },
+    flusher::{Done, ExpectedLoad, Flusher},
+    outcomes::Outcomes,
+    unreported_flush::UnreportedFlush,
+};
+use crate::{
+    allocator,
+    inbox::{
+        Inbox,
+        Priority::{Quiet, Urgent},
+        Unbounded, Wake, WakePolicy,
+    },
+    limits,
+};
 
 /// The parts of an installed state that the Raft thread needs.
 pub struct Installed {
-    /// (id, TTL).
+    /// The id and TTL of each lease.
     pub leases: Vec<(i64, i64)>,
     pub members: Arc<Membership>,
 }
@@ -123,9 +110,9 @@ pub struct ApplyThread {
 enum Checkpoint {
     /// No checkpoint is requested.
     Unwanted,
-    /// Requested in this directory, to start no earlier than this time.
+    /// A checkpoint is requested in the given directory, and must not start before the given time.
     Wanted(PathBuf, Instant),
-    /// In progress on the flush thread since this time.
+    /// The flush thread has been making a checkpoint in the given directory since the given time.
     InProgress(PathBuf, Instant),
 }
 
@@ -353,7 +340,7 @@ impl ApplyThread {
     fn sweep(&mut self) {
         let before = self.store.view();
         while self.inbox.is_empty() && self.store.sweep() {
-            // Their space is freed only by a flush, so schedule one.
+            // The deleted records free their disk space only after a flush, so schedule a flush.
             self.burst_bytes = self.burst_bytes.max(limits::SETTLE_BYTES);
         }
         let after = self.store.view();

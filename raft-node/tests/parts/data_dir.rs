@@ -1,8 +1,6 @@
 //! The data directory's public API: interrupted first starts, restarts and peer incarnations.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
 use host::{
     Cause, ClusterId, MemberId, StartError,
@@ -127,9 +125,10 @@ fn interrupted_first_start_is_redone() {
     }
 }
 
-/// Otherwise the next start would skip `--discovery-srv` and form a cluster of one.
+/// If an incomplete directory counted as a member, the next start would skip `--discovery-srv` and form a single-member
+/// cluster.
 #[test]
-fn an_incomplete_first_start_is_not_a_member() {
+fn directory_of_incomplete_first_start_holds_no_member() {
     let dir = tempfile::tempdir().unwrap();
     let (mut made, _lock) = open(dir.path(), None);
     assert!(!holds_member(dir.path()));

@@ -19,8 +19,10 @@
 
 use super::{DeadEnd, Interval, Model, Verdict};
 use crate::history::NEVER;
-use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::{
+    collections::{HashMap, HashSet},
+    hash::{BuildHasherDefault, Hasher},
+};
 
 pub struct Search<M: Model> {
     model: M,
@@ -156,7 +158,7 @@ fn operation_of(node: usize) -> usize {
 struct Pending {
     /// Call time of each node.
     calls: Vec<u64>,
-    /// For each node, the earliest call time among it and the later nodes of its list.
+    /// For each node, the earliest call time of that node and all later nodes in the same list.
     earliest: Vec<u64>,
     ends: Vec<u64>,
     /// Operations with an end, in the order to try them.

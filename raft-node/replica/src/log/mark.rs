@@ -1,7 +1,8 @@
 //! The `MARK` file, which records outside RocksDB how far the log is known to be durable.
 //!
 //! RocksDB cannot tell a torn tail, which a power failure may leave and which was never acknowledged, from a corrupt
-//! record that was synced and acknowledged. MARK can: entries up to it must exist, and later ones may be torn.
+//! record that was synced and acknowledged. MARK makes the distinction: entries up to the index in MARK must exist, and
+//! later entries may be torn.
 //!
 //! ```text
 //!   event                              MARK                                   crash in between leaves
@@ -19,13 +20,14 @@
 //! overwriting allocated blocks costs one. The drawback is that a corrupt slot looks torn, so the previous MARK is
 //! used. Losing a vote undetected then takes two simultaneous corruptions.
 
-use super::row::Link;
-use super::{EntryId, HardState};
+use super::{EntryId, HardState, row::Link};
 use kv::engine::FileError;
-use std::fs::{File, OpenOptions};
-use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{File, OpenOptions},
+    io::Write as _,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+};
 
 /// The file's name in the log's directory.
 pub const MARK_FILE: &str = "MARK";

@@ -17,8 +17,10 @@
 use super::{EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState};
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 /// The writer of a log on a simulated disk.
 #[derive(Default)]
@@ -68,7 +70,7 @@ impl MemoryLog {
         self.unsynced.len()
     }
 
-    /// Simulates a power failure that only the first `keep` unsynced groups survive.
+    /// Simulates a power failure. Only the first `keep` unsynced groups survive it.
     pub fn crash(&mut self, keep: usize) {
         for group in self.unsynced.drain(..).take(keep) {
             self.durable.write(&group);

@@ -23,21 +23,22 @@
 mod opening;
 pub mod wal;
 
-use super::mark::{Mark, MarkFile};
-use super::recover::LogMetadata;
-use super::row::{
-    ENTRIES_END, HARD_STATE_KEY, INSTALL_INTENT_KEY, Link, TRUNCATED_KEY, decode_entry, decode_hard_state,
-    decode_install_intent, decode_truncated, encode_entry, encode_hard_state, encode_install_intent, encode_truncated,
-    entry_bytes, entry_index, entry_key,
+use super::{
+    EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered,
+    mark::{Mark, MarkFile},
+    recover::LogMetadata,
+    row::{
+        ENTRIES_END, HARD_STATE_KEY, INSTALL_INTENT_KEY, Link, TRUNCATED_KEY, decode_entry, decode_hard_state,
+        decode_install_intent, decode_truncated, encode_entry, encode_hard_state, encode_install_intent,
+        encode_truncated, entry_bytes, entry_index, entry_key,
+    },
 };
-use super::{EntryId, InstallIntent, Log, LogReader, LogWrite, MergedWrite, Recovered};
 use kv::engine::FileError;
 use raft::eraftpb::{Entry, HardState};
 use rocksdb::{
     DB, FlushOptions, IteratorMode, ReadOptions, WriteBatch, WriteOptions, properties::CURRENT_SUPER_VERSION_NUMBER,
 };
-use std::path::Path;
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 /// Block and readahead size. It is large because reads are long and sequential.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -73,7 +74,7 @@ impl RocksLog {
         self.reader.verify_checksums()
     }
 
-    /// Returns the link of an entry in the log, or of the truncation point.
+    /// Returns the ID and chain hash of an entry in the log, or of the truncation point.
     fn link(&self, index: u64) -> Link {
         match index {
             index if index == self.last.id.index => self.last,
@@ -346,7 +347,7 @@ impl RocksReader {
         })
     }
 
-    /// Returns an entry and its link, if it is in the log.
+    /// Returns the entry at `index` with its ID and chain hash, or `None` if it is not in the log.
     fn row(&self, index: u64) -> Option<(Entry, Link)> {
         let row = self
             .db
@@ -378,7 +379,7 @@ impl RocksReader {
 
     fn write_synced(&self, batch: WriteBatch) {
         let mut options = WriteOptions::default();
-        // False only in the build that the durability tests must reject.
+        // Always fsync, unless the `no-sync` bug is injected to check that the durability tests detect it.
         options.set_sync(!kv::mutants::is("no-sync"));
         self.synced(self.db.write_opt(batch, &options));
     }

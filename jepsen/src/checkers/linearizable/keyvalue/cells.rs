@@ -13,8 +13,10 @@
 //! Two states are equal if their cells are equal. The digest only speeds up hashing and comparison. `machine`
 //! interprets the cells.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
-use std::rc::Rc;
+use std::{
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher},
+    rc::Rc,
+};
 
 /// The value and metadata of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -22,7 +24,8 @@ pub struct Cell {
     /// ID of the interned value.
     pub value: u32,
     pub version: i64,
-    /// Revisions of the writes that created and last modified the key. Negative until a response reveals them.
+    /// Revisions of the writes that created and last modified the key. A negative value is a placeholder for a revision
+    /// that no response has revealed yet.
     pub create: i64,
     pub modified: i64,
 }

@@ -2,12 +2,15 @@
 //!
 //! `machine` executes the steps.
 
-use super::cells::Cell;
-use super::machine::{Action, Condition, KeyValues, ReadResult, Step, Target};
-use crate::history::{Compare, CompareTarget, KeyValue, Operation, Outcome, Reply, Request, Txn};
-use crate::model::contains;
-use std::collections::HashMap;
-use std::ops::Range;
+use super::{
+    cells::Cell,
+    machine::{Action, Condition, KeyValues, ReadResult, Step, Target},
+};
+use crate::{
+    history::{Compare, CompareTarget, KeyValue, Operation, Outcome, Reply, Request, Txn},
+    model::contains,
+};
+use std::{collections::HashMap, ops::Range};
 
 /// Maps the keys and values of a partition to numbers.
 pub struct Interner<'a> {
@@ -74,7 +77,8 @@ impl<'a> Interner<'a> {
         Some((key, cell))
     }
 
-    /// Returns `None` if a key is outside this partition, because no state can produce such a response.
+    /// Converts the key-values of a response to key numbers and cells. Returns `None` if a key is outside this
+    /// partition, because no state can produce such a response.
     fn cells(&mut self, kvs: &[KeyValue]) -> Option<Vec<(usize, Cell)>> {
         kvs.iter().map(|kv| self.cell(kv)).collect()
     }
