@@ -22,6 +22,7 @@ pub mod man;
 pub mod member;
 pub mod mirror;
 pub mod offline;
+mod other_hosts;
 pub mod snapshot;
 pub mod top;
 pub mod txn;

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use super::{
     archive::{List, Verify},
     offline,
+    other_hosts::print_commands_for_other_hosts,
 };
 use crate::{
     args::{global::Global, positional::one_file},
@@ -351,19 +352,13 @@ impl Restore {
                 target.revision
             );
         }
-        let is_repeatable = until != Until::End && !self.at.as_deref().is_some_and(timestamp::is_relative);
-        if !is_repeatable && member.members.len() > 1 {
-            let exact = match until {
-                Until::Time(time_ms) => time_ms,
-                _ => target.time_ms,
+        if until == Until::End || self.at.as_deref().is_some_and(timestamp::is_relative) {
+            let time_ms = if let Until::Time(time_ms) = until {
+                time_ms
+            } else {
+                target.time_ms
             };
-            eprintln!(
-                "All members must be restored to the same state. On the other hosts, use these flags instead:\n  \
-                 dipperctl snapshot restore --from {} --cluster {:016x} --at {} ...",
-                reader.location(),
-                reader.id(),
-                timestamp::format(exact)
-            );
+            print_commands_for_other_hosts(member, reader.id(), time_ms);
         }
         let (base, copy) = reader.fetch(&target, member.data_dir)?;
         let file = SnapshotFile::find(copy.part())?;

@@ -9,6 +9,7 @@
 pub mod go_format;
 pub mod json;
 pub mod progress;
+pub mod shell;
 mod table;
 pub mod timestamp;
 

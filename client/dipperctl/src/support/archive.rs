@@ -97,7 +97,6 @@ impl Scratch {
 /// A blocking reader for one timeline. It must not be used inside a Tokio runtime.
 pub struct Reader {
     timeline: Timeline,
-    location: String,
     identities: Identities,
     runtime: Runtime,
 }
@@ -107,7 +106,6 @@ impl Reader {
         let runtime = runtime()?;
         Ok(Self {
             timeline: runtime.block_on(location.timeline())?,
-            location: location.from.clone().unwrap_or_default(),
             identities: Identities::load(&location.identity)?,
             runtime,
         })
@@ -115,10 +113,6 @@ impl Reader {
 
     pub fn id(&self) -> u64 {
         self.timeline.id()
-    }
-
-    pub fn location(&self) -> &str {
-        &self.location
     }
 
     /// Lists the snapshots, oldest first.

@@ -135,13 +135,18 @@ fn on_all(lines: &[String]) -> String {
 
 /// Returns a script that archives to a directory, waits the documented 5 s, and restores to a separate member.
 fn every_second() -> String {
-    let heading = "Every second of it";
+    let heading = "Archive every change";
     let in_directory = |text: String| {
         text.replace("s3://bucket/prefix", "$ROOT/archive")
             .replace("\"2026-12-20 10:00:00Z\"", "now")
     };
     let variables = in_directory(variables(BACKUP, heading));
-    let lines = in_directory(commands(heading).join("\n"));
+    let lines = in_directory(
+        ["Check the archive", "Restore to a point in time"]
+            .map(commands)
+            .concat()
+            .join("\n"),
+    );
     format!(
         "for HOST in 1 2 3; do\ncat >>m$HOST.env <<END\n{variables}\nEND\ndone\nall systemctl stop\nall systemctl start\nserves\n\
          dipperctl put a archived\nsleep 5\n{lines}\nenv -i \"PATH=$PATH\" dipper --data-dir restored >restored.log 2>&1 &\nrestored=$!\n\
@@ -154,7 +159,7 @@ fn every_second() -> String {
 #[ignore = "make test-faults: needs a network namespace and etcd 3.7"]
 fn backup_page_commands_work() {
     let restore = on_all(&commands("Restore a cluster"));
-    let by_itself = with_test_paths(&variables(BACKUP, "By itself")).replace("6h", "10s");
+    let by_itself = with_test_paths(&variables(BACKUP, "Scheduled backups")).replace("6h", "10s");
     let script = [
         HOSTS,
         "HOST=1\nall systemctl start\nserves\ndipperctl --endpoints $ENDPOINTS put a before\n",

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod archive;
+mod archive_faults;
 mod backup_page;
 mod bench;
 mod bucket;

@@ -1,0 +1,331 @@
+//! The archive with real members: wiped clusters, damage, health reports, and archives of the last release. The crate
+//! `archive` simulates many more faults.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+use testkit::{
+    cluster::{Cluster, Kind},
+    programs,
+};
+
+use super::{
+    archive::await_revision,
+    members::{DIPPERCTL, dipperctl, refusal, run},
+};
+
+const TIMEOUT: Duration = Duration::from_mins(1);
+
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        sleep(Duration::from_millis(200));
+    }
+}
+
+struct Archived {
+    cluster: Cluster,
+    archive: String,
+    directory: tempfile::TempDir,
+}
+
+impl Archived {
+    fn start(members: usize, configure: impl FnOnce(&mut Cluster)) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let archive = directory.path().join("archive").display().to_string();
+        let flag = format!("--backup-to={archive}");
+        let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, &[&flag]);
+        configure(&mut cluster);
+        cluster.start_all();
+        Self {
+            cluster,
+            archive,
+            directory,
+        }
+    }
+
+    fn put(&self, key: &str) -> i64 {
+        let response = dipperctl(&["--endpoints", &self.cluster.endpoints(), "-w", "json", "put", key, "v"]);
+        serde_json::from_str::<Value>(&response).unwrap()["header"]["revision"]
+            .as_i64()
+            .unwrap()
+    }
+
+    /// Writes a key and waits until the first member reports it as restorable.
+    fn put_archived(&self, key: &str) -> i64 {
+        let revision = self.put(key);
+        wait_until("the write is archived", || {
+            self.metric(0, "restorable_revision") >= revision
+        });
+        revision
+    }
+
+    fn metric(&self, member: usize, name: &str) -> i64 {
+        let (_, page) = self.cluster.http(member, "/metrics").unwrap();
+        let prefix = format!("dipper_archive_{name} ");
+        page.lines()
+            .find_map(|line| line.strip_prefix(&prefix))
+            .unwrap()
+            .parse()
+            .unwrap()
+    }
+
+    fn doctor(&self) -> String {
+        String::from_utf8(run(DIPPERCTL, &self.cluster.endpoints(), &["doctor"], "").stdout).unwrap()
+    }
+
+    /// Runs `snapshot restore` with `dipperctl` or `refusal`.
+    fn restore(&self, run: fn(&[&str]) -> String, flags: &[&str]) -> String {
+        let parent = tempfile::tempdir_in(self.directory.path()).unwrap();
+        let to = parent.path().join("restored").display().to_string();
+        run(&[
+            &["snapshot", "restore", "--from", &self.archive, "--data-dir", &to],
+            flags,
+        ]
+        .concat())
+    }
+
+    fn spans(&self) -> Vec<Value> {
+        serde_json::from_str(&dipperctl(&["-w", "json", "snapshot", "list", "--from", &self.archive])).unwrap()
+    }
+
+    /// Returns the files of the only timeline in `changes` or `snapshots`, oldest first.
+    fn files(&self, kind: &str) -> Vec<PathBuf> {
+        let timeline = Path::new(&self.archive).join(self.spans()[0]["cluster"].as_str().unwrap());
+        let mut files: Vec<_> = fs::read_dir(timeline.join(kind))
+            .unwrap()
+            .map(|file| file.unwrap().path())
+            .collect();
+        files.sort();
+        files
+    }
+}
+
+#[test]
+fn wiped_cluster_does_not_hide_its_predecessors_archive() {
+    let mut archived = Archived::start(1, |_| {});
+    archived.put("first");
+    let last = archived.put_archived("second");
+    let old = archived.spans()[0]["cluster"].as_str().unwrap().to_owned();
+    archived.cluster.kill(0);
+    fs::remove_dir_all(&archived.cluster.member(0).data_dir).unwrap();
+    archived.cluster.restart_ready(0);
+    archived.put_archived("fresh");
+
+    assert!(archived.restore(refusal, &[]).contains("contains 2 clusters"));
+    let restored = archived.restore(dipperctl, &["--cluster", &old]);
+    assert!(
+        restored.contains(&format!("restored 2 keys at revision {last} ")),
+        "{restored}"
+    );
+    let spans = archived.spans();
+    let new = spans
+        .iter()
+        .filter_map(|span| span["cluster"].as_str())
+        .find(|id| *id != old);
+    assert!(
+        archived
+            .restore(dipperctl, &["--cluster", new.unwrap()])
+            .contains("restored 1 keys")
+    );
+}
+
+#[test]
+fn archive_continues_after_a_truncated_object_and_verify_reports_it() {
+    let mut archived = Archived::start(1, |_| {});
+    let before = archived.put_archived("before");
+    archived.put_archived("lost");
+    let location = archived.archive.clone();
+    let verify = ["snapshot", "verify", "--from", &location];
+    assert!(dipperctl(&verify).contains("intact snapshots: 1; gaps: 0"));
+    archived.cluster.kill(0);
+    let changes = archived.files("changes");
+    fs::File::options()
+        .write(true)
+        .open(changes.last().unwrap())
+        .unwrap()
+        .set_len(10)
+        .unwrap();
+    assert!(archived.restore(refusal, &[]).contains("checksum mismatch"));
+    archived.cluster.restart_ready(0);
+    let after = archived.put_archived("after");
+
+    assert!(
+        archived
+            .restore(dipperctl, &[])
+            .contains(&format!("restored 3 keys at revision {after} "))
+    );
+    assert!(
+        archived
+            .restore(dipperctl, &["--revision", &before.to_string()])
+            .contains("restored 1 keys")
+    );
+    assert_eq!(archived.spans().len(), 2);
+    let report = refusal(&verify);
+    assert!(
+        report.contains("checksum mismatch") && report.contains("gaps: 1"),
+        "{report}"
+    );
+    assert!(dipperctl(&[&verify[..], &["--latest"]].concat()).contains(&format!("up to revision {after};")));
+}
+
+#[test]
+fn restore_falls_back_to_an_older_snapshot_and_verify_compares_states() {
+    let archived = Archived::start(1, |_| {});
+    archived.put_archived("first");
+    let endpoint = archived.cluster.endpoints();
+    dipperctl(&["--endpoints", &endpoint, "lease", "grant", "600"]);
+    // More than 64 MiB of changes make the next snapshot due.
+    for _ in 0..50 {
+        assert!(
+            run(DIPPERCTL, &endpoint, &["put", "large"], &"x".repeat(1_400_000))
+                .status
+                .success()
+        );
+    }
+    wait_until("there is a second snapshot", || archived.spans()[0]["snapshots"] == 2);
+    let last = archived.put_archived("last");
+    archived.cluster.pause(0);
+    let location = archived.archive.clone();
+    let verify = ["snapshot", "verify", "--from", &location];
+    assert!(dipperctl(&verify).contains("intact snapshots: 2; gaps: 0"));
+
+    let snapshots = archived.files("snapshots");
+    let mut bytes = fs::read(&snapshots[1]).unwrap();
+    bytes[5_000] ^= 1;
+    fs::write(&snapshots[1], bytes).unwrap();
+    let restored = archived.restore(dipperctl, &[]);
+    assert!(restored.contains("Trying the snapshot before it"), "{restored}");
+    assert!(
+        restored.contains(&format!("restored 3 keys at revision {last} ")),
+        "{restored}"
+    );
+    assert!(refusal(&verify).contains("checksum mismatch"));
+    // An intact file with the wrong content.
+    fs::copy(&snapshots[0], &snapshots[1]).unwrap();
+    assert!(refusal(&verify).contains("differs from the result of replaying"));
+}
+
+#[test]
+fn health_shows_a_leader_without_the_flag_and_an_emptied_archive() {
+    let archived = Archived::start(3, |cluster| {
+        cluster
+            .member_mut(2)
+            .arguments
+            .retain(|flag| !flag.starts_with("--backup-to"));
+    });
+    let lead = |member: usize| {
+        let status = dipperctl(&[
+            "--endpoints",
+            archived.cluster.client_url(member),
+            "-w",
+            "json",
+            "endpoint",
+            "status",
+        ]);
+        let id = serde_json::from_str::<Value>(&status).unwrap()[0]["Status"]["header"]["member_id"].as_u64();
+        dipperctl(&[
+            "--endpoints",
+            &archived.cluster.endpoints(),
+            "move-leader",
+            &format!("{:x}", id.unwrap()),
+        ]);
+    };
+    lead(0);
+    let revision = archived.put_archived("a");
+    wait_until("a follower sees it", || {
+        archived.metric(1, "restorable_revision") == revision
+    });
+    let report = archived.doctor();
+    assert!(
+        report.contains(&format!("(revision {revision})")) && report.contains("has no --backup-to"),
+        "{report}"
+    );
+
+    lead(2);
+    sleep(Duration::from_secs(3));
+    archived.put("b");
+    wait_until("the age grows", || {
+        archived.metric(0, "age_seconds") > 0 && archived.metric(1, "age_seconds") > 0
+    });
+    fs::rename(&archived.archive, archived.directory.path().join("moved")).unwrap();
+    wait_until("doctor notices", || {
+        archived.doctor().contains("recent changes cannot be restored")
+    });
+
+    lead(0);
+    archived.put_archived("c");
+    assert!(archived.restore(dipperctl, &[]).contains("restored 3 keys"));
+}
+
+#[test]
+fn relative_time_prints_commands_that_restore_the_same_state() {
+    let archived = Archived::start(1, |_| {});
+    archived.put_archived("early");
+    let cluster = "a=http://127.0.0.1:1,b=http://127.0.0.1:2";
+    let own = [
+        "--name",
+        "a",
+        "--initial-advertise-peer-urls=http://127.0.0.1:1",
+        "--initial-cluster",
+        cluster,
+    ];
+    let printed = archived.restore(dipperctl, &[&own[..], &["--at", "now"]].concat());
+    archived.put_archived("late");
+    let command = printed
+        .lines()
+        .find_map(|line| line.strip_prefix("  dipperctl "))
+        .unwrap();
+    let output = Command::new("sh")
+        .arg("-c")
+        .arg(format!("\"$0\" {command}"))
+        .arg(DIPPERCTL)
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(
+        command.contains("--name=b") && text.contains("restored 1 keys"),
+        "{command}: {text}"
+    );
+    assert!(archived.restore(refusal, &["--at", "2999-01-01"]).contains("future"));
+}
+
+#[test]
+#[ignore = "make test-compat: needs the last release"]
+fn archive_of_the_last_release_restores_and_is_continued() {
+    let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = programs::last_release());
+    await_revision(&archived.archive, 1);
+    let old = archived.put("old");
+    await_revision(&archived.archive, old);
+    archived.cluster.kill(0);
+    assert!(archived.restore(dipperctl, &[]).contains("restored 1 keys"));
+
+    archived.cluster.member_mut(0).binary = programs::dipper();
+    archived.cluster.restart_ready(0);
+    archived.put_archived("new");
+    // Roll back, and upgrade again.
+    archived.cluster.kill(0);
+    archived.cluster.member_mut(0).binary = programs::last_release();
+    archived.cluster.restart_ready(0);
+    await_revision(&archived.archive, archived.put("rolled back"));
+    archived.cluster.kill(0);
+    archived.cluster.member_mut(0).binary = programs::dipper();
+    archived.cluster.restart_ready(0);
+    archived.put_archived("upgraded");
+
+    let spans = archived.spans();
+    assert!(spans.len() == 1 && spans[0]["snapshots"] == 1, "{spans:?}");
+    assert!(archived.restore(dipperctl, &[]).contains("restored 4 keys"));
+    assert!(
+        archived
+            .restore(dipperctl, &["--revision", &old.to_string()])
+            .contains("restored 1 keys")
+    );
+}
