@@ -115,7 +115,7 @@ fn check<E: Engine>(
     let (mut store, mut hold) = start_holding(engine, options, UNLIMITED);
     let (mut places, mut old_view) = (vec![store.view().place()], None);
     // The limits of the current hold, and the newest revision that any hold was allowed to give up.
-    let (mut released, mut bytes_max, mut given_up) = (0, UNLIMITED, 0);
+    let (mut released, mut bytes_max, mut given_up) = (0_i64, UNLIMITED, 0_i64);
     for ((entry, responses), action) in entries.chunks(1).zip(responses).zip(actions.iter().cycle()) {
         plain.apply(entry);
         assert_eq!(store.apply_and_respond(entry, |_| 0..).remove(0).results, responses);
