@@ -21,6 +21,7 @@ mod first_start;
 mod flags;
 mod full_disk;
 mod gateway;
+mod held_history;
 mod integrity;
 mod kill_leader;
 mod lagging;

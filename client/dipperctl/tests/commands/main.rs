@@ -11,6 +11,7 @@ mod doctor;
 mod endpoints;
 mod etcdctl_parity;
 mod follow;
+mod held_history;
 mod history;
 mod lock;
 mod members;
