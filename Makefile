@@ -67,7 +67,7 @@ test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, othe
 test-builds:
 	scripts/lint
 	$(TEST) --no-run
-	scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release first && scripts/release second && scripts/release last
+	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release first && scripts/release second && scripts/release last
 
 # Simulations write little, so they can run at idle priority without delaying the fsyncs of the other tests.
 test-faults: ## disk and network faults, latency and memory bounds, injected bugs, 1,000 seeds; needs root

@@ -13,12 +13,14 @@ pub enum Error {
     Conflict,
     /// The requested data is not in the archive.
     Missing(String),
+    /// The data is encrypted, and the private key is missing, unreadable or does not match.
+    Key(String),
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Storage(text) | Self::Missing(text) => f.write_str(text),
+            Self::Storage(text) | Self::Missing(text) | Self::Key(text) => f.write_str(text),
             Self::Corrupt(text) => write!(f, "the archive is damaged: {text}"),
             Self::Conflict => f.write_str("another member has written to the archive"),
         }

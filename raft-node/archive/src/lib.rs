@@ -13,6 +13,7 @@
 //! `kv::backup` defines the changes, and the server decides when to write them.
 
 mod change_object;
+mod encryption;
 mod error;
 mod names;
 mod reader;
@@ -25,6 +26,7 @@ mod tests;
 mod writer;
 
 pub use self::{
+    encryption::{Encryptor, Identities, KeyKind, KeyPair, Recipients, is_encrypted},
     error::Error,
     reader::{Changes, Until},
     snapshots::{Snapshot, Upload},

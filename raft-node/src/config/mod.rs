@@ -13,6 +13,7 @@ mod flags;
 mod gates;
 mod logging;
 mod nearest;
+mod recipients;
 mod replaced;
 mod signing;
 mod table;
@@ -133,6 +134,8 @@ pub struct Config {
     pub backups: Option<Schedule>,
     /// The continuous archive and its retention. A retention of `None` is unlimited.
     pub archive: Option<(Archive, Option<Duration>)>,
+    /// The public keys that the archive and scheduled backups are encrypted to. `None` disables encryption.
+    pub backup_recipients: Option<::archive::Recipients>,
     /// TLS for the client and metrics listeners.
     pub client_tls: Option<TlsSettings>,
     /// TLS between members.
@@ -283,6 +286,7 @@ impl Config {
                 || values.read("feature-gates", gates::read)?.is_on("InitialCorruptCheck"),
             backups: backups(values)?,
             archive: archive(values)?,
+            backup_recipients: recipients::recipients(values)?,
             client_tls: tls::settings(values, Side::Clients)?,
             peer_tls: tls::settings(values, Side::Peers)?,
             auth_token: values.read("auth-token", signing::signing)?,

@@ -23,6 +23,7 @@ const LISTS: &[&str] = &[
     "log-outputs",
     "cors",
     "host-whitelist",
+    "backup-recipients",
 ];
 
 /// The effect of setting a flag.
@@ -83,7 +84,7 @@ impl Flag {
 
     /// Returns whether repeated occurrences add up. Of every other flag, lists included, etcd keeps only the last.
     pub fn accumulates(&self) -> bool {
-        self.name == "feature-gates"
+        ["feature-gates", "backup-recipients"].contains(&self.name)
     }
 
     /// Returns the flag's names, older ones first.
@@ -161,6 +162,8 @@ pub const FLAGS: &[Flag] = flags! {
     Read "backup-to" ""
         "Directory or bucket (s3://, gs://, az://) to archive every change to, for point-in-time restore";
     Read "backup-retention" "0s" "How far back the archive can restore (0: keep everything)";
+    Read "backup-recipients" "" "Comma-separated age public keys to encrypt the archive and scheduled backups to";
+    Read "backup-recipients-file" "" "File with the keys of --backup-recipients, one per line";
     Read "corrupt-check-time" older "experimental-corrupt-check-time" "0s"
         "Interval between integrity checks of all keys (0: as often as 2% of one core allows)";
     Read "feature-gates" "" "etcd's feature gates; 'InitialCorruptCheck=true' verifies all keys before serving clients";

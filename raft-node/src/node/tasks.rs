@@ -96,7 +96,11 @@ pub fn start(runtime: &Runtime, node: &Arc<Node>, config: &Config, found: Startu
     runtime.spawn(integrity::compare(Arc::clone(node)));
     runtime.spawn(integrity::check_rows(Arc::clone(node), config.corrupt_check_time));
     if let Some(schedule) = config.backups.clone() {
-        runtime.spawn(backups::write(Arc::clone(node), schedule));
+        runtime.spawn(backups::write(
+            Arc::clone(node),
+            schedule,
+            config.backup_recipients.clone(),
+        ));
     }
     if let Some((archive, retention)) = config.archive.clone() {
         runtime.spawn(archive::write(Arc::clone(node), archive, retention));

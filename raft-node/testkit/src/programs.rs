@@ -46,6 +46,11 @@ pub fn etcd_37() -> PathBuf {
     made_by("etcd-3.7", &[])
 }
 
+/// Returns the path of the reference implementation of age. `age-keygen` is in the same directory.
+pub fn age() -> PathBuf {
+    made_by("age", &[])
+}
+
 /// Returns the path of the first release's `dipper`.
 pub fn first_release() -> PathBuf {
     made_by("release", &["first"])

@@ -11,6 +11,7 @@ pub mod completion;
 pub mod defrag;
 pub mod doctor;
 pub mod downgrade;
+pub mod encryption;
 pub mod endpoint;
 pub mod follow;
 pub mod history;

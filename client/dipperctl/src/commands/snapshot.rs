@@ -21,7 +21,10 @@ use host::{
 use kv::{RocksEngine, Store};
 use tokio::time::timeout;
 
-use super::offline;
+use super::{
+    encryption::{Decrypt, Keygen, Plaintext},
+    offline,
+};
 use crate::{
     args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
@@ -45,6 +48,10 @@ pub enum Snapshot {
     Restore(Box<Restore>),
     /// List the time ranges that can be restored from an archive (`dipper --backup-to`)
     List(List),
+    /// Create a key pair for encrypted backups, and print the public key
+    Keygen(Keygen),
+    /// Decrypt a backup to a snapshot in etcd's format
+    Decrypt(Decrypt),
 }
 
 #[derive(Debug, Args)]
@@ -70,6 +77,9 @@ pub struct Save {
 pub struct FileArgument {
     /// The snapshot file
     args: Vec<PathBuf>,
+    /// File with the private key of an encrypted backup; may be repeated
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -89,6 +99,9 @@ pub struct Restore {
     /// With --from: the cluster ID, if the archive holds several clusters
     #[arg(long, requires = "from")]
     cluster: Option<String>,
+    /// File with the private key of an encrypted backup; may be repeated
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
     /// Path to the output data directory [default: NAME.dipper]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -133,7 +146,7 @@ impl Snapshot {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Save(save) => save.run(global).await,
-            Self::Status(_) | Self::Restore(_) | Self::List(_) => unreachable!("`run_offline` runs these"),
+            _ => unreachable!("`run_offline` runs these"),
         }
     }
 
@@ -143,6 +156,8 @@ impl Snapshot {
             Self::Status(status) => status.run(global),
             Self::Restore(restore) => restore.run(),
             Self::List(List { from }) => list(&from, global),
+            Self::Keygen(keygen) => keygen.run(),
+            Self::Decrypt(decrypt) => decrypt.run(),
             Self::Save(save) => {
                 let data_dir = save.data_dir.expect("without --data-dir it needs a cluster");
                 let wal_dir = save.wal_dir.filter(|path| !path.as_os_str().is_empty());
@@ -264,7 +279,8 @@ impl FileArgument {
     fn run(self, global: &Global) -> Result<(), Failure> {
         let path = one_file(&self.args, "snapshot status")?;
         let output = global.output()?;
-        let file = SnapshotFile::find(&path)?;
+        let plaintext = Plaintext::open(&path, &self.identity, &std::env::temp_dir())?;
+        let file = &plaintext.snapshot;
         let bar = bar(file.bytes(), "reading");
         let status = file
             .open()
@@ -366,7 +382,8 @@ impl Restore {
 
     fn restore_file(&self, member: &NewMember<'_>) -> Result<Imported, Failure> {
         let path = one_file(&self.args, "snapshot restore")?;
-        let file = SnapshotFile::find(&path)?;
+        let plaintext = Plaintext::open(&path, &self.identity, member.data_dir)?;
+        let file = &plaintext.snapshot;
         if !self.skip_hash_check {
             let bar = bar(file.bytes(), "checking");
             let checked = file.verify(|bytes| bar.inc(bytes as u64));
@@ -374,7 +391,7 @@ impl Restore {
             checked?;
         }
         let bar = bar(file.bytes(), "restoring");
-        let restored = restore(member, &file, (self.import(), None), |bytes| bar.inc(bytes as u64));
+        let restored = restore(member, file, (self.import(), None), |bytes| bar.inc(bytes as u64));
         bar.finish_and_clear();
         Ok(restored?)
     }

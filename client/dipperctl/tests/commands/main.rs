@@ -8,6 +8,7 @@ mod bucket;
 mod completion;
 mod contract;
 mod doctor;
+mod encryption;
 mod endpoints;
 mod etcdctl_parity;
 mod follow;

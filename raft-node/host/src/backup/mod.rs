@@ -5,6 +5,7 @@
 
 mod checksum;
 mod chunks;
+mod encrypted;
 mod file;
 mod new_file;
 mod offline;
@@ -34,7 +35,7 @@ use tokio::{
 };
 
 pub use self::offline::{OfflineSnapshot, OfflineStep, save_offline};
-pub use self::{checksum::CHECKSUM_BYTES, file::SnapshotFile, new_file::NewFile};
+pub use self::{checksum::CHECKSUM_BYTES, encrypted::Cipher, file::SnapshotFile, new_file::NewFile};
 use self::{checksum::ChecksumWriter, chunks::ChunkWriter};
 use crate::{limits, priority};
 
