@@ -12,6 +12,7 @@ pub mod completion;
 pub mod defrag;
 pub mod doctor;
 pub mod downgrade;
+pub mod encryption;
 pub mod endpoint;
 pub mod follow;
 pub mod history;

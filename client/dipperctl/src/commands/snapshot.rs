@@ -1,40 +1,57 @@
 //! The `snapshot` commands: etcdctl's `save`, and etcdutl's `status` and `restore`, which also restores from an archive.
 
-use std::{
-    io::{self, Write},
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::io::Write;
+use std::io::{self};
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use ::archive::Until;
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use aws_lc_rs::digest::Context;
+use aws_lc_rs::digest::SHA256;
+use aws_lc_rs::digest::SHA256_OUTPUT_LEN;
 use bytes::Bytes;
-use clap::{Args, Subcommand};
+use clap::Args;
+use clap::Subcommand;
 use dipper_client::Client;
 use futures_util::future::select_ok;
-use host::{
-    Cause, InitialMember, NewMember, StartError, Url,
-    backup::{Import, Imported, NewFile, SnapshotFile, Status},
-    data_dir, initial_cluster, restore,
-    url::parse_peers,
-};
-use kv::{RocksEngine, Store};
+use host::Cause;
+use host::InitialMember;
+use host::NewMember;
+use host::StartError;
+use host::Url;
+use host::backup::Import;
+use host::backup::Imported;
+use host::backup::NewFile;
+use host::backup::SnapshotFile;
+use host::backup::Status;
+use host::data_dir;
+use host::initial_cluster;
+use host::restore;
+use host::url::parse_peers;
+use kv::RocksEngine;
+use kv::Store;
 use tokio::time::timeout;
 
-use super::{
-    archive::{List, Verify},
-    offline,
-    other_hosts::print_commands_for_other_hosts,
-};
-use crate::{
-    args::{global::Global, positional::one_file},
-    failure::{Exit, Failure},
-    output::{Format, json, print_line, progress::bar, timestamp},
-    support::{
-        archive::{Location, Reader},
-        member_clients::cause,
-    },
-};
+use crate::args::global::Global;
+use crate::args::positional::one_file;
+use crate::failure::Exit;
+use crate::failure::Failure;
+use crate::output::Format;
+use crate::output::json;
+use crate::output::print_line;
+use crate::output::progress::bar;
+use crate::output::timestamp;
+use crate::support::archive::Location;
+use crate::support::archive::Reader;
+use crate::support::member_clients::cause;
+use super::archive::List;
+use super::archive::Verify;
+use super::encryption::Decrypt;
+use super::encryption::Keygen;
+use super::encryption::Plaintext;
+use super::offline;
+use super::other_hosts::print_commands_for_other_hosts;
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,6 +68,10 @@ pub enum Snapshot {
     List(List),
     /// Restore a whole archive in scratch space, compare checksums and list gaps
     Verify(Verify),
+    /// Create a key pair for encrypted backups, and print the public key
+    Keygen(Keygen),
+    /// Decrypt a backup to a snapshot in etcd's format
+    Decrypt(Decrypt),
 }
 
 #[derive(Debug, Args)]
@@ -69,6 +90,9 @@ pub struct Save {
 pub struct FileArgument {
     /// The snapshot file
     args: Vec<PathBuf>,
+    /// File with the private key of an encrypted backup; may be repeated
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -138,6 +162,8 @@ impl Snapshot {
             Self::Restore(restore) => restore.run(),
             Self::List(list) => list.run(global),
             Self::Verify(verify) => verify.run(global),
+            Self::Keygen(keygen) => keygen.run(),
+            Self::Decrypt(decrypt) => decrypt.run(),
             Self::Save(save) => {
                 let data_dir = save.data_dir.expect("without --data-dir it needs a cluster");
                 let wal_dir = save.wal_dir.filter(|path| !path.as_os_str().is_empty());
@@ -226,7 +252,8 @@ impl FileArgument {
     fn run(self, global: &Global) -> Result<(), Failure> {
         let path = one_file(&self.args, "snapshot status")?;
         let output = global.output()?;
-        let file = SnapshotFile::find(&path)?;
+        let plaintext = Plaintext::open(&path, &self.identity, &std::env::temp_dir())?;
+        let file = &plaintext.snapshot;
         let bar = bar(file.bytes(), "reading");
         let status = file
             .open()
@@ -328,7 +355,8 @@ impl Restore {
 
     fn restore_file(&self, member: &NewMember<'_>) -> Result<Imported, Failure> {
         let path = one_file(&self.args, "snapshot restore")?;
-        let file = SnapshotFile::find(&path)?;
+        let plaintext = Plaintext::open(&path, &self.location.identity, member.data_dir)?;
+        let file = &plaintext.snapshot;
         if !self.skip_hash_check {
             let bar = bar(file.bytes(), "checking");
             let checked = file.verify(|bytes| bar.inc(bytes as u64));
@@ -336,7 +364,7 @@ impl Restore {
             checked?;
         }
         let bar = bar(file.bytes(), "restoring");
-        let restored = restore(member, &file, (self.import(), None), |bytes| bar.inc(bytes as u64));
+        let restored = restore(member, file, (self.import(), None), |bytes| bar.inc(bytes as u64));
         bar.finish_and_clear();
         Ok(restored?)
     }
