@@ -1,20 +1,36 @@
 //! Access to an archive's storage: a directory, or an S3, Google Cloud Storage or Azure bucket.
+//!
+//! ```text
+//!   Archive ── Isolated ─┬─ Directory                 `location` chooses one of the two
+//!                        └─ bucket client ── http     configured by `settings` and `aws_profile`
+//! ```
+//! An operation retries for a few seconds at most. Longer backoff is up to the caller.
 
-use std::{env, fs::DirBuilder, os::unix::fs::DirBuilderExt as _, sync::Arc};
+mod aws_profile;
+mod bucket;
+mod describe;
+mod directory;
+mod download;
+mod http;
+mod isolated;
+mod location;
+mod new_file;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::{env, ffi::OsString, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use object_store::{
-    ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload, local::LocalFileSystem, parse_url_opts, path::Path,
-    prefix::PrefixStore,
-};
-use url::Url;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload, path::Path};
 
+pub use self::isolated::is_storage_thread;
+use self::{directory::Directory, isolated::Isolated, location::Location};
 use crate::Error;
 
-/// Prefixes of the environment variables passed to the storage client, which would also accept unrelated, unprefixed
-/// ones.
-const ENV_PREFIXES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+/// Name of the only object that [`Archive::probe`] writes.
+const PROBE: &str = "dipper-probe";
 
 /// A handle to an archive, which may be empty.
 #[derive(Clone, Debug)]
@@ -24,27 +40,32 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Opens the archive in a directory or at a URL such as `s3://bucket/prefix`. Sends no request yet.
+    /// Opens the archive in a directory or at a URL such as `s3://bucket/prefix`.
+    ///
+    /// Validates the location and the storage's environment variables, but does not access the storage yet.
     pub fn open(location: &str) -> Result<Self, Error> {
-        let store: Arc<dyn ObjectStore> = match location.split_once("://") {
-            None => Arc::new(local(location)?),
-            Some(("file", path)) => Arc::new(local(path)?),
-            Some(_) => {
-                let unusable = |why: &dyn std::fmt::Display| Error::Storage(format!("cannot use {location}: {why}"));
-                let url = Url::parse(location).map_err(|error| unusable(&error))?;
-                let variables =
-                    env::vars().filter(|(name, _)| ENV_PREFIXES.iter().any(|known| name.starts_with(known)));
-                let (bucket, prefix) = parse_url_opts(&url, variables).map_err(|error| unusable(&error))?;
-                Arc::new(PrefixStore::new(bucket, prefix))
-            }
-        };
-        Ok(Self {
-            store,
-            name: location.to_owned(),
-        })
+        Self::open_with(location, env::vars_os())
     }
 
-    /// Wraps a store that is already open, such as a simulated one.
+    /// Like [`Archive::open`], but takes `variables` instead of the process's environment.
+    pub fn open_with(
+        location: &str,
+        variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
+    ) -> Result<Self, Error> {
+        let store: Arc<dyn ObjectStore> = match Location::parse(location).map_err(Error::Storage)? {
+            Location::Directory(root) => Arc::new(Directory::new(root)),
+            Location::Bucket(bucket) => {
+                let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
+                let variables = variables.collect();
+                let opened = isolated::run_blocking(|| bucket::open(&bucket, &variables));
+                opened.flatten().map_err(Error::Storage)?
+            }
+        };
+        Ok(Self::with_store(Arc::new(Isolated::new(store)), location))
+    }
+
+    /// Wraps a store that is already open, such as a simulated one. Its operations run on the caller's task, and the
+    /// archive adds no timers.
     pub fn with_store(store: Arc<dyn ObjectStore>, name: &str) -> Self {
         Self {
             store,
@@ -52,22 +73,29 @@ impl Archive {
         }
     }
 
-    /// Checks that the storage refuses to create an object twice. Returns [`Error::Unsupported`] if it does not.
-    pub async fn probe(&self) -> Result<(), Error> {
-        let path = Path::from("probe");
-        self.create(&path, Bytes::new()).await?;
-        if self.create(&path, Bytes::new()).await? {
-            return Err(Error::Unsupported(format!("{} ignores conditional writes", self.name)));
-        }
-        Ok(())
-    }
-
     /// Returns the location as it was given.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Creates an object. Returns false if it already exists.
+    /// Checks that the storage can be written, read and listed, and that it refuses to create an object twice.
+    ///
+    /// Returns [`Error::Unsupported`] if it rejects or ignores conditional writes. Leaves one small object behind, and
+    /// needs no permission to delete.
+    pub async fn probe(&self) -> Result<(), Error> {
+        let path = Path::from(PROBE);
+        let text = Bytes::from_static(b"Dipper uses this object to check that the storage prevents overwrites.\n");
+        if self.create(&path, text.clone()).await? && self.create(&path, text).await? {
+            return Err(self.unsupported("ignores conditional writes (If-None-Match)"));
+        }
+        self.head(&path).await?;
+        self.directories().await?;
+        Ok(())
+    }
+
+    /// Creates an object atomically. Returns false if it already exists.
+    ///
+    /// If a response is lost and the request is retried, the existing object can be the one that this call wrote.
     pub(crate) async fn create(&self, path: &Path, bytes: Bytes) -> Result<bool, Error> {
         let written = self
             .store
@@ -76,43 +104,19 @@ impl Archive {
         match written {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) if describe::rejects_conditional_writes(&error) => {
+                let cause = describe::with_causes(&error);
+                Err(self.unsupported(&format!("rejects conditional writes ({cause})")))
+            }
             Err(error) => Err(self.failed("write", path, &error)),
         }
-    }
-
-    /// Reads an object into memory. Returns [`Error::Missing`] if it does not exist.
-    pub(crate) async fn read(&self, path: &Path) -> Result<Bytes, Error> {
-        let mut bytes = Vec::new();
-        let append = |chunk: Bytes| {
-            bytes.extend_from_slice(&chunk);
-            Ok(())
-        };
-        self.read_chunks(path, append).await?;
-        Ok(bytes.into())
-    }
-
-    /// Passes an object to `each` in order. Returns [`Error::Missing`] if it does not exist.
-    pub(crate) async fn read_chunks(
-        &self,
-        path: &Path,
-        mut each: impl FnMut(Bytes) -> Result<(), Error> + Send,
-    ) -> Result<(), Error> {
-        let failed = |error| match error {
-            object_store::Error::NotFound { .. } => Error::Missing(format!("{path} is missing from {}", self.name)),
-            error => self.failed("read", path, &error),
-        };
-        let mut chunks = self.store.get(path).await.map_err(failed)?.into_stream();
-        while let Some(chunk) = chunks.try_next().await.map_err(failed)? {
-            each(chunk)?;
-        }
-        Ok(())
     }
 
     /// Returns an object's size and modification time, or `None` if it does not exist.
     pub(crate) async fn head(&self, path: &Path) -> Result<Option<ObjectMeta>, Error> {
         match self.store.head(path).await {
             Ok(object) => Ok(Some(object)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) if describe::is_missing_object(&error) => Ok(None),
             Err(error) => Err(self.failed("read", path, &error)),
         }
     }
@@ -143,26 +147,42 @@ impl Archive {
         Ok(names.map(str::to_owned).collect())
     }
 
+    /// Deletes objects in bulk and in no particular order. After an error, any subset of them may be left.
     pub(crate) async fn remove(&self, paths: Vec<Path>) -> Result<(), Error> {
-        for path in paths {
-            match self.store.delete(&path).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.failed("remove", &path, &error)),
+        let what = match &paths[..] {
+            [] => return Ok(()),
+            [only] => only.to_string(),
+            [first, more @ ..] => format!("{first} and {} more objects", more.len()),
+        };
+        let mut results = self.store.delete_stream(stream::iter(paths).map(Ok).boxed());
+        while let Some(result) = results.next().await {
+            match result {
+                Err(error) if !describe::is_missing_object(&error) => {
+                    return Err(self.failed_to(&format!("remove {what}"), &error));
+                }
+                _ => {}
             }
         }
         Ok(())
     }
 
+    /// Converts an error of the storage, keeping its chain of causes.
     pub(crate) fn failed(&self, action: &str, path: &Path, error: &object_store::Error) -> Error {
-        Error::Storage(format!("cannot {action} {path} in {}: {error}", self.name))
+        let what = if path.is_root() { "objects" } else { path.as_ref() };
+        self.failed_to(&format!("{action} {what}"), error)
     }
-}
 
-fn local(path: &str) -> Result<LocalFileSystem, Error> {
-    let unusable = |error: &dyn std::fmt::Display| Error::Storage(format!("cannot use the directory {path}: {error}"));
-    // The archive is as sensitive as the data directory.
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|error| unusable(&error))?;
-    let store = LocalFileSystem::new_with_prefix(path).map_err(|error| unusable(&error))?;
-    Ok(store.with_fsync(true))
+    fn failed_to(&self, action: &str, error: &object_store::Error) -> Error {
+        let cause = describe::with_causes(error);
+        let advice = describe::advice(&cause);
+        Error::Storage(format!("cannot {action} in {}: {cause}{advice}", self.name))
+    }
+
+    fn unsupported(&self, behaviour: &str) -> Error {
+        Error::Unsupported(format!(
+            "the storage of {} {behaviour}, so two members could overwrite each other's backups. Use a storage that \
+             supports them, or a directory",
+            self.name
+        ))
+    }
 }
