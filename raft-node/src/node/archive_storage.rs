@@ -1,0 +1,46 @@
+//! Probes the storage of `--backup-to` at startup and for `--check`.
+
+use std::time::Duration;
+
+use archive::{Archive, Error};
+use host::{Cause, StartError};
+use slog::{Logger, warn};
+
+/// Maximum time by which an unresponsive storage delays a start.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time that `--check` waits for the storage.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Refuses a storage that can never work. Any other failure is only logged, because the cluster must not depend on its
+/// backup storage to start.
+pub fn probe_at_startup(archive: &Archive, logger: &Logger) -> Result<(), StartError> {
+    match probe(archive, STARTUP_TIMEOUT) {
+        Ok(()) => {}
+        Err(error @ Error::Unsupported(_)) => return Err(unusable(&error)),
+        Err(error) => warn!(logger, "the backup storage is unavailable; starting anyway"; "error" => %error),
+    }
+    Ok(())
+}
+
+/// Returns the summary for `--check`, which fails unless the storage works now.
+pub fn check(archive: &Archive) -> Result<String, StartError> {
+    probe(archive, CHECK_TIMEOUT).map_err(|error| unusable(&error))?;
+    Ok(format!("{} is writable and prevents overwrites", archive.name()))
+}
+
+fn probe(archive: &Archive, timeout: Duration) -> Result<(), Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.map_err(|error| Error::Storage(format!("cannot start a runtime: {error}")))?;
+    let result = runtime.block_on(async { tokio::time::timeout(timeout, archive.probe()).await });
+    result.unwrap_or_else(|_| {
+        Err(Error::Storage(format!(
+            "{} did not respond within {} s. Check the endpoint and the credentials, or the mount",
+            archive.name(),
+            timeout.as_secs()
+        )))
+    })
+}
+
+fn unusable(error: &Error) -> StartError {
+    StartError::new(Cause::Unusable, format!("cannot use --backup-to: {error}"))
+}

@@ -1,0 +1,130 @@
+//! A member with a mistyped, unsuitable or failing `--backup-to` storage.
+
+use std::{
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use testkit::{
+    Cluster, Kind,
+    rpc::Rpc,
+    s3::{ConditionalPuts, Fault, S3},
+};
+
+const WITHIN: Duration = Duration::from_secs(30);
+
+fn prepare(location: &str, s3: &S3, more: &[(&str, &str)]) -> Cluster {
+    let flag = format!("--backup-to={location}");
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[&flag]);
+    let variables = &mut cluster.member_mut(0).variables;
+    variables.extend(s3.variables());
+    variables.extend(more.iter().map(|&(name, value)| (name.into(), value.into())));
+    cluster
+}
+
+/// Runs `dipper --check` and returns its exit code and output.
+fn check(cluster: &Cluster) -> (Option<i32>, String) {
+    let member = cluster.member(0);
+    let mut command = Command::new(&member.binary);
+    command.args(&member.arguments).arg("--check");
+    command.envs(member.variables.clone()).current_dir(cluster.directory());
+    let output = command.output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code(), text)
+}
+
+/// Asserts that `--check` and a start both fail with `part` in their output, and print no secret.
+fn assert_refused(mut cluster: Cluster, part: &str) {
+    let assert = |(code, text): (Option<i32>, String)| {
+        assert_eq!(code, Some(1), "{text}");
+        assert!(text.contains(part) && !text.contains("hunter2"), "{text}");
+    };
+    assert(check(&cluster));
+    let member = cluster.member_mut(0);
+    member.spawn();
+    assert((member.await_exit(WITHIN).code(), member.log_text()));
+    assert!(!member.data_dir.exists());
+}
+
+#[test]
+fn invalid_settings_refuse_the_start() {
+    let s3 = S3::start();
+    let endpoint = s3.endpoint();
+    for (name, value) in [
+        ("AWS_ENDPOINT", endpoint.trim_start_matches("http://")),
+        ("AWS_ACCESS_KEY_ID", "hunter2\n"),
+        ("AWS_ALLOW_HTTP", "false"),
+    ] {
+        assert_refused(prepare(S3::LOCATION, &s3, &[(name, value)]), name);
+    }
+    assert_refused(prepare("s3:/bucket/prefix", &s3, &[]), "mistyped URL");
+    assert_refused(
+        prepare("s3://key:hunter2@bucket", &s3, &[]),
+        "must not contain credentials",
+    );
+    assert!(s3.requests().is_empty());
+}
+
+#[test]
+fn storage_that_overwrites_refuses_the_start() {
+    let s3 = S3::start();
+    s3.set_conditional_puts(ConditionalPuts::Ignored);
+    assert_refused(prepare(S3::LOCATION, &s3, &[]), "ignores conditional writes");
+}
+
+#[test]
+fn unavailable_storage_fails_the_check_but_not_the_start() {
+    let s3 = S3::start();
+    let mut cluster = prepare(S3::LOCATION, &s3, &[]);
+    let (code, text) = check(&cluster);
+    assert!(code == Some(0) && text.contains("ok: backup storage: "), "{text}");
+    s3.inject(|_| Some(Fault::Refuse(503)));
+    let (code, text) = check(&cluster);
+    assert!(code == Some(1) && text.contains("503"), "{text}");
+
+    s3.inject(|_| Some(Fault::Delay(2 * WITHIN)));
+    cluster.restart_ready(0);
+    Rpc::connect(cluster.client_url(0)).put(b"a", b"b").unwrap();
+    await_log(&mut cluster, "did not respond within 3 s");
+}
+
+#[test]
+fn panic_in_the_storage_client_does_not_stop_the_member() {
+    // The mock also plays the credentials service. The client panics when it puts this key into a header.
+    let s3 = S3::start();
+    let credentials = r#"{"AccessKeyId": "a\nb", "SecretAccessKey": "s", "Token": "t",
+        "Expiration": "2999-01-01T00:00:00Z"}"#;
+    s3.inject(|_| Some(Fault::Respond(200, credentials.to_owned())));
+    let mut cluster = prepare(S3::LOCATION, &s3, &[("AWS_METADATA_ENDPOINT", &s3.endpoint())]);
+    let token = cluster.directory().join("token");
+    std::fs::write(&token, "token").unwrap();
+    let variables = &mut cluster.member_mut(0).variables;
+    variables.retain(|(name, _)| !name.contains("ACCESS_KEY"));
+    variables.extend([
+        (
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI".into(),
+            format!("{}/credentials", s3.endpoint()),
+        ),
+        (
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE".into(),
+            token.display().to_string(),
+        ),
+    ]);
+    cluster.restart_ready(0);
+    await_log(&mut cluster, "the storage client failed on unexpected credentials");
+    Rpc::connect(cluster.client_url(0)).put(b"a", b"b").unwrap();
+}
+
+fn await_log(cluster: &mut Cluster, part: &str) {
+    let deadline = Instant::now() + WITHIN;
+    let member = cluster.member_mut(0);
+    while !member.log_text().contains(part) {
+        assert!(
+            member.exited().is_none() && Instant::now() < deadline,
+            "{}",
+            member.log_tail()
+        );
+        thread::sleep(Duration::from_millis(20));
+    }
+}
