@@ -26,12 +26,14 @@ use crate::{
 pub fn main() -> ExitCode {
     signals::exit_on_signal();
     allocator::keep_freed_memory();
-    // Abort on panic, so that no thread keeps serving after another broke an invariant. Cargo.toml explains why the
-    // profile does not set this.
+    // Abort on panic, so that no thread keeps serving after another broke an invariant. The backup storage's threads
+    // share no state with the member, and turn a panic into an error.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
-        std::process::abort();
+        if !archive::is_storage_thread() {
+            std::process::abort();
+        }
     }));
     let variables =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -107,6 +109,9 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         for oddity in directory_warnings(directory) {
             warn!(logger, "a directory has unsafe permissions or unrelated files"; "directory" => %directory.display(), "why" => oddity);
         }
+    }
+    if let Some((archive, _)) = &config.archive {
+        node::archive_storage::probe_at_startup(archive, logger)?;
     }
     let mut config = config.clone();
     // As in etcd, these run only at the first start, because addresses may change later.

@@ -29,7 +29,7 @@ pub use self::{
     reader::{Changes, Until},
     snapshots::{Snapshot, Upload},
     spans::Span,
-    storage::Archive,
+    storage::{Archive, is_storage_thread},
     tail::Tail,
     writer::ChangeWriter,
 };

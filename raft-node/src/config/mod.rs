@@ -416,7 +416,9 @@ fn archive(values: &Values) -> Result<Option<(Archive, Option<Duration>)>, Start
     if place.is_empty() {
         return Ok(None);
     }
-    let archive = Archive::open(place).map_err(|error| checks::bad_value(given, &error.to_string()))?;
+    // A mistaken URL can contain credentials.
+    let shown = if place.contains(['@', '?']) { "..." } else { place };
+    let archive = Archive::open(place).map_err(|why| StartError::bad_value(shown, &given.origin, &why.to_string()))?;
     Ok(Some((archive, (!retention.is_zero()).then_some(retention))))
 }
 

@@ -32,6 +32,9 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     if is_first_start {
         findings.push(("initial cluster", initial_cluster(config)));
     }
+    if let Some((archive, _)) = &config.archive {
+        findings.push(("backup storage", super::archive_storage::check(archive)));
+    }
     findings.push(("certificates", certificates(config, logger)));
     findings.push(("ports", ports(config)));
     findings

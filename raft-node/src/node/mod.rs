@@ -7,6 +7,7 @@
 //! The log is replayed into the state *before* the replica is created, or raft-rs would load all unapplied entries at
 //! its first election. Listeners are bound first, so that a port in use fails the start before anything is changed.
 
+pub mod archive_storage;
 pub mod check;
 mod force_new_cluster;
 pub mod joining;

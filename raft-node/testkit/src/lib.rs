@@ -12,6 +12,7 @@ pub mod ports;
 pub mod programs;
 pub mod raw;
 pub mod rpc;
+pub mod s3;
 pub mod small_disk;
 
 pub use cluster::{Cluster, Kind, http_get};

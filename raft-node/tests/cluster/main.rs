@@ -11,6 +11,7 @@ mod added_again;
 mod all_killed;
 mod amnesia;
 mod backup;
+mod backup_storage;
 mod bad_input;
 mod compaction;
 mod config_file;
