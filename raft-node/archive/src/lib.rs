@@ -42,30 +42,17 @@ mod tests;
 mod time_search;
 mod timeline;
 
-pub use self::archiver::Archiver;
-pub use self::archiver::HEARTBEAT_INTERVAL;
-pub use self::archiver::Settings;
-pub use self::encryption::Encryptor;
-pub use self::encryption::Identities;
-pub use self::encryption::KeyKind;
-pub use self::encryption::KeyPair;
-pub use self::encryption::Recipients;
-pub use self::encryption::is_encrypted;
-pub use self::error::Error;
-pub use self::health::Health;
-pub use self::health::Restorable;
-pub use self::replay::Changes;
-pub use self::replay::Entries;
-pub use self::snapshots::Snapshot;
-pub use self::source::Clock;
-pub use self::source::Compacted;
-pub use self::source::Event;
-pub use self::source::Export;
-pub use self::source::Incarnation;
-pub use self::source::Source;
-pub use self::spans::Span;
-pub use self::storage::Archive;
-pub use self::tail::Tail;
-pub use self::target::Target;
-pub use self::target::Until;
-pub use self::timeline::Timeline;
+pub use self::{
+    archiver::{Archiver, HEARTBEAT_INTERVAL, Settings},
+    encryption::{Encryptor, Identities, KeyKind, KeyPair, Recipients, is_encrypted},
+    error::Error,
+    health::{Health, Restorable},
+    replay::{Changes, Entries},
+    snapshots::Snapshot,
+    source::{Clock, Compacted, Event, Export, Incarnation, Source},
+    spans::Span,
+    storage::{Archive, is_storage_thread},
+    tail::Tail,
+    target::{Target, Until},
+    timeline::Timeline,
+};
