@@ -1,12 +1,10 @@
-//! Checks that two clusters have the same keys, users and roles.
+//! Checks that two clusters have the same keys.
 //!
 //! Each page of keys is compared at the destination's revision at that moment, so a compaction cannot abort a long
 //! comparison. This is sufficient because the link also verifies every change.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
-use dipper_client::{Client, Code, Error, ServerError, mvccpb::KeyValue};
+use dipper_client::{Client, ServerError, mvccpb::KeyValue};
 use prost::Message;
 
 use super::{diverged, target::Target};
@@ -106,58 +104,4 @@ pub async fn check_distinct(source: &Client, destination: &Client) -> Result<(),
         ));
     }
     Ok(())
-}
-
-/// Checks that users and roles already match. Watches do not report them, so they are not replicated.
-pub async fn users(source: &Client, destination: &Client) -> Result<(), Failure> {
-    let (ours, theirs) = tokio::try_join!(retry(source, users_of), retry(destination, users_of))?;
-    let (ours_status, theirs_status) = tokio::try_join!(retry(source, auth_status), retry(destination, auth_status))?;
-    let what = match (
-        ours.symmetric_difference(&theirs).next(),
-        ours_status.zip(theirs_status),
-    ) {
-        (Some((name, _)), _) => name,
-        // Passwords cannot be read, but every password change increments the auth revision.
-        (None, Some((one, other))) if one != other && !ours.is_empty() => "a password, or whether authentication is on",
-        _ => return Ok(()),
-    };
-    let text = format!(
-        "users or roles have changed since the snapshot ({what}). Make the same changes at the destination, or \
-         restore it from a new snapshot"
-    );
-    Err(Failure::new(Exit::Error, text))
-}
-
-/// Returns each user with its roles, and each role with its permissions.
-async fn users_of(client: &Client) -> Result<BTreeSet<(String, String)>, Error> {
-    let mut all = BTreeSet::new();
-    for user in client.user_list().await?.users {
-        all.insert((
-            format!("user {user:?}"),
-            format!("{:?}", client.user_get(&user).await?.roles),
-        ));
-    }
-    // Skip `root`: it has all permissions, and etcd versions report them differently.
-    for role in client.role_list().await?.roles.iter().filter(|role| *role != "root") {
-        let permissions: BTreeSet<_> = client
-            .role_get(role)
-            .await?
-            .perm
-            .iter()
-            .map(Message::encode_to_vec)
-            .collect();
-        all.insert((format!("role {role:?}"), format!("{permissions:?}")));
-    }
-    Ok(all)
-}
-
-/// Returns whether authentication is enabled and the auth revision, or `None` for etcd 3.4, which lacks the RPC.
-pub async fn auth_status(client: &Client) -> Result<Option<(bool, u64)>, Error> {
-    match client.auth_status().await {
-        Err(Error::Server {
-            code: Code::Unimplemented,
-            ..
-        }) => Ok(None),
-        result => result.map(|status| Some((status.enabled, status.auth_revision))),
-    }
 }

@@ -7,11 +7,17 @@ use std::collections::BTreeMap;
 
 use dipper_client::{
     Client, Compare, Error, KeepAlive, ServerError,
-    etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, request_op::Request},
+    etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest},
     follow::{ArchivedEvent, ChangedLease},
 };
 
-use super::{diverged, revision::revision_of};
+use super::{
+    diverged,
+    refusal::{self, is_too_large},
+    revision::revision_of,
+    target::{REQUEST_BYTES, encoded_len},
+    transaction::Transaction,
+};
 use crate::{failure::Failure, support::retry::retry};
 
 pub struct Etcd {
@@ -55,9 +61,10 @@ impl Etcd {
     /// Replays the events of one revision and checks that they produce the same revision number.
     pub async fn replay(&mut self, events: &[ArchivedEvent]) -> Result<(), Failure> {
         let actual = match events {
-            [all] if all.is_delete && all.lease != 0 => self.delete_attached(all.lease).await?,
-            _ => retry(&self.client, async |client| transact(client, events).await).await?,
+            [all] if all.is_delete && all.lease != 0 => self.delete_attached(all.lease).await,
+            _ => transact(&self.client, events).await,
         };
+        let actual = actual.map_err(|error| refusal::explain(error, &self.client, events))?;
         let expected = events[0].revision;
         if actual != expected {
             return Err(diverged(&format!(
@@ -81,24 +88,62 @@ impl Etcd {
     }
 }
 
-/// Applies `events` in one idempotent transaction and returns the resulting revision.
+/// Applies `events` in one request and returns the resulting revision. Tries smaller forms of the request until etcd
+/// accepts one.
 async fn transact(client: &Client, events: &[ArchivedEvent]) -> Result<i64, Error> {
-    let mut txn = client.txn();
-    if let Some(put) = events.iter().find(|event| !event.is_delete) {
-        txn = txn.when(Compare::mod_revision(put.key.clone()).less(put.revision));
+    let mut transaction = Transaction::new(events);
+    if encoded_len(events) <= REQUEST_BYTES {
+        match send_guarded(client, &transaction, events).await {
+            Err(error) if is_too_large(&error) => {}
+            result => return result,
+        }
     }
-    for event in events.iter().cloned() {
-        txn = txn.then(if event.is_delete {
-            Request::RequestDeleteRange(client.delete(event.key).range_end(event.range_end).into_request())
-        } else {
-            Request::RequestPut(client.put(event.key, event.value).lease(event.lease).into_request())
-        });
+    transaction.omit_unchanged(client).await?;
+    match send_guarded(client, &transaction, events).await {
+        Err(error) if is_too_large(&error) => send_unguarded(client, &transaction, events[0].revision).await,
+        result => result,
     }
-    Ok(txn.await?.header.unwrap_or_default().revision)
+}
+
+/// Sends the transaction with a compare that makes it idempotent. One with only deletes needs none.
+async fn send_guarded(client: &Client, transaction: &Transaction<'_>, events: &[ArchivedEvent]) -> Result<i64, Error> {
+    let mut request = transaction.request();
+    let puts = events.iter().filter(|event| !event.is_delete);
+    if let Some(put) = puts.min_by_key(|put| put.key.len()) {
+        let guard = Compare::mod_revision(put.key.clone()).less(put.revision);
+        request.compare = client.txn().when(guard).into_request().compare;
+    }
+    let response = retry(client, async |client| client.txn_with(request.clone()).await).await?;
+    Ok(response.header.unwrap_or_default().revision)
+}
+
+/// Sends a request that has no space left for a compare. Each attempt first checks whether an earlier one took effect.
+/// If a delayed attempt is applied as well, the next revision does not match.
+async fn send_unguarded(client: &Client, transaction: &Transaction<'_>, revision: i64) -> Result<i64, Error> {
+    retry(client, async |client| {
+        let current = revision_of(client).await?;
+        if current >= revision {
+            return Ok(current);
+        }
+        let header = match transaction.single_put() {
+            Some(put) if !put.ignore_value => {
+                let request = client.put(put.key.clone(), put.value.clone()).lease(put.lease);
+                let request = if put.ignore_lease {
+                    request.ignore_lease()
+                } else {
+                    request
+                };
+                request.await?.header
+            }
+            _ => client.txn_with(transaction.request()).await?.header,
+        };
+        Ok(header.unwrap_or_default().revision)
+    })
+    .await
 }
 
 /// Treats the error `ignored` as success, because it means that an earlier attempt took effect.
-fn ignore_error<T>(ignored: &ServerError, result: Result<T, Error>) -> Result<(), Error> {
+pub fn ignore_error<T>(ignored: &ServerError, result: Result<T, Error>) -> Result<(), Error> {
     match result {
         Err(error) if error.row() != Some(ignored) => Err(error),
         _ => Ok(()),

@@ -7,40 +7,37 @@ use std::{
 
 use bytes::Bytes;
 use dipper_client::{
-    Batch, Client, Code, Error, Watcher,
-    etcdserverpb::{AlarmType, LeaseTimeToLiveRequest},
-    follow::{ArchivedEvent, ChangedLease},
+    Batch, Client, Error, Watcher,
+    follow::ArchivedEvent,
     mvccpb::{Event, event::EventType},
 };
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::FutureExt;
 use prost::Message;
 use tokio::time::timeout;
 
 use super::{
+    compaction::Compactor,
     compare::{self, KeyComparison},
-    diverged,
-    revision::{linearizable_header, revision_of},
+    diverged, leases,
+    revision::revision_of,
     target::{REQUEST_BYTES, Target},
 };
-use crate::{
-    failure::{Exit, Failure},
-    support::retry::retry,
-};
+use crate::{failure::Failure, support::retry::retry};
 
-/// Placeholder TTL in seconds for a lease that ended before its TTL could be read. Later events delete its keys.
-const EXPIRED_LEASE_TTL: i64 = 60;
-/// Maximum number of concurrent TTL requests to the source.
-const LEASE_LOOKUP_CONCURRENCY: usize = 32;
 /// Maximum time that [`Link::step`] waits for a change.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between lease list comparisons. Watches do not report lease changes.
-const LEASE_SYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which leases and compactions are copied. Watches report neither.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// Replayed bytes after which compactions are copied sooner, because catching up fills the destination quickly.
+const COMPACTION_CHECK_BYTES: u64 = 1 << 20;
 
 /// A replication link from a live source cluster to the destination.
 pub struct Link {
     pub source: Client,
     pub target: Target,
     changes: Watcher,
+    /// Complete revisions from `changes` that have not been replayed yet.
+    received: VecDeque<Event>,
     /// Watch on the destination, used to verify the replayed changes.
     applied: Watcher,
     /// Events from `applied` that have not been compared with the source's yet.
@@ -48,24 +45,16 @@ pub struct Link {
     /// IDs of the leases that exist at the destination.
     leases: BTreeSet<i64>,
     source_revision: i64,
-    last_lease_sync: Instant,
+    compactor: Compactor,
+    last_maintenance: Instant,
+    replayed_bytes: u64,
+    /// The value of `replayed_bytes` when the compactor last ran.
+    checked_bytes: u64,
 }
 
 impl Link {
     /// Opens a link that resumes from the destination's current revision.
     pub async fn open(source: Client, destination: Client) -> Result<Self, Failure> {
-        if source
-            .alarms()
-            .await?
-            .alarms
-            .iter()
-            .any(|alarm| alarm.alarm() == AlarmType::Corrupt)
-        {
-            let text = "the source has the alarm CORRUPT. If a move raised it, `dipperctl alarm disarm` re-enables \
-                        writes on the source. Do that only while the destination still rejects writes or is stopped, \
-                        or the clusters will diverge";
-            return Err(Failure::new(Exit::Error, text));
-        }
         let target = Target::find(destination).await?;
         compare::check_distinct(&source, &target.client).await?;
         let (revision, source_revision) = (target.revision(), revision_of(&source).await?);
@@ -81,9 +70,13 @@ impl Link {
         Ok(Self {
             changes: watch(&source, revision + 1).await?,
             applied: watch(&target.client, revision + 1).await?,
-            leases: leases_of(&target.client).await?,
+            leases: leases::list(&target.client).await?,
             unverified: VecDeque::new(),
-            last_lease_sync: Instant::now(),
+            received: VecDeque::new(),
+            compactor: Compactor::new(),
+            last_maintenance: Instant::now(),
+            replayed_bytes: 0,
+            checked_bytes: 0,
             source,
             target,
             source_revision,
@@ -101,18 +94,10 @@ impl Link {
 
     /// Waits briefly for changes, replays them at the destination, and verifies the resulting events.
     pub async fn step(&mut self) -> Result<(), Failure> {
-        let (mut events, mut bytes) = (Vec::new(), 0);
-        let mut next = timeout(IDLE_TIMEOUT, self.changes.next()).await.ok();
-        while let Some(Some(batch)) = next {
-            let batch = self.unless_compacted(batch)?;
-            self.source_revision = self.source_revision.max(batch.header.revision);
-            bytes += batch.events.iter().map(Message::encoded_len).sum::<usize>();
-            events.extend(batch.events);
-            // Add any further events that have already arrived to the same batch.
-            next = (bytes < REQUEST_BYTES)
-                .then(|| self.changes.next().now_or_never())
-                .flatten();
+        if self.received.is_empty() {
+            self.receive().await?;
         }
+        let events = self.take_revisions();
         let changes: Vec<_> = events.iter().map(change).collect();
         let attached = changes.iter().map(|change| change.lease);
         let new = attached.filter(|lease| *lease != 0 && !self.leases.contains(lease));
@@ -121,46 +106,83 @@ impl Link {
         self.compare(&events).await
     }
 
-    /// Synchronizes leases periodically. This also detects an unreachable source, whose watch would just go quiet.
-    pub async fn sync_leases_if_due(&mut self) -> Result<(), Failure> {
-        if self.last_lease_sync.elapsed() >= LEASE_SYNC_INTERVAL {
+    async fn receive(&mut self) -> Result<(), Failure> {
+        let mut bytes = 0;
+        let mut next = timeout(IDLE_TIMEOUT, self.changes.next()).await.ok();
+        while let Some(Some(batch)) = next {
+            let batch = self.unless_compacted(batch)?;
+            self.source_revision = self.source_revision.max(batch.header.revision);
+            bytes += batch.events.iter().map(Message::encoded_len).sum::<usize>();
+            self.received.extend(batch.events);
+            // Add any further events that have already arrived to the same batch.
+            next = (bytes < REQUEST_BYTES)
+                .then(|| self.changes.next().now_or_never())
+                .flatten();
+        }
+        Ok(())
+    }
+
+    /// Takes complete revisions of about one request's size. etcd sends up to 1,000 revisions of any size in one batch,
+    /// which could fill the destination before the next compaction.
+    fn take_revisions(&mut self) -> Vec<Event> {
+        let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        while let Some(next) = self.received.front() {
+            if bytes >= REQUEST_BYTES && events.last().and_then(revision) != revision(next) {
+                break;
+            }
+            bytes += next.encoded_len();
+            events.extend(self.received.pop_front());
+        }
+        self.replayed_bytes += bytes as u64;
+        events
+    }
+
+    /// Copies leases and compactions if that is due. This also detects an unreachable source, whose watch would just go
+    /// quiet.
+    pub async fn maintain(&mut self) -> Result<(), Failure> {
+        let is_due = self.last_maintenance.elapsed() >= MAINTENANCE_INTERVAL;
+        if is_due {
             self.sync_leases().await?;
-            self.last_lease_sync = Instant::now();
+            self.last_maintenance = Instant::now();
+        }
+        if is_due || self.replayed_bytes - self.checked_bytes >= COMPACTION_CHECK_BYTES {
+            self.checked_bytes = self.replayed_bytes;
+            self.compactor
+                .run(&self.source, &self.target, self.replayed_bytes)
+                .await?;
         }
         Ok(())
     }
 
     /// Makes the destination's leases match the source's. Granting or ending a lease without keys produces no event.
     pub async fn sync_leases(&mut self) -> Result<(), Failure> {
-        let source = leases_of(&self.source).await?;
-        self.leases = leases_of(&self.target.client).await?;
-        let ended: Vec<_> = self
-            .leases
-            .difference(&source)
-            .map(|id| ChangedLease { id: *id, ttl: 0 })
-            .collect();
-        self.target.set_leases(&ended).await?;
-        self.leases.retain(|id| source.contains(id));
-        self.copy_leases(&source - &self.leases).await
+        self.leases = leases::sync(&self.source, &mut self.target).await?;
+        Ok(())
     }
 
     /// Copies the TTL of every lease again, because an ID may have been reused for a new lease.
     pub async fn refresh_leases(&mut self) -> Result<(), Failure> {
-        self.copy_leases(leases_of(&self.source).await?).await
+        self.copy_leases(leases::list(&self.source).await?).await
     }
 
     async fn copy_leases(&mut self, ids: BTreeSet<i64>) -> Result<(), Failure> {
-        let lookups = stream::iter(&ids).map(|id| lease(&self.source, *id));
-        let leases: Vec<_> = lookups.buffered(LEASE_LOOKUP_CONCURRENCY).try_collect().await?;
+        leases::copy(&self.source, &mut self.target, &ids).await?;
         self.leases.extend(ids);
-        self.target.set_leases(&leases).await
+        Ok(())
     }
 
     async fn compare(&mut self, events: &[Event]) -> Result<(), Failure> {
         for event in events {
             while self.unverified.is_empty() {
-                let Some(batch) = self.applied.next().await else { break };
-                self.unverified.extend(batch?.events);
+                match timeout(IDLE_TIMEOUT, self.applied.next()).await {
+                    Ok(Some(batch)) => self.unverified.extend(batch?.events),
+                    Ok(None) => break,
+                    // The watch reconnects silently, whereas this request reports an unreachable destination.
+                    Err(_) => {
+                        revision_of(&self.target.client).await?;
+                    }
+                }
             }
             let actual = self.unverified.pop_front().unwrap_or_default();
             if actual != *event {
@@ -201,32 +223,4 @@ async fn watch(client: &Client, from: i64) -> Result<Watcher, Error> {
         client.watch("").from_key().start_revision(from).await
     })
     .await
-}
-
-/// Lists the cluster's leases. A member lists only the leases that it has applied, so a linearizable request to the
-/// same member comes first.
-async fn leases_of(client: &Client) -> Result<BTreeSet<i64>, Error> {
-    retry(client, async |client| {
-        let (caught_up, listed) = (linearizable_header(client).await?, client.lease_list().await?);
-        if listed.header.unwrap_or_default().member_id != caught_up.member_id {
-            return Err(Error::Server {
-                code: Code::Unavailable,
-                text: "two requests reached different members; connect to members directly, not via a proxy".to_owned(),
-                row: None,
-            });
-        }
-        Ok(listed.leases.iter().map(|lease| lease.id).collect())
-    })
-    .await
-}
-
-async fn lease(source: &Client, id: i64) -> Result<ChangedLease, Error> {
-    let request = LeaseTimeToLiveRequest { id, keys: false };
-    let ttl = retry(source, async |client| client.lease_time_to_live(request).await)
-        .await?
-        .granted_ttl;
-    Ok(ChangedLease {
-        id,
-        ttl: if ttl > 0 { ttl } else { EXPIRED_LEASE_TTL },
-    })
 }

@@ -8,14 +8,21 @@
 //! The destination starts from a snapshot of the source. Revision numbers stay identical, so clients can resume where
 //! they left off. This tool is stateless: after an interruption it resumes from the destination's revision.
 
+mod alarms;
 mod archived;
+mod compaction;
 mod compare;
 mod deletes;
 mod etcd;
+mod leases;
 mod link;
+mod recovery;
+mod refusal;
 mod revision;
 mod switchover;
 mod target;
+mod transaction;
+mod users;
 
 use std::time::{Duration, Instant};
 
@@ -57,6 +64,9 @@ pub struct Move {
     /// Maximum write pause; if the switchover takes longer, abort it and re-enable writes on the source
     #[arg(long, default_value = "4s", value_parser = duration)]
     max_pause: Duration,
+    /// Finish a move that ended with the source closed: repeat the last checks and enable writes on the destination
+    #[arg(long, conflicts_with = "max_pause")]
+    resume: bool,
     #[command(flatten)]
     to: DestinationArgs,
 }
@@ -81,6 +91,9 @@ impl Follow {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let destination = self.to.client(global)?;
         if self.end {
+            // Check that the destination is following before changing its alarms.
+            destination.follow(&FollowRequest::default()).await?;
+            alarms::clear_inherited(&destination).await?;
             let end = FollowRequest {
                 entries: Vec::new(),
                 ends: true,
@@ -92,10 +105,12 @@ impl Follow {
         if let Some(location) = &self.from {
             return archived::follow(location, self.cluster.as_deref(), destination, &mut progress).await;
         }
-        let mut link = Link::open(global.client()?, destination).await?;
+        let source = global.client()?;
+        recovery::check_source_is_open(&source, &destination).await?;
+        let mut link = Link::open(source, destination).await?;
         loop {
             link.step().await?;
-            link.sync_leases_if_due().await?;
+            link.maintain().await?;
             progress.report(link.lag());
         }
     }
@@ -103,8 +118,11 @@ impl Follow {
 
 impl Move {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let link = Link::open(global.client()?, self.to.client(global)?).await?;
-        switchover::run(link, self.max_pause).await
+        let (source, destination) = (global.client()?, self.to.client(global)?);
+        if self.resume {
+            return recovery::resume(source, destination).await;
+        }
+        Box::pin(switchover::run(source, destination, self.max_pause)).await
     }
 }
 
@@ -138,4 +156,14 @@ fn diverged(why: &str) -> Failure {
         Exit::Error,
         format!("{why}. Restore the destination from a new snapshot of the source"),
     )
+}
+
+/// Appends a sentence to a failure's message.
+fn with_advice(Failure { exit, message }: Failure, advice: &str) -> Failure {
+    Failure::new(exit, format!("{message}. {advice}"))
+}
+
+/// Returns a client's endpoints as they are written on the command line.
+fn endpoints(client: &Client) -> String {
+    client.endpoints().collect::<Vec<_>>().join(",")
 }

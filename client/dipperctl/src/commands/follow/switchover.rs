@@ -8,23 +8,27 @@
 //!     check users
 //!   open the destination for writes  closed    writable     the source stays closed: the outcome is unknown
 //! ```
-//! Closing the source means raising the CORRUPT alarm. It is the only mechanism that makes every etcd version reject
-//! all changes and that survives a restart. Under NOSPACE, deletes still succeed and leases still expire.
+//! Every step with a closed source has a timeout. See `recovery` for a source that an earlier run left closed.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
-use dipper_client::{
-    Client, Error,
-    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+use dipper_client::{Client, etcdserverpb::alarm_request::AlarmAction};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{Instant, sleep_until, timeout},
 };
-use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     Progress,
-    compare::{self, KeyComparison, auth_status},
+    alarms::{self, CLOSED},
+    compare::KeyComparison,
     diverged,
     link::Link,
+    recovery::{self, disarm_command},
     revision::{linearizable_header, revision_of},
+    target::Mode,
+    users::{self, Baseline},
+    with_advice,
 };
 use crate::{
     failure::{Exit, Failure, explain},
@@ -36,58 +40,84 @@ use crate::{
 const CATCH_UP_THRESHOLD: Duration = Duration::from_millis(500);
 /// How long to keep trying to reopen an unresponsive source.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to keep trying to open an unresponsive destination. It covers an election.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an aborted move waits to learn whether another command has opened the destination. Writes are paused
+/// meanwhile.
+const MODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub async fn run(mut link: Link, pause_max: Duration) -> Result<(), Failure> {
-    let users = retry(&link.source, auth_status).await?;
-    let keys = prepare(&mut link).await?;
-    print_line(&format!("{keys} keys are the same in both clusters"))?;
+pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Result<(), Failure> {
+    recovery::check_source_is_open(&source, &destination).await?;
     let mut interrupts = Interrupts::new()?;
+    let prepared = tokio::select! {
+        prepared = Box::pin(prepare(source, destination, pause_max)) => prepared,
+        () = interrupts.next() => Err(interrupted()),
+    };
+    let (mut link, users) =
+        prepared.map_err(|failure| with_advice(failure, "The source was not closed; keep the clients on it"))?;
+    // Another `move` may have closed the source meanwhile, and an abort would undo that.
+    recovery::check_source_is_open(&link.source, &link.target.client).await?;
+    // Survive the loss of the terminal, such as a dropped SSH connection.
+    let _hangups = signal(SignalKind::hangup())?;
+    eprintln!("closing the source; if this command is killed, run it again to see which cluster is open");
     let closed = Instant::now();
-    // Never cancel this request: it could then arrive after the request that clears the alarm.
-    if let Err(error) = alarm(&link.source, AlarmAction::Activate).await {
-        return Err(reopen(&link.source, error.into()).await);
-    }
-    let finished = tokio::select! {
-        biased;
-        () = sleep_until(closed + pause_max) => {
-            Err(Failure::new(Exit::Error, format!("the switchover took longer than --max-pause ({pause_max:?})")))
-        }
-        finished = finish(&mut link, users) => finished,
-        () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
+    close(&link).await?;
+    let finished = until(closed + pause_max, &mut interrupts, finish(&mut link, &users)).await;
+    let too_long = || {
+        let text = format!("the switchover took longer than --max-pause ({pause_max:?})");
+        Err(Failure::new(Exit::Error, text))
     };
-    if let Err(failure) = finished {
-        return Err(reopen(&link.source, failure).await);
+    if let Err(failure) = finished.unwrap_or_else(too_long) {
+        return Err(reopen(&link, failure).await);
     }
-    let opened = tokio::select! {
-        opened = link.target.open_for_writes() => opened,
-        () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
-    };
-    opened.map_err(|failure| {
-        with_advice(
-            failure,
-            "The source is closed to writes and the destination has all of its data. Run \
-             `dipperctl follow --end DESTINATION` to enable writes on the destination",
-        )
-    })?;
-    print_line(&format!(
-        "moved at revision {}; writes paused for {} ms\nStop the source and point its clients at the destination.",
-        link.target.revision(),
-        closed.elapsed().as_millis()
-    ))
+    let opened = until(
+        Instant::now() + OPEN_TIMEOUT,
+        &mut interrupts,
+        link.target.open_for_writes(),
+    )
+    .await;
+    opened
+        .unwrap_or_else(|| Err(recovery::no_response("the destination", OPEN_TIMEOUT)))
+        .map_err(|failure| recovery::unknown_outcome(failure, &link.source, &link.target.client))?;
+    let pause = format!("writes paused for {} ms", closed.elapsed().as_millis());
+    recovery::print_moved(link.target.revision(), &pause)
 }
 
-/// Does all the work that is possible while the source accepts writes. Returns the number of keys compared.
-async fn prepare(link: &mut Link) -> Result<usize, Failure> {
+/// Runs `work` until it completes or is interrupted. Returns `None` at the deadline.
+pub async fn until(
+    deadline: Instant,
+    interrupts: &mut Interrupts,
+    work: impl Future<Output = Result<(), Failure>>,
+) -> Option<Result<(), Failure>> {
+    let work = pin!(work);
+    tokio::select! {
+        biased;
+        () = sleep_until(deadline) => None,
+        result = work => Some(result),
+        () = interrupts.next() => Some(Err(interrupted())),
+    }
+}
+
+fn interrupted() -> Failure {
+    Failure::new(Exit::Interrupted, "interrupted")
+}
+
+/// Does all the work that is possible while the source accepts writes.
+async fn prepare(source: Client, destination: Client, pause_max: Duration) -> Result<(Link, Baseline), Failure> {
+    let mut link = Link::open(source, destination).await?;
     let (mut progress, mut keys) = (Progress::new(), KeyComparison::default());
-    compare::users(&link.source, &link.target.client).await?;
+    users::compare_definitions(&link.source, &link.target.client).await?;
     while !keys.is_done() {
-        catch_up(link, &keys, &mut progress).await?;
+        catch_up(&mut link, &keys, &mut progress).await?;
         keys.compare_page(&link.source, &link.target).await?;
     }
+    let users = users::compare(&link.source, &link.target.client, pause_max).await?;
     link.refresh_leases().await?;
     link.sync_leases().await?;
-    while catch_up(link, &keys, &mut progress).await? > CATCH_UP_THRESHOLD {}
-    Ok(keys.compared)
+    alarms::check_destination(&link.target.client).await?;
+    while catch_up(&mut link, &keys, &mut progress).await? > CATCH_UP_THRESHOLD {}
+    print_line(&format!("{} keys are the same in both clusters", keys.compared))?;
+    Ok((link, users))
 }
 
 /// Replays changes up to the source's current revision, and returns how long that took.
@@ -99,56 +129,77 @@ async fn catch_up(link: &mut Link, keys: &KeyComparison, progress: &mut Progress
             return Ok(began.elapsed());
         }
         link.step().await?;
-        link.sync_leases_if_due().await?;
+        link.maintain().await?;
     }
 }
 
+/// Closes the source, or reopens it if that may have failed.
+async fn close(link: &Link) -> Result<(), Failure> {
+    let source = &link.source;
+    // Never cancel this request: it could then arrive after the request that clears the alarm.
+    let Err(error) = alarms::set(source, CLOSED, AlarmAction::Activate).await else {
+        return Ok(());
+    };
+    let mut failure = Failure::from(error.clone());
+    failure.message.insert_str(0, "cannot close the source: ");
+    if error.is_unknown_outcome() {
+        let advice = format!(
+            "If that request arrives late and the source starts to reject writes, run {}",
+            disarm_command(source)
+        );
+        failure = with_advice(failure, &advice);
+    }
+    Err(reopen(link, failure).await)
+}
+
 /// Replays the last changes of the closed source and checks that the destination matches it.
-async fn finish(link: &mut Link, users: Option<(bool, u64)>) -> Result<(), Failure> {
+async fn finish(link: &mut Link, users: &Baseline) -> Result<(), Failure> {
     let last = retry(&link.source, linearizable_header).await?.revision;
     while link.target.revision() < last {
         link.step().await?;
     }
     link.sync_leases().await?;
-    if retry(&link.source, auth_status).await? != users {
-        return Err(Failure::new(Exit::Error, "users or roles have changed during the move"));
+    users.check_unchanged(&link.source).await?;
+    alarms::check_destination(&link.target.client).await?;
+    let reached = revision_of(&link.target.client).await?;
+    check_still_closed(&link.source, last).await?;
+    if reached != last {
+        return Err(diverged(&format!(
+            "the source's final revision is {last}, but the destination is at {reached}"
+        )));
     }
-    match revision_of(&link.target.client).await? {
-        same if same == last => Ok(()),
-        other => Err(diverged(&format!(
-            "the source's final revision is {last}, but the destination is at {other}"
-        ))),
+    Ok(())
+}
+
+/// Fails if an operator or a second `move` has reopened the source since it was closed at revision `last`.
+pub async fn check_still_closed(source: &Client, last: i64) -> Result<(), Failure> {
+    if retry(source, linearizable_header).await?.revision == last && retry(source, alarms::is_closed).await? {
+        return Ok(());
     }
+    let text = "another command reopened the source during the switchover. Run only one `move` at a time";
+    Err(Failure::new(Exit::Error, text))
 }
 
 /// Tries to re-enable writes on the source after `failure`, and adds the result to its message.
-async fn reopen(source: &Client, failure: Failure) -> Failure {
-    let why = tokio::select! {
-        reopened = retry(source, async |source| alarm(source, AlarmAction::Deactivate).await) => match reopened {
-            Ok(()) => return with_advice(failure, "The move was aborted; the source accepts writes"),
-            Err(error) => explain(&error),
-        },
-        () = sleep(REOPEN_TIMEOUT) => "it is unreachable".to_owned(),
+async fn reopen(link: &Link, failure: Failure) -> Failure {
+    let source = &link.source;
+    if let Ok(Ok(Mode::Open)) = timeout(MODE_TIMEOUT, Mode::of(&link.target.client)).await {
+        let advice = "Another command has opened the destination, so the source stays closed. Stop the source and \
+                      point its clients at the destination";
+        return with_advice(failure, advice);
+    }
+    let reopening = retry(source, async |source| {
+        alarms::set(source, CLOSED, AlarmAction::Deactivate).await
+    });
+    let why = match timeout(REOPEN_TIMEOUT, reopening).await {
+        Ok(Ok(())) => return with_advice(failure, "The move was aborted; the source accepts writes"),
+        Ok(Err(error)) => explain(&error),
+        Err(_) => "it is unreachable".to_owned(),
     };
-    with_advice(
-        failure,
-        &format!(
-            "The move was aborted, but the source may still reject writes ({why}). Run `dipperctl alarm disarm` \
-             on it to re-enable them"
-        ),
-    )
-}
-
-/// Raises or clears the cluster-wide CORRUPT alarm.
-async fn alarm(source: &Client, action: AlarmAction) -> Result<(), Error> {
-    let request = AlarmRequest {
-        action: action.into(),
-        member_id: 0,
-        alarm: AlarmType::Corrupt.into(),
-    };
-    source.alarm_with(request).await.map(drop)
-}
-
-fn with_advice(Failure { exit, message }: Failure, advice: &str) -> Failure {
-    Failure::new(exit, format!("{message}. {advice}"))
+    let advice = format!(
+        "The move was aborted and the destination was not opened, but the source may still reject writes ({why}). \
+         When the source is reachable, run {} to re-enable them",
+        disarm_command(source)
+    );
+    with_advice(failure, &advice)
 }

@@ -1,23 +1,55 @@
 //! The destination of `follow` and `move`. Splits changes into requests that are small enough for it.
 
-use std::mem;
+use std::{mem, time::Duration};
 
 use dipper_client::{
-    Client, Code, Error,
+    Client, Code, Error, ServerError,
     follow::{ArchivedEntry, ArchivedEvent, ChangedLease, FollowRequest, Journal, Place},
 };
 use prost::Message;
 
-use super::{deletes::coalesce_deletes, etcd::Etcd, revision::revision_of};
-use crate::{failure::Failure, support::retry::retry};
+use super::{alarms, deletes::coalesce_deletes, etcd::Etcd, refusal, revision::revision_of};
+use crate::{
+    failure::{Exit, Failure},
+    support::retry::retry,
+};
 
 /// Target request size. It fits in the allowance for gRPC overhead, so a member accepts it with any
 /// `--max-request-bytes`.
 pub const REQUEST_BYTES: usize = 400 << 10;
 /// Maximum number of events in a revision that is sent without merging deletes: etcd's default `--max-txn-ops`.
-const REVISION_EVENTS_MAX: usize = 128;
+pub const REVISION_EVENTS_MAX: usize = 128;
 /// Maximum number of leases per request.
 const REQUEST_LEASES: usize = 10_000;
+/// A request of more than twice [`REQUEST_BYTES`] gets this timeout, plus 1 s for every [`REQUEST_BYTES`].
+const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How a destination treats the writes of clients.
+pub enum Mode {
+    /// A Dipper cluster that rejects them, with its archive position.
+    Following(Place),
+    /// A Dipper cluster that accepts them.
+    Open,
+    /// An etcd, which always accepts them.
+    Etcd,
+}
+
+impl Mode {
+    /// Waits for the destination and returns its mode. The request goes through the Raft log, so the result includes
+    /// every request to open the destination that is already in the log.
+    pub async fn of(client: &Client) -> Result<Self, Failure> {
+        match retry(client, async |client| client.follow(&FollowRequest::default()).await).await {
+            Ok(response) => Ok(Self::Following(response.place.unwrap_or_default())),
+            Err(Error::Server { text, .. }) if text == kv::NOT_FOLLOWING.text() => Ok(Self::Open),
+            Err(Error::Server {
+                code: Code::Unimplemented,
+                ..
+            }) => Ok(Self::Etcd),
+            Err(error) if error.row() == Some(&ServerError::Corrupt) => Err(alarms::corrupt_destination()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
 
 pub struct Target {
     pub client: Client,
@@ -34,14 +66,12 @@ enum Kind {
 impl Target {
     /// Waits for the destination, then detects whether it is Dipper or etcd and reads its revision.
     pub async fn find(client: Client) -> Result<Self, Failure> {
-        let kind = match retry(&client, async |client| client.follow(&FollowRequest::default()).await).await {
-            Ok(response) => Kind::Dipper(response.place.unwrap_or_default()),
-            Err(Error::Server {
-                code: Code::Unimplemented,
-                ..
-            }) => Kind::Etcd(Etcd::new(client.clone()).await?),
-            Err(error) => return Err(error.into()),
+        let kind = match Mode::of(&client).await? {
+            Mode::Following(place) => Kind::Dipper(place),
+            Mode::Etcd => Kind::Etcd(Etcd::new(client.clone()).await?),
+            Mode::Open => return Err(Failure::new(Exit::Error, kv::NOT_FOLLOWING.text())),
         };
+        retry(&client, alarms::clear_inherited).await?;
         let revision = revision_of(&client).await?;
         Ok(Self { client, revision, kind })
     }
@@ -49,6 +79,10 @@ impl Target {
     /// Returns the last revision that the destination has applied.
     pub fn revision(&self) -> i64 {
         self.revision
+    }
+
+    pub fn is_etcd(&self) -> bool {
+        matches!(self.kind, Kind::Etcd(_))
     }
 
     /// Returns the archive position to resume from, if the destination was restored from an archive.
@@ -63,7 +97,8 @@ impl Target {
     pub async fn set_leases(&mut self, leases: &[ChangedLease]) -> Result<(), Failure> {
         if let Kind::Etcd(etcd) = &mut self.kind {
             for lease in leases {
-                etcd.set_lease(*lease).await?;
+                let result = etcd.set_lease(*lease).await;
+                result.map_err(|error| refusal::explain(error, &self.client, &[]))?;
             }
             return Ok(());
         }
@@ -78,7 +113,7 @@ impl Target {
         let events = &events[events.partition_point(|event| event.revision <= self.revision)..];
         let (mut pending, mut pending_bytes) = (Vec::new(), 0);
         for revision in events.chunk_by(is_same_revision) {
-            let bytes: usize = revision.iter().map(Message::encoded_len).sum();
+            let bytes = encoded_len(revision);
             let is_large = revision.len() > REVISION_EVENTS_MAX || bytes > REQUEST_BYTES;
             if is_large || pending_bytes + bytes > REQUEST_BYTES {
                 self.replay_batch(mem::take(&mut pending)).await?;
@@ -131,7 +166,7 @@ impl Target {
 
     /// Enables client writes on the destination. Does nothing for etcd, which always accepts them.
     pub async fn open_for_writes(&self) -> Result<(), Failure> {
-        if matches!(self.kind, Kind::Etcd(_)) {
+        if self.is_etcd() {
             return Ok(());
         }
         let end = FollowRequest {
@@ -164,10 +199,22 @@ impl Target {
             return Ok(());
         };
         let request = FollowRequest { entries, ends: false };
-        retry(&self.client, async |client| client.follow(&request).await).await?;
+        // On a slow link the usual timeout would cancel every attempt of a large request.
+        let client = match request.encoded_len() / REQUEST_BYTES {
+            0 | 1 => self.client.clone(),
+            seconds => self
+                .client
+                .with_deadline(LARGE_REQUEST_TIMEOUT + Duration::from_secs(seconds as u64)),
+        };
+        let sent = retry(&client, async |client| client.follow(&request).await).await;
+        sent.map_err(|error| refusal::explain(error, &client, &request.entries[0].events))?;
         self.revision = self.revision.max(last.revision);
         Ok(())
     }
+}
+
+pub fn encoded_len(events: &[ArchivedEvent]) -> usize {
+    events.iter().map(Message::encoded_len).sum()
 }
 
 fn is_same_revision(one: &ArchivedEvent, next: &ArchivedEvent) -> bool {

@@ -1,0 +1,166 @@
+//! Recovery from a `move` that ended with the source closed. The state is read from the two clusters.
+//!
+//! | destination | meaning | safe next step |
+//! |---|---|---|
+//! | open | the move finished | redirect the clients |
+//! | following, behind the source | no request to open it was sent | reopen the source |
+//! | following, caught up | a request to open it may still arrive | `move --resume` |
+//! | unreachable | it may be open | wait, or stop it for good and reopen the source |
+//! | etcd | it has no follow mode, so only the operator knows | reopen the source unless clients were redirected |
+
+use std::time::Duration;
+
+use dipper_client::{Client, etcdserverpb::AlarmType};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    alarms::{self, CLOSED},
+    endpoints, leases,
+    revision::{linearizable_header, revision_of},
+    switchover::{check_still_closed, until},
+    target::{Mode, Target},
+    users, with_advice,
+};
+use crate::{
+    failure::{Exit, Failure},
+    output::print_line,
+    support::{interrupts::Interrupts, retry::retry},
+};
+
+/// How long to wait for the clusters to report their state.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for the checks of `move --resume`.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The start of every message about a source that was already closed.
+const SOURCE_IS_CLOSED: &str = "the source is closed by the alarm CORRUPT";
+
+/// A state from which the move can go forward, with the source's final revision.
+enum Stage {
+    CaughtUp(i64),
+    Finished(i64),
+}
+
+/// Fails if the source is closed, with a message that says which cluster is open and what to do.
+pub async fn check_source_is_open(source: &Client, destination: &Client) -> Result<(), Failure> {
+    let alarms = source.alarms().await.map_err(unreachable_source)?.alarms;
+    let text = if alarms.contains(&CLOSED) {
+        match inspect(source, destination).await? {
+            Stage::CaughtUp(last) => format!(
+                "{SOURCE_IS_CLOSED}, and the destination has all revisions up to {last} but is not open yet. Do not \
+                 reopen the source. Unless it was moved to a third cluster, run {}",
+                resume_command(source, destination)
+            ),
+            Stage::Finished(last) => format!(
+                "{SOURCE_IS_CLOSED} and the destination is open: the move finished at revision {last}. Do not reopen \
+                 the source. Stop it and point its clients at the destination"
+            ),
+        }
+    } else if let Some(alarm) = alarms.iter().find(|alarm| alarm.alarm() == AlarmType::Corrupt) {
+        format!(
+            "member {:x} of the source has the alarm CORRUPT, so its data may be wrong. Replace that member first",
+            alarm.member_id
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(Exit::Error, text))
+}
+
+/// Runs `move --resume`. It never reopens the source.
+pub async fn resume(source: Client, destination: Client) -> Result<(), Failure> {
+    if !alarms::is_closed(&source).await.map_err(unreachable_source)? {
+        let text = "the source is open, so there is no move to resume. Run the command without --resume";
+        return Err(Failure::new(Exit::Error, text));
+    }
+    let last = match inspect(&source, &destination).await? {
+        Stage::Finished(last) => return print_moved(last, "the destination was already open"),
+        Stage::CaughtUp(last) => last,
+    };
+    let opening = Box::pin(check_and_open(&source, &destination, last));
+    let opened = until(Instant::now() + RESUME_TIMEOUT, &mut Interrupts::new()?, opening).await;
+    opened
+        .unwrap_or_else(|| Err(no_response("a cluster", RESUME_TIMEOUT)))
+        .map_err(|failure| unknown_outcome(failure, &source, &destination))?;
+    print_moved(last, "the destination is now open")
+}
+
+/// Repeats the steps that follow the last revision, because the earlier run may have ended before them.
+async fn check_and_open(source: &Client, destination: &Client, last: i64) -> Result<(), Failure> {
+    let mut target = Target::find(destination.clone()).await?;
+    leases::sync(source, &mut target).await?;
+    users::compare(source, destination, Duration::MAX).await?;
+    alarms::check_destination(destination).await?;
+    check_still_closed(source, last).await?;
+    target.open_for_writes().await
+}
+
+/// Determines how far the move of a closed source got. Fails with advice if it cannot go forward.
+async fn inspect(source: &Client, destination: &Client) -> Result<Stage, Failure> {
+    let read = async {
+        let last = retry(source, linearizable_header).await?.revision;
+        Ok((last, Mode::of(destination).await?, revision_of(destination).await?))
+    };
+    let (last, mode, reached) = timeout(INSPECT_TIMEOUT, read)
+        .await
+        .unwrap_or_else(|_| Err(no_response("the destination", INSPECT_TIMEOUT)))
+        .map_err(|failure| unknown_outcome(failure, source, destination))?;
+    let disarm = disarm_command(source);
+    let text = match mode {
+        Mode::Open if reached >= last => return Ok(Stage::Finished(last)),
+        Mode::Following(_) if reached == last => return Ok(Stage::CaughtUp(last)),
+        Mode::Following(_) if reached < last => format!(
+            "{SOURCE_IS_CLOSED} at revision {last}, and the destination is still following at revision {reached}: \
+             neither accepts writes. Unless the source was moved to a third cluster, run {disarm} to reopen it, then \
+             start the move again"
+        ),
+        Mode::Etcd => format!(
+            "{SOURCE_IS_CLOSED}, and the destination is an etcd, which always accepts writes. If `move` printed \
+             \"moved at revision {last}\", stop the source and point its clients at the destination. Otherwise keep \
+             clients away from the destination, run {disarm} to reopen the source, then start the move again"
+        ),
+        Mode::Open | Mode::Following(_) => format!(
+            "{SOURCE_IS_CLOSED} at revision {last}, but it was not moved to this destination, which is at revision \
+             {reached}. Check the endpoints"
+        ),
+    };
+    Err(Failure::new(Exit::Error, text))
+}
+
+/// Adds the advice for a closed source and a destination that may have been opened.
+pub fn unknown_outcome(failure: Failure, source: &Client, destination: &Client) -> Failure {
+    let advice = format!(
+        "The source is closed (alarm CORRUPT), and the destination may or may not be open, so do not reopen the \
+         source yet. When the destination is healthy, run {}. If it is lost, stop all of its members for good, then \
+         run {}",
+        resume_command(source, destination),
+        disarm_command(source)
+    );
+    with_advice(failure, &advice)
+}
+
+pub fn no_response(cluster: &str, waited: Duration) -> Failure {
+    Failure::new(Exit::Error, format!("{cluster} did not respond within {waited:?}"))
+}
+
+fn unreachable_source(error: dipper_client::Error) -> Failure {
+    let mut failure = Failure::from(error);
+    failure.message.insert_str(0, "cannot read the source's alarms: ");
+    with_advice(failure, "This command changed nothing; check --endpoints and --user")
+}
+
+/// Prints the result of a finished move.
+pub fn print_moved(revision: i64, detail: &str) -> Result<(), Failure> {
+    let text =
+        format!("moved at revision {revision}; {detail}\nStop the source and point its clients at the destination.");
+    print_line(&text).map_err(|failure| with_advice(failure, "The move finished; only the destination is open"))
+}
+
+pub fn disarm_command(source: &Client) -> String {
+    format!("`dipperctl --endpoints {} alarm disarm`", endpoints(source))
+}
+
+fn resume_command(source: &Client, destination: &Client) -> String {
+    let (source, destination) = (endpoints(source), endpoints(destination));
+    format!("`dipperctl --endpoints {source} move --resume {destination}`")
+}
