@@ -1,0 +1,242 @@
+//! `move` and `follow` at the limits of the two clusters: request sizes, quotas, history, and what etcd 3.4 reports.
+
+use std::{path::Path, time::Duration};
+
+use dipper_client::{
+    Client, ServerError,
+    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, request_op::Request},
+};
+use testkit::{Cluster, Kind, programs};
+
+use super::{
+    follow::{Following, assert_same_keys, wait_until},
+    members::{DIPPERCTL, dipperctl, refusal},
+};
+
+/// A cluster of one member.
+pub struct Single {
+    pub cluster: Cluster,
+    pub client: Client,
+    pub url: String,
+}
+
+impl Single {
+    pub fn start(kind: Kind) -> Self {
+        Self::of(Cluster::start(kind, 1, &[]))
+    }
+
+    fn of(cluster: Cluster) -> Self {
+        let url = cluster.endpoints();
+        let client = Client::builder().endpoints([&url]).lazy().unwrap();
+        let client = client.with_deadline(Duration::from_mins(1));
+        Self { cluster, client, url }
+    }
+
+    /// Starts a destination from a snapshot of this cluster.
+    pub fn destination(&self, kind: &Kind, flags: &[&str]) -> Self {
+        let mut cluster = Cluster::prepare(&std::env::temp_dir(), kind, 1, flags);
+        let file = cluster.directory().join("snapshot").display().to_string();
+        dipperctl(&["--endpoints", &self.url, "snapshot", "save", &file]);
+        match kind {
+            Kind::Etcd { binary } => {
+                cluster.restore_all(&binary.with_file_name("etcdutl"), &["snapshot", "restore", &file]);
+            }
+            _ => cluster.restore_all(Path::new(DIPPERCTL), &["snapshot", "restore", &file, "--follow"]),
+        }
+        // The health checks fail under an alarm.
+        cluster.start_all_and_probe("/version");
+        Self::of(cluster)
+    }
+
+    pub async fn raise(&self, alarm: AlarmType, member_id: u64) {
+        let request = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id,
+            alarm: alarm.into(),
+        };
+        self.client.alarm_with(request).await.unwrap();
+    }
+
+    pub async fn revision(&self) -> i64 {
+        self.client.get("any").await.unwrap().header.unwrap().revision
+    }
+
+    fn move_to(&self, destination: &Self) {
+        dipperctl(&["--endpoints", &self.url, "move", "--max-pause=1m", &destination.url]);
+    }
+
+    fn refused_move_to(&self, destination: &Self) -> String {
+        refusal(&["--endpoints", &self.url, "move", &destination.url])
+    }
+}
+
+fn etcd_37() -> Kind {
+    Kind::Etcd {
+        binary: programs::etcd_37(),
+    }
+}
+
+/// Writes revisions that are valid with the default limits, but whose events are not a valid request.
+async fn write_irregular_revisions(client: &Client) {
+    // 5 MB of events from a request of about 100 bytes.
+    let lease = client.lease_grant(600).await.unwrap().id;
+    let mut attach = client.txn();
+    for number in 0..5 {
+        let key = format!("large/{number}");
+        client.put(key.clone(), vec![number; 1 << 20]).await.unwrap();
+        let put = client.put(key, "").ignore_value().lease(lease);
+        attach = attach.then(Request::RequestPut(put.into_request()));
+    }
+    attach.await.unwrap();
+
+    let mut outer = client.txn();
+    for group in 0..30 {
+        let inner = (0..50).fold(client.txn(), |txn, key| {
+            txn.then_put(format!("nested/{group}/{key}"), "v")
+        });
+        outer = outer.then(Request::RequestTxn(inner.into_request()));
+    }
+    outer.await.unwrap();
+
+    let put = Request::RequestTxn(client.txn().then_put("brief", "v").into_request());
+    let delete = Request::RequestTxn(client.txn().then_delete("brief").into_request());
+    client.txn().then(put).then(delete).await.unwrap();
+
+    for key in ["z/1", "z/2", "z/3"] {
+        client.put(key, "old").await.unwrap();
+    }
+    let delete = Request::RequestDeleteRange(client.delete("z/").from_key().into_request());
+    client.txn().then(delete).then_put("z/2", "new").await.unwrap();
+
+    // A request has no space for this key twice.
+    client.put(vec![b'k'; 900 << 10], "v").await.unwrap();
+}
+
+async fn assert_moves_irregular_revisions(from: Kind, to: &Kind) {
+    let source = Single::start(from);
+    source.client.put("a", "1").await.unwrap();
+    let destination = source.destination(to, &[]);
+    write_irregular_revisions(&source.client).await;
+    let last = source.revision().await;
+    source.move_to(&destination);
+    source.client.disarm_alarms().await.unwrap();
+    assert_eq!(destination.revision().await, last);
+    assert_same_keys(&source.client, &destination.client, last).await;
+}
+
+#[tokio::test]
+async fn revisions_beyond_one_request_move_to_dipper() {
+    assert_moves_irregular_revisions(Kind::Dipper, &Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn revisions_beyond_one_request_move_from_and_to_etcd() {
+    assert_moves_irregular_revisions(etcd_37(), &Kind::Dipper).await;
+    assert_moves_irregular_revisions(Kind::Dipper, &etcd_37()).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn lower_limit_of_the_destination_is_named() {
+    let source = Single::start(Kind::Dipper);
+    source.client.put("a", "1").await.unwrap();
+    let destination = source.destination(&etcd_37(), &["--max-request-bytes=10000"]);
+    source.client.put("a", vec![1; 20_000]).await.unwrap();
+    let output = source.refused_move_to(&destination);
+    assert!(output.contains("rejected revision 3"), "{output}");
+    assert!(output.contains("--max-request-bytes=24"), "{output}");
+    source.client.put("a", "2").await.unwrap();
+}
+
+async fn assert_nospace_stays_behind(to: &Kind) {
+    let source = Single::start(Kind::Dipper);
+    source.client.put("a", "1").await.unwrap();
+    // A member would clear an alarm with its own ID, because it is not really full.
+    source.raise(AlarmType::Nospace, 7).await;
+    let destination = source.destination(to, &[]);
+    assert_eq!(destination.client.alarms().await.unwrap().alarms.len(), 1);
+    source.move_to(&destination);
+    destination.client.put("a", "2").await.unwrap();
+}
+
+#[tokio::test]
+async fn nospace_alarm_of_the_source_does_not_block_dipper() {
+    assert_nospace_stays_behind(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn nospace_alarm_of_the_source_does_not_block_etcd() {
+    assert_nospace_stays_behind(&etcd_37()).await;
+}
+
+#[tokio::test]
+async fn move_to_a_full_destination_is_refused() {
+    let source = Single::start(Kind::Dipper);
+    source.client.put("a", vec![1; 200_000]).await.unwrap();
+    let destination = source.destination(&Kind::Dipper, &["--quota-backend-bytes=100000"]);
+    let output = source.refused_move_to(&destination);
+    assert!(output.contains("the destination is out of space"), "{output}");
+    assert!(output.contains("The source was not closed"), "{output}");
+    source.client.put("a", "2").await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.4"]
+async fn password_changed_on_etcd_34_stops_the_move() {
+    let source = Single::start(Kind::etcd());
+    source.client.user_add("app", "leaked").await.unwrap();
+    let destination = source.destination(&Kind::Dipper, &[]);
+    source.client.user_change_password("app", "new").await.unwrap();
+    let output = source.refused_move_to(&destination);
+    assert!(output.contains("(a password"), "{output}");
+    destination.client.user_change_password("app", "new").await.unwrap();
+    source.move_to(&destination);
+}
+
+async fn assert_compactions_are_followed(to: &Kind) {
+    let source = Single::start(Kind::Dipper);
+    source.client.put("a", "1").await.unwrap();
+    let destination = source.destination(to, &[]);
+    let mut following = Following::start(&["--endpoints", &source.url, &destination.url]);
+    for _ in 0..20 {
+        source.client.put("a", "2").await.unwrap();
+    }
+    following.wait_for_catch_up(&source.client, &destination.client).await;
+    source.client.compact(15).await.unwrap();
+    let read = async |revision| destination.client.get("a").revision(revision).await;
+    wait_until(async || {
+        read(14)
+            .await
+            .is_err_and(|error| error.row() == Some(&ServerError::Compacted))
+    })
+    .await;
+    read(15).await.unwrap();
+    source.client.put("a", "3").await.unwrap();
+    following.wait_for_catch_up(&source.client, &destination.client).await;
+}
+
+#[tokio::test]
+async fn following_dipper_is_compacted_like_the_source() {
+    assert_compactions_are_followed(&Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn following_etcd_is_compacted_like_the_source() {
+    assert_compactions_are_followed(&etcd_37()).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd 3.7"]
+async fn history_beyond_its_quota_does_not_fill_etcd() {
+    let source = Single::start(Kind::Dipper);
+    source.client.put("a", "1").await.unwrap();
+    let destination = source.destination(&etcd_37(), &["--quota-backend-bytes=150000000"]);
+    for _ in 0..1000 {
+        source.client.put("a", vec![1; 200_000]).await.unwrap();
+    }
+    source.move_to(&destination);
+    destination.client.put("a", "2").await.unwrap();
+}

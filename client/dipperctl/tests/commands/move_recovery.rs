@@ -1,0 +1,301 @@
+//! A `move` that loses the source, the destination or its own process, and the recovery commands of docs/move.md.
+
+use std::{
+    io::{Read, Write},
+    net::{Shutdown, TcpListener, TcpStream},
+    path::Path,
+    process::{Child, Command, Stdio},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+};
+
+use dipper_client::etcdserverpb::AlarmType;
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::Kind;
+
+use super::{
+    follow::wait_until,
+    members::{DIPPERCTL, refusal},
+    move_limits::Single,
+};
+
+const PAGE: &str = include_str!("../../../../docs/move.md");
+
+/// The gRPC messages that close the source and that open the destination, with their length prefixes.
+const CLOSE_SOURCE: &[u8] = b"\0\0\0\0\x04\x08\x01\x18\x02";
+const OPEN_DESTINATION: &[u8] = b"\0\0\0\0\x02\x10\x01";
+
+/// Maximum number of connections that a relay accepts.
+const CONNECTIONS_MAX: usize = 10_000;
+
+/// A point in the move, recognized by its request.
+#[derive(Clone)]
+struct Trigger {
+    request: &'static [u8],
+    is_reached: Arc<AtomicBool>,
+    released: Arc<OnceLock<()>>,
+}
+
+impl Trigger {
+    fn at(request: &'static [u8]) -> Self {
+        Self {
+            request,
+            is_reached: Arc::default(),
+            released: Arc::default(),
+        }
+    }
+
+    fn is_reached(&self) -> bool {
+        self.is_reached.load(Ordering::SeqCst)
+    }
+
+    /// Starts a TCP relay to `member` that looks for the request, and returns its address.
+    fn relay(&self, member: &Single, link: Link) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (trigger, upstream) = (self.clone(), member.cluster.address(0).to_owned());
+        thread::spawn(move || {
+            for client in listener.incoming().take(CONNECTIONS_MAX).flatten() {
+                if link == Link::Breaks && trigger.is_reached() {
+                    return;
+                }
+                let server = TcpStream::connect(&upstream).unwrap();
+                let back = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                for (from, to) in [(client, server), back] {
+                    let trigger = trigger.clone();
+                    thread::spawn(move || trigger.forward(&from, &to, link));
+                }
+            }
+        });
+        address
+    }
+
+    fn forward(&self, mut from: &TcpStream, mut to: &TcpStream, link: Link) {
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(length @ 1..) = from.read(&mut buffer) {
+            let data = &buffer[..length];
+            if data.windows(self.request.len()).any(|window| window == self.request) {
+                self.is_reached.store(true, Ordering::SeqCst);
+            }
+            if link == Link::Stalls && self.is_reached() {
+                self.released.wait();
+            }
+            if (link == Link::Breaks && self.is_reached()) || to.write_all(data).is_err() {
+                break;
+            }
+        }
+        drop((from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both)));
+    }
+}
+
+/// What a relay does from the trigger's request on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Link {
+    Breaks,
+    /// Delays everything until the trigger is released.
+    Stalls,
+    Works,
+}
+
+/// A `dipperctl move` process that is killed on drop.
+struct Moving(Child);
+
+impl Moving {
+    fn start(source: &str, destination: &str) -> Self {
+        let mut command = Command::new(DIPPERCTL);
+        command.args(["--endpoints", source, "move", destination]);
+        command.args(["--max-pause=2m", "--command-timeout=1m"]);
+        Self(command.stderr(Stdio::piped()).spawn().unwrap())
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).unwrap();
+    }
+
+    /// Waits for the process to fail, and returns its stderr.
+    async fn failure(&mut self) -> String {
+        wait_until(async || self.0.try_wait().unwrap().is_some()).await;
+        let mut text = String::new();
+        self.0.stderr.take().unwrap().read_to_string(&mut text).unwrap();
+        assert!(!self.0.wait().unwrap().success(), "{text}");
+        text
+    }
+}
+
+impl Drop for Moving {
+    fn drop(&mut self) {
+        drop((self.0.kill(), self.0.wait()));
+    }
+}
+
+struct Pair {
+    source: Single,
+    destination: Single,
+}
+
+impl Pair {
+    /// Starts a source, and a destination that is one revision behind.
+    async fn start() -> Self {
+        let source = Single::start(Kind::Dipper);
+        source.client.put("a", "1").await.unwrap();
+        let destination = source.destination(&Kind::Dipper, &[]);
+        source.client.put("a", "2").await.unwrap();
+        assert_eq!(destination.revision().await, 2);
+        Self { source, destination }
+    }
+
+    /// Returns the names of the clusters that accept a write. The write creates no revision.
+    async fn open(&self) -> Vec<&'static str> {
+        let mut open = Vec::new();
+        for (name, cluster) in [("source", &self.source), ("destination", &self.destination)] {
+            open.extend(cluster.client.delete("absent").await.ok().map(|_| name));
+        }
+        open
+    }
+
+    /// Runs the commands of a section of the page as written, checks their result, and returns their output.
+    fn run(&self, heading: &str, succeeds: bool) -> String {
+        let (_, commands) = sections().find(|(name, _)| *name == heading).unwrap();
+        let tools = Path::new(DIPPERCTL).parent().unwrap().display();
+        let output = Command::new("timeout")
+            .args(["120", "bash", "-ec", &commands])
+            .env("PATH", format!("{tools}:{}", std::env::var("PATH").unwrap()))
+            .env("SOURCE", &self.source.url)
+            .env("DESTINATION", &self.destination.url)
+            .output()
+            .unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert_eq!(output.status.success(), succeeds, "{commands}: {text}");
+        text
+    }
+}
+
+/// Returns the heading and the commands of each section of the page that has any.
+fn sections() -> impl Iterator<Item = (&'static str, String)> {
+    PAGE.split("\n#").filter_map(|section| {
+        let heading = section.lines().next()?.trim_start_matches(['#', ' ']);
+        let commands: Vec<_> = section.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
+        (!commands.is_empty()).then(|| (heading, commands.join("\n")))
+    })
+}
+
+#[track_caller]
+fn assert_says(output: &str, words: &str) {
+    assert!(output.contains(words), "no {words:?} in: {output}");
+}
+
+#[test]
+fn every_section_with_commands_has_a_test() {
+    let in_backup_page = [
+        "Make a following cluster",
+        "Follow",
+        "Switch",
+        "Follow an archive",
+        "When the source is lost",
+    ];
+    let others = sections().map(|(heading, _)| heading);
+    let others: Vec<_> = others.filter(|heading| !in_backup_page.contains(heading)).collect();
+    assert_eq!(
+        others,
+        ["Verify", "If the move stops", "Finish the move", "Reopen the source"]
+    );
+}
+
+#[tokio::test]
+async fn destination_lost_in_the_last_step_ends_the_move_and_it_resumes() {
+    let pair = Pair::start().await;
+    let relay = Trigger::at(OPEN_DESTINATION).relay(&pair.destination, Link::Breaks);
+    let output = Moving::start(&pair.source.url, &relay).failure().await;
+    assert_says(&output, "The source is closed");
+    assert_says(&output, &format!("move --resume {relay}`"));
+    assert!(pair.open().await.is_empty());
+
+    assert_says(&pair.run("Finish the move", true), "moved at revision 3");
+    assert_eq!(pair.open().await, ["destination"]);
+    assert_says(&pair.run("Verify", true), "memberID:0 alarm:CORRUPT");
+    assert_says(&pair.run("Finish the move", true), "already open");
+    assert_says(&pair.run("If the move stops", false), "the move finished at revision 3");
+    assert_eq!(pair.open().await, ["destination"]);
+}
+
+#[tokio::test]
+async fn interrupt_or_kill_in_the_last_step_leaves_the_source_closed() {
+    for (signal, words) in [(Signal::INT, "move --resume"), (Signal::KILL, "run it again")] {
+        let (pair, trigger) = (Pair::start().await, Trigger::at(OPEN_DESTINATION));
+        let mut moving = Moving::start(&pair.source.url, &trigger.relay(&pair.destination, Link::Breaks));
+        wait_until(async || trigger.is_reached()).await;
+        moving.signal(signal);
+        assert_says(&moving.failure().await, words);
+        assert_says(&pair.run("If the move stops", false), "move --resume");
+        assert!(pair.open().await.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn interrupt_during_the_pause_reopens_the_source_after_a_hangup() {
+    let (pair, trigger) = (Pair::start().await, Trigger::at(CLOSE_SOURCE));
+    let source = trigger.relay(&pair.source, Link::Works);
+    let mut moving = Moving::start(&source, &trigger.relay(&pair.destination, Link::Breaks));
+    wait_until(async || pair.open().await.is_empty()).await;
+    moving.signal(Signal::HUP);
+    moving.signal(Signal::TERM);
+    assert_says(&moving.failure().await, "the source accepts writes");
+    assert_eq!(pair.open().await, ["source"]);
+}
+
+#[tokio::test]
+async fn source_stays_closed_if_another_command_opened_the_destination() {
+    let (pair, trigger) = (Pair::start().await, Trigger::at(CLOSE_SOURCE));
+    let mut moving = Moving::start(&trigger.relay(&pair.source, Link::Stalls), &pair.destination.url);
+    wait_until(async || trigger.is_reached()).await;
+    pair.run("When the source is lost", true);
+    pair.destination.client.put("b", "1").await.unwrap();
+    trigger.released.set(()).unwrap();
+    assert_says(&moving.failure().await, "the source stays closed");
+    assert_eq!(pair.open().await, ["destination"]);
+}
+
+#[tokio::test]
+async fn resume_copies_the_leases_that_the_killed_move_missed() {
+    let pair = Pair::start().await;
+    assert_says(&pair.run("Finish the move", false), "no move to resume");
+    let destination = pair.source.destination(&Kind::Dipper, &[]);
+    let pair = Pair { destination, ..pair };
+    let lease = pair.source.client.lease_grant(600).await.unwrap().id;
+    pair.source.raise(AlarmType::Corrupt, 0).await;
+    pair.run("Finish the move", true);
+    pair.destination.client.put("b", "1").lease(lease).await.unwrap();
+}
+
+#[tokio::test]
+async fn destination_that_lacks_revisions_is_not_resumed() {
+    let pair = Pair::start().await;
+    pair.source.raise(AlarmType::Corrupt, 0).await;
+    for heading in ["If the move stops", "Finish the move"] {
+        let output = pair.run(heading, false);
+        assert_says(&output, "neither accepts writes");
+        assert_says(
+            &output,
+            &format!("`dipperctl --endpoints {} alarm disarm`", pair.source.url),
+        );
+    }
+    assert!(pair.open().await.is_empty());
+    pair.run("Reopen the source", true);
+    assert_eq!(pair.open().await, ["source"]);
+    assert_says(&pair.run("Switch", true), "moved at revision 3");
+    assert_eq!(pair.open().await, ["destination"]);
+}
+
+#[tokio::test]
+#[ignore = "make test-faults: waits 30 s for the source"]
+async fn source_lost_while_it_is_closed_leaves_the_destination_following() {
+    let pair = Pair::start().await;
+    let source = Trigger::at(CLOSE_SOURCE).relay(&pair.source, Link::Breaks);
+    let output = refusal(&["--endpoints", &source, "move", &pair.destination.url]);
+    assert_says(&output, "the destination was not opened");
+    assert_says(&output, &format!("`dipperctl --endpoints {source} alarm disarm`"));
+    assert_eq!(pair.open().await, ["source"]);
+}
