@@ -8,10 +8,7 @@ use dipper_client::{Client, ServerError, mvccpb::KeyValue};
 use prost::Message;
 
 use super::{diverged, target::Target};
-use crate::{
-    failure::{Exit, Failure},
-    support::retry::retry,
-};
+use crate::{failure::Failure, support::retry::retry};
 
 /// Target page size. Pages are large because etcd counts all remaining keys for every page, however small.
 const PAGE_BYTES: usize = 16 << 20;

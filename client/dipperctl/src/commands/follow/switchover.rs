@@ -184,9 +184,10 @@ pub async fn check_still_closed(source: &Client, last: i64) -> Result<(), Failur
 async fn reopen(link: &Link, failure: Failure) -> Failure {
     let source = &link.source;
     if let Ok(Ok(Mode::Open)) = timeout(MODE_TIMEOUT, Mode::of(&link.target.client)).await {
-        let advice = "Another command has opened the destination, so the source stays closed. Stop the source and \
-                      point its clients at the destination";
-        return with_advice(failure, advice);
+        // The advice in `failure` assumes a destination without data of its own.
+        let text = "another command has opened the destination, so the source stays closed. Stop the source and \
+                    point its clients at the destination";
+        return Failure::new(failure.exit, text);
     }
     let reopening = retry(source, async |source| {
         alarms::set(source, CLOSED, AlarmAction::Deactivate).await
