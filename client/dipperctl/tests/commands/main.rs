@@ -15,6 +15,8 @@ mod history;
 mod lock;
 mod members;
 mod mirror;
+mod move_limits;
+mod move_recovery;
 mod moving;
 mod offline;
 mod replace;

@@ -2,7 +2,7 @@
 
 use crate::{
     dispatch::{ResponseFuture, dispatch},
-    limits::GRPC_OVERHEAD_BYTES,
+    limits::{FOLLOW_REQUEST_BYTES_MAX, GRPC_OVERHEAD_BYTES},
     member::Member,
     rpc::{
         call::Context,
@@ -115,7 +115,12 @@ impl<M: Member> Service<http::Request<Incoming>> for RequestRouter<M> {
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
         if let Some(rpc) = Rpc::of(request.uri().path()) {
-            let request = |context| Request::new(rpc, context, request, self.request_bytes_max);
+            let bytes_max = if rpc == Rpc::Follow && self.context.member.view().membership().follows {
+                self.request_bytes_max.max(FOLLOW_REQUEST_BYTES_MAX)
+            } else {
+                self.request_bytes_max
+            };
+            let request = |context| Request::new(rpc, context, request, bytes_max);
             return dispatch(rpc, self.context.clone(), request);
         }
         if !grpc_go_errors::is_grpc(request.headers()) {
