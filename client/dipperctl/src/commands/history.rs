@@ -1,11 +1,15 @@
 //! `history`: shows who changed a key and when, with a diff. With `--prefix`, lists the changes to many keys in order.
+//!
+//! Changes that the cluster has compacted come from the archive, if one is given. Missing history is always reported.
 
-use std::{ffi::OsString, fmt::Write as _, time::Duration};
+mod archived;
+
+use std::{collections::VecDeque, ffi::OsString, fmt::Write as _, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
 use dipper_client::{
-    Client, Code, Error,
+    Client, Error, ServerError,
     history::{Change, KeyHistoryRequest, RangeHistoryRequest},
     mvccpb::{KeyValue, event::EventType},
 };
@@ -15,6 +19,10 @@ use crate::{
     args::{global::Global, key_range::KeyRange},
     failure::{Exit, Failure},
     output::{Format, go_format::quoted, json, print_line, timestamp},
+    support::{
+        archive::Location,
+        past::{self, ARCHIVE_ADVICE, Live, Moment, explain_unsupported},
+    },
 };
 
 /// Number of unchanged lines shown around each change.
@@ -29,13 +37,14 @@ pub struct History {
     /// Show changes to all keys with this prefix
     #[arg(long)]
     prefix: bool,
-    /// Show only changes since this time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is
-    /// given)
-    #[arg(long)]
+    /// Show only changes since this time, such as "10m ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    #[arg(long, allow_hyphen_values = true)]
     since: Option<String>,
     /// Number of most recent changes to show for a single key
     #[arg(long, default_value_t = 10)]
     limit: u32,
+    #[command(flatten)]
+    location: Location,
 }
 
 impl History {
@@ -59,18 +68,227 @@ impl History {
         };
         let (key, range_end) = range.into_bounds("history command needs exactly one argument: a key or a prefix")?;
         let client = global.client()?;
-        if prefix {
-            return print_range_history(&client, (key, range_end), since, format).await;
+        let search = Search {
+            retention: Retention::probe(&client, &key, since, &self.location).await?,
+            client,
+            key,
+            range_end,
+            since,
+            format,
+            location: self.location,
+        };
+        let gaps = if prefix {
+            search.print_range().await?
+        } else {
+            search.print_key(self.limit.max(1)).await?
+        };
+        if gaps.is_empty() {
+            return Ok(());
         }
-        let mut changes = last_changes(&client, key, self.limit.max(1)).await?;
-        changes.retain(|change| since.is_none_or(|since| change.time_ms >= since));
-        for change in changes.iter().rev() {
-            match format {
+        let gaps = gaps.join("; ");
+        let Some(since) = since else {
+            eprintln!("Warning: the history is incomplete: {gaps}");
+            return Ok(());
+        };
+        let text = format!("the history since {} is incomplete: {gaps}", timestamp::format(since));
+        Err(Failure::new(Exit::Error, text))
+    }
+}
+
+/// The part of the requested history that the cluster has.
+#[derive(Clone, Copy)]
+enum Retention {
+    /// All of it, starting at this revision; 0 is the oldest.
+    Complete(i64),
+    /// Only the later part.
+    Compacted(Live),
+    /// None, because the cluster is unreachable.
+    Unreachable,
+}
+
+impl Retention {
+    async fn probe(client: &Client, key: &Bytes, since: Option<u64>, location: &Location) -> Result<Self, Failure> {
+        let first_revision = async {
+            if let Some(since) = since {
+                let revision = client.revision_at(since).await?.revision;
+                if revision > 0 {
+                    past::print_understood(Moment::Time(since), revision, "the cluster's history");
+                    return Ok(Some(revision));
+                }
+                eprintln!("{} is before the cluster's history", timestamp::format(since));
+            }
+            Ok::<_, Error>((!past::is_compacted(client, key, 1).await?).then_some(0))
+        };
+        match first_revision.await {
+            Ok(Some(revision)) => Ok(Self::Complete(revision)),
+            Ok(None) => Ok(Self::Compacted(Live::probe(client, key).await?)),
+            Err(error) if location.from.is_some() && past::warn_if_unreachable(&error) => Ok(Self::Unreachable),
+            Err(error) => Err(explain_unsupported(error)),
+        }
+    }
+
+    fn live(self) -> Option<Live> {
+        match self {
+            Self::Compacted(live) => Some(live),
+            Self::Complete(_) | Self::Unreachable => None,
+        }
+    }
+
+    /// Returns the revision after which the cluster has every change, which is the last one to read from the archive.
+    fn last_archived_revision(self) -> i64 {
+        let oldest = self.live().and_then(|live| live.oldest);
+        oldest.map_or(i64::MAX, |(revision, _)| revision)
+    }
+
+    /// Describes the compacted history, for a user who gave no archive.
+    fn describe_gap(self) -> String {
+        let before = match self.live().and_then(|live| live.oldest) {
+            Some((revision, ms)) => format!("the changes before revision {revision} ({})", timestamp::format(ms)),
+            None => "its older changes".to_owned(),
+        };
+        format!("the cluster has compacted {before}. {ARCHIVE_ADVICE}")
+    }
+}
+
+/// One run of the command. Its methods print changes and return a description of each gap in the history.
+struct Search {
+    client: Client,
+    key: Bytes,
+    range_end: Bytes,
+    since: Option<u64>,
+    format: Format,
+    location: Location,
+    retention: Retention,
+}
+
+impl Search {
+    /// Prints the last `limit` changes to the key, with diffs.
+    async fn print_key(&self, limit: u32) -> Result<Vec<String>, Failure> {
+        let mut changes = match self.retention {
+            Retention::Unreachable => Vec::new(),
+            _ => last_changes(&self.client, self.key.clone(), limit).await?,
+        };
+        changes.retain(|change| is_since(change, self.since));
+        changes.reverse();
+        let gaps = if changes.len() == limit as usize || matches!(self.retention, Retention::Complete(_)) {
+            Vec::new()
+        } else if self.location.from.is_none() {
+            vec![self.retention.describe_gap()]
+        } else {
+            self.add_archived(&mut changes, limit as usize).await?
+        };
+        for change in &changes {
+            match self.format {
                 Format::Json => print_line(&as_json(change))?,
                 _ => print_line(&format!("{}\n{}", headline(change), diff(change)))?,
             }
         }
-        Ok(())
+        Ok(gaps)
+    }
+
+    /// Puts the key's archived changes before `changes`, keeping the last `limit`.
+    async fn add_archived(&self, changes: &mut Vec<Change>, limit: usize) -> Result<Vec<String>, Failure> {
+        let (range, since) = (proto::KeyRange::Key(self.key.clone()), self.since);
+        let last_revision = self.retention.last_archived_revision();
+        let read = past::with_archive(&self.location, self.retention.live(), move |reader| {
+            let mut older = VecDeque::new();
+            let coverage = archived::for_each_change(reader, &range, since, last_revision, |change| {
+                // One extra change provides the previous value of the first that is shown.
+                if older.len() > limit {
+                    older.pop_front();
+                }
+                older.push_back(change);
+                Ok(())
+            })?;
+            Ok((older, coverage))
+        });
+        let (mut all, mut coverage) = read.await?;
+        if self.retention.live().is_some() && self.is_compacted(coverage.last_revision + 1).await? {
+            coverage.gaps.push(gap_after(coverage.last_revision));
+        }
+        let newest_archived = all.back().map_or(0, |change| current_kv(change).mod_revision);
+        all.extend(
+            changes
+                .drain(..)
+                .filter(|change| current_kv(change).mod_revision > newest_archived),
+        );
+        let mut previous = None;
+        for change in &mut all {
+            let current = (!is_delete(change)).then(|| current_kv(change));
+            if let Some(event) = change.event.as_mut().filter(|event| event.prev_kv.is_none()) {
+                event.prev_kv = previous;
+            }
+            previous = current;
+        }
+        let excess = all.len().saturating_sub(limit);
+        changes.extend(all.into_iter().skip(excess).filter(|change| is_since(change, since)));
+        Ok(coverage.gaps)
+    }
+
+    /// Prints one line for each change in the range.
+    async fn print_range(&self) -> Result<Vec<String>, Failure> {
+        let (since, format) = (self.since, self.format);
+        let (from_revision, gaps) = match self.retention {
+            Retention::Complete(revision) => (revision, Vec::new()),
+            _ if self.location.from.is_none() => (0, vec![self.retention.describe_gap()]),
+            _ => {
+                let range = proto::KeyRange::new(self.key.clone(), self.range_end.clone());
+                let last_revision = self.retention.last_archived_revision();
+                let read = past::with_archive(&self.location, self.retention.live(), move |reader| {
+                    let print = |change: Change| print_summary(&change, since, format);
+                    archived::for_each_change(reader, &range, since, last_revision, print)
+                });
+                let mut coverage = read.await?;
+                if matches!(self.retention, Retention::Unreachable) {
+                    return Ok(coverage.gaps);
+                }
+                if self.is_compacted(coverage.last_revision + 1).await? {
+                    coverage.gaps.push(gap_after(coverage.last_revision));
+                    (0, coverage.gaps)
+                } else {
+                    (coverage.last_revision + 1, coverage.gaps)
+                }
+            }
+        };
+        let mut request = RangeHistoryRequest {
+            key: self.key.clone(),
+            range_end: self.range_end.clone(),
+            from_revision,
+        };
+        loop {
+            let page = self.client.range_history(&request).await.map_err(explain_unsupported)?;
+            for change in &page.changes {
+                print_summary(change, since, format)?;
+            }
+            if page.next_revision == 0 {
+                return Ok(gaps);
+            }
+            request.from_revision = page.next_revision;
+        }
+    }
+
+    async fn is_compacted(&self, revision: i64) -> Result<bool, Error> {
+        match past::is_compacted(&self.client, &self.key, revision).await {
+            Err(error) if error.row() == Some(&ServerError::FutureRev) => Ok(false),
+            result => result,
+        }
+    }
+}
+
+fn gap_after(revision: i64) -> String {
+    format!("the cluster has compacted changes after revision {revision} that are not in the archive")
+}
+
+fn is_since(change: &Change, since: Option<u64>) -> bool {
+    since.is_none_or(|since| change.time_ms >= since)
+}
+
+/// Prints a change on one line, unless it is older than `since`.
+fn print_summary(change: &Change, since: Option<u64>, format: Format) -> Result<(), Failure> {
+    match format {
+        _ if !is_since(change, since) => Ok(()),
+        Format::Json => print_line(&as_json(change)),
+        _ => print_line(&format!("{} {}", headline(change), quoted(&current_kv(change).key))),
     }
 }
 
@@ -88,50 +306,6 @@ async fn last_changes(client: &Client, key: Bytes, limit: u32) -> Result<Vec<Cha
         if !page.more || changes.len() as u32 >= limit {
             return Ok(changes);
         }
-    }
-}
-
-/// Prints one line for each change in a key range.
-async fn print_range_history(
-    client: &Client,
-    (key, range_end): (Bytes, Bytes),
-    since: Option<u64>,
-    format: Format,
-) -> Result<(), Failure> {
-    let mut from_revision = match since {
-        // This revision may be older than `since`; `is_wanted` below filters it out.
-        Some(since) => client.revision_at(since).await.map_err(explain_unsupported)?.revision,
-        None => 0,
-    };
-    loop {
-        let request = RangeHistoryRequest {
-            key: key.clone(),
-            range_end: range_end.clone(),
-            from_revision,
-        };
-        let page = client.range_history(&request).await.map_err(explain_unsupported)?;
-        let is_wanted = |change: &&Change| since.is_none_or(|since| change.time_ms >= since);
-        for change in page.changes.iter().filter(is_wanted) {
-            match format {
-                Format::Json => print_line(&as_json(change))?,
-                _ => print_line(&format!("{} {}", headline(change), quoted(&current_kv(change).key)))?,
-            }
-        }
-        if page.next_revision == 0 {
-            return Ok(());
-        }
-        from_revision = page.next_revision;
-    }
-}
-
-/// Converts an error, explaining that `Unimplemented` means the server has no history API (etcd, for example).
-pub fn explain_unsupported(error: Error) -> Failure {
-    match &error {
-        Error::Server { code, .. } if *code == Code::Unimplemented => Failure::new(
-            Exit::BadFeature,
-            "this cluster does not record key history: that requires Dipper 0.2 or later",
-        ),
-        _ => error.into(),
     }
 }
 
@@ -173,6 +347,9 @@ fn headline(change: &Change) -> String {
 
 /// Returns a line diff of the old and new values. JSON is pretty-printed first.
 fn diff(change: &Change) -> String {
+    if is_delete(change) && previous_kv(change).is_none() {
+        return "  the previous value is not in the history\n".to_owned();
+    }
     let current = current_kv(change);
     let old = previous_kv(change).map_or(&[][..], |kv| &kv.value);
     let (Some(old), Some(new)) = (diffable_text(old), diffable_text(&current.value)) else {

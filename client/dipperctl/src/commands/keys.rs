@@ -17,7 +17,6 @@ use dipper_client::{
     },
 };
 
-use super::history;
 use crate::{
     args::{
         global::Global,
@@ -26,6 +25,10 @@ use crate::{
     },
     failure::{Exit, Failure},
     output::{Format, go_format::quoted, print_line, timestamp},
+    support::{
+        archive::Location,
+        past::{self, Moment},
+    },
 };
 
 /// Time that a range delete without `--range` gives the user to cancel it.
@@ -134,10 +137,11 @@ pub struct Get {
     /// Read at this revision (0: latest)
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Get the keys as they were at a time, such as "10 minutes ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is
-    /// given)
-    #[arg(long, conflicts_with = "rev")]
+    /// Get the keys as they were at a time, such as "10m ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
+    #[arg(long, conflicts_with = "rev", allow_hyphen_values = true)]
     at: Option<String>,
+    #[command(flatten)]
+    location: Location,
     /// Get only the keys
     #[arg(long)]
     keys_only: bool,
@@ -171,18 +175,29 @@ impl Get {
         let (count_only, is_stream) = (self.count_only, self.stream);
         let at = self.at.take().map(|at| timestamp::parse(&at)).transpose();
         let at = at.map_err(Failure::arguments)?;
+        let location = std::mem::take(&mut self.location);
+        let moment = match (at, self.rev) {
+            (Some(at), _) => Some(Moment::Time(at)),
+            (None, _) if location.from.is_none() => None,
+            (None, 1..) => Some(Moment::Revision(self.rev)),
+            (None, _) => return Err(Failure::arguments("--from reads an archive, and needs --at or --rev")),
+        };
         let mut request = self.request()?;
         let client = global.client()?;
-        if let Some(at) = at {
-            request.revision = revision_at(&client, at).await?;
+        let mut restored = None;
+        if let Some(moment) = moment {
+            let past = past::find(&client, &request.key, moment, &location, None).await?;
+            (request.revision, restored) = (past.revision, past.restored);
         }
-        let get = get_with(&client, request);
-        let response = if is_stream {
+        let response = if let Some(restored) = restored {
+            let response = restored.view().range(&request);
+            response.map_err(|error| Failure::new(Exit::Error, error.text()))?
+        } else if is_stream {
             // The limit applies per message, and a stream's messages are smaller than the combined response.
             output.reply_bytes_max = 0;
-            get.send_streamed().await?
+            get_with(&client, request).send_streamed().await?
         } else {
-            get.send().await?
+            get_with(&client, request).send().await?
         };
         if count_only && output.format != Format::Fields {
             return Err(Failure::arguments("--count-only is only for `--write-out=fields`"));
@@ -197,6 +212,11 @@ impl Get {
         if self.at.is_some() {
             return Err(Failure::arguments(
                 "--at is not supported in a transaction; use it with `dipperctl get`",
+            ));
+        }
+        if self.location.from.is_some() {
+            return Err(Failure::arguments(
+                "--from is not supported in a transaction; use it with `dipperctl get`",
             ));
         }
         if self.keys_only && self.count_only {
@@ -259,20 +279,6 @@ fn sorting(order: &str, target: &str) -> Result<(i32, i32), Failure> {
         _ => return Err(unknown("order", order)),
     };
     Ok((sort_order.into(), sort_target.into()))
-}
-
-/// Returns the revision that was current at `at`, in Unix milliseconds.
-async fn revision_at(client: &Client, at: u64) -> Result<i64, Failure> {
-    let found = client.revision_at(at).await.map_err(history::explain_unsupported)?;
-    if found.revision > 0 {
-        return Ok(found.revision);
-    }
-    let missing = match found.time_ms {
-        0 => "no revision with a timestamp".to_owned(),
-        ms => format!("no history before {}", timestamp::format(ms)),
-    };
-    let text = format!("the cluster has {missing}; restore a backup to read older data");
-    Err(Failure::new(Exit::Error, text))
 }
 
 /// Converts `request` to the client's `Get` builder.

@@ -12,12 +12,19 @@ fn run(endpoint: &str, args: &[&str]) -> String {
         .args(args)
         .output()
         .unwrap();
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(
-        output.status.success() || text.starts_with("Error: "),
-        "{args:?}: {text}"
-    );
-    text
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    if !output.status.success() {
+        assert!(
+            stdout.is_empty() && stderr.starts_with("Error: "),
+            "{args:?}: {stdout}{stderr}"
+        );
+        return stderr;
+    }
+    // A command that is given a time says how it understood it, and nothing else.
+    let has_time = args.contains(&"--at") || args.contains(&"--since");
+    assert_eq!(stderr.lines().count(), usize::from(has_time), "{args:?}: {stderr}");
+    assert_eq!(stderr.contains("Z is revision "), has_time, "{args:?}: {stderr}");
+    stdout
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -73,5 +80,8 @@ async fn shows_authors_diffs_and_past_values() {
     assert!(too_early.contains("no history before"), "{too_early}");
     let invalid_time = by_root(&["get", "app/size", "--at", "soon"]);
     assert!(invalid_time.contains("\"soon\" is not a valid time"), "{invalid_time}");
+    let future = by_root(&["get", "app/size", "--at", "10 minutes"]);
+    assert!(future.contains("is in the future"), "{future}");
+    assert_eq!(by_root(&["get", "app/other", "--at", "-0s"]), "app/other\n1\n");
     assert!(run(&["history", "app/size"]).contains("user name is empty"));
 }

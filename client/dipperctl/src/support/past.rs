@@ -1,0 +1,250 @@
+//! Finds the keys as they were at a past time or revision: in the cluster's history, or in the archive where the
+//! cluster has compacted it.
+
+use std::{ops::ControlFlow, path::PathBuf};
+
+use archive::Until;
+use bytes::Bytes;
+use dipper_client::{Client, Code, Error, ServerError, etcdserverpb::ResponseHeader};
+
+use super::archive::{Location, Reader, Scratch, open, runtime};
+use crate::{
+    failure::{Exit, Failure, explain},
+    output::timestamp,
+};
+
+/// The next step when the cluster lacks the history and no archive was given.
+pub const ARCHIVE_ADVICE: &str = "If the members run with --backup-to, add --from with the same location to read the \
+                                  archive. Otherwise restore a backup to a separate cluster to read older data";
+
+/// A point in the history, as given on the command line.
+#[derive(Clone, Copy, Debug)]
+pub enum Moment {
+    /// Unix milliseconds.
+    Time(u64),
+    Revision(i64),
+}
+
+/// A past revision, and the place to read it.
+pub struct Past {
+    pub revision: i64,
+    /// The state restored from the archive, or `None` if the cluster can serve the revision.
+    pub restored: Option<Scratch>,
+}
+
+/// Locates `moment` and prints it as understood. `key` is any key that the user may read.
+pub async fn find(
+    client: &Client,
+    key: &Bytes,
+    moment: Moment,
+    location: &Location,
+    scratch: Option<PathBuf>,
+) -> Result<Past, Failure> {
+    let live = match in_cluster(client, key, moment).await {
+        Ok(Ok(revision)) => {
+            print_understood(moment, revision, "the cluster's history");
+            return Ok(Past {
+                revision,
+                restored: None,
+            });
+        }
+        Ok(Err(missing)) if location.from.is_none() => {
+            return Err(Failure::new(Exit::Error, format!("{missing}. {ARCHIVE_ADVICE}")));
+        }
+        Ok(Err(_)) => Some(Live::probe(client, key).await?),
+        Err(error) if location.from.is_some() && is_unsupported(&error) => Some(Live::probe(client, key).await?),
+        Err(error) if location.from.is_some() && warn_if_unreachable(&error) => None,
+        Err(error) => return Err(explain_unsupported(error)),
+    };
+    with_archive(location, live, move |reader| {
+        let target = reader.resolve(match moment {
+            Moment::Time(ms) => Until::Time(ms),
+            Moment::Revision(revision) => Until::Revision(revision),
+        })?;
+        print_understood(moment, target.revision, "the archive");
+        Ok(Past {
+            revision: target.revision,
+            restored: Some(reader.state_at(&target, scratch.as_deref())?),
+        })
+    })
+    .await
+}
+
+/// Returns the revision of `moment` if the cluster can serve it, and otherwise the reason why it cannot.
+async fn in_cluster(client: &Client, key: &Bytes, moment: Moment) -> Result<Result<i64, String>, Error> {
+    let revision = match moment {
+        Moment::Revision(revision) => revision,
+        Moment::Time(ms) => {
+            let found = client.revision_at(ms).await?;
+            if found.revision == 0 {
+                let missing = match found.time_ms {
+                    0 => "no revision with a timestamp".to_owned(),
+                    earliest => format!("no history before {}", timestamp::format(earliest)),
+                };
+                return Ok(Err(format!(
+                    "cannot read {}: the cluster has {missing}",
+                    timestamp::format(ms)
+                )));
+            }
+            found.revision
+        }
+    };
+    if is_compacted(client, key, revision).await? {
+        return Ok(Err(format!("the cluster has compacted revision {revision}")));
+    }
+    Ok(Ok(revision))
+}
+
+/// Returns whether `revision` is compacted. Fails if it is in the future.
+pub async fn is_compacted(client: &Client, key: &Bytes, revision: i64) -> Result<bool, Error> {
+    match client.get(key.clone()).revision(revision).count_only().await {
+        Err(error) if error.row() == Some(&ServerError::Compacted) => Ok(true),
+        result => result.map(|_| false),
+    }
+}
+
+/// Returns the cluster's ID and current revision.
+pub async fn header(client: &Client, key: &Bytes) -> Result<ResponseHeader, Error> {
+    Ok(client.get(key.clone()).count_only().await?.header.unwrap_or_default())
+}
+
+/// Prints the time and revision that a command reads on standard error.
+pub fn print_understood(moment: Moment, revision: i64, source: &str) {
+    match moment {
+        Moment::Time(ms) => eprintln!("{} is revision {revision} in {source}", timestamp::format(ms)),
+        Moment::Revision(_) => eprintln!("Reading revision {revision} from {source}"),
+    }
+}
+
+/// Returns whether `error` means that no member responded, and if so warns that only the archive is read.
+pub fn warn_if_unreachable(error: &Error) -> bool {
+    let is_unreachable = matches!(error, Error::Unavailable { .. } | Error::Timeout { .. });
+    if is_unreachable {
+        eprintln!(
+            "Warning: the cluster is unreachable ({}); reading only the archive",
+            explain(error)
+        );
+    }
+    is_unreachable
+}
+
+/// Returns whether `error` means that the server has no history API (etcd, for example).
+pub fn is_unsupported(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Server {
+            code: Code::Unimplemented,
+            ..
+        }
+    )
+}
+
+/// Converts an error of the history API, explaining it if the server has none.
+pub fn explain_unsupported(error: Error) -> Failure {
+    if is_unsupported(&error) {
+        let text = "this cluster does not record key history: that requires Dipper 0.2 or later";
+        return Failure::new(Exit::BadFeature, text);
+    }
+    error.into()
+}
+
+/// The facts about a running cluster that tell its archive from another cluster's.
+#[derive(Clone, Copy, Debug)]
+pub struct Live {
+    cluster_id: u64,
+    /// The oldest revision whose time the cluster knows, and that time.
+    pub oldest: Option<(i64, u64)>,
+    /// The newest such revision, and its time.
+    newest: Option<(i64, u64)>,
+}
+
+impl Live {
+    pub async fn probe(client: &Client, key: &Bytes) -> Result<Self, Failure> {
+        let mut live = Self {
+            cluster_id: header(client, key).await?.cluster_id,
+            oldest: None,
+            newest: None,
+        };
+        let earliest_ms = match client.revision_at(0).await {
+            Err(error) if is_unsupported(&error) => return Ok(live),
+            result => result?.time_ms,
+        };
+        for (known, time_ms) in [(&mut live.oldest, earliest_ms), (&mut live.newest, u64::MAX)] {
+            let found = client.revision_at(time_ms).await?;
+            *known = (found.revision > 0).then_some((found.revision, found.time_ms));
+        }
+        Ok(live)
+    }
+
+    /// Opens this cluster's timeline. A cluster that was wiped and started with the same flags keeps its ID, so a
+    /// timeline must also agree with the cluster on when revisions were written.
+    fn open_timeline(self, mut location: Location) -> Result<Reader, Failure> {
+        let from = location.from.clone().unwrap_or_default();
+        let timelines = runtime()?.block_on(open(&from)?.timelines_of(self.cluster_id))?;
+        let mut mismatch = format!("{from} has no snapshot of cluster {:016x}", self.cluster_id);
+        let mut candidates = Vec::new();
+        'timelines: for timeline in timelines {
+            location.cluster = Some(format!("{:016x}", timeline.id()));
+            let (reader, mut matches) = (Reader::open(&location)?, 0);
+            for (revision, time_ms) in self.oldest.into_iter().chain(self.newest) {
+                match archived_time(&reader, revision)? {
+                    Some(archived_ms) if archived_ms != time_ms => {
+                        let [archived, own] = [archived_ms, time_ms].map(timestamp::format);
+                        mismatch = format!("it dates revision {revision} {archived}, but the cluster dates it {own}");
+                        continue 'timelines;
+                    }
+                    Some(_) => matches += 1,
+                    None => {}
+                }
+            }
+            candidates.push((matches, reader));
+        }
+        candidates.sort_by_key(|(matches, _)| *matches);
+        let (matches, reader) = candidates.pop().ok_or_else(|| foreign_archive(&mismatch))?;
+        if candidates.last().is_some_and(|(other, _)| *other == matches) {
+            return Err(Failure::arguments(format!(
+                "several timelines in {from} may be this cluster's. Choose one with --cluster; `dipperctl snapshot \
+                 list --from {from}` lists them"
+            )));
+        }
+        Ok(reader)
+    }
+}
+
+/// Returns when `revision` was written, if the archive has it.
+fn archived_time(reader: &Reader, revision: i64) -> Result<Option<u64>, Failure> {
+    let mut time_ms = None;
+    reader.for_each_entry(revision, |entry| {
+        if entry.place.is_some_and(|place| place.revision < revision) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        if entry.events.iter().any(|event| event.revision == revision) {
+            time_ms = entry.journal.as_ref().map(|journal| journal.time_ms);
+        }
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(time_ms.filter(|time_ms| *time_ms > 0))
+}
+
+/// Runs `work` on a blocking thread with the timeline that `--cluster` selects, or else with that of `live`.
+pub async fn with_archive<T: Send + 'static>(
+    location: &Location,
+    live: Option<Live>,
+    work: impl FnOnce(&Reader) -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let location = location.clone();
+    let task = tokio::task::spawn_blocking(move || match live {
+        Some(live) if location.cluster.is_none() => work(&live.open_timeline(location)?),
+        _ => work(&Reader::open(&location)?),
+    });
+    task.await.expect("reading the archive does not panic")
+}
+
+/// Returns the error for an archive that this cluster did not write.
+pub fn foreign_archive(evidence: &str) -> Failure {
+    let text = format!(
+        "the archive belongs to a different cluster: {evidence}. Check --from and --endpoints. To read it anyway, for \
+         example after a restore, name its cluster with --cluster; `dipperctl snapshot list --from` shows the IDs"
+    );
+    Failure::new(Exit::Error, text)
+}
