@@ -1,0 +1,202 @@
+//! `undo`: puts a key range back to its state at a past time or revision, by writing new revisions.
+//!
+//! ```text
+//!   past keys (cluster or archive) --+
+//!                                    +-- diff --> plan (a file) --> confirmation --> apply
+//!   current keys --------------------+
+//! ```
+//! The plan holds every write with its `mod_revision` guard. Memory therefore does not grow with the range, exactly the
+//! confirmed writes are sent, and `--resume` needs neither the history nor the archive.
+
+mod apply;
+mod diff;
+mod plan;
+mod report;
+mod resume_command;
+
+use std::{
+    ffi::OsString,
+    io::{self, IsTerminal},
+    path::PathBuf,
+    time::Duration,
+};
+
+use clap::{ArgGroup, Args};
+use dipper_client::{Client, Error};
+
+use self::{
+    diff::Diff,
+    plan::{Draft, Plan, Scope},
+    report::Report,
+};
+use crate::{
+    args::{global::Global, key_range::KeyRange},
+    failure::{Exit, Failure},
+    output::timestamp,
+    support::{
+        archive::Location,
+        interrupts::Interrupts,
+        past::{self, Moment},
+        retry::retry,
+    },
+};
+
+/// Time for which a request is retried. It covers an election or the restart of a member.
+const OUTAGE_MAX: Duration = Duration::from_mins(1);
+
+#[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools)] // These are independent flags.
+#[command(group(ArgGroup::new("moment").required(true).args(["to", "revision", "resume"])))]
+pub struct Undo {
+    /// Key and optional range end (exclusive)
+    args: Vec<OsString>,
+    /// Restore all keys with this prefix
+    #[arg(long)]
+    prefix: bool,
+    /// Restore all keys that are greater than or equal to the given key
+    #[arg(long)]
+    from_key: bool,
+    /// Time to go back to, such as "10m ago" or "2026-12-20 18:00 Asia/Shanghai" (UTC unless a zone is given)
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    to: Option<String>,
+    /// Revision to go back to
+    #[arg(long, visible_alias = "rev", value_parser = clap::value_parser!(i64).range(1..))]
+    revision: Option<i64>,
+    /// Only recreate deleted keys; change and delete none
+    #[arg(long)]
+    deleted_only: bool,
+    /// Restore keys whose lease is gone as permanent keys, instead of skipping them
+    #[arg(long)]
+    drop_expired_leases: bool,
+    /// List every write, but send none
+    #[arg(long)]
+    dry_run: bool,
+    /// Write without asking
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    location: Location,
+    /// Directory for the plan and for data restored from the archive [default: the temporary directory]
+    #[arg(long, value_name = "DIR")]
+    scratch_dir: Option<PathBuf>,
+    /// Continue an interrupted undo from its plan file
+    #[arg(long, value_name = "FILE",
+        conflicts_with_all = ["args", "prefix", "from_key", "deleted_only", "drop_expired_leases", "dry_run"])]
+    resume: Option<PathBuf>,
+}
+
+impl Undo {
+    pub async fn run(mut self, global: &Global) -> Result<(), Failure> {
+        let mut report = Report::new(global.output()?.format, self.dry_run)?;
+        let client = global.client()?;
+        let plan = match self.resume.take() {
+            Some(path) => Some(Plan::open(path)?),
+            None => self.plan(&client, &mut report).await?,
+        };
+        match plan {
+            Some(plan) => execute(plan, &client, global, &report).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Shows the writes and returns them once confirmed. Returns `None` if there is nothing to send.
+    async fn plan(self, client: &Client, report: &mut Report) -> Result<Option<Plan>, Failure> {
+        let usage = "undo command needs a key, a key and a range end, or a prefix with --prefix";
+        if self.args.len() > 2 {
+            return Err(Failure::arguments(usage));
+        }
+        let range = KeyRange {
+            args: self.args,
+            prefix: self.prefix,
+            from_key: self.from_key,
+        };
+        let (key, range_end) = range.into_bounds(usage)?;
+        let moment = match &self.to {
+            Some(time) => Moment::Time(timestamp::parse(time).map_err(Failure::arguments)?),
+            None => Moment::Revision(self.revision.expect("clap requires a time or a revision")),
+        };
+        let mut draft = Draft::create(self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir))?;
+        let header = past::header(client, &key).await?;
+        let past = past::find(client, &key, moment, &self.location, self.scratch_dir).await?;
+        let scope = Scope {
+            cluster_id: header.cluster_id,
+            start_revision: header.revision,
+            key,
+            range_end,
+        };
+        let diff = Diff {
+            client,
+            scope: &scope,
+            past: &past,
+            is_own_archive: past.restored.is_some() && self.location.cluster.is_none(),
+            deleted_only: self.deleted_only,
+            drop_expired_leases: self.drop_expired_leases,
+        };
+        diff.run(&mut draft, report).await?;
+        report.planned(past.revision)?;
+        // Remove the restored data now: Ctrl-C at the prompt would leave it behind.
+        drop(past);
+        if self.dry_run || draft.is_empty() {
+            return Ok(None);
+        }
+        if !self.yes {
+            confirm(scope.cluster_id)?;
+        }
+        draft.save(&scope).map(Some)
+    }
+}
+
+fn confirm(cluster_id: u64) -> Result<(), Failure> {
+    if !io::stdin().is_terminal() {
+        let text = "nothing was written: standard input is not a terminal. Add --yes to write without confirmation";
+        return Err(Failure::new(Exit::Error, text));
+    }
+    eprint!("Write these changes to cluster {cluster_id:016x}? [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    if ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()) {
+        return Ok(());
+    }
+    Err(Failure::new(Exit::Error, "canceled: nothing was written"))
+}
+
+/// Sends the rest of a plan, and deletes its file when every key has been handled.
+async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Report) -> Result<(), Failure> {
+    let header = past::header(client, &plan.scope.key).await?;
+    if header.cluster_id != plan.scope.cluster_id || header.revision < plan.scope.start_revision {
+        return Err(Failure::arguments(format!(
+            "{} was made for cluster {:016x} at revision {}, but this is cluster {:016x} at revision {}. Check \
+             --endpoints",
+            plan.path.display(),
+            plan.scope.cluster_id,
+            plan.scope.start_revision,
+            header.cluster_id,
+            header.revision
+        )));
+    }
+    let mut interrupts = Interrupts::new()?;
+    // Printed first, because the process may be killed without a chance to print it.
+    let resume = resume_command::build(&global.endpoints, std::env::args_os(), &plan.path);
+    eprintln!("If this is interrupted, continue with:\n  {resume}");
+    let result = tokio::select! {
+        result = apply::run(&mut plan, client, global, report) => result,
+        () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
+    };
+    let progress = plan.progress;
+    if let Err(Failure { exit, message }) = result {
+        let (done, steps) = (progress.restored + progress.refused, progress.steps);
+        let text = format!("{message}. The undo stopped after {done} of {steps} keys. Continue with:\n  {resume}");
+        return Err(Failure::new(exit, text));
+    }
+    plan.remove()?;
+    report.finished(progress)
+}
+
+/// Retries an idempotent request through an outage of at most [`OUTAGE_MAX`].
+async fn with_retries<T>(client: &Client, call: impl AsyncFnMut(&Client) -> Result<T, Error>) -> Result<T, Error> {
+    let result = tokio::time::timeout(OUTAGE_MAX, retry(client, call)).await;
+    result.unwrap_or_else(|_| {
+        let cause = format!("no response within {OUTAGE_MAX:?}");
+        Err(Error::Timeout { cause })
+    })
+}

@@ -1,0 +1,218 @@
+//! The plan of an undo: its writes in key order, kept in a file.
+//!
+//! ```text
+//!   magic | progress: 4 x u64 | scope | step | step | ...      scope and steps: a u32 length, then protobuf
+//! ```
+//! Progress is rewritten in place after each transaction, without an fsync. If it lags after a crash, some steps are
+//! sent again, and their guards reject them.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
+    os::unix::fs::FileExt,
+    path::{self, Path, PathBuf},
+};
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::failure::{Exit, Failure};
+
+const MAGIC: &[u8] = b"dipper undo plan 1\n";
+const PROGRESS_BYTES: usize = 32;
+
+/// The cluster and key range that a plan is for.
+#[derive(Clone, PartialEq, Message)]
+pub struct Scope {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    /// The cluster's revision when the command started. Later changes are never overwritten.
+    #[prost(int64, tag = "2")]
+    pub start_revision: i64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub range_end: Bytes,
+}
+
+/// A guarded put or delete of one key.
+#[derive(Clone, PartialEq, Message)]
+pub struct Step {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    /// The `mod_revision` that the key must still have; 0 if it must not exist.
+    #[prost(int64, tag = "2")]
+    pub guard: i64,
+    /// The value to put, or `None` to delete the key.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub value: Option<Bytes>,
+    #[prost(int64, tag = "4")]
+    pub lease: i64,
+}
+
+/// The part of a plan that has been executed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Progress {
+    /// Number of steps in the plan.
+    pub steps: u64,
+    pub restored: u64,
+    /// Number of keys that could not be written.
+    pub refused: u64,
+    /// File offset of the first step that is not finished.
+    offset: u64,
+}
+
+/// A plan that has not been confirmed. Its file has no name, so it disappears however the process exits.
+pub struct Draft {
+    file: BufWriter<File>,
+    directory: PathBuf,
+    steps: u64,
+}
+
+impl Draft {
+    pub fn create(directory: PathBuf) -> Result<Self, Failure> {
+        let file = tempfile::tempfile_in(&directory).map_err(|error| unwritable(&directory, &error))?;
+        Ok(Self {
+            file: BufWriter::new(file),
+            directory,
+            steps: 0,
+        })
+    }
+
+    pub fn push(&mut self, step: &Step) -> Result<(), Failure> {
+        self.steps += 1;
+        let written = self.file.write_all(&encode_record(step));
+        written.map_err(|error| unwritable(&self.directory, &error))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.steps == 0
+    }
+
+    /// Stores the plan durably, in a file that only the user can read.
+    pub fn save(self, scope: &Scope) -> Result<Plan, Failure> {
+        let scope = encode_record(scope);
+        let progress = Progress {
+            steps: self.steps,
+            offset: (MAGIC.len() + PROGRESS_BYTES + scope.len()) as u64,
+            ..Progress::default()
+        };
+        let save = || -> io::Result<PathBuf> {
+            let mut name = tempfile::Builder::new();
+            let mut named = name.prefix("dipperctl-undo-").tempfile_in(&self.directory)?;
+            named.write_all(&[MAGIC, &progress.encode(), &scope].concat())?;
+            let mut steps = self.file.into_inner()?;
+            steps.rewind()?;
+            io::copy(&mut steps, named.as_file_mut())?;
+            named.as_file().sync_all()?;
+            File::open(&self.directory)?.sync_all()?;
+            path::absolute(named.keep()?.1)
+        };
+        Plan::open(save().map_err(|error| unwritable(&self.directory, &error))?)
+    }
+}
+
+/// A confirmed plan, positioned at its first unfinished step.
+pub struct Plan {
+    pub path: PathBuf,
+    pub scope: Scope,
+    pub progress: Progress,
+    file: BufReader<File>,
+    /// Number of steps that have not been read.
+    unread: u64,
+}
+
+impl Plan {
+    pub fn open(path: PathBuf) -> Result<Self, Failure> {
+        let open = || -> io::Result<_> {
+            let mut file = BufReader::new(File::options().read(true).write(true).open(&path)?);
+            let mut start = [0; MAGIC.len() + PROGRESS_BYTES];
+            file.read_exact(&mut start)?;
+            let progress = start.strip_prefix(MAGIC).map(Progress::decode);
+            let progress = progress.ok_or_else(|| io::Error::other("not a plan of this version"))?;
+            let scope = read_record(&mut file)?;
+            file.seek(SeekFrom::Start(progress.offset))?;
+            Ok((file, progress, scope))
+        };
+        let (file, progress, scope) = open().map_err(|error| unusable(&path, &error))?;
+        Ok(Self {
+            path,
+            scope,
+            progress,
+            file,
+            unread: (progress.steps.saturating_sub(progress.restored)).saturating_sub(progress.refused),
+        })
+    }
+
+    /// Reads the next steps, up to `steps_max` and about `bytes_max`. Returns none at the end.
+    pub fn next_steps(&mut self, steps_max: usize, bytes_max: usize) -> Result<Vec<Step>, Failure> {
+        let (mut steps, mut bytes) = (Vec::new(), 0);
+        while self.unread > 0 && steps.len() < steps_max && bytes < bytes_max {
+            let step: Step = read_record(&mut self.file).map_err(|error| unusable(&self.path, &error))?;
+            self.unread -= 1;
+            bytes += step.encoded_len();
+            steps.push(step);
+        }
+        Ok(steps)
+    }
+
+    /// Records that the next `steps` are finished, and that `refused` of them were not written.
+    pub fn advance(&mut self, steps: &[Step], refused: usize) -> Result<(), Failure> {
+        let bytes: usize = steps.iter().map(|step| size_of::<u32>() + step.encoded_len()).sum();
+        self.progress.offset += bytes as u64;
+        self.progress.restored += (steps.len() - refused) as u64;
+        self.progress.refused += refused as u64;
+        let written = (self.file.get_ref()).write_all_at(&self.progress.encode(), MAGIC.len() as u64);
+        written.map_err(|error| unusable(&self.path, &error))
+    }
+
+    pub fn remove(self) -> Result<(), Failure> {
+        let failed = |error| Failure::new(Exit::Io, format!("cannot delete {}: {error}", self.path.display()));
+        fs::remove_file(&self.path).map_err(failed)
+    }
+}
+
+impl Progress {
+    fn encode(self) -> Vec<u8> {
+        let fields = [self.steps, self.restored, self.refused, self.offset];
+        fields.map(u64::to_le_bytes).concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Self {
+        let field = |index: usize| u64::from_le_bytes(bytes.as_chunks().0[index]);
+        Self {
+            steps: field(0),
+            restored: field(1),
+            refused: field(2),
+            offset: field(3),
+        }
+    }
+}
+
+fn encode_record(message: &impl Message) -> Vec<u8> {
+    let mut record = (message.encoded_len() as u32).to_le_bytes().to_vec();
+    message.encode(&mut record).expect("a Vec grows as needed");
+    record
+}
+
+fn read_record<M: Message + Default>(file: &mut impl Read) -> io::Result<M> {
+    let mut length = [0; size_of::<u32>()];
+    file.read_exact(&mut length)?;
+    let (length, mut record) = (u64::from(u32::from_le_bytes(length)), Vec::new());
+    if file.take(length).read_to_end(&mut record)? as u64 != length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    M::decode(Bytes::from(record)).map_err(io::Error::other)
+}
+
+fn unwritable(directory: &Path, error: &io::Error) -> Failure {
+    let directory = directory.display();
+    let text = format!("cannot store the plan in {directory}: {error}. Choose another directory with --scratch-dir");
+    Failure::new(Exit::Io, text)
+}
+
+fn unusable(path: &Path, error: &io::Error) -> Failure {
+    let advice = "A finished undo deletes its plan. To make a new one, run the undo again without --resume";
+    let text = format!("cannot use the plan {}: {error}. {advice}", path.display());
+    Failure::new(Exit::Io, text)
+}

@@ -1,0 +1,450 @@
+//! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/undo.md.
+
+use std::{
+    fs,
+    io::{Read, Write},
+    process::{Command, Stdio},
+    thread::sleep,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use dipper_client::Client;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use testkit::{Cluster, Kind, http::ask};
+
+use super::{archive::await_revision, members::DIPPERCTL};
+
+const PAGE: &str = include_str!("../../../../docs/undo.md");
+
+/// One member, with a directory for its archive and for the commands' temporary files.
+struct Fixture {
+    cluster: Cluster,
+    client: Client,
+    directory: TempDir,
+}
+
+impl Fixture {
+    fn start(kind: Kind, flags: &[&str]) -> Self {
+        Self::start_in(tempfile::tempdir().unwrap(), kind, flags)
+    }
+
+    fn with_archive() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let flag = format!("--backup-to={}/archive", directory.path().display());
+        let fixture = Self::start_in(directory, Kind::Dipper, &[&flag]);
+        await_revision(&fixture.archive(), 1);
+        fixture
+    }
+
+    fn start_in(directory: TempDir, kind: Kind, flags: &[&str]) -> Self {
+        let cluster = Cluster::start(kind, 1, flags);
+        let client = Client::builder().endpoints([cluster.client_url(0)]).lazy().unwrap();
+        Self {
+            cluster,
+            client: client.with_deadline(Duration::from_mins(1)),
+            directory,
+        }
+    }
+
+    fn archive(&self) -> String {
+        format!("{}/archive", self.directory.path().display())
+    }
+
+    /// Prepares `program` to run with this member as the default endpoint.
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new("timeout");
+        command.args(["--kill-after=5", "120", program]);
+        command.env("ETCDCTL_ENDPOINTS", self.cluster.client_url(0));
+        command.env("TMPDIR", self.directory.path());
+        command
+    }
+
+    /// Runs a shell command without a terminal, checks its exit code, and returns its stdout and stderr.
+    fn run(&self, code: i32, line: &str) -> (String, String) {
+        let script = format!("dipperctl() {{ '{DIPPERCTL}' \"$@\"; }}; {line}");
+        let output = self.command("sh").args(["-c", &script]).output().unwrap();
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert_eq!(output.status.code(), Some(code), "{line}: {stdout}{stderr}");
+        (stdout, stderr)
+    }
+
+    /// Runs `dipperctl` on a terminal. At its prompt, runs the shell command `meanwhile` and then types `answer`.
+    fn run_on_terminal(&self, code: i32, args: &str, meanwhile: &str, answer: &str) -> String {
+        let mut command = self.command("script");
+        command.args(["-qefc", &format!("'{DIPPERCTL}' {args}"), "/dev/null"]);
+        command
+            .env("SHELL", "/bin/sh")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let (mut output, mut buffer) = (String::new(), [0; 4096]);
+        while !output.contains("[y/N]") {
+            let length = stdout.read(&mut buffer).unwrap();
+            assert!(length > 0, "no prompt: {output}");
+            output.push_str(&String::from_utf8_lossy(&buffer[..length]));
+        }
+        self.run(0, meanwhile);
+        writeln!(stdin, "{answer}").unwrap();
+        stdout.read_to_string(&mut output).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(code), "{output}");
+        output
+    }
+
+    /// Writes `key=value` pairs and deletes the other words. Returns the revision afterwards.
+    async fn write(&self, changes: &str) -> i64 {
+        for change in changes.split_whitespace() {
+            match change.split_once('=') {
+                Some((key, value)) => drop(self.client.put(key.to_owned(), value.to_owned()).await.unwrap()),
+                None => drop(self.client.delete(change.to_owned()).await.unwrap()),
+            }
+        }
+        self.client.get("any").await.unwrap().header.unwrap().revision
+    }
+
+    /// Returns all keys as `key=value` pairs.
+    async fn state(&self) -> String {
+        let all = self.client.get("").from_key().await.unwrap().kvs;
+        let pairs = all
+            .iter()
+            .map(|kv| format!("{}={}", kv.key.escape_ascii(), kv.value.escape_ascii()));
+        pairs.collect::<Vec<_>>().join(" ")
+    }
+
+    /// Compacts all changes so far, once they are archived.
+    async fn archive_and_compact(&self) {
+        let revision = self.write("z=compacted").await;
+        await_revision(&self.archive(), revision);
+        self.client.compact(revision).await.unwrap();
+    }
+
+    /// Runs an undo that fails at its first put because the cluster is full. Returns the command that resumes it.
+    fn interrupted(&self, line: &str) -> String {
+        let alarm = |action: &str| {
+            let body = json!({"action": action, "memberID": "5", "alarm": "NOSPACE"}).to_string();
+            let response = ask(
+                self.cluster.client_url(0),
+                "POST",
+                "/v3/maintenance/alarm",
+                "",
+                &body,
+                1,
+            );
+            assert_eq!(response.status, 200);
+        };
+        alarm("ACTIVATE");
+        let (_, stderr) = self.run(1, line);
+        alarm("DEACTIVATE");
+        assert_contains(&stderr, "database space exceeded. The undo stopped after");
+        stderr.lines().last().unwrap().trim().to_owned()
+    }
+}
+
+/// Returns a time that lies strictly between the writes before and after the call.
+fn now() -> String {
+    sleep(Duration::from_millis(20));
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    sleep(Duration::from_millis(20));
+    format!("@{}.{:03}", now.as_secs(), now.subsec_millis())
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
+
+fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[tokio::test]
+async fn shows_the_plan_and_writes_only_when_told() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let revision = member.write("a/changed=1 a/deleted=1 a/same=1 b=1").await;
+    let time = now();
+    let latest = member.write("a/changed=2 a/deleted a/new=2 b=2").await;
+    let undo = format!("undo --prefix a/ --to {time}");
+
+    let (plan, understood) = member.run(0, &format!("dipperctl {undo} --dry-run --yes"));
+    let keys = "change \"a/changed\"\ncreate \"a/deleted\"\ndelete \"a/new\"\n";
+    assert_eq!(
+        plan,
+        format!("{keys}Back to revision {revision}: 1 to create, 1 to change, 1 to delete\n")
+    );
+    assert_contains(
+        &understood,
+        &format!("Z is revision {revision} in the cluster's history"),
+    );
+    assert_contains(&member.run(1, &format!("echo y | dipperctl {undo}")).1, "Add --yes");
+    assert_contains(&member.run_on_terminal(1, &undo, "true", ""), "nothing was written");
+    assert_contains(
+        &member.run(128, "dipperctl undo b --to '10 minutes' --yes").1,
+        "in the future",
+    );
+    assert_contains(
+        &member.run(1, "dipperctl undo b --revision 999 --yes").1,
+        "future revision",
+    );
+    assert_contains(&member.run(1, "dipperctl undo b --to -1h --yes").1, "no history before");
+    assert_eq!(member.write("").await, latest);
+
+    let (output, _) = member.run(0, &format!("dipperctl -w json {undo} --deleted-only --yes"));
+    let expected = [
+        json!({"action": "create", "key": "YS9kZWxldGVk"}),
+        json!({"plan": {"revision": revision, "create": 1, "change": 0, "delete": 0, "skip": 0}}),
+        json!({"result": {"restored": 1, "not_restored": 0}}),
+    ];
+    assert_eq!(json_lines(&output), expected);
+    assert_eq!(member.state().await, "a/changed=2 a/deleted=1 a/new=2 a/same=1 b=2");
+    member.run(0, &format!("dipperctl undo a/changed --revision {revision} --yes"));
+    assert_eq!(member.state().await, "a/changed=1 a/deleted=1 a/new=2 a/same=1 b=2");
+    member.run(0, &format!("dipperctl undo a/ b --revision {revision} --yes"));
+    assert_eq!(member.state().await, "a/changed=1 a/deleted=1 a/same=1 b=2");
+    assert_eq!(
+        fs::read_dir(member.directory.path()).unwrap().count(),
+        0,
+        "no plan is left"
+    );
+}
+
+#[tokio::test]
+async fn keeps_changes_made_after_the_plan() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let revision = member.write("a=1 b=1 c=1 d=1 e=1").await;
+    member.write("a=2 b=2 c d e f=2").await;
+    let meanwhile = "for key in a c d f; do dipperctl put $key 3; done; dipperctl del b; dipperctl del d";
+    let output = member.run_on_terminal(1, &format!("undo --prefix '' --revision {revision}"), meanwhile, "y");
+    for key in ["a", "b", "c", "d", "f"] {
+        assert_contains(&output, &format!("not restored \"{key}\": another client changed it"));
+    }
+    assert_eq!(member.state().await, "a=3 c=3 e=1 f=3");
+}
+
+#[tokio::test]
+async fn restores_leased_keys_only_while_their_lease_lives() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let mut leases = Vec::new();
+    for key in ["alive", "expiring", "gone"] {
+        leases.push(member.client.lease_grant(1000).await.unwrap().id);
+        member
+            .client
+            .put(key, "1")
+            .lease(*leases.last().unwrap())
+            .await
+            .unwrap();
+    }
+    let undo = format!("undo --prefix '' --revision {}", member.write("").await);
+    member.write("alive expiring").await;
+    member.client.lease_revoke(leases[2]).await.unwrap();
+    let revoke = format!("dipperctl lease revoke {:x}", leases[1]);
+    let output = member.run_on_terminal(1, &undo, &revoke, "yes");
+    assert_contains(&output, &format!("skip \"gone\" (lease {:016x} is gone)", leases[2]));
+    assert_contains(&output, "not restored \"expiring\": its lease expired");
+    assert_eq!(member.state().await, "alive=1");
+
+    member.run(0, &format!("dipperctl {undo} --drop-expired-leases --yes"));
+    let all = member.client.get("").from_key().await.unwrap().kvs;
+    assert_eq!(all.iter().map(|kv| kv.lease).collect::<Vec<_>>(), [leases[0], 0, 0]);
+}
+
+#[tokio::test]
+async fn fits_binary_keys_into_the_limits_of_dipper_and_etcd() {
+    for kind in [Kind::Dipper, Kind::etcd()] {
+        let member = Fixture::start(kind, &["--max-txn-ops=20", "--max-request-bytes=20000"]);
+        for chunk in 0..15_u8 {
+            let puts = (0..20).fold(member.client.txn(), |txn, index| {
+                let value = vec![0xff - index; if index == 0 { 15_000 } else { 100 }];
+                txn.then_put(vec![0xfe, chunk, index], value)
+            });
+            puts.await.unwrap();
+        }
+        let (before, revision) = (member.state().await, member.write("").await);
+        member.client.delete("").from_key().await.unwrap();
+        let line = format!("dipperctl undo --prefix \"$(printf '\\376')\" --revision {revision} --yes");
+        let (output, _) = member.run(0, &line);
+        assert_contains(&output, "--dry-run lists every key");
+        assert_contains(&output, "Restored 300 of 300 keys");
+        assert!(member.state().await == before);
+    }
+}
+
+#[tokio::test]
+async fn resumes_without_overwriting_later_changes() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let revision = member.write("p=1 q=1 r=1 s=1").await;
+    // The first transaction only deletes, which a full cluster allows.
+    let strays = (0..127).fold(member.client.txn(), |txn, index| txn.then_put(format!("a{index}"), "2"));
+    strays.await.unwrap();
+    member.write("p=2 q r s").await;
+    let resume = member.interrupted(&format!("dipperctl undo --prefix '' --revision {revision} --yes"));
+    assert_eq!(member.state().await, "p=2");
+    let path = resume.rsplit(' ').next().unwrap();
+    let unfinished = fs::read(path).unwrap();
+
+    let other = Fixture::start(Kind::Dipper, &[]);
+    assert_contains(
+        &other.run(128, &format!("dipperctl undo --resume {path}")).1,
+        "Check --endpoints",
+    );
+    member.client.compact(member.write("a0=3 p=3").await).await.unwrap();
+    assert_contains(&member.run(1, &resume).0, "Restored 130 of 131 keys");
+    assert_eq!(member.state().await, "a0=3 p=3 q=1 r=1 s=1");
+    assert_contains(&member.run(6, &resume).1, "A finished undo deletes its plan");
+
+    // This is the plan that a lost response leaves: the transaction was applied, but not recorded.
+    fs::write(path, unfinished).unwrap();
+    let latest = member.write("q r=4").await;
+    assert_contains(&member.run(1, &resume).0, "Restored 128 of 131 keys");
+    assert_eq!(member.state().await, "a0=3 p=3 r=4 s=1");
+    assert_eq!(member.write("").await, latest);
+}
+
+#[tokio::test]
+async fn compacted_history_is_reported_or_read_from_the_archive() {
+    let mut member = Fixture::with_archive();
+    let start = now();
+    let revision = member.write("a/1=old a/2=old").await;
+    let time = now();
+    member.write("a/1=new a/2").await;
+    member.archive_and_compact().await;
+    member.write("a/1=newest").await;
+    let from = format!("--from {}", member.archive());
+
+    for line in [
+        format!("undo --prefix a/ --to {time} --yes"),
+        format!("undo --prefix a/ --revision {revision} --yes"),
+        format!("get a/2 --at {time}"),
+        format!("history a/2 --since {time}"),
+        format!("history --prefix a/ --since {time}"),
+    ] {
+        assert_contains(&member.run(1, &format!("dipperctl {line}")).1, "add --from");
+    }
+    assert_contains(&member.run(0, "dipperctl history a/2").1, "the cluster has compacted");
+
+    let revisions = |args: &str| -> Vec<i64> {
+        let changes = json_lines(&member.run(0, &format!("dipperctl -w json history {args} {from}")).0);
+        changes
+            .iter()
+            .map(|change| change["revision"].as_i64().unwrap())
+            .collect()
+    };
+    assert_eq!(revisions(&format!("--prefix a/ --since {start}")), [2, 3, 4, 5, 7]);
+    assert_eq!(revisions(&format!("--prefix a/ --since {time}")), [4, 5, 7]);
+    assert_eq!(revisions("a/1"), [2, 4, 7]);
+    assert_eq!(revisions("a/1 --limit 2"), [4, 7]);
+    let (history, _) = member.run(0, &format!("dipperctl history a/2 {from}"));
+    assert_contains(&history, "revision 5 deleted from 127.0.0.1:");
+    assert_contains(&history, "\n- old\n");
+
+    let get = format!("dipperctl get --prefix a/ --at {time} {from}");
+    let (keys, understood) = member.run(0, &get);
+    assert_eq!(keys, "a/1\nold\na/2\nold\n");
+    assert_contains(&understood, &format!("is revision {revision} in the archive"));
+    member.run(0, &format!("dipperctl undo --prefix a/ --to {time} {from} --yes"));
+    assert_eq!(member.state().await, "a/1=old a/2=old z=compacted");
+
+    member.cluster.kill(0);
+    assert_eq!(member.run(0, &format!("{get} --command-timeout 200ms")).0, keys);
+}
+
+#[tokio::test]
+async fn refuses_the_archive_of_another_cluster() {
+    let mut member = Fixture::with_archive();
+    member.write("a=first b=first").await;
+    member.archive_and_compact().await;
+    let undo = format!(
+        "dipperctl undo --prefix '' --revision 2 --from {} --yes",
+        member.archive()
+    );
+    let cluster_id = member.client.status().await.unwrap().header.unwrap().cluster_id;
+
+    let other = Fixture::start(Kind::Dipper, &[]);
+    other
+        .client
+        .compact(other.write("a=other a=other a=other").await)
+        .await
+        .unwrap();
+    assert_contains(&other.run(1, &undo).1, "belongs to a different cluster");
+    assert_eq!(other.state().await, "a=other");
+    other.run(0, &format!("{undo} --cluster {cluster_id:016x}"));
+    assert_eq!(other.state().await, "a=first");
+
+    // A wiped cluster with the same flags has the same ID.
+    member.cluster.kill(0);
+    let wiped = member.cluster.member_mut(0);
+    wiped.arguments.retain(|flag| !flag.starts_with("--backup-to"));
+    fs::remove_dir_all(&wiped.data_dir).unwrap();
+    member.cluster.restart_ready(0);
+    member.run(
+        0,
+        "for try in 1 2 3; do dipperctl put a second; done; dipperctl compaction 4",
+    );
+    assert_contains(&member.run(1, &undo).1, "belongs to a different cluster");
+    assert_eq!(member.run(0, "dipperctl get a").0, "a\nsecond\n");
+}
+
+#[tokio::test]
+async fn page_commands_work() {
+    const GOOD: &str = "/app/config=1 /app/owner=1 /registry/namespaces/shop=1";
+    let member = Fixture::with_archive();
+    member.write(GOOD).await;
+    let time = now();
+    let mut commands_run = 0;
+    for (heading, mistake) in [
+        ("Find the mistake", "/app/owner"),
+        ("Undo it", "/app/config=2 /app/stray=2"),
+        ("Resume", "/app/owner"),
+        ("After a compaction", "/app/config=2 /app/owner /app/stray=2"),
+        ("A Kubernetes namespace", "/registry/namespaces/shop"),
+    ] {
+        member.write(mistake).await;
+        let mut plan = String::new();
+        if heading == "Resume" {
+            let resume = member.interrupted(&format!("dipperctl undo --prefix /app/ --to {time} --yes"));
+            resume.rsplit(' ').next().unwrap().clone_into(&mut plan);
+        } else if heading == "After a compaction" {
+            member.archive_and_compact().await;
+        }
+        for line in section(heading)
+            .lines()
+            .filter_map(|line| line.strip_prefix("$ dipperctl "))
+        {
+            let args = (line.replace("\"10m ago\"", &time))
+                .replace("s3://bucket/prefix", &member.archive())
+                .replace("/tmp/dipperctl-undo-Xq3fA9", &plan);
+            commands_run += 1;
+            if args.starts_with("undo --prefix") && !args.contains("--dry-run") {
+                member.run_on_terminal(0, &args, "true", "y");
+            } else {
+                let (output, _) = member.run(0, &format!("dipperctl {args}"));
+                assert_contains(
+                    &output,
+                    if heading == "Resume" {
+                        "Restored 1 of 1"
+                    } else {
+                        "/app/owner"
+                    },
+                );
+            }
+        }
+        if heading != "Find the mistake" {
+            assert_eq!(member.state().await.trim_end_matches(" z=compacted"), GOOD, "{heading}");
+        }
+    }
+    assert_eq!(commands_run, PAGE.matches("\n$ ").count());
+
+    // A time that parses fails later, at the unsupported consistency flag.
+    let (accepted, refused) = section("Times").split_once("| Refused").unwrap();
+    for (table, code) in [(accepted, 4), (refused, 128)] {
+        let rows = table.lines().filter(|line| line.starts_with("| "));
+        for time in rows.flat_map(|row| row.split('`').skip(1).step_by(2)) {
+            member.run(code, &format!("dipperctl get a --consistency none --at '{time}'"));
+        }
+    }
+}
+
+fn section(heading: &str) -> &'static str {
+    let (_, rest) = PAGE.split_once(&format!("## {heading}\n")).unwrap();
+    rest.split("\n#").next().unwrap()
+}
