@@ -1,9 +1,9 @@
 //! Finds the keys as they were at a past time or revision: in the cluster's history, or in the archive where the
 //! cluster has compacted it.
 
-use std::{ops::ControlFlow, path::PathBuf};
+use std::path::PathBuf;
 
-use archive::Until;
+use archive::{Snapshot, Until};
 use bytes::Bytes;
 use dipper_client::{Client, Code, Error, ServerError, etcdserverpb::ResponseHeader};
 
@@ -180,14 +180,15 @@ impl Live {
     /// timeline must also agree with the cluster on when revisions were written.
     fn open_timeline(self, mut location: Location) -> Result<Reader, Failure> {
         let from = location.from.clone().unwrap_or_default();
-        let timelines = runtime()?.block_on(open(&from)?.timelines_of(self.cluster_id))?;
+        let runtime = runtime()?;
+        let timelines = runtime.block_on(open(&from)?.timelines_of(self.cluster_id))?;
         let mut mismatch = format!("{from} has no snapshot of cluster {:016x}", self.cluster_id);
         let mut candidates = Vec::new();
         'timelines: for timeline in timelines {
             location.cluster = Some(format!("{:016x}", timeline.id()));
-            let (reader, mut matches) = (Reader::open(&location)?, 0);
+            let mut matches = 0;
             for (revision, time_ms) in self.oldest.into_iter().chain(self.newest) {
-                match archived_time(&reader, revision)? {
+                match runtime.block_on(archived_time(&location, revision))? {
                     Some(archived_ms) if archived_ms != time_ms => {
                         let [archived, own] = [archived_ms, time_ms].map(timestamp::format);
                         mismatch = format!("it dates revision {revision} {archived}, but the cluster dates it {own}");
@@ -197,33 +198,32 @@ impl Live {
                     None => {}
                 }
             }
-            candidates.push((matches, reader));
+            candidates.push((matches, location.clone()));
         }
         candidates.sort_by_key(|(matches, _)| *matches);
-        let (matches, reader) = candidates.pop().ok_or_else(|| foreign_archive(&mismatch))?;
+        let (matches, best) = candidates.pop().ok_or_else(|| foreign_archive(&mismatch))?;
         if candidates.last().is_some_and(|(other, _)| *other == matches) {
             return Err(Failure::arguments(format!(
                 "several timelines in {from} may be this cluster's. Choose one with --cluster; `dipperctl snapshot \
                  list --from {from}` lists them"
             )));
         }
-        Ok(reader)
+        Reader::open(&best)
     }
 }
 
-/// Returns when `revision` was written, if the archive has it.
-fn archived_time(reader: &Reader, revision: i64) -> Result<Option<u64>, Failure> {
-    let mut time_ms = None;
-    reader.for_each_entry(revision, |entry| {
-        if entry.place.is_some_and(|place| place.revision < revision) {
-            return Ok(ControlFlow::Continue(()));
-        }
-        if entry.events.iter().any(|event| event.revision == revision) {
-            time_ms = entry.journal.as_ref().map(|journal| journal.time_ms);
-        }
-        Ok(ControlFlow::Break(()))
-    })?;
-    Ok(time_ms.filter(|time_ms| *time_ms > 0))
+/// Returns when `revision` was written, if the timeline records that.
+async fn archived_time(location: &Location, revision: i64) -> Result<Option<u64>, Failure> {
+    let timeline = location.timeline().await?;
+    // Such a revision resolves to the snapshot, which has its own time.
+    let is_snapshot = |snapshot: &Snapshot| snapshot.position().revision == revision;
+    if timeline.snapshots().await?.iter().any(is_snapshot) {
+        return Ok(None);
+    }
+    match timeline.resolve(Until::Revision(revision)).await {
+        Err(archive::Error::Missing(_) | archive::Error::Corrupt(_)) => Ok(None),
+        result => Ok(Some(result?.time_ms).filter(|time_ms| *time_ms > 0)),
+    }
 }
 
 /// Runs `work` on a blocking thread with the timeline that `--cluster` selects, or else with that of `live`.
