@@ -3,6 +3,7 @@
 //	kubernetes up    starts one that kubectl can use, until Ctrl-C
 //	kubernetes test  lets people use it while the store is hurt, and compares what it says; prints a table
 //	kubernetes move  takes it from etcd to Dipper and back while it is used
+//	kubernetes undo  deletes a namespace, compacts, and restores it with `dipperctl undo`
 package main
 
 import (
@@ -49,7 +50,7 @@ func main() {
 
 func run(ctx context.Context, arguments []string) error {
 	if len(arguments) == 0 {
-		return errors.New("wanted a command: up, test or move")
+		return errors.New("wanted a command: up, test, move or undo")
 	}
 	var over stores
 	flags := flag.NewFlagSet(arguments[0], flag.ContinueOnError)
@@ -70,6 +71,8 @@ func run(ctx context.Context, arguments []string) error {
 		return test(ctx, over, *binaries, *nodes, *pods)
 	case "move":
 		return move(ctx, over, *binaries, *nodes, *pods)
+	case "undo":
+		return undo(ctx, over[0], *binaries, *nodes)
 	default:
 		return fmt.Errorf("there is no command %q", arguments[0])
 	}

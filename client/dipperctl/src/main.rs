@@ -35,7 +35,7 @@ use crate::{
         alarm,
         auth::{self, role, user},
         bench, check, completion, defrag, doctor, downgrade, endpoint, follow, history, keys, lease, lock, man, member,
-        mirror, offline, snapshot, top, txn, watch,
+        mirror, offline, snapshot, top, txn, undo, watch,
     },
     failure::{Exit, Failure},
 };
@@ -72,6 +72,8 @@ enum Command {
     Watch(watch::Watch),
     /// Show who changed a key and when, with a diff of each change
     History(history::History),
+    /// Put a key or a range of keys back to an earlier time or revision
+    Undo(undo::Undo),
     /// Compact the history before a revision
     #[command(alias = "compact")]
     Compaction(keys::Compaction),
@@ -246,6 +248,7 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
             Command::Txn(txn) => txn.run(&global).await,
             Command::Watch(watch) => watch.run(&global).await,
             Command::History(history) => history.run(&global).await,
+            Command::Undo(undo) => undo.run(&global).await,
             Command::Compaction(compaction) => compaction.run(&global).await,
             Command::Lease(lease) => lease.run(&global).await,
             Command::Lock(lock) => lock.run(&global).await,

@@ -25,4 +25,5 @@ pub mod offline;
 pub mod snapshot;
 pub mod top;
 pub mod txn;
+pub mod undo;
 pub mod watch;

@@ -5,4 +5,5 @@ pub mod archive;
 pub mod endpoints;
 pub mod interrupts;
 pub mod member_clients;
+pub mod past;
 pub mod retry;

@@ -19,3 +19,4 @@ mod moving;
 mod offline;
 mod replace;
 mod top;
+mod undo;
