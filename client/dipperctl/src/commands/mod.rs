@@ -27,4 +27,5 @@ mod other_hosts;
 pub mod snapshot;
 pub mod top;
 pub mod txn;
+pub mod undo;
 pub mod watch;

@@ -33,6 +33,13 @@ use kv::RocksEngine;
 use kv::Store;
 use tokio::time::timeout;
 
+use super::archive::List;
+use super::archive::Verify;
+use super::encryption::Decrypt;
+use super::encryption::Keygen;
+use super::encryption::Plaintext;
+use super::offline;
+use super::other_hosts::print_commands_for_other_hosts;
 use crate::args::global::Global;
 use crate::args::positional::one_file;
 use crate::failure::Exit;
@@ -45,13 +52,6 @@ use crate::output::timestamp;
 use crate::support::archive::Location;
 use crate::support::archive::Reader;
 use crate::support::member_clients::cause;
-use super::archive::List;
-use super::archive::Verify;
-use super::encryption::Decrypt;
-use super::encryption::Keygen;
-use super::encryption::Plaintext;
-use super::offline;
-use super::other_hosts::print_commands_for_other_hosts;
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);

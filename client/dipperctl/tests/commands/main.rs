@@ -24,3 +24,4 @@ mod moving;
 mod offline;
 mod replace;
 mod top;
+mod undo;
