@@ -35,5 +35,5 @@ async fn kubernetes_workloads_match_the_stored_state() {
     for (prefix, keys) in [("/leases/", 50), ("", 51), ("/nodes/", 0)] {
         assert_eq!(bench(&members, &format!("list {prefix}")).0, keys);
     }
-    assert!(refusal(&["bench", "renew", "--key-space-size", "100000001"]).contains("at most 100000000"));
+    assert!(refusal(&["bench", "renew", "--key-space-size", "100000001"]).contains("must not exceed 100000000"));
 }

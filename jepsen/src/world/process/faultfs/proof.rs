@@ -124,6 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "make test-faults: needs root for FUSE"]
     fn power_loss_exposes_known_fsync_bugs_in_sample_logs() {
         let footprint = Footprint::begin().unwrap();
         prove(&footprint).unwrap();
