@@ -7,16 +7,17 @@ use bytes::{Bytes, BytesMut};
 #[derive(Debug, Default)]
 pub(crate) struct Arena {
     free: BytesMut,
-    /// Size of the next allocation. A row that is larger than this gets an allocation of its own size.
+    /// Size of the next allocation. A larger row gets an allocation that is exactly as large as the row.
     bytes: usize,
 }
 
 impl Arena {
-    /// Size of the second allocation. The first holds only the first row, because most scans stop there.
+    /// Size of the second allocation. The first allocation holds only one row, because most scans read only one row.
     const SECOND_BYTES: usize = 4 << 10;
     const BYTES_MAX: usize = 64 << 10;
 
-    /// Returns the buffer for the next row, which must be exactly `bytes` long. [`Arena::take`] completes the row.
+    /// Returns the buffer to write the next row into. The caller must write exactly `bytes` bytes and then call
+    /// [`Arena::take`].
     pub(crate) fn reserve(&mut self, bytes: usize) -> &mut BytesMut {
         if self.free.capacity() < bytes {
             self.free = BytesMut::with_capacity(bytes.max(self.bytes));

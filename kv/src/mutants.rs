@@ -1,8 +1,8 @@
-//! Injected bugs: known bugs of such systems that can be enabled by name, to show that the tests detect them.
+//! Injected bugs: typical bugs of replicated stores, which can be enabled by name to show that the tests detect them.
 //!
-//! They exist only in builds with the `mutants` feature, and stay off until a simulation enables one for its thread or
-//! `dipper-mutant` for its process. `dipper` never enables one, so one build serves all tests. Without the feature, as
-//! in every release, [`is`] is `false` at compile time.
+//! The bugs exist only in builds with the `mutants` feature and are off by default. A simulation enables a bug for its
+//! thread, and `dipper-mutant` enables a bug for its whole process. The `dipper` binary never enables a bug, so all
+//! tests can share one build. Without the feature, as in every release, [`is`] is `false` at compile time.
 //!
 //! | name | what breaks |
 //! |---|---|

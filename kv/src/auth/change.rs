@@ -45,7 +45,7 @@ pub(crate) fn change<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeAuth
 /// A record's key, old value and new value.
 type Difference = (Bytes, Option<Bytes>, Option<Bytes>);
 
-/// Returns the record of the authentication state, or `None` if that state has never changed.
+/// Returns the key and encoded value under which `state` is stored, or `None` if `state` is still the initial state.
 pub(crate) fn state_row(state: &AuthState) -> Option<(Bytes, Bytes)> {
     let row = || (Bytes::from_static(layout::AUTH), state.encode_to_vec().into());
     (*state != initial_state()).then(row)
@@ -104,7 +104,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Enables authentication. A state restored from a backup may already be enabled but still lack a token key.
+    /// Enables authentication and stores `token_key`. Does nothing if authentication is already enabled with a token
+    /// key. Backups omit that key, so a restored store can have authentication enabled without one.
     fn enable(&mut self, token_key: &Bytes) -> Result<(), Error> {
         if self.is_enabled() && !self.state.token_key.is_empty() {
             return Ok(());

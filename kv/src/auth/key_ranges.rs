@@ -1,5 +1,5 @@
-//! The set of keys that a user may read or write, as sorted intervals that neither overlap nor touch. A range is
-//! therefore allowed exactly if one interval contains it, even if it spans several grants.
+//! The set of keys that a user may read or write, stored as sorted intervals. Overlapping and adjacent grants are
+//! merged, so a permission check only has to find a single interval that contains the requested range.
 
 use bytes::Bytes;
 use proto::KeyRange;
@@ -60,7 +60,7 @@ impl KeyRanges {
         }
     }
 
-    /// Returns the `(from, to)` intervals outside the set. A `to` of `None` is unbounded.
+    /// Returns the key intervals that are not in the set, as `(from, to)` pairs. A `to` of `None` means no upper bound.
     pub fn gaps(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let ends = std::iter::once(Some(&[][..])).chain(self.0.iter().map(|interval| interval.to.as_deref()));
         let starts = self.0.iter().map(|interval| Some(&interval.from[..])).chain([None]);
@@ -93,7 +93,7 @@ mod tests {
         assert!(!ranges.cover(&range("a", "f")) && !ranges.cover(&range("a", "\0")));
         assert!(ranges.cover(&range("g", "")) && ranges.cover(&range("g", "g\0")) && !ranges.cover(&range("g", "h")));
         assert!(ranges.cover(&range("y", "\0")) && ranges.cover(&range("y", "z")));
-        // A grant on one key must not allow watching all keys from that key on.
+        // A grant on the single key `k` must not allow a watch on the open-ended range that starts at `k`.
         assert!(!KeyRanges::new([range("k", "")].into_iter()).cover(&range("k", "\0")));
         assert!(
             !ranges.cover(&range("f", "a")),
@@ -117,7 +117,7 @@ mod tests {
             let granted: Vec<_> = granted.iter().map(|(from, to)| range(from, to)).collect();
             let ranges = KeyRanges::new(granted.iter().cloned());
             let asked = range(&asked.0, &asked.1);
-            // Every possible boundary, and its immediate successor.
+            // Check every key that can be an interval boundary, and the key immediately after each.
             let letters = ["a", "b", "c", "d"];
             let mut keys: Vec<String> = letters.iter().flat_map(|a| {
                 std::iter::once((*a).to_owned()).chain(letters.iter().map(move |b| format!("{a}{b}")))

@@ -1,5 +1,5 @@
 //! Authorization: users, roles and their key permissions. Everything is held in memory because every request is
-//! checked. A read from a `View` is authorized by the users and roles of that same `View`.
+//! checked. A read is checked against the users and roles in the `View` that serves the read.
 //!
 //! ```text
 //!   before a command is proposed   may(principal, op), ignoring leases    keeps denied commands out of the log
@@ -45,13 +45,14 @@ pub struct Principal {
 }
 
 impl Principal {
-    /// The identity of operations that a member starts itself.
+    /// The identity under which a member runs its own operations, as opposed to client requests. It has root
+    /// permissions.
     pub const MEMBER: Self = Self {
         name: Bytes::from_static(ROOT.as_bytes()),
         revision: u64::MAX,
     };
 
-    /// Returns the principal for an open stream, which stays authorized after a password change.
+    /// Returns a copy of this principal that stays valid after a password change, for use by an already open stream.
     #[must_use]
     pub fn for_open_stream(self) -> Self {
         Self {
@@ -91,7 +92,7 @@ struct Permissions {
     write: KeyRanges,
 }
 
-/// A callback that returns whether all keys attached to a lease lie within the given ranges.
+/// A callback that takes a lease ID and key ranges, and returns whether all keys of that lease are in those ranges.
 pub type Attached<'a> = dyn Fn(i64, &KeyRanges) -> bool + 'a;
 
 /// Returns the state of a store whose auth settings have never changed.
@@ -218,12 +219,12 @@ impl Auth {
         self.authorize(principal, |user| user.may_read(range))
     }
 
-    /// Checks that `principal` may execute every operation of `txn`, ignoring leases.
+    /// Checks that `principal` may execute every operation of `txn`. Skips the check of keys attached to leases.
     pub fn may_txn(&self, principal: &Principal, txn: &TxnRequest) -> Result<(), Error> {
         self.authorize(principal, |user| user.may_txn(txn, &|_, _| true))
     }
 
-    /// Checks that `principal` is a known user whose credentials are current.
+    /// Checks that `principal` is an existing user whose password has not changed since authentication.
     pub fn check_credentials(&self, principal: &Principal) -> Result<(), Error> {
         self.authorize(principal, |_| true)
     }
@@ -267,7 +268,8 @@ impl Auth {
         if principal.name.is_empty() {
             return Err(Error::UserEmpty);
         }
-        // The user may have been deleted since login, or come from a certificate and never have been added.
+        // The user may have been deleted since login. A name from a client certificate may never have been added at
+        // all.
         let user = self.users.get(&principal.name).ok_or(Error::PermissionDenied)?;
         if user.row.changed_at > principal.revision {
             return Err(Error::AuthOldRevision);
@@ -275,7 +277,8 @@ impl Auth {
         Ok(user)
     }
 
-    /// Recomputes the permissions of the users that `has_changed` selects. Users with the same roles share the result.
+    /// Recomputes the permissions of each user for whom `has_changed` returns true. Users with the same roles share one
+    /// `Permissions` value.
     fn recompute_permissions(&mut self, has_changed: impl Fn(&AuthUser) -> bool) {
         let mut found: BTreeMap<Vec<String>, Arc<Permissions>> = BTreeMap::new();
         for user in self.users.values_mut().filter(|user| has_changed(&user.row)) {
@@ -339,7 +342,8 @@ impl User {
         self.permissions.is_root
     }
 
-    /// Returns whether the user has permission for every key that `op` touches. Unlisted operations are denied.
+    /// Returns whether the user has permission for every key that `op` touches. Returns false for any operation other
+    /// than a put, delete, transaction or lease revoke.
     fn may_access_keys_of(&self, op: &Op, attached: &Attached<'_>) -> bool {
         match op {
             Op::Put(put) => self.may_put(put, attached),

@@ -1,6 +1,6 @@
 //! Exports a `View` as an etcd snapshot file. A first pass over the keys computes their order and the file size; a
-//! second pass writes the file sequentially. Both read the same engine snapshot, bypass the block cache and block no
-//! write.
+//! second pass writes the file sequentially. Both passes read the same engine snapshot and bypass the block cache.
+//! Writes to the store continue during an export.
 
 use std::{
     io::{self, Write},
@@ -36,11 +36,12 @@ use crate::{
     },
 };
 
-/// Maximum number of records in one batched lookup, which is done in key order.
+/// Maximum number of records that the second pass reads in one batched lookup.
 const LOOKUP_ROWS: usize = 4096;
 const LOOKUP_BYTES: usize = 8 << 20;
 
-/// A callback that receives the bytes read or written since its last call. It may sleep to throttle, or fail to abort.
+/// A throttling callback that receives the number of bytes read or written since its previous call. It can sleep to
+/// slow the export down, or return an error to abort the export.
 pub type Pace<'a> = &'a mut dyn FnMut(usize) -> io::Result<()>;
 
 /// A prepared export whose file size is known.
@@ -59,16 +60,16 @@ struct SmallBucket {
 }
 
 impl<E: Engine> Export<E> {
-    /// Prepares an export of the latest view by scanning and sorting its keys. Sort runs that do not fit in memory
-    /// spill to `directory`.
+    /// Prepares an export of the view that `latest` returns, by scanning its keys and sorting them by revision. Keys
+    /// that do not fit in memory spill to temporary files in `directory`.
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
             let mut changes = Sorter::new(directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
-            // A compaction past this revision may have removed the delete events just read, even from an open snapshot.
-            // Retry with a newer view.
+            // A compaction beyond the view's revision removes events even from an open snapshot, so `deletes` may have
+            // missed some. Retry with a newer view.
             if view.is_compacted_by_now(view.revision()) {
                 continue;
             }
@@ -145,7 +146,7 @@ impl<E: Engine> Export<E> {
     }
 }
 
-/// Collects the deletes of the last revision.
+/// Adds the deletes of the view's last revision to `changes`, and their sizes to `keys`.
 fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) -> io::Result<()> {
     let revision = view.revision();
     let (from, to) = (layout::revision_key(revision), layout::revision_key(revision + 1));
@@ -160,7 +161,7 @@ fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) 
     Ok(())
 }
 
-/// Collects the latest change of every live key.
+/// Adds the latest put of every live key to `changes`, and its size to `keys`.
 fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pace: Pace<'_>) -> io::Result<()> {
     let (mut read, mut result) = (0, Ok(()));
     view.snapshot.visit_once(Family::Cur, |key, row| {
@@ -283,7 +284,8 @@ fn small<E: Engine>(view: &View<E>) -> Vec<SmallBucket> {
         (AUTH, state),
         (AUTH_ROLES, auth.roles_encoded().collect()),
         (AUTH_USERS, auth.users_encoded().collect()),
-        // Left empty: the restored members may run an older etcd, so they negotiate the cluster version.
+        // This bucket holds the cluster version. It is left empty, because the restored members may run an older etcd
+        // and must negotiate the version themselves.
         (CLUSTER, Vec::new()),
         (MEMBERS, members.collect()),
         (MEMBERS_REMOVED, removed.collect()),

@@ -1,5 +1,5 @@
-//! External merge sort of the live keys by modification revision. Only keys spill to disk, because values would need as
-//! much space as the state itself.
+//! External merge sort of the live keys by modification revision. Values are not written to the temporary files,
+//! because that would take as much disk space as the whole store.
 
 use std::{
     cmp::Reverse,
@@ -29,7 +29,7 @@ const HEAD_BYTES: usize = 16 + 1 + 4 + 4;
 pub struct Change {
     pub at: Revision,
     pub is_delete: bool,
-    /// Size of the key's record in `cur`.
+    /// Size of the key's record in the latest-values column family (`cur`).
     pub row_bytes: u32,
     pub key: Bytes,
 }

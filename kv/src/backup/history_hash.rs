@@ -19,7 +19,8 @@ pub struct HistoryHash {
 }
 
 impl HistoryHash {
-    /// Computes the hash up to `revision`, or of all changes if it is `None`. Reads the file twice.
+    /// Hashes the changes in `file` up to and including `revision`, or all changes if `revision` is `None`. Reads the
+    /// file twice.
     pub fn read(file: &Reader, revision: Option<i64>, mut progress: impl FnMut(usize)) -> Result<Self, FileError> {
         let compacted = import::compacted(file)?;
         // etcd's revisions start at 1.
@@ -42,8 +43,8 @@ impl HistoryHash {
         if revision > last {
             return Err(refused("is a future revision"));
         }
-        // Members may differ in how many records up to the compaction revision they still hold. Among those records,
-        // hash only the latest one of each key, and only if it is not a delete.
+        // Members may differ in how many compacted records they still hold. Among the records at or before the
+        // compaction revision, hash only each key's latest record, and skip deletes.
         let valid = latest.into_values().filter(|(_, is_delete)| !is_delete);
         let valid: BTreeSet<_> = valid.map(|(at, _)| (at.main, at.sub)).collect();
         let mut hash = crc32c::crc32c(KEY.as_bytes());

@@ -1,5 +1,5 @@
-//! Imports a snapshot file written by etcd or Dipper. The result holds the latest record of each key and is compacted
-//! at the file's last revision, whatever history the file contains.
+//! Imports a snapshot file written by etcd or Dipper. The imported store holds only the latest record of each key and
+//! is compacted at the file's last revision. Older history in the file is discarded.
 //!
 //! Records are written in file order, so later ones overwrite earlier ones. A final scan computes totals and hashes.
 
@@ -32,13 +32,14 @@ use crate::{
     store::writer::key_cache::KeyMetadata,
 };
 
-/// Size at which a write batch is written.
+/// Number of bytes at which the import writes its pending batch to the engine.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Options of an import.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Import {
-    /// Amount added to the revision, so that it does not go backwards for clients that saw later revisions.
+    /// Amount added to the store's revision, so that clients that saw revisions newer than the backup do not see the
+    /// revision decrease.
     pub bump_revision: i64,
 }
 
@@ -52,7 +53,8 @@ pub struct Imported {
 }
 
 impl Import {
-    /// Imports `file` into an empty engine. `members` derives the new cluster's membership from the state's hash.
+    /// Imports `file` into an empty engine. The `members` callback receives the hash of the imported state and returns
+    /// the new cluster's membership.
     pub fn run<E: Engine>(
         self,
         engine: &E,
@@ -236,7 +238,8 @@ fn compute_totals<E: Engine>(loader: &mut Loader<'_, E>, state: &mut State) {
         state.keys_total += 1;
         state.live_bytes += KeyMetadata::new(&record, hash).live_bytes(key);
         state.rows_hash = state.rows_hash.wrapping_add(hash);
-        // An etcd that was stopped during a revoke can hold keys whose lease is gone. Keep them, as etcd does.
+        // If etcd was stopped during a lease revoke, its file can hold keys whose lease no longer exists. Like etcd,
+        // keep those keys, but do not index them by lease.
         if leases.contains_key(&record.lease) {
             loader.put(Family::Meta, layout::lease_key(record.lease, key), Bytes::new());
         }

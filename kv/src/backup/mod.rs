@@ -10,12 +10,12 @@
 //!   key               main (8) _ sub (8) [t]           KeyValue: one change of a key; t marks a delete
 //!   lease             id (8)                           leasepb.Lease
 //!   members           the id, as text                  JSON
-//!   members_removed   the id, as text                      removed
+//!   members_removed   the id, as text                  "removed"
 //!   meta              finishedCompactRev, ..           main (8) _ sub (8), ..
 //! ```
 //! Numbers are big-endian. Only the latest record of each key is written, so the file is marked as compacted at its own
-//! revision: a watch from an earlier revision gets a compaction error instead of silently missing events. All changes
-//! of that last revision are included, deletes too, because a watch may start there.
+//! revision: a watch from an earlier revision gets a compaction error instead of silently missing events. The file does
+//! include every put and delete of its last revision, because a watch may start at that revision.
 //!
 //! The token signing key is omitted, because it would let any reader of a backup log in as any user.
 //!
@@ -62,7 +62,7 @@ const SCHEDULED_COMPACT: &str = "scheduledCompactRev";
 
 /// Suffix that marks a key in the `key` bucket as a delete.
 const TOMBSTONE: u8 = b't';
-/// Length of a key in the `key` bucket. A delete has 1 more byte.
+/// Length of a put's key in the `key` bucket. A delete's key is 1 byte longer.
 const CHANGE_KEY_BYTES: usize = 17;
 
 /// Encodes a revision as a key of the `key` bucket. Returns a buffer and the length used.

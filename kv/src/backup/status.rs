@@ -14,13 +14,13 @@ use crate::{bolt::Reader, engine::FileError};
 pub struct Status {
     /// CRC-32C of all bucket names, keys and values.
     pub hash: u32,
-    /// The last revision that changed something; 0 if none did.
+    /// The revision of the last change in the file, or 0 if the file has no changes.
     pub revision: i64,
     /// Number of live keys.
     pub total_keys: usize,
     /// Size of the file, excluding the trailing checksum.
     pub total_size: u64,
-    /// The etcd storage version; empty before 3.6.
+    /// The etcd storage version. Empty for files written by etcd versions before 3.6.
     pub version: String,
 }
 

@@ -12,8 +12,8 @@
 //! Numbers are little-endian, and an offset is relative to its element. Unreferenced pages are free. Like etcd, the
 //! writer stores no freelist.
 //!
-//! The only Rust port of bbolt memory-maps files and writes them in place, whereas a backup must be streamed. See
-//! `backup` for the contents of etcd's buckets.
+//! This module exists because backups must be streamed, and the only Rust port of bbolt can only write memory-mapped
+//! files in place. See `backup` for the contents of etcd's buckets.
 //!
 //! `reader` iterates over the buckets of an untrusted file, and `writer` streams a new file.
 
@@ -40,7 +40,8 @@ const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
 /// Flag that marks a leaf element as a bucket.
 const IS_BUCKET: u32 = 0x01;
-/// Size of a bucket's header: its root page (0 if an inline page follows) and a sequence number.
+/// Size of a bucket's header, which holds a root page ID and a sequence number. A root page ID of 0 means that the
+/// bucket's only page is stored inline after the header.
 const BUCKET_BYTES: usize = 16;
 
 const MAGIC: u32 = 0xed0c_daed;

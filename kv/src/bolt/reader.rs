@@ -1,5 +1,5 @@
-//! Reads an untrusted bbolt file. A corrupt file yields an error that says where the corruption is, and never takes
-//! longer to read than its size warrants.
+//! Reads an untrusted bbolt file. Corruption is reported as an error that gives its location. The time spent on a
+//! corrupt file is bounded by the file's size.
 
 use std::{
     fs::File,
@@ -27,7 +27,8 @@ pub struct Reader {
     path: PathBuf,
     page_bytes: u64,
     pages: u64,
-    /// The name and element value of each bucket.
+    /// Each bucket's name and its value in the root bucket. The value is the bucket header, followed by the inline page
+    /// if there is one.
     buckets: Vec<(Bytes, Bytes)>,
 }
 
@@ -116,7 +117,8 @@ impl Reader {
         }
     }
 
-    /// Returns the newer valid meta page. bbolt writes its two meta pages alternately, so one of them may be torn.
+    /// Returns the valid meta page with the highest transaction ID. bbolt writes its two meta pages alternately, so a
+    /// crash can leave one of them partly written.
     fn meta(&self) -> Result<Meta, FileError> {
         let first = self.meta_at(0)?;
         let sizes = match first {
@@ -192,7 +194,7 @@ impl Reader {
         if elements_end > bytes {
             return Err(damaged("its element count is too large"));
         }
-        // Read only as much as the elements need, not the size that the header claims.
+        // Read only the bytes that the elements use. The size in the header is untrusted and may be much larger.
         let node = |page| Node::new(page, flags, count);
         let first = if elements_end <= first.len() {
             first
@@ -248,7 +250,8 @@ impl Node {
         }
     }
 
-    /// Returns an element, or `None` if it lies outside the page or the page is neither a leaf nor a branch.
+    /// Returns the element at `index`. Returns `None` if the element lies outside the page, or if the page is neither a
+    /// leaf nor a branch.
     fn element(&self, index: usize) -> Option<Element> {
         let start = HEADER_BYTES + index * ELEMENT_BYTES;
         let mut element = self.page.get(start..start + ELEMENT_BYTES)?;

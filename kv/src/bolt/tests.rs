@@ -79,7 +79,7 @@ proptest! {
     }
 }
 
-/// Covers several levels of branches, which the 3,000 records of the test above do not reach.
+/// The 3,000 records of the property test above are too few for several levels of branch pages, so this test uses more.
 #[test]
 fn tree_with_several_branch_levels_round_trips() {
     let long = |number: u32| [&number.to_be_bytes()[..], &vec![b'k'; 30_000]].concat();

@@ -1,6 +1,6 @@
-//! Writes a bbolt file sequentially, although the meta page at its start must point to the root page at its end. The
-//! caller declares the size of each bucket in advance, and the file gets the worst-case number of pages. Unused pages
-//! stay free.
+//! Writes a bbolt file sequentially. The meta page at the start of the file must point to the root page at the end, so
+//! the page count has to be known first. The caller therefore declares the size of each bucket, and the writer reserves
+//! the worst-case number of pages. Unused pages stay free.
 //!
 //! A node is closed once it holds [`NODE_BYTES`], which spans many pages. This keeps two overheads small: the padding
 //! after each node, and the branch nodes held in memory until their last leaf is written.
@@ -23,7 +23,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// Accounts for one more record.
+    /// Adds a record with the given key and value lengths to the bound.
     pub fn add(&mut self, key_bytes: usize, value_bytes: usize) {
         self.bytes += (ELEMENT_BYTES + key_bytes + value_bytes) as u64;
         self.key_bytes_max = self.key_bytes_max.max(key_bytes as u64);
@@ -230,7 +230,7 @@ impl<W: Write> Bucket<'_, W> {
         self.put_with(key, |row| row.extend_from_slice(value))
     }
 
-    /// Like [`Self::put`], but `value` appends the value directly to the node's buffer.
+    /// Adds a record like [`Self::put`]. The `value` callback appends the value directly to the node's buffer.
     pub fn put_with(&mut self, key: &[u8], value: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         assert!(key > &self.last_key[..], "the keys of {} are in order", self.name);
         self.last_key.clear();

@@ -1,5 +1,7 @@
-//! Reads the applied index of the flushed state and of checkpoints for lagging members. Entries keep being applied
-//! during a flush or checkpoint, so the last entry that it includes can only be read from the written files.
+//! Reads the last applied entry from the flushed state, and from the checkpoints that are sent to lagging members.
+//!
+//! The store keeps applying entries during a flush or checkpoint. Only the written files can therefore tell which
+//! entries were included.
 
 use std::path::Path;
 

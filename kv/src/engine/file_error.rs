@@ -53,12 +53,13 @@ impl FileError {
         }
     }
 
-    /// Wraps an I/O error that occurred while `doing` something with `path`.
+    /// Creates a [`Self::Refused`] error from an I/O error on `path`. `doing` describes the operation, such as "opening
+    /// it".
     pub fn refused(path: &Path, doing: &str, error: &io::Error) -> Self {
         Self::Refused(format!("{}: {doing}: {error}", path.display()))
     }
 
-    /// Transforms the message and keeps the classification.
+    /// Returns the same kind of error with `text` applied to its message.
     #[must_use]
     pub fn map(self, text: impl FnOnce(String) -> String) -> Self {
         match self {

@@ -22,8 +22,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-/// Size of a scan's first page. Scans copy records in pages so that the lock is not held while the caller works. Most
-/// callers stop early, so pages start small and double.
+/// Number of records in a scan's first page. A scan copies one page at a time, so that it does not hold the lock while
+/// the caller works. Most callers stop early, so the page size starts small and doubles.
 const FIRST_PAGE_ROWS: usize = 2;
 const PAGE_ROWS_MAX: usize = 128;
 
@@ -209,7 +209,7 @@ impl Tables {
     }
 
     fn set(&mut self, family: Family, key: &Bytes, value: Option<Bytes>) {
-        // A write prunes the record's versions that neither the last flush nor a snapshot can see.
+        // Drop the record's old versions that are visible neither to the last flush nor to an open snapshot.
         let oldest = self
             .snapshots
             .keys()

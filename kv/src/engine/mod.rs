@@ -33,15 +33,15 @@ use std::{
 /// A column family: one of the engine's ordered maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
-    /// Live key -> its latest record, overwritten in place.
+    /// Maps each live key to its latest record. Records are overwritten in place.
     Cur,
-    /// Revision -> the event of one key's change, append-only.
+    /// Maps each revision and sub-revision to the event for that change. Append-only.
     Ev,
-    /// Deleted key -> the revision of its delete, until that is compacted.
+    /// Maps each deleted key to the revision of its delete (a tombstone), until that revision is compacted.
     Gone,
     /// All other rows, such as the applied index, leases, users and the membership. See `format::layout`.
     Meta,
-    /// Out-of-line values of records in `cur` and `ev`. Created by [`Engine::enable_out_of_line_values`].
+    /// Holds large values, which rows of `cur` and `ev` refer to. Created by [`Engine::enable_out_of_line_values`].
     Val,
 }
 
@@ -119,11 +119,12 @@ pub trait Rows {
         keys.iter().map(|key| self.get(family, key)).collect()
     }
 
-    /// Returns the records with `from <= key < to` in order. A `to` of `None` is unbounded. Records may share a buffer,
-    /// so copy any that you keep for long.
+    /// Returns the records with `from <= key < to` in order. A `to` of `None` is unbounded. Several records may share
+    /// one buffer, so copy a record before keeping it for a long time.
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a;
 
-    /// Like [`Rows::scan`], but passes each record to `see` without copying it, until `see` breaks.
+    /// Calls `see` with each record that [`Rows::scan`] would yield, without copying the record. Stops when `see`
+    /// returns `Break`.
     fn visit(
         &self,
         family: Family,
@@ -138,8 +139,8 @@ pub trait Rows {
         }
     }
 
-    /// Like [`Rows::visit`], for callers that need only sizes. An out-of-line value has the correct length, but its
-    /// content is unspecified.
+    /// Visits records like [`Rows::visit`], but may skip reading out-of-line values. Such a value is passed to `see`
+    /// with the correct length and unspecified content.
     fn measure(
         &self,
         family: Family,
@@ -160,7 +161,7 @@ pub trait Rows {
         self.keys(family, from, to).count()
     }
 
-    /// Returns the shared historical-read cache. Only a `View` has one.
+    /// Returns the historical-read cache that readers share, or `None` if these rows do not come from a `View`.
     fn historical_cache(&self) -> Option<&HistoricalCache> {
         None
     }
@@ -180,7 +181,7 @@ pub trait Snapshot: Rows + Clone + Send + Sync + 'static {
     /// Looks up a record without reading the disk.
     fn get_cached(&self, family: Family, key: &[u8]) -> Cached;
 
-    /// Like [`Rows::get_all`], but does not fill the cache, so that a bulk read evicts nothing.
+    /// Looks up `keys` like [`Rows::get_all`], but does not fill the block cache, so a bulk read causes no evictions.
     fn get_once(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         self.get_all(family, keys)
     }
@@ -194,14 +195,15 @@ pub trait Snapshot: Rows + Clone + Send + Sync + 'static {
 /// Obsolete files that still occupy disk space. They are removed in small steps, because unlinking a 16 MiB file delays
 /// WAL fsyncs by 10 ms, and unlinking hundreds delays them by seconds.
 ///
-/// Engine files that are not removed are returned again by the next [`Engine::reclaim`].
+/// If this value is dropped early, the next [`Engine::reclaim`] returns the engine's remaining files again.
 #[derive(Debug)]
 #[must_use = "disk space is freed only by `step` or `remove`"]
 pub struct ObsoleteFiles {
-    /// Removed from last to first, so a directory is listed before its files.
+    /// The paths to remove, processed from last to first. A directory is listed before its files, so it is removed
+    /// after them.
     files: Vec<PathBuf>,
-    /// Number of steps that may still be spent waiting for a reader to release a file. The reader is an old snapshot or
-    /// a checkpoint that is being sent.
+    /// Number of further calls to `step` that may do nothing while a reader still uses a file. A reader is an old
+    /// snapshot or a checkpoint that is being sent.
     wait_steps: u32,
 }
 
@@ -210,13 +212,14 @@ impl ObsoleteFiles {
     const STEP_BYTES: u64 = 1 << 20;
     const WAIT_STEPS_MAX: u32 = 2_000;
 
-    /// Takes over `files` for removal.
+    /// Creates a list of `files` to remove.
     pub fn new(files: Vec<PathBuf>) -> Self {
         let wait_steps = Self::WAIT_STEPS_MAX;
         Self { files, wait_steps }
     }
 
-    /// Takes over a directory and its contents for removal. Its files may have hard links elsewhere.
+    /// Creates a list that removes the directory `path` and all its contents. Files that have other hard links are
+    /// unlinked without being truncated.
     pub fn directory(path: &Path) -> io::Result<Self> {
         let mut files = vec![path.to_owned()];
         for entry in fs::read_dir(path)? {
@@ -235,7 +238,8 @@ impl ObsoleteFiles {
         self.files.is_empty()
     }
 
-    /// Truncates or removes one file. A file that cannot be removed is left for the next reclaim.
+    /// Truncates the next file by 1 MiB, or removes the file. If removal fails, the file is left for the next
+    /// [`Engine::reclaim`].
     pub fn step(&mut self) {
         let Some(path) = self.files.last() else { return };
         let Ok(found) = fs::metadata(path) else {
@@ -291,7 +295,7 @@ pub trait Engine: Clone + Send + Sync + 'static {
     /// that has this column family.
     fn enable_out_of_line_values(&self) {}
 
-    /// Makes the changes visible together. Not durable before the next [`Engine::flush`].
+    /// Applies all changes of `batch` atomically. The changes become durable with the next [`Engine::flush`].
     fn write(&self, batch: &Batch);
 
     /// Makes all previous writes durable, atomically across column families.
@@ -300,12 +304,13 @@ pub trait Engine: Clone + Send + Sync + 'static {
     /// Returns the record that would survive a crash now.
     fn get_persisted(&self, family: Family, key: &[u8]) -> Option<Bytes>;
 
-    /// Does the slow part of [`Engine::reclaim`] in advance. Call it before the flush that precedes the reclaim.
+    /// Does the slow part of [`Engine::reclaim`] in advance. Call this method first, then `flush`, then `reclaim`.
     fn prepare_reclaim(&self, family: Family, last: &[u8]);
 
-    /// Frees the space of the records up to and including `last`. They may disappear even from open snapshots. Only
-    /// whole files are dropped, without being read, so some of the records may remain. The flushed state must already
-    /// show that these records are no longer needed.
+    /// Frees the disk space of the records whose keys are at most `last`. Those records may disappear even from open
+    /// snapshots. Only whole files are dropped, without being read, so some of the records may remain.
+    ///
+    /// The caller must first flush the state that makes these records obsolete.
     fn reclaim(&self, family: Family, last: &[u8]) -> ObsoleteFiles;
 
     /// Creates a checkpoint of all previous writes in a new `directory`, in time independent of the data size.
@@ -313,8 +318,8 @@ pub trait Engine: Clone + Send + Sync + 'static {
 
     /// Reads a record from the checkpoint that [`Engine::checkpoint`] created in `directory`.
     fn get_in_checkpoint(&self, _directory: &Path, family: Family, key: &[u8]) -> Result<Option<Bytes>, String> {
-        // Reading the flushed state instead of the checkpoint is correct only if the engine's single writer thread
-        // waits for the checkpoint.
+        // This default reads the flushed state instead of the checkpoint. The two are equal only if the engine's single
+        // writer thread waits for the checkpoint.
         Ok(self.get_persisted(family, key))
     }
 
@@ -346,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_removed_after_its_files() {
+    fn obsolete_directory_is_removed_without_truncating_hard_linked_files() {
         let parent = tempfile::tempdir().expect("a directory");
         let directory = parent.path().join("old");
         fs::create_dir(&directory).expect("a new directory");

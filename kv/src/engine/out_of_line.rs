@@ -1,5 +1,6 @@
-//! Records of `cur` and `ev` with an out-of-line value, so that a large value is written once and shared by its key and
-//! its event. Every read reassembles the record, so the split is invisible to the engine's callers and to hashes.
+//! Encodes and reassembles records whose value is stored out of line. A large value is written once, to the `val`
+//! column family, and both the key's record (`cur`) and its event (`ev`) refer to that copy. Every read reassembles the
+//! record, so the split is invisible to the engine's callers and to hashes.
 //!
 //! ```text
 //! record   255, length, bytes before the value, length, the value's key in `val`, bytes after the value
@@ -36,7 +37,7 @@ pub(super) fn is_out_of_line(family: Family, row: &[u8]) -> bool {
     row.first() == Some(&MARKER) && matches!(family, Family::Cur | Family::Ev)
 }
 
-/// Returns the full record, calling `value` to fetch its out-of-line value if it has one.
+/// Returns the full record. If `row` refers to an out-of-line value, calls `value` to fetch that value.
 pub(super) fn resolve<P: AsRef<[u8]>>(family: Family, row: Bytes, value: impl FnOnce(&[u8]) -> Option<P>) -> Bytes {
     if is_out_of_line(family, &row) {
         reassemble(&row, value)

@@ -24,10 +24,10 @@ use rocksdb::{
 };
 use std::{fs, io, path::Path, sync::Arc};
 
-/// Multi-threaded mode allows adding a column family while the instance is in use.
+/// The RocksDB handle type. Multi-threaded mode allows adding a column family while the instance is in use.
 type DB = DBWithThreadMode<MultiThreaded>;
 
-/// RocksDB flushes automatically when all memtables together reach this many times `memtable_bytes`.
+/// Limit on the total size of all memtables, as a multiple of `memtable_bytes`. RocksDB flushes at this limit.
 const MEMTABLES_MAX: i32 = 4;
 /// Target size of the base level, as a number of SST files.
 const LEVEL_FILES: u64 = 4;
@@ -36,12 +36,13 @@ const LEVEL_FILES: u64 = 4;
 pub const COMPACTION_FILES_MAX: u64 = 12;
 /// Subdirectory that holds hard links to obsolete files.
 const OBSOLETE_DIRECTORY: &str = "void";
-/// Age at which a bottommost file is rewritten if it holds obsolete versions. Scaled down with the file size, because
-/// the space matters more on a small disk.
+/// Seconds after which RocksDB rewrites a bottommost file that holds obsolete versions. The delay is shorter for
+/// smaller `file_bytes`, because the wasted space matters more on a small disk.
 const BOTTOMMOST_DELAY_SECONDS: u64 = 300;
 /// Number of bytes that one step of checksum verification reads.
 const VERIFY_STEP_BYTES: usize = 8 << 20;
-/// Preallocation step of the MANIFEST. Small, because every start creates a new one, even on a full disk.
+/// Number of bytes by which RocksDB preallocates the MANIFEST. It is small because every startup creates a new
+/// MANIFEST, even on a full disk.
 pub const MANIFEST_STEP_BYTES: usize = 64 << 10;
 /// Open-file limit for a checkpoint, from which only one record is read.
 const CHECKPOINT_OPEN_FILES_MAX: i32 = 20;
@@ -94,7 +95,7 @@ pub struct RocksEngine {
 }
 
 impl RocksEngine {
-    /// Opens the instance in `path`, creating it if there is none.
+    /// Opens the RocksDB instance in `path`. Creates a new instance if `path` holds none.
     pub fn open(path: &Path, options: &RocksOptions) -> Result<Self, FileError> {
         let is_new = is_new(path)?;
         let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
@@ -131,8 +132,9 @@ impl RocksEngine {
         }
     }
 
-    /// Verifies the checksums of the next data blocks, bypassing the cache. Returns an error that names the first
-    /// corrupt file. A call takes a few milliseconds. Pause between calls to leave CPU and disk bandwidth for clients.
+    /// Verifies the checksums of the data blocks that follow `from`, bypassing the cache. Returns the position to
+    /// continue at, `None` at the end, or an error that names the first corrupt file. A call takes a few milliseconds.
+    /// Pause between calls to leave CPU and disk bandwidth for clients.
     pub fn verify_checksums(&self, from: &VerifyProgress) -> Result<Option<VerifyProgress>, FileError> {
         let Some((family, _)) = columns(&self.db).nth(from.families) else {
             return Ok(None);
@@ -237,7 +239,8 @@ impl Engine for RocksEngine {
             .filter(|file| file.column_family_name == family.name() && file.level > 0);
         for file in own.filter(|file| file.end_key.as_deref().is_some_and(|end| end <= last)) {
             let name = file.name.trim_start_matches('/');
-            // The link may already exist. On a file system without hard links, the file is simply deleted immediately.
+            // Ignore errors. Either the link already exists, or the file system has no hard links and RocksDB will
+            // delete the file in one step.
             drop(fs::hard_link(self.db.path().join(name), obsolete.join(name)));
         }
     }
@@ -312,8 +315,8 @@ fn column(db: &DB, family: Family) -> Arc<BoundColumnFamily<'_>> {
         .expect("every referenced column family exists")
 }
 
-/// Returns whether a new instance must be created. RocksDB would also create one if only `CURRENT` is missing, losing
-/// all data, so a directory that has ever held data is either opened or rejected.
+/// Returns whether a new instance must be created in `path`. Fails if `path` has database files but no `CURRENT` file,
+/// because RocksDB would then create an empty instance and lose all data.
 fn is_new(path: &Path) -> Result<bool, FileError> {
     let refused = |error: io::Error| FileError::refused(path, "listing it", &error);
     let entries = match fs::read_dir(path) {
@@ -344,7 +347,7 @@ fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
     instance.create_missing_column_families(is_new);
     instance.set_atomic_flush(true);
     instance.set_paranoid_checks(true);
-    // Without a limit, all SST files are opened at startup, so a corrupt footer is found then and not by a later read.
+    // With no open-file limit, RocksDB opens all SST files at startup, which detects corrupt footers early.
     instance.set_max_open_files(options.open_files_max.unwrap_or(-1));
     instance.set_max_background_jobs(options.background_jobs);
     instance.set_db_write_buffer_size(MEMTABLES_MAX as usize * options.memtable_bytes);
@@ -380,8 +383,8 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
         Family::Gone => enable_filters(&mut table, &mut options),
         Family::Ev => table.set_block_size(32 << 10),
         Family::Val => {
-            // A smaller memtable is flushed sooner. The Raft log can then truncate these large entries before it
-            // flushes its own memtable, so they are never written to its SST files.
+            // A smaller memtable makes the engine flush large values sooner. The Raft log can then drop the entries
+            // with those values while they are still in its memtable, and never writes them to SST files.
             options.set_write_buffer_size(chosen.memtable_bytes / 2);
             options.set_enable_blob_files(true);
             options.set_blob_cache(cache);
@@ -390,8 +393,8 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
         }
         Family::Meta => {}
     }
-    // Every scan must skip runs of tombstones until a compaction drops them. In `val`, even one tombstone keeps the
-    // space of a large value in use.
+    // Compact files with many tombstones early, because every scan has to skip the tombstones. In `val`, a single
+    // tombstone triggers a compaction, because it can free a large value.
     match family {
         Family::Ev => {}
         Family::Val => options.add_compact_on_deletion_collector_factory(1, 1, 0.0),
@@ -404,17 +407,17 @@ fn family_options(family: Family, chosen: &RocksOptions, cache: &Cache) -> Optio
 /// Returns the options for which the `rocksdb` crate has no setters.
 ///
 /// RocksDB rewrites a bottommost file as soon as no snapshot needs its old versions. Every `View` is a snapshot, so
-/// every file qualifies. `ev` never holds two versions of a key, so its rewrite is disabled. The other column families
-/// can, if an old `View` was open during a compaction. Their rewrite is delayed, so that a normal compaction can come
-/// first.
+/// this would affect every file. The rewrite is disabled for `ev`, which never holds two versions of a key. Other
+/// column families hold old versions if a `View` was open during a compaction. For them the rewrite is only delayed, so
+/// that a normal compaction can do the work first.
 ///
-/// Keys that are read or written together are sorted, so each memtable search starts from the previous position. Insert
+/// The keys of a batch are sorted, so the memtable options start each search at the previous key's position. Insert
 /// hints are kept per prefix, and all keys share the empty prefix.
 ///
-/// Under load, `cur` is rewritten every few seconds. Its stale blocks would fill the cache (1/8 of a member's memory)
-/// at a page fault per page, so they are evicted with their file. An aggressiveness of 10000 makes RocksDB search the
-/// cache for every block of the file, even if it finds few. Otherwise, rarely read files leave hundreds of MB behind
-/// per hour.
+/// Under load, `cur` is rewritten every few seconds. Blocks of deleted files would fill the cache (1/8 of a member's
+/// memory), and each newly used page costs a page fault. A file's blocks are therefore evicted when the file is
+/// deleted. An aggressiveness of 10000 makes RocksDB search the cache for every block of the file, even if few are
+/// cached. Otherwise, rarely read files leave hundreds of MB of stale blocks in the cache per hour.
 fn string_options(family: Family, file_bytes: u64) -> Options {
     let seconds = if family == Family::Ev {
         u64::from(u32::MAX)
@@ -432,7 +435,7 @@ fn string_options(family: Family, file_bytes: u64) -> Options {
         .expect("the options are RocksDB's")
 }
 
-/// Enables bloom filters, because most of apply's lookups in these column families miss.
+/// Enables bloom filters for `cur` or `gone`, where most lookups during apply are for keys that do not exist.
 ///
 /// Filters (10 bits per key) and indexes (1 key per block) are pinned in the cache and count towards its size.
 /// Otherwise a lookup among millions of keys needs 2 more cache or disk reads. The 16 KiB blocks keep the indexes
@@ -466,7 +469,8 @@ mod tests {
             engine.flush();
         };
         write_file();
-        // RocksDB searches for blocks to evict from the start of the file, so cache only the last ones.
+        // RocksDB's search for blocks to evict begins at the start of the file. Cache only the file's last blocks, so
+        // that a search that gives up early misses them.
         for key in 1_400..1_500_u32 {
             assert!(engine.db.get_cf(&cur, key.to_be_bytes()).unwrap().is_some());
         }

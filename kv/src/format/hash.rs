@@ -1,11 +1,11 @@
-//! State hashes that members compare. They are equal on members that applied the same entries. Apply updates them
-//! incrementally, so reading them needs no scan.
+//! State hashes that members compare. They are equal on members that applied the same entries. Each applied command
+//! updates them incrementally, so reading them needs no scan.
 //!
 //! | hash | over | checked by |
 //! |---|---|---|
 //! | rows | sum over live keys of hash(key, record) | HashKV, which rescans the rows |
 //! | events | chain over every change since the beginning | comparing members |
-//! | other | sum over the rows of leases and alarms | comparing members |
+//! | other | sum over the rows of leases, alarms, users, roles and auth settings | comparing members |
 //!
 //! A sum is independent of row order, and removing a row from it is as cheap as adding one.
 
@@ -47,9 +47,11 @@ pub fn folded(sum: u64) -> u32 {
     (sum ^ (sum >> 32)) as u32
 }
 
-/// Adds a change to the hash chain. `row` is the hash of the new row, or `None` for a delete. The previous value is
-/// left out: earlier changes already determine it, and members may differ in whether they still store it after a
-/// compaction.
+/// Returns the hash chain `chain` extended by one change. `row` is the hash of the key's new row, or `None` for a
+/// delete.
+///
+/// The previous value is not hashed. Earlier changes already determine that value, and after a compaction only some
+/// members may still store it.
 pub fn chained(chain: u64, at: Revision, key: &[u8], row: Option<u64>) -> u64 {
     let seed = chain ^ row.unwrap_or(0).rotate_left(32) ^ xxh3_64(&layout::revision_bytes(at));
     xxh3_64_with_seed(key, seed)

@@ -22,13 +22,13 @@ use bytes::Bytes;
 /// First cluster version that allows out-of-line values. Every release that supports this version can read them.
 pub(crate) const OUT_OF_LINE_FROM: u32 = 4;
 
-/// Returns the key in `val` of an out-of-line value that was written at revision `set`.
+/// Returns the key under which the `val` column family stores a value that was written at revision `set`.
 pub(crate) fn value_key(set: Revision, value_bytes: usize) -> Bytes {
     engine::value_key(&layout::revision_bytes(set), value_bytes)
 }
 
-/// Adds a row of `cur` or `ev` to a batch. A value of at least `out_of_line_bytes_min` is replaced by a pointer to its
-/// blob.
+/// Adds a row of the latest-values (`cur`) or events (`ev`) column family to `batch`. A value of at least
+/// `out_of_line_bytes_min` bytes is replaced by a pointer to its blob.
 pub(crate) fn put(batch: &mut Batch, family: Family, key: Bytes, row: Bytes, out_of_line_bytes_min: usize) {
     let record = match family {
         _ if row.len() < out_of_line_bytes_min => None,

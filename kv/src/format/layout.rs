@@ -1,4 +1,5 @@
-//! The key layout of the column families `ev` and `meta`. The keys of `cur` and `gone` are the clients' own.
+//! The key layout of the events (`ev`) and metadata (`meta`) column families. The latest values (`cur`) and tombstones
+//! (`gone`) use the client's key unchanged.
 //!
 //! ```text
 //! ev    main (8), sub (8)                    the event
@@ -18,8 +19,8 @@
 //!       p name                               a role
 //!       w                                    the position reached in the followed cluster: see `follow`
 //! ```
-//! Numbers are big-endian. The `g`, `v` and `j` rows are ordered by revision, so a compaction finds obsolete rows
-//! without reading the events that it drops or the rows that it keeps.
+//! Numbers are big-endian. The `g`, `v` and `j` rows are ordered by revision, so the rows that a compaction makes
+//! obsolete can be found with one short scan, without reading any events.
 
 use crate::{arena::Arena, format::record::Revision};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -30,11 +31,11 @@ pub const STATE: &[u8] = b"s";
 pub const MEMBERSHIP: &[u8] = b"m";
 /// Key in `meta` of the revision at which the count index was stored.
 pub const COUNT_INDEX_REVISION: &[u8] = b"r";
-/// Key in `meta` of the summary of deletes that reference events outside the back-reference window.
+/// Key in `meta` of the `FarReferences` row, which records the old events that deletes still reference.
 pub const FAR_REFERENCES: &[u8] = b"n";
 /// Key in `meta` of the authentication settings.
 pub const AUTH: &[u8] = b"e";
-/// Key in `meta` of the position reached in the cluster that this cluster follows.
+/// Key in `meta` of the position up to which this cluster has replayed the changes of the cluster that it follows.
 pub const FOLLOWED: &[u8] = b"w";
 /// The first byte of users' rows.
 pub const USER: u8 = b'u';
@@ -58,7 +59,7 @@ pub const COUNT_INDEX: u8 = b'f';
 /// The length of an encoded revision.
 pub const REVISION_BYTES: usize = 16;
 
-/// Returns the key of an event in `ev`.
+/// Returns the key of the event at revision `at` in the events column family (`ev`).
 pub fn event_key(at: Revision) -> Bytes {
     Bytes::copy_from_slice(&revision_bytes(at))
 }
@@ -79,12 +80,12 @@ pub fn revision_bytes(at: Revision) -> [u8; REVISION_BYTES] {
     key
 }
 
-/// Returns the first key of a revision's events in `ev`.
+/// Returns the key of the first event of revision `main`.
 pub fn revision_key(main: i64) -> Bytes {
     event_key(Revision { main, sub: 0 })
 }
 
-/// Decodes a revision from a key of `ev`, a value of `gone`, or the key of a `g` row without its prefix.
+/// Decodes the output of [`revision_bytes`]. Event keys, tombstone values and tombstone index keys use this encoding.
 pub fn revision_of(key: &[u8]) -> Revision {
     assert!(
         key.len() == REVISION_BYTES,
@@ -102,12 +103,13 @@ pub fn tombstone_at(at: Revision) -> Bytes {
     prefixed(TOMBSTONE_AT, &[&revision_bytes(at)])
 }
 
-/// Returns the key in `meta` for a change that replaced an out-of-line value.
+/// Returns the key of the `meta` row that records which out-of-line value the change at `at` replaced.
 pub fn replaced_at(at: Revision) -> Bytes {
     prefixed(REPLACED_AT, &[&revision_bytes(at)])
 }
 
-/// Returns the key of a journal row. `at.main` is the revision after the entry, and `at.sub` is the entry's index.
+/// Returns the key of a log entry's journal row. `at.main` is the store's revision after the entry was applied, and
+/// `at.sub` is the entry's index.
 pub fn journal(at: Revision) -> Bytes {
     prefixed(JOURNAL, &[&revision_bytes(at)])
 }

@@ -5,10 +5,10 @@
 //! event    flags, key length, key, [record length, record], [previous length, previous], [ref main, ref sub],
 //!          [floor]
 //! ```
-//! Numbers are varints, and the first byte of a record is its format. An event contains the new record and identifies
-//! the previous one. Normally it references the event that wrote the previous record. It embeds a copy if that event is
-//! outside the back-reference window (`reference_window`), where a compaction may drop it. Each event also stores a
-//! *floor*: the oldest revision that it or any later event may reference.
+//! Numbers are varints, and the first byte of a record is its format. An event contains the key's new record, and
+//! normally a reference to the earlier event that wrote the previous record. If the earlier event is so old that a
+//! compaction may drop it (see `reference_window`), the new event embeds a copy of the previous record instead. Each
+//! event also stores a *floor*: the oldest revision that this or any later event may reference.
 //!
 //! See `layout` for where rows are stored, and `writer` for how they change.
 
@@ -47,14 +47,14 @@ pub struct Record {
     pub modified: Revision,
     /// The number of puts since the key was created, including the first.
     pub version: i64,
-    /// The lease it is attached to, or 0.
+    /// The ID of the lease that the key is attached to, or 0 if it has no lease.
     pub lease: i64,
     /// The value.
     pub value: Bytes,
 }
 
 impl Record {
-    /// Encodes the record as a row of `cur`.
+    /// Encodes the record as a row of the latest-values column family (`cur`).
     pub fn encode(&self) -> Bytes {
         let mut row = BytesMut::with_capacity(RECORD_NUMBERS_BYTES + self.value.len());
         self.encode_into(&mut row);
@@ -154,13 +154,13 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// Returns the hash that one row contributes to an order-independent sum.
+/// Returns the hash of a key and its row. The state hashes are sums of these values.
 pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
-/// Encodes a change as a row of `ev`, whose key holds the revision. Returns that row, and the slice of it that is the
-/// key's new row in `cur`. `floor` is the oldest revision that this or any later event may reference.
+/// Encodes one change as a row of the events column family (`ev`). Returns the event row and, for a put, the slice of
+/// that row that holds the key's new record. `floor` is the oldest revision that this or any later event may reference.
 pub(crate) fn encode_event(
     key: &[u8],
     record: Option<&Record>,
@@ -222,7 +222,7 @@ pub(crate) enum Before<'a> {
     Nothing,
     /// The key was deleted at this revision.
     Deleted(Revision),
-    /// An embedded copy of the previous row of `cur`.
+    /// An embedded copy of the key's previous record, encoded.
     Embedded(&'a [u8]),
     /// A reference to the event that wrote the previous record.
     Referenced(Revision),
@@ -244,7 +244,7 @@ impl Before<'_> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EventRef<'a> {
     pub(crate) key: &'a [u8],
-    /// The new row of `cur`; `None` for a delete.
+    /// The key's new record, encoded. `None` for a delete.
     pub(crate) record: Option<&'a [u8]>,
     flags: u8,
     rest: &'a [u8],
@@ -312,9 +312,10 @@ pub struct Event {
     pub key: Bytes,
     /// The new record; `None` for a delete.
     pub record: Option<Record>,
-    /// The previous record; `None` if there was none, or if its revision is compacted.
+    /// The key's previous record. `None` if the key did not exist, or if that record is compacted.
     pub prev: Option<Record>,
-    /// For a put that recreates a key, the revision of the delete, if its tombstone still existed.
+    /// The revision at which the key was last deleted. Set only for a put that recreates a key whose tombstone still
+    /// existed.
     pub before: Option<Revision>,
 }
 

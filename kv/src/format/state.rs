@@ -1,8 +1,9 @@
 //! The state row: the applied index, revisions, totals and hashes. It is written with every batch.
 //!
-//! It is part of the same atomic write as the rows that it describes, so it is consistent with them after a crash. The
-//! exception is a large batch, which is split into several writes, the last of which has the state row. A crash between
-//! them can leave events *above* the state row's revision. They are rolled back when the store opens.
+//! The state row is written atomically with the batch's other rows, so it matches them after a crash. A large batch is
+//! the exception: it is split into several writes, and only the last write has the state row. A crash between those
+//! writes can leave events that are newer than the state row's revision. The store rolls those events back when it
+//! opens.
 //!
 //! The membership, alarms and leases have their own rows.
 
@@ -39,7 +40,7 @@ pub struct State {
     pub rows_hash: u64,
     /// A hash chain over all events since the store was created.
     pub events_hash: u64,
-    /// The sum of the hashes of all rows of leases and alarms.
+    /// The sum of the hashes of the rows of leases, alarms, users, roles and the authentication settings.
     pub other_hash: u64,
 }
 

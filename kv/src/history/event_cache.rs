@@ -1,12 +1,12 @@
-//! The event cache: all events from some revision on, bounded in bytes. It serves up-to-date watches, and lets a
-//! range's key count at a recent revision be derived from its current count.
+//! The event cache, a size-limited list of the most recent events. Watches that are up to date read from this cache.
+//! Range counts also use it, to derive the key count at a recent revision from the current count.
 //!
 //! Events are added and evicted in segments, one per applied batch. A reader holds the lock only to clone one reference
 //! per segment.
 //!
-//! The Kubernetes API server watches with `prev_kv`, and the previous value of a node's lease is 10 s old. Reading it
-//! from the engine costs more than the write did. The cache therefore grows to cover the oldest events that readers
-//! request (its *stretch*), and shrinks again when they stop.
+//! The Kubernetes API server watches with `prev_kv`, and each node updates its lease every 10 s, so the previous value
+//! is in an event that is 10 s old. Reading that event from the engine costs more than writing it did. The cache
+//! therefore grows to cover the oldest events that readers request, and shrinks again when those requests stop.
 
 use crate::format::record::Revision;
 use bytes::Bytes;
@@ -18,15 +18,14 @@ use std::{
     },
 };
 
-/// While no reader requests old events, the cache's extended range (`stretch`) shrinks by 1 revision for every this
-/// many new revisions.
+/// Decay rate of `EventCache::stretch`: the number of new revisions after which it decreases by 1.
 const SHRINKS_EVERY: i64 = 8;
 
 /// One encoded event and its revision.
 #[derive(Clone, Debug)]
 pub struct Change {
     pub at: Revision,
-    /// The row of `ev`.
+    /// The event, encoded as it is stored in the events column family (`ev`).
     pub row: Bytes,
 }
 
@@ -59,16 +58,16 @@ impl Segment {
     }
 }
 
-/// A cache of all events from revision `start` on.
+/// A cache of all events at or after revision `start`.
 #[derive(Debug)]
 pub struct EventCache {
     segments: VecDeque<Arc<Segment>>,
     start: i64,
     bytes: usize,
     bytes_max: usize,
-    /// Age in revisions of the oldest event that a reader has requested since the last batch. `stretch` is the maximum
-    /// of these ages, and decays over time.
+    /// Age in revisions of the oldest event that a reader has requested since the last batch.
     looked_back: AtomicI64,
+    /// Age in revisions up to which events are kept for readers. It is a decaying maximum of `looked_back`.
     stretch: i64,
 }
 
@@ -85,8 +84,11 @@ impl EventCache {
         }
     }
 
-    /// Adds the events of one batch, and evicts segments that exceed the size limit or are `revisions_max` revisions
-    /// old. Segments that readers still request are kept, until the cache reaches `stretch_max` times its size limit.
+    /// Adds the events of one batch. Evicts the oldest segments while the cache exceeds its size limit or they are at
+    /// least `revisions_max` revisions old.
+    ///
+    /// Segments as old as the events that readers recently requested are exempt from eviction, as long as the cache
+    /// stays within `stretch_max` times its size limit.
     pub fn push(&mut self, mut changes: Vec<Change>, revisions_max: i64, stretch_max: usize) {
         let Some(last) = changes.last().map(|change| change.at.main) else {
             return;
@@ -116,8 +118,8 @@ impl EventCache {
         self.segments.back().map_or(self.start - 1, |segment| segment.last)
     }
 
-    /// Returns the row of a referenced event if it is cached. Also records the event's age, so that the cache grows to
-    /// keep events that old.
+    /// Returns the encoded event at `at` if it is cached. Also records the age of the requested event, so that the
+    /// cache grows to keep events of that age.
     pub fn look_back(&self, at: Revision) -> Option<Bytes> {
         self.looked_back.fetch_max(self.last() - at.main, Ordering::Relaxed);
         let changes = &self.since(at.main)?.next()?.changes;
@@ -130,8 +132,8 @@ impl EventCache {
         *self = Self::new(start, self.bytes_max);
     }
 
-    /// Returns the segments that hold the events from `revision` on, or `None` if some of those events were evicted.
-    /// The first segment may begin before `revision`.
+    /// Returns the segments that hold all events at or after `revision`, or `None` if some of those events were
+    /// evicted. The first segment may begin before `revision`.
     pub fn since(&self, revision: i64) -> Option<impl Iterator<Item = &Arc<Segment>>> {
         let first = self.segments.partition_point(|segment| segment.last < revision);
         (revision >= self.start).then(|| self.segments.range(first..))
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_returns_whole_revisions() {
+    fn segment_between_returns_all_events_of_the_requested_revisions() {
         let mut cache = EventCache::new(2, 64 << 10);
         cache.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
         let segments: Vec<_> = cache.since(2).expect("the last batch is kept").collect();

@@ -5,13 +5,14 @@
 //! ev   9   -> previous change is 6      9 > 5: continue with 6
 //! ev   6   -> previous change is 3      6 > 5: the result is 3's record, embedded in event 6 or read from event 3
 //! ```
-//! For a deleted key, the chain starts at its tombstone in `gone`. Only events newer than the requested revision are
-//! followed, and compaction keeps the events that they reference, so a compaction below that revision does no harm.
+//! For a deleted key, the chain starts at its tombstone in `gone`. The read follows only events newer than the
+//! requested revision. Compaction keeps the events that those newer events reference, so a compaction below the
+//! requested revision does not affect the read.
 //!
-//! For recent revisions the chain is also in memory (`revision_pointers`). Otherwise a key that has changed 1,000
-//! times since costs 1,000 lookups. A reader therefore splits its time equally between these lookups and a sequential
-//! scan of the events after the revision, whose results serve all keys and readers of the range (`historical_cache`).
-//! The search for a key ends as soon as either method finds it.
+//! For recent revisions the chain is also in memory (`revision_pointers`). For older revisions, following 1,000 changes
+//! of a key costs 1,000 lookups. A reader therefore splits its time equally between these lookups and a sequential scan
+//! of the events after the requested revision. The scan's results are cached for all keys and readers of the range
+//! (`historical_cache`). The search for a key ends as soon as either method finds it.
 
 use crate::{
     engine::{Family, Rows},
@@ -48,12 +49,12 @@ pub(crate) fn last_change<R: Rows>(rows: &R, key: &[u8]) -> Option<Revision> {
     latest(rows, key).map(|record| record.modified).or_else(deleted)
 }
 
-/// Returns the revision of the same key's previous change, given an event's row.
+/// Returns the revision of the key's previous change, read from the encoded event `row`.
 pub(crate) fn change_before(row: &[u8]) -> Option<Revision> {
     EventRef::read(row).before().revision()
 }
 
-/// Returns the record of a key at a revision that is not compacted.
+/// Returns the record that `key` had at `revision`. The revision must not be compacted.
 pub fn record_at<R: Rows>(rows: &R, key: &[u8], revision: i64) -> Result<Option<Record>, MissingEvent> {
     let (record, at) = match latest(rows, key) {
         Some(record) => {
@@ -82,7 +83,7 @@ pub fn scan_latest<'a, R: Rows>(
         .map(|(key, row)| Ok((key, Record::decode(row))))
 }
 
-/// Returns the keys in `[from, to)` that were live at a revision that is not compacted, in order.
+/// Returns the keys in `[from, to)` that were live at `revision`, in order. The revision must not be compacted.
 pub fn scan_at<'a, R: Rows>(
     rows: &'a R,
     from: &'a [u8],
@@ -115,7 +116,7 @@ pub fn scan_at<'a, R: Rows>(
 
 type LastChange = (Bytes, Option<Record>, Revision);
 
-/// Returns the next key from the live keys or the tombstones. No key is in both.
+/// Returns the smallest remaining key of the `live` and `gone` (tombstone) scans. A key never occurs in both scans.
 fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes)>>(
     live: &mut Peekable<I>,
     gone: &mut Peekable<J>,
@@ -144,7 +145,7 @@ fn next_key<I: Iterator<Item = (Bytes, Bytes)>, J: Iterator<Item = (Bytes, Bytes
 /// The state of a key at the requested revision.
 enum KeyAtRevision {
     Known(Option<Record>),
-    /// The record is in the event at this revision, which is not read yet.
+    /// The key's record is in the event at this revision. That event has not been read yet.
     InEvent(Revision),
 }
 
@@ -156,7 +157,8 @@ struct HistoricalRead<'a, R> {
     to: Option<&'a [u8]>,
     /// The newest revision seen so far.
     newest: i64,
-    /// The historical-read cache of this range. Set at the first key that in-memory pointers cannot resolve.
+    /// This range's entry in the historical-read cache. `None` until the read meets a key that the in-memory pointers
+    /// cannot resolve.
     locations: Option<Arc<RecordLocations>>,
 }
 
@@ -173,7 +175,8 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
         }
     }
 
-    /// Resolves several keys and returns those that were live at the revision. Reads their events in revision order.
+    /// Finds the record of each key in `changes` at the requested revision, and omits keys that were not live then. The
+    /// events that hold those records are read in one batch, in revision order.
     fn follow_all(&mut self, changes: Vec<LastChange>) -> Vec<Result<Live, MissingEvent>> {
         let mut found: Vec<_> = changes
             .into_iter()
@@ -207,7 +210,8 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
         live.collect()
     }
 
-    /// Follows a key's changes back from the last one to its state at the revision.
+    /// Returns the state of `key` at the requested revision, by following its changes backward. `record` and `at`
+    /// describe the key's latest change.
     fn follow(
         &mut self,
         key: &[u8],
@@ -237,8 +241,8 @@ impl<'a, R: Rows> HistoricalRead<'a, R> {
         Ok(KeyAtRevision::Known(record))
     }
 
-    /// Skips backward along a key's changes from `at`, as far as the in-memory pointers and the historical-read cache
-    /// allow. Never skips past the event that wrote the requested record.
+    /// Returns the earliest change of `key`, going back from `at`, that the in-memory pointers and the historical-read
+    /// cache can reach. The result is never older than the event that wrote the requested record.
     fn skip_back(&mut self, key: &[u8], mut at: Revision) -> Revision {
         let cache = self.rows.historical_cache();
         match cache.map(|cache| cache.pointers.follow(at, self.revision)) {
@@ -353,7 +357,7 @@ mod tests {
             live.map(|live| live.map(|(_, record)| (record.version, record.modified.main)))
                 .collect()
         };
-        // The first key is written last in each round.
+        // Key `k0000` sorts first but is written last in each round.
         let expected: Vec<_> = [2 * KEYS].into_iter().chain(KEYS + 1..2 * KEYS).collect();
         let expected: Vec<_> = expected.into_iter().map(|main| Ok((2, main))).collect();
         assert_eq!(then(b"k"), expected);

@@ -1,4 +1,5 @@
-//! Reads the events from a revision on. All watches use this, whether they are up to date, catching up or resuming.
+//! Reads pages of events, starting at a given revision. All watches use this module, whether they are up to date,
+//! catching up or resuming.
 //!
 //! A page holds whole revisions. It ends when it reaches its size limit or has scanned many events, and the next page
 //! starts at `next_revision`. Recent events come from the event cache. Older ones are read from `ev`, with a new scan
@@ -23,7 +24,7 @@ use std::{borrow::Borrow, convert::Infallible, sync::Arc};
 
 /// Maximum event-cache segments per page, so that a lagging watch holds the cache's lock only briefly.
 const PAGE_SEGMENTS_MAX: usize = 1024;
-/// Maximum events scanned for one page, whether or not they match.
+/// Maximum number of events scanned for one page, including events outside the watched range.
 const PAGE_EVENTS_MAX: usize = 64 * 1024;
 
 /// The events of consecutive revisions.
@@ -56,7 +57,8 @@ struct PageBuilder<'a> {
 struct CacheMiss;
 
 impl<E: Engine> View<E> {
-    /// Returns a page of a range's events, from a revision up to this view's. May read the disk.
+    /// Returns a page of the events in `range`, starting at `from_revision` and ending no later than this view's
+    /// revision. May read the disk.
     pub fn events(
         &self,
         range: &KeyRange,
@@ -86,8 +88,9 @@ impl<E: Engine> View<E> {
         Ok(page)
     }
 
-    /// Returns up to `count` of a key's latest events before a revision, newest first, and whether older events exist.
-    /// Stops early once the events add up to `bytes_max`. May read the disk.
+    /// Returns up to `count` of the latest events of `key` that are older than revision `before`, newest first. The
+    /// flag in the result is true if even older events exist. Stops early once the events total `bytes_max` bytes. May
+    /// read the disk.
     pub fn last_events(&self, key: &[u8], before: i64, count: usize, bytes_max: usize) -> (Vec<Event>, bool) {
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut next = history::last_change(&self.snapshot, key);
@@ -115,7 +118,7 @@ impl<E: Engine> View<E> {
         (events, false)
     }
 
-    /// Returns the same as [`Self::events`], or `None` if that needs a disk read.
+    /// Returns a page like [`Self::events`] using only data in memory. Returns `None` if a disk read would be needed.
     pub fn events_in_memory(
         &self,
         range: &KeyRange,
@@ -131,8 +134,8 @@ impl<E: Engine> View<E> {
         self.recent_events(builder, prev_kv, read).ok()
     }
 
-    /// Calls `see` with the key and revision of each change from a revision on. Returns false if some of those changes
-    /// are not in the event cache.
+    /// Calls `see` with the key and revision of each change at or after `from_revision`. Returns false without calling
+    /// `see` if the event cache does not hold all of those changes.
     pub fn changed_keys(&self, from_revision: i64, mut see: impl FnMut(&[u8], i64)) -> bool {
         let segments = self.segments(from_revision, usize::MAX);
         for segment in segments.iter().flatten() {
@@ -155,7 +158,8 @@ impl<E: Engine> View<E> {
         )
     }
 
-    /// Fills a page from the event cache, if it has all events. `read` loads referenced events that are not cached.
+    /// Fills a page from the event cache, or returns `CacheMiss` if the requested events were evicted. Calls `read` to
+    /// load a previous value whose event is not cached.
     fn recent_events(
         &self,
         builder: PageBuilder<'_>,
@@ -190,9 +194,11 @@ impl<E: Engine> View<E> {
         Ok(Ok(page))
     }
 
-    /// Returns an error if a concurrent compaction has passed `from_revision`, because a compaction can remove rows
-    /// even from a snapshot. `incomplete` names an event whose previous value was missing, if any. Panics if no
-    /// compaction explains the missing value.
+    /// Returns an error if `from_revision` was compacted during the read. A compaction can remove rows even from an
+    /// open snapshot.
+    ///
+    /// `incomplete` is the revision of an event whose previous value was missing, if any. Panics if no compaction
+    /// explains the missing value.
     fn check_not_compacted(&self, from_revision: i64, incomplete: Option<i64>) -> Result<(), Compacted> {
         let compact_revision = self.shared.read().compact_revision;
         if from_revision < compact_revision {
@@ -205,12 +211,14 @@ impl<E: Engine> View<E> {
         Ok(())
     }
 
-    /// Returns whether to load an event's previous value. At the compacted revision, that value is no longer readable.
+    /// Returns whether to load the previous value of the event at `at`. An event at the compacted revision has no
+    /// readable previous value.
     fn needs_previous_value(&self, at: Revision, prev_kv: PrevKv) -> bool {
         prev_kv == PrevKv::With && at.main > self.compact_revision()
     }
 
-    /// Decodes a change, and loads a referenced previous value with `read`. Sets `incomplete` if that value is missing.
+    /// Decodes `change` into an event. If the previous value is needed and is stored in an earlier event, loads it with
+    /// `read`. If that earlier event is missing, sets `incomplete` to the revision of `change`.
     fn event<M>(
         &self,
         change: &Change,
@@ -228,7 +236,7 @@ impl<E: Engine> View<E> {
             }
         }
         let mut event = Event::decode(change.at, &change.row, referenced);
-        // The row may embed a previous value that is already compacted.
+        // Hide a compacted previous value, even if the row still embeds a copy of it.
         if event.revision <= self.compact_revision() {
             event.prev = None;
         }

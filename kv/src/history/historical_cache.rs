@@ -6,7 +6,7 @@
 //! | `PageRemainder` | the number of keys after a page | counting them again for the next page |
 //!
 //! Entries never go stale, because later writes cannot alter which change of a key was the first after a given
-//! revision. They are only an optimization: on a miss, the reader follows the events (`event_chain`).
+//! revision. The cache is only an optimization: on a miss, the reader follows the events (`event_chain`).
 
 #![allow(
     clippy::disallowed_types,
@@ -32,16 +32,17 @@ use std::{
     },
 };
 
-/// Number of events that can be scanned in the time of one lookup, which often reads a whole block for one event.
+/// Cost of one point lookup, as the number of events that a scan reads in the same time. A lookup often reads a whole
+/// block for a single event.
 pub(crate) const EVENTS_PER_LOOKUP: i64 = 32;
-/// Number of events scanned per step. A frequently updated key also changes soon after the requested revision, so the
-/// first few steps find it.
+/// Number of events scanned per step. A frequently updated key is likely to change soon after the requested revision,
+/// so the first few steps usually find that key.
 pub(crate) const STEP_EVENTS: i64 = 1 << 10;
 /// Maximum cached keys over all ranges, about 30 MB.
 const LOCATIONS_MAX: usize = 1 << 18;
 /// Maximum number of cached ranges, and of cached page counts.
 const ENTRIES_MAX: usize = 64;
-/// Maximum combined length of the bounds of a cached page count.
+/// Maximum combined length of the `from` and `to` keys of a cached `PageRemainder`.
 const KEY_BYTES_MAX: usize = 4 << 10;
 
 /// The historical-read cache and the previous-revision pointers, which all readers of a store share.
@@ -59,10 +60,10 @@ struct Entries {
     remainders: VecDeque<PageRemainder>,
 }
 
-/// The number of live keys after a page.
+/// The number of live keys that remain in a range after one page of a paginated read.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PageRemainder {
-    /// The revision of the count.
+    /// The revision at which the keys were counted.
     pub(crate) revision: i64,
     /// First key of the counted range. No live key lies between the page's last key and this key.
     pub(crate) from: Bytes,
@@ -92,8 +93,8 @@ impl HistoricalCache {
         locations
     }
 
-    /// Looks up a cached count of the keys that remain after a page. Among the counted ranges that end at `to` and
-    /// start at or after `from`, returns the start and the key count of the one nearest to `from`.
+    /// Looks up the number of keys that remain after a page at `revision`. Considers the cached counts whose range ends
+    /// at `to` and starts at or after `from`. Returns the start key and count of the range that starts first.
     pub(crate) fn remainder(&self, revision: i64, from: &[u8], to: Option<&[u8]>) -> Option<(Bytes, i64)> {
         let entries = self.lock();
         let matches = |remainder: &&PageRemainder| {
@@ -135,14 +136,14 @@ impl HistoricalCache {
     }
 }
 
-/// The locations of a range's records at one revision, for keys that have changed since.
+/// For one range and revision, an index of the events that hold the old records of keys that have changed since.
 #[derive(Debug)]
 pub(crate) struct RecordLocations {
     revision: i64,
     from: Bytes,
     to: Option<Bytes>,
-    /// For each key, the event that holds its record as of the revision. That is the event that wrote the record if the
-    /// key's next change references it, and otherwise that next change.
+    /// Maps each key to the event that holds its record as of `revision`. If the key's first later change stores a
+    /// reference, this is the referenced event. Otherwise it is the later change itself.
     by_key: RwLock<HashMap<Bytes, Revision>>,
     /// The length of `by_key`, readable without the lock.
     key_count: AtomicUsize,
@@ -166,8 +167,10 @@ impl RecordLocations {
         }
     }
 
-    /// Returns the event at which to start looking for a key's record, or `None` on a miss. `newest` is the newest
-    /// revision that the reader has seen. Scans more events once the misses have cost as much as a scan step.
+    /// Returns the event at which to start looking for the record of `key`, or `None` on a cache miss. `newest` is the
+    /// newest revision that the reader has seen.
+    ///
+    /// Once the lookups caused by misses have cost as much as a scan step, scans more events to extend the index.
     pub(crate) fn locate<R: Rows>(&self, rows: &R, key: &[u8], newest: i64) -> Option<Revision> {
         let cached = self.cached(key);
         if cached.is_some() {
@@ -230,7 +233,7 @@ impl RecordLocations {
     }
 }
 
-/// Rows combined with the historical-read cache.
+/// A [`Rows`] wrapper that gives historical reads access to the shared historical-read cache.
 pub(crate) struct CachedRows<'a, R> {
     pub(crate) rows: &'a R,
     pub(crate) historical_cache: &'a HistoricalCache,

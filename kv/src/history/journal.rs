@@ -7,8 +7,9 @@
 //!   8       grant a lease                  j 3 8   first 4, no author, a lease
 //!   9       put a by ann, put c by bob     j 5 9   first 4, by ann, bob from 5 on
 //! ```
-//! A revision is described by the first row at or after it. No command result and no hash depends on these rows, so
-//! members that run different releases may have different ones. They are swept after a compaction.
+//! To find a revision's time and author, read the first row whose key is at or after that revision. Command results and
+//! hashes do not depend on journal rows, so the rows may differ between members that run different releases. The rows
+//! of compacted revisions are deleted.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,7 +25,7 @@ use crate::{
     store::apply::{LeaseChange, Response},
 };
 
-/// Revisions scanned in the first step of a backward search by time. Each further step doubles.
+/// Number of revisions that `View::at_time` scans in its first step. The step size then doubles.
 const STEP_BACK: i64 = 1024;
 
 /// Builds the journal row of the entry being applied.
@@ -32,12 +33,13 @@ pub(crate) struct Entry {
     row: Journal,
     /// The store's revision before the next command.
     revision: i64,
-    /// Whether the entry replays another cluster's changes, which bring their own journal rows.
+    /// Whether the entry replays another cluster's changes. The journal rows of such changes are copied from that
+    /// cluster.
     is_replay: bool,
 }
 
 impl Entry {
-    /// Starts the row of an entry that is applied at `revision`.
+    /// Starts the journal row for the entry that holds `batch`. `revision` is the store's revision before the entry.
     pub(crate) fn new(batch: &CommandBatch, revision: i64) -> Self {
         Self {
             row: Journal {
@@ -50,7 +52,8 @@ impl Entry {
         }
     }
 
-    /// Records an applied command. `revision` is the store's revision after it.
+    /// Records the author and any user or role change of an applied command. `revision` is the store's revision after
+    /// the command.
     pub(crate) fn add_command(&mut self, command: &Command, result: &Result<Response, Error>, revision: i64) {
         if let (Some(Op::ChangeAuth(change)), Ok(_)) = (&command.op, result) {
             self.row.users.push(without_token_key(change));
@@ -76,7 +79,7 @@ impl Entry {
         self.revision = revision;
     }
 
-    /// Returns the key and the row, or `None` if there is nothing to record.
+    /// Finishes the journal row and returns its key and value, or `None` if the entry has nothing to record.
     pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
         if !self.is_replay {
             self.row.leases = leases.iter().map(changed).collect();
@@ -100,7 +103,8 @@ fn changed(change: &LeaseChange) -> ChangedLease {
     }
 }
 
-/// Removes the token signing key, with which a reader of the journal could impersonate any user.
+/// Returns a copy of `change` without the token signing key. That key would let a reader of the journal impersonate any
+/// user.
 fn without_token_key(change: &ChangeAuth) -> ChangeAuth {
     let mut change = change.clone();
     if let Some(Change::Enable(enable)) = &mut change.change {
@@ -125,15 +129,16 @@ pub struct Origin {
 /// The result of looking up a revision by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtTime {
-    /// The last revision created by that time, and its timestamp.
+    /// The last revision created at or before the requested time, and its timestamp.
     Revision(i64, u64),
-    /// No known revision is that old. Contains the earliest known timestamp, or 0 if there is none.
+    /// The requested time is before all known revisions. Contains the earliest known timestamp, or 0 if no timestamp is
+    /// known.
     Before(u64),
 }
 
 impl<E: Engine> View<E> {
-    /// Returns the time and author of a revision. They are unknown if the revision is compacted or was applied by a
-    /// release without a journal. May read the disk.
+    /// Returns the time and author of `revision`. Returns the default `Origin` if the revision is compacted or was
+    /// applied by a release without a journal. May read the disk.
     pub fn origin(&self, revision: i64) -> Origin {
         let from = layout::journal(Revision { main: revision, sub: 0 });
         let row = self
@@ -154,8 +159,9 @@ impl<E: Engine> View<E> {
         })
     }
 
-    /// Returns the last revision created by a given time. The search runs backward, so a former leader whose clock ran
-    /// ahead does not hide later revisions. May read the disk; older times take longer.
+    /// Returns the last revision created at or before `time_ms`. The search starts at the newest revision, so future
+    /// timestamps from a former leader with a fast clock do not hide later revisions. May read the disk, and takes
+    /// longer for older times.
     pub fn at_time(&self, time_ms: u64) -> AtTime {
         let first = self.compact_revision().max(0);
         let (mut end, mut step, mut earliest) = (self.revision() + 1, STEP_BACK, 0);

@@ -15,16 +15,16 @@
 //! the event that holds the old record. [`record_at`] and [`scan_at`] combine three methods, and try them in this order
 //! at each step back:
 //!
-//! | module | method | applies |
+//! | module | method | when it is used |
 //! |---|---|---|
-//! | `revision_pointers` | follows the key's changes in memory | to recent revisions' first events, until a restart |
+//! | `revision_pointers` | follows the key's changes in memory | for the first event of each recent revision |
 //! | `historical_cache` | scans the later events once for a whole range | once lookups have cost as much as a scan |
 //! | `event_chain` | reads the key's events, newest first, one lookup each | always |
 //!
-//! The event chain alone gives the correct result, and the other two only skip parts of it. Pointers make the first
-//! read of a frequently updated key fast. The cache covers what they do not: transactions that change several keys,
-//! and revisions that are old or precede a restart. Only reads through a `View` use the pointers and share the cache. A
-//! read in a write transaction has no pointers, and a cache of its own.
+//! The event chain alone gives the correct result. The pointers and the cache only let a read skip parts of the chain.
+//! Pointers make the first read of a frequently updated key fast. The cache covers the cases that have no pointers:
+//! transactions that change several keys, and revisions that are old or precede a restart. Only reads through a `View`
+//! use the pointers and share the cache. A read in a write transaction uses a private cache and no pointers.
 
 pub(crate) mod event_cache;
 mod event_chain;

@@ -2,20 +2,21 @@
 //!
 //! Embedding the previous value would double the bytes written for a frequently updated key. A reference avoids that,
 //! but the referenced event must then survive compaction. References are therefore limited to a window of recent
-//! events, measured in bytes. Each event stores the window's start (its *floor*), and a compaction keeps the events
-//! from the floor of the first event after it.
+//! events, measured in bytes. Each event stores the window's start revision, called its *floor*. A compaction reads the
+//! floor of the first event after the compacted revision, and keeps all events at or after that floor.
 //!
 //! A delete that embeds the previous value writes as much as it deletes, just when the user wants to free space. Large
-//! deletes, and all deletes on a full disk, therefore reference events outside the window too, unless a compaction may
-//! have dropped those. One row records how far back they point ([`FarReferences`]), and compactions keep those events
-//! until they pass the last such delete. Dipper's first release does not know this row, so such references require
-//! cluster version [`FAR_REFERENCES_FROM`].
+//! deletes, and all deletes on a full disk, may therefore reference any event that is not compacted, even outside the
+//! window. One row ([`FarReferences`]) records the oldest event that such deletes reference. That event and all later
+//! events are kept until the last such delete is compacted. Dipper's first release does not know this row, so such
+//! references require cluster version [`FAR_REFERENCES_FROM`].
 
 use crate::format::{layout::number_at, state::State};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Maximum bytes of previous values that the deletes of one batch embed. Further deletes use references.
+/// Maximum total size of the previous values that the deletes of one batch embed. Beyond this limit, deletes store
+/// references where possible.
 pub(crate) const EMBEDDED_BYTES_MAX: usize = 4 << 20;
 
 /// First cluster version in which a delete may reference an event outside the window.
@@ -76,11 +77,12 @@ impl ReferenceWindow {
 pub(crate) struct ReferenceRules {
     /// The oldest revision that any event may reference.
     pub(crate) floor: i64,
-    /// Existing deletes that reference events below `floor`.
+    /// Summary of the existing deletes that reference events older than `floor`.
     pub(crate) far: Option<FarReferences>,
-    /// Whether the cluster version allows such deletes.
+    /// Whether the cluster version allows a delete to reference an event older than `floor`.
     pub(crate) allows_far_references: bool,
-    /// Records written up to this revision may have lost their events to a compaction.
+    /// The last revision whose events a compaction may have dropped. Deleting a record written at or before this
+    /// revision may require an embedded copy.
     unreferenceable_until: i64,
     /// Total size of the live records that were written up to `unreferenceable_until`.
     unreferenceable_bytes: i64,
@@ -107,7 +109,7 @@ impl ReferenceRules {
         }
     }
 
-    /// Returns the maximum bytes that deleting all keys would have to embed.
+    /// Returns the maximum number of bytes of previous values that deleting all keys would copy into events.
     pub(crate) fn delete_rewrite_bytes(&self, live_bytes: i64) -> u64 {
         let embedded = if self.allows_far_references {
             self.unreferenceable_bytes
@@ -121,14 +123,15 @@ impl ReferenceRules {
 /// A summary of the deletes that reference events outside the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FarReferences {
-    /// The revision of the last such delete.
+    /// The revision of the last delete that references an event outside the window.
     last: i64,
-    /// The oldest revision that they reference.
+    /// The oldest revision that any of these deletes references.
     referenced: i64,
 }
 
 impl FarReferences {
-    /// Returns the summary `before`, extended by a delete at `revision` that references the event at `referenced`.
+    /// Adds a delete to the summary `before` and returns the result. The delete happened at `revision` and references
+    /// the event at `referenced`.
     pub(crate) fn with(before: Option<Self>, revision: i64, referenced: i64) -> Self {
         let referenced = before.map_or(referenced, |before| before.referenced.min(referenced));
         Self {
@@ -137,7 +140,8 @@ impl FarReferences {
         }
     }
 
-    /// Returns the oldest revision that a compaction must keep for these deletes.
+    /// Returns the oldest revision that must be kept for these deletes after a compaction at `compacted`. Returns
+    /// `None` if the compaction has reached the last of the deletes.
     pub(crate) fn needed(self, compacted: i64) -> Option<i64> {
         (compacted < self.last).then_some(self.referenced)
     }
@@ -159,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_is_bounded_in_bytes() {
+    fn window_floor_advances_when_byte_limit_is_exceeded() {
         let mut window = ReferenceWindow::new(5, 1000);
         assert_eq!(window.floor(), 5);
         window.add(5, 7, 600);
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn small_batches_share_a_bucket() {
+    fn window_bucket_count_stays_bounded_with_many_small_batches() {
         let mut window = ReferenceWindow::new(1, 6400);
         for revision in 1..=10_000 {
             window.add(revision, revision + 1, 1);

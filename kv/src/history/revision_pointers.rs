@@ -8,9 +8,9 @@
 //! A pointer takes 4 bytes and stores no key, and the writer only appends. An index by key and revision would also
 //! avoid the reads, but would add a search to every write.
 //!
-//! Pointers connect only the first events of revisions, because Kubernetes changes one key at a time. They are only an
-//! optimization: they start empty after a restart, and where they end a reader uses `historical_cache` and
-//! `event_chain`.
+//! Only the first event of each revision gets a pointer, which is enough for Kubernetes because it changes one key per
+//! revision. Pointers are an optimization and are lost on restart. When a pointer is missing, the reader falls back to
+//! `historical_cache` and `event_chain`.
 
 #![allow(clippy::disallowed_types, reason = "a short lock that readers share with the writer")]
 
@@ -26,8 +26,8 @@ use std::{
     sync::{RwLock, RwLockWriteGuard},
 };
 
-/// Number of pointers that can be followed in the time of one lookup. For longer chains the historical-read cache is
-/// faster.
+/// Maximum number of pointers that one call to `follow` visits, which takes about as long as one engine lookup. For
+/// longer chains the historical-read cache is faster.
 const POINTERS_PER_LOOKUP: usize = 64;
 const NO_PANIC: &str = "nothing that holds this lock panics: a panic ends the process";
 
@@ -65,9 +65,12 @@ impl RevisionPointers {
         self.write().evict_before(revision + 1);
     }
 
-    /// Follows pointers backward from the change `at`, which is later than `revision`. Returns `Break` with the event
-    /// that holds the record as of `revision`: the event that wrote the record if the key's next change references it,
-    /// and otherwise that next change. Returns `Continue` with the earliest change reached if the pointers end first.
+    /// Follows a key's pointers backward from its change `at`, which must be later than `revision`.
+    ///
+    /// Returns `Break` with the event that holds the key's record as of `revision`. If the key's first later change
+    /// stores a reference, that is the referenced event. Otherwise it is the later change itself.
+    ///
+    /// Returns `Continue` with the earliest change reached if a pointer is missing or the step limit is reached.
     pub(crate) fn follow(&self, mut at: Revision, revision: i64) -> ControlFlow<Revision, Revision> {
         let window = self.0.read().expect(NO_PANIC);
         for _ in 0..POINTERS_PER_LOOKUP {
@@ -155,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn follow_returns_earlier_event_only_if_referenced() {
+    fn following_pointers_ends_at_the_event_that_holds_the_old_record() {
         let embedded = Record {
             create_revision: 3,
             modified: first(6),
@@ -200,7 +203,8 @@ mod tests {
         pointers.compact(45);
         assert_eq!(pointers.follow(first(50), 45), Break(first(45)));
         assert_eq!(pointers.write().pointers.len(), 5);
-        // Revisions that only create keys take no space. The last pointer does not fit in 4 bytes.
+        // The skipped revisions have no pointers and take no space. The second change is too far from its predecessor
+        // for a 4-byte pointer.
         pointers.push(&[referenced(1 << 30, 50), referenced(1 << 40, 1 << 30)], 40);
         assert_eq!(pointers.write().pointers.len(), 1);
         assert_eq!(pointers.follow(first(1 << 30), 0), Continue(first(50)));
@@ -208,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn follow_takes_a_bounded_number_of_steps() {
+    fn following_pointers_stops_at_the_step_limit() {
         let pointers = RevisionPointers::default();
         let changes: Vec<_> = (2..=1000).map(|main| referenced(main, main - 1)).collect();
         pointers.push(&changes, AMPLE_BYTES);

@@ -6,7 +6,8 @@
 //! range          [----------------------)                 = scan to "f", + 388, + scan from "m"
 //! ```
 //! Boundaries are grouped into blocks with subtotals, so counting 100 million keys adds up a few hundred numbers. The
-//! index takes about 0.3 bytes of memory per key. Each block is one row on disk, which a flush writes if it changed.
+//! index takes about 0.3 bytes of memory per key. Each block is stored as one row, and a flush writes only the changed
+//! blocks.
 //!
 //! `view` and `writer` scan the two ends of a range and correct for changes since the index's revision.
 
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 
 /// Number of keys between newly placed boundaries.
 pub const GAP_KEYS: i64 = 256;
-/// Number of keys above which a gap is split.
+/// Maximum number of keys in a gap, which is the interval between two adjacent boundaries. A larger gap is split.
 pub const GAP_KEYS_MAX: i64 = 2 * GAP_KEYS;
 /// Number of keys below which a gap is merged into the previous one.
 const GAP_KEYS_MIN: i64 = 32;
@@ -44,8 +45,8 @@ pub struct CountIndex {
     dropped: Vec<Bytes>,
 }
 
-/// Splits the gap that starts at `low` every `GAP_KEYS` keys, and returns the boundaries with their counts.
-/// Boundaries are long-lived, so their keys are copied.
+/// Divides a gap into smaller gaps of `GAP_KEYS` keys each. `low` is the gap's lower boundary, and `keys` are its keys.
+/// Returns each new boundary with its key count. Boundaries are long-lived, so their keys are copied.
 pub fn place_boundaries(low: Bytes, keys: impl Iterator<Item = Bytes>) -> Vec<(Bytes, i64)> {
     let mut gaps = vec![(low, 0)];
     for key in keys {
@@ -116,7 +117,7 @@ impl CountIndex {
         )
     }
 
-    /// Returns the bounds of the gaps that would hold too many keys after adding `deltas`.
+    /// Returns the bounds of the gaps that would hold more than `GAP_KEYS_MAX` keys after adding `deltas`.
     pub fn oversized_gaps(&self, deltas: &BTreeMap<Bytes, i64>) -> Vec<(Bytes, Option<Bytes>)> {
         let oversized_gaps = deltas
             .iter()
@@ -137,11 +138,12 @@ impl CountIndex {
         self.blocks.iter().map(|block| block.total).sum()
     }
 
-    /// Returns the complete gaps within `[from, to)`, if there are any.
+    /// Returns the bounds and total key count of the gaps that lie entirely within `[from, to)`, or `None` if no gap
+    /// does.
     pub fn whole(&self, from: &[u8], to: Option<&[u8]>) -> Option<WholeGaps> {
         let first = self.first_at_or_after(from)?;
         let last = match to {
-            // The gap that contains `to` is incomplete.
+            // Exclude the gap that contains `to`, because it extends beyond the range.
             Some(to) => self.find(to),
             None => (self.blocks.len(), 0),
         };
@@ -157,7 +159,7 @@ impl CountIndex {
         })
     }
 
-    /// Adjusts the counts by `deltas`, which is keyed by lower boundary.
+    /// Updates the key counts. `deltas` maps a gap's lower boundary to the change in its key count.
     pub fn add(&mut self, deltas: &BTreeMap<Bytes, i64>) {
         for (low, delta) in deltas {
             let (at, gap) = self.find(low);
@@ -229,7 +231,7 @@ impl CountIndex {
         }
     }
 
-    /// Returns the block and the position in it of the gap that contains `key`.
+    /// Locates the gap that contains `key`. Returns the index of its block and its index within that block.
     fn find(&self, key: &[u8]) -> (usize, usize) {
         let block = self.blocks.partition_point(|block| block.gaps[0].low <= key) - 1;
         let gap = self.blocks[block].gaps.partition_point(|gap| gap.low <= key) - 1;
@@ -257,7 +259,7 @@ impl CountIndex {
         keys(&self.blocks[first.0].gaps[first.1..]) + between + ending
     }
 
-    /// Merges a small gap into the previous one, unless the result would be too large.
+    /// Merges a small gap into the previous gap if the two together hold at most `GAP_KEYS` keys.
     fn merge(&mut self, at: usize, gap: usize) {
         let keys = self.blocks[at].gaps[gap].keys;
         if gap > 0 {

@@ -6,11 +6,12 @@
 //!   pieces   kvs: row | row ..   row | row ..    in wire format
 //!   tail     length of the remaining rows        read again from the same snapshot when they can be sent
 //! ```
-//! A gRPC message starts with its length, so a large response is scanned twice: the first scan only measures the tail.
-//! It therefore takes no more memory than a small one.
+//! A gRPC message starts with its length, so a large range is scanned twice. The first scan encodes the first rows and
+//! only measures the remaining rows (the *tail*). The second scan encodes the tail as it is sent. A large response
+//! therefore needs no more memory than a small response.
 //!
-//! A historical response has no tail, because a compaction could drop its rows between the two scans. A sorted range is
-//! collected (`range`) and left in `rest` for the caller to encode.
+//! A historical response has no tail, because a compaction could drop its rows between the two scans. A range that
+//! needs sorting is read in full by the `range` module, and returned in `rest` for the caller to encode.
 
 use crate::{
     engine::{Engine, Family, Rows},
@@ -33,25 +34,25 @@ use std::{ops::ControlFlow, sync::Arc};
 /// Maximum number of bytes that the first scan encodes. For rows beyond this limit, scanning them again later is
 /// cheaper than holding them in memory.
 const PIECES_BYTES_MAX: usize = 2 << 20;
-/// Maximum bytes of a tail that are encoded per step.
+/// Maximum number of bytes that one call to `RangeTail::next_pieces` encodes.
 const STEP_BYTES: usize = 1 << 20;
-/// Approximate limit on the encoded bytes that all large responses hold together. With hundreds of responses in flight,
-/// each encodes fewer bytes per step.
+/// Approximate limit on the total encoded bytes that all large responses hold in memory. When hundreds of responses are
+/// in flight, each response encodes fewer bytes per step.
 const ALL_BYTES_MAX: usize = 128 << 20;
 /// Minimum number of bytes encoded per step. The overhead of smaller steps would outweigh the memory saved.
 const STEP_BYTES_MIN: usize = 64 << 10;
 
-/// A range response, as the parts of one message.
+/// A range response whose rows may already be encoded. Its parts together form one protobuf message.
 pub struct EncodedRange<E: Engine> {
     /// All response fields other than the encoded rows. Its `kvs` holds any rows that are not encoded yet.
     pub rest: RangeResponse,
     /// Encoded rows. No buffer is empty.
     pub pieces: Vec<Bytes>,
-    /// The remaining rows.
+    /// The rows after `pieces`, which are read and encoded on demand.
     pub tail: Option<RangeTail<E>>,
 }
 
-/// Rows that are measured but not encoded yet.
+/// The last rows of a large range response. Their encoded size is known, but they are not encoded yet.
 pub struct RangeTail<E: Engine> {
     view: View<E>,
     request: RangeRequest,
@@ -61,7 +62,8 @@ pub struct RangeTail<E: Engine> {
 }
 
 impl<E: Engine> View<E> {
-    /// Returns how many bytes a large response may encode now: its share of `ALL_BYTES_MAX`, up to `most`.
+    /// Returns how many bytes one large response may encode now. `ALL_BYTES_MAX` is divided equally among the responses
+    /// in flight, and the result is capped at `most`.
     fn share(&self, most: usize) -> usize {
         let responses = Arc::strong_count(&self.shared.large_responses);
         (ALL_BYTES_MAX / responses).clamp(STEP_BYTES_MIN, most)
@@ -113,7 +115,7 @@ impl<E: Engine> View<E> {
         Ok(EncodedRange { rest, pieces, tail })
     }
 
-    /// Encodes the first rows and measures the rest.
+    /// Encodes the first rows of `range` into `pieces`. Measures any remaining rows and returns them as a tail.
     fn walk_latest(&self, range: &KeyRange, walk: &mut Walk<'_>, pieces: &mut RowBuffers) -> Option<RangeTail<E>> {
         let (request, end) = (walk.request, range.to());
         let (mut from, mut bytes) = (None, 0);
@@ -138,7 +140,7 @@ impl<E: Engine> View<E> {
         })
     }
 
-    /// Encodes all rows as they were at a revision.
+    /// Encodes the rows that `range` had at `revision` into `pieces`.
     fn walk_historical(
         &self,
         range: &KeyRange,
@@ -166,7 +168,8 @@ impl<E: Engine> View<E> {
         Ok(())
     }
 
-    /// Visits the latest rows. Loads their values only if the response includes them.
+    /// Calls `see` with the latest record of each key in `[from, to)`. Skips reading out-of-line values if the request
+    /// is `keys_only`.
     fn visit(
         &self,
         request: &RangeRequest,
@@ -190,7 +193,7 @@ struct Walk<'a> {
     walked: i64,
     rows: usize,
     bytes: usize,
-    /// The first key beyond the limit.
+    /// The first matching key that the request's limit excludes.
     next: Option<Bytes>,
 }
 
@@ -237,7 +240,8 @@ impl<E: Engine> RangeTail<E> {
         self.view.share(STEP_BYTES) < STEP_BYTES
     }
 
-    /// Encodes up to about 1 MiB of further rows. Returns an empty list at the end. May read the disk.
+    /// Encodes and returns up to about 1 MiB of the remaining rows. Returns an empty list if no rows remain. May read
+    /// the disk.
     pub fn next_pieces(&mut self) -> Vec<Bytes> {
         let mut pieces = RowBuffers::default();
         let mut next = None;
@@ -295,7 +299,8 @@ impl RowBuffers {
         self.bytes += bytes;
     }
 
-    /// Ensures capacity for `bytes`. Buffers double in size, up to what HTTP/2 sends in one write.
+    /// Ensures that the current buffer has space for `bytes` more bytes. Each new buffer is twice as large as the last,
+    /// up to the size of one HTTP/2 write.
     fn reserve(&mut self, bytes: usize) {
         if self.current.capacity() - self.current.len() >= bytes {
             return;

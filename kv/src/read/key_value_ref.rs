@@ -1,4 +1,4 @@
-//! Encodes a row of `cur` as etcd's `KeyValue` directly from the engine's memory, for a response or a backup.
+//! Encodes a stored record as etcd's `KeyValue` directly from the engine's memory, for a response or a backup.
 
 use crate::{format::record::RecordRef, read::range};
 use bytes::{BufMut, BytesMut};
@@ -36,7 +36,7 @@ impl<'a> KeyValueRef<'a> {
         Some(Self::new(key, &record))
     }
 
-    /// Returns the complete pair for a key and its record.
+    /// Creates a `KeyValue` with all fields of `key` and `record`.
     pub(crate) fn new(key: &'a [u8], record: &RecordRef<'a>) -> Self {
         let value = record.value;
         let numbers = [

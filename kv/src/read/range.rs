@@ -8,9 +8,9 @@
 //! | keys_only | only the value is omitted; the lease stays, as in etcd 3.4 to 3.6 |
 //! | revision <= 0 | the latest (inside a transaction the check comes first, see `txn`) |
 //!
-//! Pairs that the limit would exclude are dropped during the scan, and the scan fails if it needs more memory than its
-//! caller allows. `range_size` computes that size in advance. The caller supplies the count when the scan does not see
-//! every key.
+//! Key-value pairs that the limit would exclude are dropped during the scan. The scan fails if it needs more memory
+//! than its caller allows, and `range_size` can compute that need in advance. If the scan stops before the end of the
+//! range, the caller supplies the key count.
 
 use crate::{
     arena::Arena,
@@ -35,14 +35,16 @@ use std::cmp::Ordering;
 /// small machine to hold one copy in memory. Apply rejects a transaction in which a single range exceeds this size, so
 /// changing the value requires a new cluster version.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
-/// Maximum bytes of a range that are collected before its full size is checked. Smaller ranges are scanned only once.
+/// Maximum number of bytes that a range read collects before it measures the size of the whole response. A smaller
+/// response is never measured, so it needs only one scan.
 pub const UNMEASURED_BYTES_MAX: usize = 64 << 20;
-/// Overhead of a pair in an encoded response.
+/// Bytes counted for each key-value pair of an encoded response, in addition to its key and value.
 pub const RESPONSE_ROW_BYTES: usize = 64;
-/// A sorted scan with a limit sorts and truncates its rows when it holds twice the limit plus this many rows.
+/// Extra rows that a sorted scan with a limit may buffer. The scan sorts and truncates its buffer at
+/// `2 * limit + SORT_SLACK_ROWS` rows.
 const SORT_SLACK_ROWS: usize = 1024;
-/// A sorted scan with a limit also sorts and truncates its rows when they reach twice their size after the previous
-/// truncation plus this many bytes.
+/// Extra bytes that a sorted scan with a limit may buffer. The scan sorts and truncates its buffer when the buffer
+/// reaches twice its size after the previous truncation, plus `SORT_SLACK_BYTES`.
 const SORT_SLACK_BYTES: usize = 4 << 20;
 
 /// The revision at which to read.
@@ -99,7 +101,7 @@ pub fn walk<R: Rows>(rows: &R, from: &[u8], to: Option<&[u8]>, at: At) -> Result
 /// The reason why a range failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// It needs more memory than the caller allows.
+    /// The response needs more memory than the caller allows.
     TooLarge,
     /// The history was compacted during the read.
     MissingEvent,
@@ -111,8 +113,8 @@ impl From<MissingEvent> for Failure {
     }
 }
 
-/// Executes a validated request. `current` is the revision for the header. Calls `count` if the scan did not see every
-/// key of the range.
+/// Executes a validated range request. `current` is the revision for the response header. Calls `count` to count the
+/// range's keys if the scan did not see all of them.
 pub fn range<R: Rows>(
     rows: &R,
     request: &RangeRequest,
@@ -131,7 +133,8 @@ pub fn range<R: Rows>(
     if let KeyRange::Key(key) = &range {
         let mut record = get(rows, key, at)?;
         if let (Some(record), At::Revision(_)) = (&mut record, at) {
-            // Copy the value, because a historical value shares its buffer with the other value of the same event.
+            // Copy the value. It comes from an event, whose buffer may hold a second value that would otherwise stay in
+            // memory.
             record.value = Bytes::copy_from_slice(&record.value);
         }
         fill_single(&mut reply, request, record);
@@ -240,14 +243,16 @@ pub fn order(request: &RangeRequest) -> Order {
     }
 }
 
-/// How the collected pairs are stored. The pairs of a scan share buffers. Keeping one pair without copying it would
-/// therefore also keep skipped pairs and omitted values in memory, and they would not count toward the size limit.
+/// How the collected key-value pairs are kept in memory.
+///
+/// A scan returns several pairs in one buffer. An uncopied pair can therefore keep skipped pairs and omitted values in
+/// memory, where they do not count toward the size limit.
 enum Storage {
-    /// In the scan's buffers, because nothing in them is skipped.
+    /// Left in the scan's buffers. Used when no pair or value is skipped.
     Shared,
-    /// Copied next to each other.
+    /// Copied into an arena. Used when the scan may skip pairs or omit values.
     Packed(Arena),
-    /// Copied one by one, because a later truncation may drop any of them.
+    /// Copied into one allocation each. Used when a later truncation may drop any of the pairs.
     Separate,
 }
 
@@ -268,7 +273,7 @@ impl Storage {
 struct Collector<'a> {
     request: &'a RangeRequest,
     order: Order,
-    /// Number of pairs to keep: the limit plus 1, where the extra pair determines `more`.
+    /// Number of pairs to keep, which is the limit plus 1. The extra pair shows whether to set `more` in the response.
     keep: Option<usize>,
     kept: Vec<Live>,
     storage: Storage,
@@ -337,7 +342,8 @@ impl<'a> Collector<'a> {
         has_many || self.kept.len() > keep && self.bytes >= 2 * self.truncated_bytes + SORT_SLACK_BYTES
     }
 
-    /// Enforces `bytes_max`. Truncates first, so that only pairs that may still be returned count.
+    /// Fails if the collected pairs exceed `bytes_max`. A sorted scan with a limit first drops the pairs that can no
+    /// longer be returned.
     fn check_size(&mut self) -> Result<Walk, Failure> {
         if self.bytes > self.bytes_max
             && let (Some(keep), Order::By(..)) = (self.keep, self.order)
@@ -394,7 +400,8 @@ impl<'a> Collector<'a> {
         self.kept.shrink_to_fit();
         let request = self.request;
         let to_pair = |(key, record): Live| {
-            // With `keys_only`, a key that was sorted by value may share its buffer with that value.
+            // When a `keys_only` request sorts by value, the key may share a buffer with the value. Copy the key so
+            // that the value is freed.
             let is_shared = request.keys_only && self.cost.counts_value;
             to_key_value(
                 request,

@@ -1,5 +1,6 @@
-//! Splits a range into chunks for RangeStream. All chunks come from one snapshot and grow toward the message size
-//! limit. Only the last has the header, count and `more`, so the merged chunks equal the Range response.
+//! Splits a range into chunks for RangeStream. All chunks come from one snapshot. They start small and grow toward the
+//! message size limit. Only the last chunk has the header, count and `more`, so the merged chunks equal the Range
+//! response.
 //!
 //! Each chunk uses a new iterator, so a slow client pins a snapshot but no files. A range that is not sorted by key is
 //! the exception: it is read and sorted in full before the first chunk.
@@ -67,7 +68,8 @@ impl<E: Engine> View<E> {
     }
 }
 
-/// Rejects options that RangeStream does not support. Clients fall back to Range on exactly this error code.
+/// Rejects options that RangeStream does not support. The error code must be `Unimplemented`, because clients fall back
+/// to Range only on that code.
 pub fn check_range_stream(request: &RangeRequest) -> Result<(), Error> {
     let is_ordered_by_key = match request.sort_order() {
         SortOrder::None => true,
@@ -84,7 +86,8 @@ pub fn check_range_stream(request: &RangeRequest) -> Result<(), Error> {
 }
 
 impl<E: Engine> RangeChunks<E> {
-    /// Returns the next chunk, of about `bytes_max`, or `None` after the last. May read the disk.
+    /// Returns the next chunk, which holds up to about `bytes_max` bytes. Returns `None` after the last chunk. May read
+    /// the disk.
     pub fn next_chunk(&mut self, bytes_max: usize) -> Option<Result<RangeResponse, Error>> {
         let from = self.from.take()?;
         if let Some(sorted) = &mut self.sorted {
@@ -101,7 +104,8 @@ impl<E: Engine> RangeChunks<E> {
         }
         let count = match self.count {
             Some(count) => count,
-            // Count the keys now, while the events since the revision are still cached.
+            // Count the keys at the first chunk. Counting is fast only while the event cache still holds the events
+            // after the requested revision.
             None => self
                 .view
                 .check_compacted(self.at, self.view.count(&self.range, self.at))?,
@@ -132,7 +136,8 @@ impl<E: Engine> RangeChunks<E> {
     }
 }
 
-/// Splits the first pairs off a response. The last chunk also gets all other fields.
+/// Removes about `bytes_max` bytes of pairs from the front of `response` and returns them as a chunk. The last chunk
+/// also gets the response's other fields.
 fn split_off_chunk(response: &mut RangeResponse, bytes_max: usize) -> RangeResponse {
     let mut bytes = 0;
     let fits = |kv: &&KeyValue| {

@@ -16,10 +16,11 @@ use proto::{
 };
 use std::{borrow::Cow, cell::Cell, cmp::Ordering, collections::BinaryHeap, ops::ControlFlow};
 
-/// Maximum bytes of values that are kept to rank keys by value. Other values are read again for each comparison.
+/// Maximum total size of the values kept in memory while measuring a range that is sorted by value. A value that is not
+/// kept is read again for each comparison.
 const RANKED_VALUES_BYTES_MAX: usize = 32 << 20;
 
-/// How many bytes a key-value pair counts toward a limit.
+/// A rule for how many bytes a key-value pair counts toward a size limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cost {
     overhead_bytes: usize,
@@ -63,7 +64,8 @@ pub(crate) fn upper_bound(state: &State, at: At) -> usize {
     }
 }
 
-/// Returns whether [`measure`] finds more than `bytes_max`. Avoids ranking keys where their order cannot matter.
+/// Returns whether the size that [`measure`] computes exceeds `bytes_max`. Skips sorting if the range would fit in any
+/// order.
 pub(crate) fn exceeds<R: Rows>(
     rows: &R,
     request: &RangeRequest,
@@ -88,8 +90,8 @@ pub(crate) fn exceeds<R: Rows>(
 /// Returns the size of the pairs that a range must hold in memory at the same time. Once the size exceeds `bytes_max`,
 /// stops early and returns the size so far.
 ///
-/// For a sorted range with a limit, that is the largest size that the best `limit + 1` pairs have at any point of the
-/// scan.
+/// A sorted range with a limit keeps the `limit + 1` pairs that sort first among those scanned so far. Its size is the
+/// peak size of those pairs during the scan.
 pub(crate) fn measure<R: Rows>(
     rows: &R,
     request: &RangeRequest,
@@ -162,7 +164,7 @@ fn measure_best<R: Rows>(
 /// Tracks the sizes of the `keep` pairs that sort first among those seen so far. Of two pairs with equal rank, the one
 /// scanned earlier is kept.
 struct Best<K> {
-    /// Rank, position in the scan, size.
+    /// The kept pairs as (rank, position in the scan, size in bytes). The pair that sorts last is on top.
     heap: BinaryHeap<(K, i64, usize)>,
     keep: usize,
     seen: i64,
@@ -348,7 +350,7 @@ mod tests {
         })]
 
         #[test]
-        fn rejects_the_same_ranges_as_earlier_releases(
+        fn size_check_rejects_the_same_ranges_as_earlier_releases(
             records in vec((1..90_usize, 1..4_i64, 1..4_i64, 1..4_i64, 0..3_u8, 0..200_usize), 0..12),
             (sort_order, sort_target, keys_only, min_mod_revision) in (0..3, 0..5, any::<bool>(), 0..3_i64),
             limit in select(vec![-1, 0, 1, 2, 3, 5, i64::MAX]),

@@ -1,8 +1,8 @@
 //! A read-only view of the state at one revision. The writer publishes one after every batch, and any number of readers
 //! can share it.
 //!
-//! A view holds an engine snapshot and its state row. It also uses the shared event cache and count index, which may be
-//! newer, and corrects their results to its own revision.
+//! A view holds an engine snapshot and its state row. It also uses the shared event cache and count index. Those may
+//! include later revisions, so the view subtracts the effect of changes after its own revision.
 //!
 //! Methods that may read the disk say so; call them on a thread that may block. See `history::events` for watches and
 //! `range_chunks` for streaming.
@@ -38,7 +38,8 @@ use proto::{
 };
 use std::sync::Arc;
 
-/// Number of cached events that can be examined in the time it takes to count one key at an earlier revision.
+/// Cost of counting one key at an earlier revision, as the number of cached events that can be examined in the same
+/// time.
 const EVENTS_PER_KEY: i64 = 32;
 
 /// The state as of one applied entry.
@@ -123,7 +124,7 @@ impl<E: Engine> View<E> {
         auth::is_attached_within(&self.snapshot, lease, ranges)
     }
 
-    /// Returns whether all keys attached to any lease are in `ranges`. May read the disk.
+    /// Returns whether every key that has a lease is in `ranges`. May read the disk.
     pub fn are_attached_within(&self, ranges: &KeyRanges) -> bool {
         let rows = self
             .snapshot
@@ -143,8 +144,8 @@ impl<E: Engine> View<E> {
         self.range_at(request, at)
     }
 
-    /// Executes a range request if it needs no disk read, and otherwise returns `None`. That covers a single cached
-    /// key, a count of all keys, and a request that fails.
+    /// Executes a range request using only data in memory, or returns `None` if that is not possible. Handles reads of
+    /// a single cached key, counts of all keys, empty ranges and invalid requests.
     pub fn range_cached(&self, request: &RangeRequest) -> Option<Result<RangeResponse, Error>> {
         let at = match self.resolve_revision(request) {
             Ok(at) => at,
@@ -172,7 +173,7 @@ impl<E: Engine> View<E> {
         txn::read_only(self, request)
     }
 
-    /// Hashes the live keys at a revision (0 is the latest) by reading them all.
+    /// Scans and hashes all keys that were live at `revision`. A `revision` of 0 means the latest revision.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         let at = range::at(revision, self.revision(), self.compact_revision())?;
         let sum = self.check_compacted(at, hash::sum_of_rows(&self.snapshot, at))?;
@@ -235,7 +236,8 @@ impl<E: Engine> View<E> {
         range::at(request.revision, self.revision(), self.compact_revision())
     }
 
-    /// Executes a validated range request. A large one is measured before it is collected.
+    /// Executes a validated range request. A large response is measured first, so that an oversized response is
+    /// rejected without being built.
     pub(crate) fn range_at(&self, request: &RangeRequest, at: At) -> Result<RangeResponse, Error> {
         let too_large = || range::too_large(REPLY_BYTES_MAX);
         if range_size::upper_bound(&self.state, at) > REPLY_BYTES_MAX {
@@ -286,7 +288,8 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// Caches the number of keys after a page, from `next` on, so that the next page need not count them.
+    /// Caches `keys` as the number of keys from `next` to the end of the range, so that the request for the next page
+    /// need not count them again.
     pub(crate) fn cache_remainder(&self, request: &RangeRequest, at: At, next: Bytes, keys: i64) {
         if range::is_in_order_of_keys(request) && !range::has_filter(request) {
             let range = KeyRange::new(request.key.clone(), request.range_end.clone());
@@ -299,8 +302,11 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// Counts the live keys of a range. The count index covers the complete gaps, corrected to the requested revision
-    /// with cached events, and the two ends are scanned. Without those events, the whole range is scanned.
+    /// Counts the keys of `range` that were live at `at`.
+    ///
+    /// The count index supplies the current count for the middle of the range, and cached events adjust that count to
+    /// the requested revision. Only the two ends of the range are scanned. If the needed events are not cached, the
+    /// whole range is scanned.
     pub(crate) fn count(&self, range: &KeyRange, at: At) -> Result<i64, MissingEvent> {
         if range.is_empty() {
             return Ok(0);
@@ -340,7 +346,7 @@ impl<E: Engine> View<E> {
         Ok(keys)
     }
 
-    /// Maps a missing event to `Error::Compacted`. Panics if no compaction explains it.
+    /// Converts a `MissingEvent` error to `Error::Compacted`. Panics if the revision `at` is not compacted.
     pub(crate) fn check_compacted<T>(&self, at: At, found: Result<T, MissingEvent>) -> Result<T, Error> {
         match (found, at) {
             (Ok(found), _) => Ok(found),
@@ -382,8 +388,9 @@ pub(crate) fn lease_rows<R: Rows>(rows: &R) -> Vec<LeaseRow> {
     leases
 }
 
-/// Widens each end of a range to its count-index boundary if no key lies in between, so that counting needs no scan at
-/// that end. This applies to a range over the whole store, and to most prefixes at the end of the key space.
+/// Returns the bounds of `range`, each moved outward to the nearest count-index boundary if that adds no keys. Counting
+/// then needs no scan at that end. This helps for a range over the whole store, and for most prefixes at the end of the
+/// key space.
 pub(crate) fn widened<R: Rows>(
     rows: &R,
     range: &KeyRange,

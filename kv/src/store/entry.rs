@@ -36,7 +36,8 @@ pub(super) fn decode(entry: &LogEntry) -> CommandBatch {
     batch
 }
 
-/// Applies an entry. `is_awaited` says for each command whether this member responds to it.
+/// Applies the commands of one log entry. `is_awaited[i]` is true if a client of this member waits for the response to
+/// command `i`.
 pub(super) fn apply<E: Engine>(
     writer: &mut Writer<'_, E>,
     entry: &LogEntry,

@@ -8,7 +8,7 @@
 //! they were written.
 //!
 //! A member with a divergent state gets a CORRUPT alarm. The other members keep serving as long as they form a quorum.
-//! In etcd, and before cluster version [`INTEGRITY_FROM`], a single such alarm stops the whole cluster.
+//! In etcd, and in Dipper before cluster version [`INTEGRITY_FROM`], a single CORRUPT alarm stops the whole cluster.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -29,9 +29,9 @@ use crate::{
 
 /// Number of entries between two recorded hashes.
 const HASH_INTERVAL: u64 = 256;
-/// Maximum number of recorded hashes: about 30 s at full load.
+/// Maximum number of recorded hashes. At full load, they cover about 30 s of entries.
 const HASHES_MAX: usize = 128;
-/// Bytes scanned between two pauses.
+/// Number of bytes that `View::verify_rows` scans between two pauses.
 const STEP_BYTES: usize = 4 << 20;
 
 /// An entry index and the state hash after that entry.
@@ -62,12 +62,12 @@ pub(crate) fn stops_cluster(alarms: impl Iterator<Item = (i32, u64)>, membership
     }
     let voters = membership.members.iter().filter(|member| !member.is_learner);
     let (healthy, others): (Vec<_>, Vec<_>) = voters.partition(|voter| !corrupt.contains(&voter.id));
-    // An alarm with member ID 0 means that it is unknown which members have the correct state.
+    // An alarm for member ID 0 means that the corrupt members could not be identified.
     corrupt.contains(&0) || healthy.len() <= others.len()
 }
 
 impl<E: Engine> View<E> {
-    /// Returns the state hashes after recent entries, ending with this view's own.
+    /// Returns the recorded state hashes of recent entries, oldest first. The last element is the hash of this view.
     pub fn recent_state_hashes(&self) -> Vec<IndexedHash> {
         let mut hashes: Vec<IndexedHash> = self.shared.read().hashes.0.iter().copied().collect();
         hashes.retain(|(index, _)| *index < self.applied().index);
@@ -75,7 +75,8 @@ impl<E: Engine> View<E> {
         hashes
     }
 
-    /// Returns whether a member is marked corrupt while the rest of the cluster keeps serving.
+    /// Returns whether `member` has a CORRUPT alarm while the rest of the cluster keeps serving. Returns false if the
+    /// whole cluster is stopped.
     pub fn is_marked_corrupt(&self, member: u64) -> bool {
         let is_corrupt = |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && alarm.member_id == member;
         self.alarms.iter().any(is_corrupt) && !self.is_stopped()
@@ -87,8 +88,8 @@ impl<E: Engine> View<E> {
         stops_cluster(alarms, &self.membership)
     }
 
-    /// Scans all live keys and returns whether they match the maintained hash. Calls `pause` every 4 MiB. May read the
-    /// disk for a long time.
+    /// Scans all live keys and returns whether their hash equals the incrementally updated hash in the state row. Calls
+    /// `pause` every 4 MiB. May read the disk for a long time.
     pub fn verify_rows(&self, mut pause: impl FnMut()) -> bool {
         let (mut sum, mut read) = (0_u64, 0);
         self.snapshot.visit_once(Family::Cur, |key, row| {

@@ -60,7 +60,8 @@ use proto::{
 };
 use std::sync::Arc;
 
-/// Maximum bytes of entries decoded together (one entry may overshoot). Decoding can multiply the size by 40.
+/// Maximum total size of the entries that are decoded together. The last entry may exceed the limit. Decoded commands
+/// can take 40 times as much memory as their encoding.
 const DECODED_BYTES_MAX: usize = 2 << 20;
 
 /// A Raft log entry to apply.
@@ -83,10 +84,10 @@ pub struct EntryOutcome {
     pub index: u64,
     /// The entry's term.
     pub term: u64,
-    /// The result of each command, in order. If no client awaits a command on this member, its result omits key-value
-    /// pairs and, for a transaction, the responses to its operations.
+    /// The result of each command, in order. For a command that no client awaits on this member, the result omits
+    /// key-value pairs and the responses to a transaction's operations.
     pub results: Vec<Result<Response, Error>>,
-    /// Memory for the key-value pairs that were collected for the results.
+    /// Number of bytes of memory that the key-value pairs in `results` use.
     pub response_bytes: usize,
     /// Leases that were granted or revoked, in order.
     pub lease_changes: Vec<LeaseChange>,
@@ -96,7 +97,7 @@ pub struct EntryOutcome {
     pub traces: Vec<(usize, Bytes)>,
 }
 
-/// A prepared flush. Running it makes everything that was applied before it durable.
+/// A prepared flush. [`Flush::run`] makes all entries durable that were applied before the flush was prepared.
 #[must_use = "nothing is durable before it runs"]
 pub struct Flush<E> {
     engine: E,
@@ -131,11 +132,12 @@ pub struct Store<E: Engine> {
     reference_rules: ReferenceRules,
     /// Whether the engine is set up for out-of-line values.
     allows_blobs: bool,
-    /// Whether all obsolete rows are swept.
+    /// Whether `sweep` has deleted all rows that compactions made obsolete.
     is_swept: bool,
-    /// The last swept row of each kind. Resuming there avoids scanning over the rows that are already deleted.
+    /// The last key that `sweep` deleted among the rows for tombstones, replaced blobs and the journal. Resuming at
+    /// these keys avoids scanning over deleted rows.
     swept: [Bytes; 3],
-    /// The last compacted revision whose files were reclaimed.
+    /// The compaction revision up to which obsolete event files have been reclaimed.
     reclaimed: i64,
 }
 
@@ -235,8 +237,8 @@ impl<E: Engine> Store<E> {
         row.map_or_else(Applied::default, |row| State::decode(&row).applied)
     }
 
-    /// Returns the maximum bytes of previous values that deletes would have to write again, because a compaction may
-    /// have dropped their events.
+    /// Returns the maximum number of bytes that deleting all keys would copy into events. A delete copies the previous
+    /// value if a compaction may have dropped the event that holds that value.
     pub fn delete_rewrite_bytes(&self) -> u64 {
         self.reference_rules.delete_rewrite_bytes(self.state.live_bytes)
     }
@@ -246,7 +248,7 @@ impl<E: Engine> Store<E> {
         self.state.compact_revision > self.reclaimed.max(1)
     }
 
-    /// Returns the number of unflushed revisions at which a flush is due, regardless of their size.
+    /// Returns the maximum number of unflushed revisions. A flush is due at this count even if the revisions are small.
     pub fn buffered_revisions(&self) -> i64 {
         options::buffered_revisions(&self.state)
     }
@@ -282,8 +284,8 @@ impl<E: Engine> Store<E> {
         }
     }
 
-    /// Returns the oldest revision whose events a compaction must keep: the compacted revision, or an older one that
-    /// later events may reference.
+    /// Returns the oldest revision whose events must be kept after a compaction at `compacted`. The result is older
+    /// than `compacted` if later events may reference older events.
     fn first_needed(&self, compacted: i64) -> i64 {
         let after = layout::revision_key(compacted + 1);
         let first = self.view.snapshot.scan(Family::Ev, &after, None).next();
@@ -294,19 +296,19 @@ impl<E: Engine> Store<E> {
         floor.into_iter().chain(far).fold(compacted, i64::min)
     }
 
-    /// Applies the entries that follow the last applied one, and publishes a view with their changes. Builds no
-    /// responses, see [`EntryOutcome::results`].
+    /// Applies the entries that follow the last applied one, and publishes a view with their changes. The results omit
+    /// key-value pairs, see [`EntryOutcome::results`].
     ///
-    /// Features of a new cluster version take effect only with the next call, so that the member can first mark its
-    /// data directory as unreadable by earlier releases. A membership change needs such a feature, so it must be the
-    /// only entry of its call.
+    /// If an entry raises the cluster version, the new storage features take effect only with the next call. The member
+    /// can thus first mark its data directory as unreadable by earlier releases. Membership changes are one of those
+    /// features, so an entry that changes the membership must be the only element of `entries`.
     pub fn apply(&mut self, entries: &[LogEntry]) -> Vec<EntryOutcome> {
         self.apply_and_respond(entries, |_| None)
     }
 
-    /// Applies entries like [`Store::apply`], and builds the responses that clients await on this member. `awaited`
-    /// maps the position of an entry in `entries` to the positions of those commands in the entry. It has no effect on
-    /// the state.
+    /// Applies entries like [`Store::apply`], and builds full responses for the commands that clients await on this
+    /// member. `awaited(i)` returns the positions of the awaited commands within `entries[i]`. The resulting state does
+    /// not depend on `awaited`.
     pub fn apply_and_respond<I: IntoIterator<Item = usize>>(
         &mut self,
         entries: &[LogEntry],
@@ -362,7 +364,8 @@ impl<E: Engine> Store<E> {
         &self.engine
     }
 
-    /// Applies entries in one write batch. `outcomes` holds the outcomes of the earlier entries of the same call.
+    /// Applies `entries` in one write batch and appends their outcomes to `outcomes`. The length of `outcomes` gives
+    /// the entry position that is passed to `awaited`.
     fn apply_batch<I: IntoIterator<Item = usize>>(
         &mut self,
         entries: &[LogEntry],
@@ -540,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_pages_return_each_event_once_with_its_previous_value() {
+    fn event_cache_pages_return_each_event_once_with_its_previous_value() {
         let mut store = store();
         for bytes in 0..3000 {
             apply(&mut store, put("k", bytes));
@@ -561,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn published_view_excludes_swept_rows() {
+    fn compacted_tombstones_are_removed_from_the_published_view() {
         let mut store = store();
         for (op, kept) in [
             (put("k", 0), 0),
@@ -575,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn large_value_put_and_deleted_at_compacted_revision_stays_readable() {
+    fn compaction_keeps_large_value_put_and_deleted_at_its_revision() {
         let nested = |request| RequestOp {
             request: Some(Request::RequestTxn(TxnRequest {
                 success: vec![RequestOp { request: Some(request) }],
@@ -620,7 +623,7 @@ mod tests {
             apply(&mut store, op);
             let view = store.view();
             assert_eq!(view.snapshot.count(Family::Val, &[], None), kept);
-            // Reading an event whose value is gone would panic.
+            // This scan panics if any remaining event refers to a deleted out-of-line value.
             view.snapshot.scan(Family::Ev, &[], None).for_each(drop);
             let range = KeyRange::new("k".into(), Bytes::new());
             let first = view.compact_revision().max(1);

@@ -2,29 +2,30 @@
 
 use crate::{format::state::State, store::writer::WRITE_BYTES_MAX};
 
-/// Divisor for [`buffered_revisions`]: the limit is the number of keys plus retained revisions, divided by this value.
+/// Divisor in [`buffered_revisions`], which allows one buffered revision per this many keys and retained revisions.
 const BUFFERED_SHARE: i64 = 16;
-/// Lower bound for [`buffered_revisions`]. Flushing fewer revisions is not worth a new file, and a watch can lag this
-/// far while its client waits for a CPU.
+/// Lower bound for [`buffered_revisions`]. Fewer revisions are not worth a new SST file. A watch can also lag by this
+/// many revisions merely because its client is waiting for a CPU.
 const BUFFERED_REVISIONS_MIN: i64 = 8 << 10;
 
 /// Per-member tuning of the store. No option changes the result of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
-    /// Size of the event cache, which may double while watches request previous values. Previous-revision pointers take
-    /// up to 50% more.
+    /// Size of the event cache. The cache may grow to twice this size while watches request previous values. The
+    /// previous-revision pointers use up to half of this size in addition.
     pub event_cache_bytes: usize,
-    /// Size of the back-reference window. Up to this many bytes of compacted events are kept because later events may
-    /// reference them.
+    /// Total size of the recent events that a new event may reference instead of copying the previous value. Up to this
+    /// many bytes of compacted events are kept for such references.
     pub reference_window_bytes: usize,
-    /// Capacity of the key metadata cache. A cached key need not be read before it is changed.
+    /// Capacity of the key metadata cache, in keys. A write to a cached key usually needs no engine read.
     pub cached_keys: usize,
-    /// Maximum factor by which the three limits above grow when more keys than `cached_keys` are updated repeatedly.
+    /// Maximum factor by which `event_cache_bytes`, `reference_window_bytes` and `cached_keys` grow. They grow when the
+    /// workload repeatedly updates more than `cached_keys` keys.
     pub growth_max: usize,
     /// Maximum bytes per engine write. Only tests change it.
     pub write_bytes_max: usize,
-    /// Minimum size of a value that is stored out of line. A later release must never raise it: overwriting a value
-    /// below this size does not free its blob, so existing blobs would leak.
+    /// Minimum size of a value that is stored out of line, as a blob. A later release must never raise this size. An
+    /// overwrite frees the old blob only if the old value has at least this size, so smaller existing blobs would leak.
     pub out_of_line_bytes_min: usize,
 }
 
@@ -41,8 +42,8 @@ impl Default for StoreOptions {
     }
 }
 
-/// Returns the maximum number of revisions that wait in memory for a flush, and that stay cached for watches. It scales
-/// with the store, so a member with little data uses little memory.
+/// Returns the maximum number of unflushed revisions, which is also the number of revisions cached for watches. The
+/// limit grows with the store's size, so a member with little data uses little memory.
 pub(super) fn buffered_revisions(state: &State) -> i64 {
     let retained = state.keys_total + state.revision - state.compact_revision;
     (retained / BUFFERED_SHARE).max(BUFFERED_REVISIONS_MIN)

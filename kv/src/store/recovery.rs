@@ -1,5 +1,6 @@
 //! Crash recovery when a store opens. Rolls back a partially written batch, and brings the count index up to date. The
-//! stored index dates from the last flush that the store requested, but the engine also flushes automatically.
+//! count index is saved only when the store requests a flush. The engine also flushes automatically, so the saved index
+//! can be older than the other rows.
 
 use crate::{
     engine::{Batch, Engine, Family, Rows},
@@ -21,7 +22,7 @@ use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
 /// Maximum events rolled back per write.
 const UNDO_EVENTS: usize = 1024;
-/// Maximum total size of the events rolled back per write. It may be exceeded by one event.
+/// Maximum total size of the events rolled back per write. The last event may exceed the limit.
 const UNDO_BYTES: usize = 16 << 20;
 
 /// Reads the state row.
@@ -30,8 +31,8 @@ pub(crate) fn state<R: Rows>(rows: &R) -> State {
         .map_or(State::EMPTY, |row| State::decode(&row))
 }
 
-/// Rolls back every event above the state row's revision, newest first. After a crash during rollback, the next open
-/// continues with the remaining events.
+/// Rolls back every event that is newer than the state row's revision, newest first. After a crash during rollback, the
+/// next open continues with the remaining events.
 pub(crate) fn roll_back_unpublished<E: Engine>(engine: &E) {
     let snapshot = engine.snapshot();
     let published = state(&snapshot).revision;
@@ -60,8 +61,8 @@ pub(crate) fn roll_back_unpublished<E: Engine>(engine: &E) {
     }
 }
 
-/// Rolls back one event. Its rows for out-of-line values stay, and are overwritten when the entry is applied again. The
-/// key's previous value is restored inline, so it needs no blob.
+/// Adds the changes that undo `event` to `batch`. The event's rows for out-of-line values are left in place, because
+/// applying the entry again overwrites them. The key's previous value is restored inline, so it needs no blob.
 fn undo(event: &Event, batch: &mut Batch) {
     let lease = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.lease);
     let (was, is) = (lease(&event.prev), lease(&event.record));
@@ -133,7 +134,7 @@ fn rescanned<R: Rows>(rows: &R) -> CountIndex {
     ))
 }
 
-/// Returns the change in key count after a revision, for each gap of the count index.
+/// Returns how much the key count of each count-index gap has changed since `revision`.
 fn since<R: Rows>(rows: &R, shared: &Shared, revision: i64) -> BTreeMap<Bytes, i64> {
     let from = layout::revision_key(revision + 1);
     let mut deltas = BTreeMap::new();

@@ -1,8 +1,8 @@
 //! Small state that the writer keeps in memory because any command may need it: leases (IDs and TTLs, but not their
 //! keys), alarms, the membership, users and roles.
 //!
-//! All of it is also stored in `meta`. Code that changes a lease or an alarm updates their hash in the state row
-//! (`apply`).
+//! This state is also stored in the `meta` column family. Code that changes a lease, alarm, user or role must also
+//! update `State::other_hash`, using `apply::set_hashed` and `apply::remove_hashed`.
 
 use crate::{
     auth::Auth,

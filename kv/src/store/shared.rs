@@ -1,8 +1,8 @@
-//! State that the writer and all views share besides the engine: the event cache and the count index under one lock,
-//! and the historical-read cache.
+//! In-memory state that the writer shares with all views. One lock protects the event cache and the count index. The
+//! historical-read cache has its own locks.
 //!
-//! The lock is held only for a few comparisons or to clone references, never across an engine read. The shared state
-//! can be newer than a view but never older, so a view corrects for the changes after its own revision.
+//! The main lock is held only for a few comparisons or to clone references, never across an engine read. The shared
+//! state can be newer than a view but never older, so a view corrects for the changes after its own revision.
 
 #![allow(
     clippy::disallowed_types,
@@ -21,11 +21,11 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 pub struct Recent {
     /// Recent events.
     pub event_cache: EventCache,
-    /// Counts as of `revision`.
+    /// The count index, as of `revision`.
     pub count_index: CountIndex,
     /// The latest published revision.
     pub revision: i64,
-    /// The latest published compaction.
+    /// The latest published compaction revision.
     pub compact_revision: i64,
     /// State hashes, for comparison with other members.
     pub hashes: Hashes,
@@ -36,7 +36,7 @@ pub struct Recent {
 pub struct Shared {
     recent: RwLock<Recent>,
     pub(crate) historical_cache: HistoricalCache,
-    /// Each large response in flight holds a clone, so the reference count tracks their number.
+    /// Counts the large responses in flight. Each of them holds a clone of this `Arc`.
     pub(crate) large_responses: Arc<()>,
 }
 

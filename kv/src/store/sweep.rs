@@ -7,12 +7,15 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Maximum obsolete rows swept per batch. That takes about as long as applying a few hundred puts.
+/// Maximum number of obsolete rows that one sweep deletes. Deleting this many takes about as long as a few hundred
+/// puts.
 const SWEEP_ROWS_MAX: usize = 1024;
 
 impl<E: Engine> Store<E> {
-    /// Deletes some of the tombstones, replaced blobs and journal rows that a compaction made obsolete. Returns false
-    /// when none are left. Neither the timing of a sweep nor losing it in a crash changes any result or hash.
+    /// Deletes some of the tombstones, replaced blobs and journal rows that a compaction made obsolete. Returns whether
+    /// more obsolete rows may remain.
+    ///
+    /// Command results and hashes do not depend on when a sweep runs, or on whether a crash undoes it.
     pub fn sweep(&mut self) -> bool {
         if self.is_swept || self.state.compact_revision <= 0 {
             return false;
@@ -20,7 +23,8 @@ impl<E: Engine> Store<E> {
         let compacted = self.state.compact_revision;
         let mut batch = Batch::default();
         let mut left = SWEEP_ROWS_MAX;
-        // The values that the compacted revision wrote stay readable, but those that it replaced do not.
+        // Blobs are swept one revision further than the other rows, because a value that was replaced at the compacted
+        // revision is no longer readable.
         let kinds = [
             (Some(Family::Gone), compacted),
             (Some(Family::Val), compacted + 1),
@@ -29,13 +33,15 @@ impl<E: Engine> Store<E> {
         for (swept, (family, end)) in self.swept.iter_mut().zip(kinds) {
             let end = [&swept[..1], &layout::revision_key(end)].concat();
             let mut last = None;
-            // Nested transactions can replace a value in the revision that set it. A watch still needs both events.
+            // Keep a blob that was written at the compacted revision, even if a nested transaction replaced it in that
+            // same revision. A watch that starts there still needs both events.
             let is_obsolete = |(_, key): &Row| family != Some(Family::Val) || layout::number_at(key, 0) < compacted;
             let rows = self.view.snapshot.scan(Family::Meta, swept, Some(&end));
             for (row, key) in rows.take_while(is_obsolete).take(left) {
                 left -= 1;
                 if family == Some(Family::Val) {
-                    // An earlier release may still follow the event that set the value.
+                    // Also delete the event that wrote the blob, because an earlier release may still try to read that
+                    // event.
                     batch.delete(Family::Ev, key.slice(..layout::REVISION_BYTES));
                 }
                 if let Some(family) = family {

@@ -96,7 +96,7 @@ fn txn_applies_in_full_when_its_own_put_makes_response_too_large() {
 }
 
 #[test]
-fn an_oversized_response_is_not_built_at_all() {
+fn oversized_txn_response_fails_without_collecting_key_values() {
     let mut store = store(false);
     apply(&mut store, vec![Op::Put(put("k", 1 << 20))], &[]);
     let reads = txn(vec![get("k"); 600]);

@@ -32,7 +32,7 @@ fn open(path: &Path) -> Result<RocksEngine, FileError> {
     )
 }
 
-/// Checks the contract. `reopen` returns the engine as a restart after a crash would find it.
+/// Checks that `engine` satisfies the `Engine` contract. `reopen` simulates a crash and returns the reopened engine.
 fn conformance<E: Engine>(engine: E, reopen: impl FnOnce(E) -> E) {
     assert_eq!(engine.get(Family::Cur, b"a"), None);
     let empty = engine.snapshot();
@@ -201,7 +201,7 @@ fn obsolete_files_stay_on_disk_until_removed() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("kv");
     let engine = open(&path).unwrap();
-    // Level-0 files are not dropped, so retry until RocksDB has moved them down.
+    // Level-0 files are never reclaimed, so keep writing until RocksDB has compacted the files into a lower level.
     let files = || fs::read_dir(path.join("void")).unwrap().count();
     let mut given_up = 0;
     for number in 10..99 {
@@ -248,7 +248,7 @@ fn missing_current_file_is_reported_as_damage() {
     assert!(what.contains("CURRENT is missing"), "{what}");
 }
 
-/// Runs a full scrub and returns its number of steps.
+/// Verifies all checksums and returns the number of calls to `verify_checksums` that were needed.
 fn scrub(engine: &RocksEngine) -> Result<usize, FileError> {
     let (mut next, mut steps) = (Some(VerifyProgress::default()), 0);
     while let Some(from) = next {
@@ -259,7 +259,7 @@ fn scrub(engine: &RocksEngine) -> Result<usize, FileError> {
 }
 
 #[test]
-fn a_flipped_bit_is_found_by_the_scrub_or_at_open() {
+fn flipped_bit_in_sst_file_is_detected_by_checksum_scan_or_at_open() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("kv");
     let engine = open(&path).unwrap();

@@ -117,7 +117,7 @@ fn large_delete_writes_little_and_keeps_history() {
     let written = full.event_bytes() - before;
     assert!(written <= HELD_BYTES_MAX, "{written} bytes for the delete of {before}");
     assert_eq!((full.keys_at(revision), full.keys_at(0)), (KEYS, 0));
-    // Values that the deletes reference stay until compaction passes the deletes, even across a restart.
+    // The values that the deletes reference are kept until the deletes are compacted, even across a restart.
     full.compact(revision);
     full.restart();
     full.store.flush();

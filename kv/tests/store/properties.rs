@@ -28,7 +28,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// A generated command. Revisions are relative to the model's latest, so that most of them are valid.
+/// A generated command. A compaction gives its revision relative to the model's latest revision, so that most
+/// compactions are valid.
 #[derive(Clone, Debug)]
 enum Step {
     Put(PutRequest),
@@ -433,18 +434,20 @@ fn options(
     }
 }
 
-/// Returns a configuration with a fixed seed, so every run tests the same cases. `PROPTEST_RNG_SEED` picks others.
+/// Returns a configuration with a fixed seed, so every run tests the same cases. Set `PROPTEST_RNG_SEED` to test other
+/// cases.
 fn seeded(cases: u32) -> ProptestConfig {
     ProptestConfig {
         cases,
         failure_persistence: None,
-        // This seed generates a value that one revision sets and deletes, and a compaction at that revision.
+        // This seed covers a rare case: one revision puts and deletes the same key, and is then the compaction
+        // revision.
         rng_seed: proptest::test_runner::RngSeed::Fixed(109),
         ..ProptestConfig::default()
     }
 }
 
-/// Generates back-reference windows that cover no events, a few, or all.
+/// Generates values of `reference_window_bytes` that let an event reference no, a few, or all earlier events.
 fn reach() -> impl Strategy<Value = usize> {
     select(vec![0, 150, 1 << 20])
 }
@@ -599,7 +602,7 @@ proptest! {
     #![proptest_config(seeded(300))]
 
     #[test]
-    fn store_replaying_another_converges_despite_duplicate_requests(
+    fn following_store_matches_its_source_despite_duplicate_requests(
         steps in vec(step(), 1..60),
         sizes in vec(1..5_usize, 1..4),
         again in 0..4_usize,
@@ -614,7 +617,7 @@ proptest! {
         for entry in &entries {
             let place = source.view().place();
             source.apply(std::slice::from_ref(entry));
-            // An entry that compacts its own revisions cannot be followed.
+            // Stop if the entry compacted its own revisions, because its changes can then no longer be read.
             let Ok(changes) = source.view().changes_after(&place, usize::MAX) else { break };
             let known = sent.len();
             sent.extend(changes);
@@ -726,7 +729,7 @@ proptest! {
 
 /// A read from an old view returns correct data or `Compacted`, whether or not the compacted files are gone yet.
 #[test]
-fn old_view_returns_data_or_compacted_after_compaction() {
+fn old_view_returns_correct_data_or_compacted_error_after_compaction() {
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(&directory.path().join("kv"), &RocksOptions::default()).unwrap();
     let mut store = start(engine, options(0, 0, 1 << 20, 1));
@@ -777,15 +780,16 @@ fn old_view_returns_data_or_compacted_after_compaction() {
     );
 }
 
-/// Cached events only reference their previous value. If it is not in memory, a read with `prev_kv` needs the disk.
+/// A cached event holds only a reference to its previous value. If the referenced event is not in memory, a read with
+/// `prev_kv` needs the disk.
 #[test]
-fn prev_kv_of_a_cached_event_may_need_the_disk() {
+fn in_memory_event_read_misses_when_prev_kv_is_only_on_disk() {
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(&directory.path().join("kv"), &RocksOptions::default()).unwrap();
     let mut store = start(
         engine,
         StoreOptions {
-            // Fits only one event.
+            // The event cache has space for only one event.
             event_cache_bytes: 100,
             ..StoreOptions::default()
         },
@@ -839,7 +843,7 @@ fn numbered(number: u64) -> Bytes {
 
 /// Uses enough keys to create, split and merge count-index boundaries, and compares counts with a plain set.
 #[test]
-fn counts_of_many_keys_are_exact() {
+fn range_counts_stay_exact_across_count_index_splits_and_merges() {
     let engine = MemoryEngine::new();
     let mut store = start(engine.clone(), options(1 << 20, 100_000, 100_000, 1));
     let mut live = std::collections::BTreeSet::new();

@@ -1,15 +1,15 @@
 //! Garbage collection of blob files, which hold the out-of-line values.
 //!
-//! A blob file is deleted with its last live value. To free a partly live file, its live values must be rewritten.
-//! RocksDB can do that in every compaction, however little it frees: 100 deletes in 1 GB of values caused half of them
-//! to be rewritten. Collection is therefore enabled only while the garbage ratio is high, which bounds the write
-//! amplification.
+//! RocksDB deletes a blob file once all its values are deleted. To free any other blob file, its live values must be
+//! rewritten. RocksDB's garbage collection does that in every compaction, even if it frees little space: after 100
+//! deletes in 1 GB of values, it rewrote half of the values. Collection is therefore enabled only while the garbage
+//! ratio is high, which bounds the write amplification.
 
 use super::{COMPACTION_FILES_MAX, Family, RocksEngine};
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
-/// Maximum number of blob files, oldest first, that one call rewrites. The rewritten files and the output of concurrent
-/// compactions must together fit in the disk space reserved for compaction.
+/// Maximum number of blob files that one call to `rewrite_values` rewrites, starting with the oldest. The rewritten
+/// files and the output of concurrent compactions must together fit in the disk space reserved for compaction.
 const REWRITE_FILES_MAX: u64 = COMPACTION_FILES_MAX / 2;
 const GC_ENABLED: &str = "enable_blob_garbage_collection";
 const GC_AGE_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
@@ -26,7 +26,7 @@ impl RocksEngine {
         if gone == 0.0 || gone < garbage_ratio_min * property("rocksdb.live-blob-file-size") as f64 {
             return;
         }
-        // RocksDB takes the number of files as a fraction of all files, and rounds down.
+        // RocksDB's age cutoff is a fraction of all blob files, and the resulting file count is rounded down.
         let files = property("rocksdb.num-blob-files").max(1) as f64;
         let oldest = ((REWRITE_FILES_MAX as f64 + 0.5) / files).min(1.0).to_string();
         // Setting options writes a file, which fails on a full disk. The next call retries.

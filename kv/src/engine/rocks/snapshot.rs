@@ -121,7 +121,8 @@ impl Rows for RocksSnapshot {
         mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) {
         let mut options = ReadOptions::default();
-        // Events are scanned only once. Caching their blocks would allocate memory or evict blocks of keys.
+        // Do not cache blocks of events. They are scanned only once, and would use memory or evict the blocks of live
+        // keys.
         options.fill_cache(family != Family::Ev);
         let (mut stored, mut buffer) = (self.stored(family, from, to, options), Vec::new());
         while let Some((key, row)) = stored.next() {
@@ -174,7 +175,8 @@ impl RocksSnapshot {
             .collect()
     }
 
-    /// Like `look_up`, for keys that are mostly adjacent: advancing an iterator costs about 20% of a lookup.
+    /// Looks up keys that are mostly adjacent by advancing one iterator, which costs about 20% of a point lookup per
+    /// key.
     fn look_up_adjacent(&self, family: Family, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         debug_assert!(keys.is_sorted());
         let snapshot = &self.owned.snapshot;
@@ -315,7 +317,7 @@ impl Snapshot for RocksSnapshot {
         match snapshot.get_pinned_cf_opt(self.owned.column(family), key, options) {
             Err(error) if error.kind() == rocksdb::ErrorKind::Incomplete => Cached::Miss,
             found => match copied(family, found) {
-                // An out-of-line value needs a second lookup and is rarely cached.
+                // Report a miss for an out-of-line value, because it needs a second lookup and is rarely cached.
                 Some(row) if is_out_of_line(family, &row) => Cached::Miss,
                 row => Cached::Hit(row),
             },

@@ -6,7 +6,7 @@
 use crate::read::{range::REPLY_BYTES_MAX, range_size::Cost};
 use proto::{Error, mvccpb::KeyValue};
 
-/// Memory that the ranges and `prev_kv` options of one request may take together.
+/// The memory budget that all ranges and previous values (`prev_kv`) in one response share.
 #[derive(Debug)]
 pub(crate) struct Budget {
     mode: Mode,
@@ -44,8 +44,8 @@ impl Budget {
         (self.mode == Mode::Open).then(|| REPLY_BYTES_MAX - self.spent_bytes)
     }
 
-    /// Subtracts the size of `kvs` from the budget and returns true, or returns false if they must be left out of the
-    /// response. If they do not fit, the response is marked as too large.
+    /// Charges the size of `kvs` to the budget, and returns whether the response may include them. If `kvs` exceeds the
+    /// remaining budget, marks the response as too large.
     pub(crate) fn spend(&mut self, kvs: &[KeyValue]) -> bool {
         let Some(left) = self.left() else { return false };
         let bytes = kvs.iter().map(|kv| Cost::PAIR.of(&kv.key, &kv.value)).sum::<usize>();

@@ -1,5 +1,6 @@
-//! Stateless request validation. The checks run in etcd's order, so a request with several mistakes gets the same
-//! error. They run before a request is proposed and again at apply, which must not rely on the proposer.
+//! Stateless request validation. The checks run in etcd's order, so a request with several mistakes gets the same error
+//! as from etcd. They run before a request is proposed, and again when it is applied, because the state machine must
+//! not trust the proposer.
 //!
 //! See `txn` and `apply` for the checks that depend on the state: unknown leases, missing keys, compacted revisions.
 
@@ -18,9 +19,11 @@ use std::collections::BTreeSet;
 /// Overhead that etcd adds to the size of a put when it checks the quota.
 const PUT_COST_BYTES: u64 = 256;
 const LEASE_COST_BYTES: u64 = 64;
-/// Maximum number of key-range compares and operations in a transaction, including nested ones, as a multiple of
-/// `max_txn_ops`. Each may scan the whole store on every member, and without this limit nesting would allow 100,000 of
-/// them. A transaction without nesting has at most 3 times `max_txn_ops`.
+/// Maximum number of compares and operations over key ranges in a transaction and its nested transactions, as a
+/// multiple of `max_txn_ops`.
+///
+/// Each of them may scan the whole store on every member, and nesting would otherwise allow 100,000 such scans. A
+/// transaction without nesting has at most `3 * max_txn_ops` and is never affected.
 const SCANS_PER_OP_MAX: usize = 8;
 
 /// Validates a range request.
@@ -60,7 +63,7 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// Validates a transaction: its operations, their number, and that no key is written twice.
 pub fn check_txn(request: &TxnRequest, max_txn_ops: usize) -> Result<(), Error> {
     check_ops(request, max_txn_ops)?;
-    // Apply passes `usize::MAX`, so this limit never changes the result of a committed entry.
+    // When a committed entry is applied, `max_txn_ops` is `usize::MAX`, so this limit cannot change the entry's result.
     if max_txn_ops < usize::MAX && scans(request) > max_txn_ops.saturating_mul(SCANS_PER_OP_MAX) {
         return Err(Error::TooManyOps);
     }
@@ -128,9 +131,9 @@ impl Written {
 
 /// Returns the keys that the operations write, or an error if a key is written twice.
 ///
-/// This is exactly as strict as etcd, which checks the deletes of this level, then nested transactions in order, then
-/// the puts of this level. Two overlaps therefore pass: a nested delete of a key that an *earlier* nested transaction
-/// puts, and a put next to an open-ended delete, whose range etcd treats as empty.
+/// The check matches etcd's, which looks at this level's deletes, then nested transactions in order, then this level's
+/// puts. Like etcd, it therefore misses two kinds of overlap. A nested transaction may delete a key that an *earlier*
+/// nested transaction puts. A put may also overlap an open-ended delete, because etcd treats that range as empty.
 fn written(ops: &[RequestOp]) -> Result<Written, Error> {
     let mut all = Written::default();
     for op in ops {
@@ -159,7 +162,8 @@ fn written(ops: &[RequestOp]) -> Result<Written, Error> {
     Ok(all)
 }
 
-/// Adds the writes of a nested transaction. Only one branch runs, so both may put the same key.
+/// Adds the writes of both branches of a nested transaction to `all`. Only one branch runs, so the two branches may put
+/// the same key.
 fn add_nested(all: &mut Written, success: Written, failure: Written) -> Result<(), Error> {
     for branch in [&success, &failure] {
         if branch.puts.iter().any(|key| all.puts.contains(key) || all.deletes(key)) {

@@ -13,8 +13,8 @@ use std::cmp::Ordering;
 /// A function that returns the latest record of a key. It may omit the value.
 pub(super) type Latest<'a> = dyn Fn(&[u8]) -> Option<Record> + 'a;
 
-/// Returns whether every key in the compare's range satisfies it. An empty range counts as a missing key. A value
-/// compare on a missing key is false for every operator.
+/// Returns whether every key in the range of `compare` satisfies the comparison. A range without keys is treated as one
+/// missing key. Comparing the value of a missing key is false for every operator.
 pub(super) fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -> bool {
     let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let has_no_value = compare.target == CompareTarget::Value as i32 && !mutants::is("value-compare-missing");
@@ -41,8 +41,8 @@ pub(super) fn holds<R: Rows>(rows: &R, latest: &Latest<'_>, compare: &Compare) -
     if is_missing { missing() } else { true }
 }
 
-/// Compares one record; a missing record counts as all zeros. As in etcd, an operand of the wrong kind for the target
-/// counts as zero, and an unknown operator is true.
+/// Returns whether `record` satisfies `compare`. All fields of a missing record count as zero. As in etcd, an operand
+/// whose type does not match the target counts as zero, and an unknown operator yields true.
 fn satisfies(compare: &Compare, record: Option<&Record>) -> bool {
     let number = |value: fn(&Record) -> i64| record.map_or(0, value);
     let union = compare.target_union.as_ref();

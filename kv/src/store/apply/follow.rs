@@ -1,5 +1,5 @@
-//! Replays the changes of another cluster, either while following it or when restoring from its archive. Revisions are
-//! preserved, so a client can move from one cluster to the other.
+//! Replays the changes of a source cluster, either continuously (*following* that cluster) or during a restore from its
+//! archive. Revisions are preserved, so a client can move from one cluster to the other.
 //!
 //! ```text
 //!   source entry                         result on a store at revision 5
@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// The error for a follow request to a cluster that is not following another one.
+/// The error for a `Follow` command on a cluster that is not following a source cluster.
 pub const NOT_FOLLOWING: Error = Error::FailedPrecondition(
     "dipper: this cluster does not follow another one; `dipperctl snapshot restore --follow` makes one that does",
 );
@@ -44,7 +44,8 @@ const STATE_MISMATCH: Error = Error::InvalidArgument(
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateMismatch;
 
-/// Replays the entries of a request. Stops at the first entry that does not fit the state; earlier ones stay applied.
+/// Replays the entries of a `Follow` request. Fails at the first entry that conflicts with the current state. Entries
+/// before that entry stay applied.
 pub(crate) fn apply<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &Follow,
@@ -54,8 +55,8 @@ pub(crate) fn apply<E: Engine>(
         return Err(NOT_FOLLOWING);
     }
     for entry in &request.entries {
-        // User and lease changes have no revision, so duplicates are detected by entry index. Entries that come from a
-        // watch have no index.
+        // User and lease changes have no revision, so duplicates are detected by entry index. Entries that were built
+        // from a watch stream have index 0 and skip this check.
         let place = entry.place.unwrap_or_default();
         if (1..=writer.registry.followed.index).contains(&place.index) {
             continue;
@@ -108,7 +109,8 @@ pub(crate) fn replay<E: Engine>(
         set_lease(writer, id, lease.ttl, changes);
     }
     if !journal.authors.is_empty() {
-        // Index 0 sorts before all of this cluster's own entries at the same revision.
+        // Store the journal row under entry index 0, so that it sorts before this cluster's own rows for the same
+        // revision.
         let at = Revision {
             main: place.revision,
             sub: 0,
@@ -127,7 +129,7 @@ pub(crate) fn replay<E: Engine>(
 pub(crate) fn replay_users<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry) -> Result<(), StateMismatch> {
     let mut changes = entry.journal.iter().flat_map(|journal| &journal.users);
     changes.try_for_each(|change| {
-        // The client supplies these changes, so one of an unknown kind is bad input and must not stop the member.
+        // These changes come from a client. Treat an unknown kind of change as bad input instead of panicking.
         change.change.as_ref().ok_or(StateMismatch)?;
         auth::change(writer, change).map(drop).map_err(|_| StateMismatch)
     })
@@ -164,7 +166,8 @@ fn replay_revision<E: Engine>(
     Ok(())
 }
 
-/// Returns whether a revision deletes only keys that exist or that it put itself, and uses only existing leases.
+/// Returns whether the `events` of one revision can be replayed. Each deleted key must exist or be put earlier in the
+/// revision, and each put must use an existing lease or no lease.
 fn is_applicable<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) -> bool {
     let mut put = BTreeSet::new();
     events.iter().all(|event| {
@@ -176,7 +179,8 @@ fn is_applicable<E: Engine>(writer: &Writer<'_, E>, events: &[ArchivedEvent]) ->
     })
 }
 
-/// Creates or updates a lease. A TTL of 0 revokes it, unless keys are attached to it.
+/// Creates a lease or updates its TTL. A `ttl` of 0 revokes the lease, but has no effect while keys are attached to the
+/// lease.
 fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64, changes: &mut Vec<LeaseChange>) {
     let row = |ttl: i64| Bytes::copy_from_slice(&ttl.to_be_bytes());
     let before = writer.registry.leases.get(&id).copied();

@@ -1,8 +1,8 @@
-//! Applies membership changes. The member table is also Raft's configuration. The replica reads it after the entry is
-//! applied, so a change that is rejected here does not reach Raft either.
+//! Applies membership changes. The member table is also Raft's configuration. The replica reads the table after
+//! applying the entry, so a change that is rejected here never reaches Raft.
 //!
-//! Whether a change is safe right now (which members are reachable, how far a learner lags) is checked only by the
-//! leader when it proposes the change, in `replica/src/change_rules.rs`.
+//! Checks that depend on runtime state, such as which members are reachable and how far a learner lags, are not done
+//! here. The leader does them before it proposes the change, in `replica/src/change_rules.rs`.
 
 use crate::{
     engine::Engine,
@@ -64,7 +64,7 @@ pub(crate) fn reconfigure<E: Engine>(writer: &mut Writer<'_, E>, request: &Recon
     Ok(Response::ChangeMembers)
 }
 
-/// Updates a member's peer URLs and nothing else: a learner stays a learner.
+/// Updates a member's peer URLs. Other fields, including the learner flag, are unchanged.
 pub(crate) fn update<E: Engine>(writer: &mut Writer<'_, E>, request: &UpdateMember) -> Result<Response, Error> {
     let current = &writer.registry.membership;
     member(current, request.id)?;
@@ -149,8 +149,8 @@ fn member_mut(membership: &mut Membership, id: u64) -> Option<&mut Member> {
 fn reconfigured<E: Engine>(writer: &mut Writer<'_, E>, how: impl FnOnce(&mut Membership)) {
     change(writer, |membership| {
         how(membership);
-        // The stored Raft configuration is now stale, so clear it. Only older releases read this field, and they cannot
-        // open a state whose membership has changed.
+        // Clear the stored Raft configuration, which is now stale. Only older releases read `conf_state`, and they
+        // cannot open a store whose membership has changed.
         membership.conf_state = Bytes::new();
     });
 }

@@ -49,7 +49,7 @@ use proto::{
 
 /// Maximum number of a lease's keys that are read at a time during a revoke.
 const REVOKE_PAGE_KEYS: usize = 4096;
-/// Maximum total size of the keys that a revoke reads at a time. It may be exceeded by one key.
+/// Maximum total size of the keys that a lease revoke reads at a time. The last key read may exceed the limit.
 const REVOKE_PAGE_BYTES: usize = 4 << 20;
 
 /// The response to a command. Its header contains only the revision; the member fills in the other fields.
@@ -79,7 +79,8 @@ pub enum Response {
     ChangeMembers,
     /// Users or roles changed, or authentication was enabled or disabled.
     ChangeAuth(Option<ResponseHeader>),
-    /// Changes from the followed cluster were applied. Contains this cluster's revision and its archive position.
+    /// Changes from the followed cluster were applied. Contains this cluster's new revision and the position reached in
+    /// the followed cluster's archive.
     Follow(i64, Place),
 }
 
@@ -196,8 +197,8 @@ fn prefetch_for_delete(delete: &DeleteRangeRequest) -> Option<PrefetchKey> {
     })
 }
 
-/// Returns an error if an active alarm forbids the command. NOSPACE forbids commands that grow the store. CORRUPT
-/// alarms forbid all key operations if they stop the cluster.
+/// Returns an error if an active alarm forbids the command. A NOSPACE alarm forbids commands that grow the store.
+/// CORRUPT alarms forbid all key operations once they stop the whole cluster (see `integrity::stops_cluster`).
 fn refuse_if_alarmed<E: Engine>(writer: &Writer<'_, E>, command: &Command) -> Result<(), Error> {
     let registry = &writer.registry;
     let is_full = registry.has_alarm(AlarmType::Nospace);
@@ -223,8 +224,8 @@ fn put<E: Engine>(writer: &mut Writer<'_, E>, request: &PutRequest, budget: &mut
     Ok(txn::run_put(writer, request, budget))
 }
 
-/// Compacts the history below a revision. The next flush drops the files with its events. Obsolete tombstones are swept
-/// incrementally, some with every batch.
+/// Compacts the history below the requested revision. Space is freed later: the next flush drops the files with
+/// compacted events, and each following batch deletes some of the obsolete tombstones.
 fn compact<E: Engine>(writer: &mut Writer<'_, E>, request: &CompactionRequest) -> Result<CompactionResponse, Error> {
     let compacted = writer.state.compact_revision;
     if request.revision <= compacted {

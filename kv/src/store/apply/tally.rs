@@ -10,9 +10,9 @@ use proto::{
 /// Counts of commands and their operations, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// The numbers of failed and of successful commands, indexed by [`Counted`].
+    /// Command counts as `[failed, successful]` pairs, indexed by [`Counted`].
     pub commands: [[u64; 2]; Counted::ALL.len()],
-    /// Puts. Like `deletes` and `ranges`, this includes operations in transactions.
+    /// Number of puts. This count, `deletes` and `ranges` all include operations in transactions.
     pub puts: u64,
     pub deletes: u64,
     pub ranges: u64,

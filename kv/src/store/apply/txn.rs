@@ -9,8 +9,8 @@
 //! Step 1 follows etcd: a nested compare does not see the outer transaction's puts. Step 2 detects every possible
 //! error, so step 3 cannot fail and a failed transaction changes nothing.
 //!
-//! Step 3 reads ranges and returns previous values only within a [`Budget`]. A member with no client waiting for the
-//! response has no budget and reads no range. A transaction that exceeds its budget still applies in full.
+//! Step 3 reads ranges and returns previous values only within a [`Budget`]. If no client waits for the response on
+//! this member, the member skips all range reads. A transaction that exceeds its budget still applies in full.
 
 use super::compare::{Latest, holds};
 use crate::{
@@ -41,10 +41,12 @@ use std::slice;
 /// Maximum keys and bytes that a range delete holds in memory at a time.
 const DELETE_PAGE_KEYS: usize = 4096;
 const DELETE_PAGE_BYTES: usize = 4 << 20;
-/// Assumed size of a single pair when deciding whether to measure a response: the default request limit, rounded up.
+/// Assumed size of one key-value pair, used to decide whether a response could be too large and must be measured. This
+/// is the default request size limit, rounded up.
 const PAIR_BYTES_ASSUMED: usize = 2 << 20;
 
-/// Which branch each transaction takes (true for success), in pre-order: a transaction comes before its nested ones.
+/// The branch that each transaction takes (true for `success`). A transaction's entry comes before the entries of its
+/// nested transactions.
 type Path = Vec<bool>;
 
 /// Applies a validated transaction.
@@ -124,7 +126,8 @@ fn choose<R: Rows>(rows: &R, latest: &Latest<'_>, request: &TxnRequest, path: &m
     }
 }
 
-/// Checks every operation on the path before any runs. The first failing one decides the error, as in etcd 3.7.
+/// Checks every operation of the chosen branches before any operation runs. Returns the error of the first failing
+/// operation, as etcd 3.7 does.
 fn check<R: Rows>(
     rows: &R,
     (revision, compact_revision): (i64, i64),
@@ -188,9 +191,9 @@ fn check_range_sizes<E: Engine>(writer: &Writer<'_, E>, request: &TxnRequest, pa
     })
 }
 
-/// Returns whether the response to all operations together would be too large, measured against the state before the
-/// transaction. This avoids building a response that cannot be sent. The budget still enforces the limit, because the
-/// transaction's own puts can make the response larger.
+/// Returns whether the combined response to all operations would be too large, so that it need not be built. The size
+/// is measured on the state before the transaction. The transaction's own puts can make the response larger, so the
+/// budget still enforces the limit later.
 fn is_response_too_large<R: Rows>(rows: &R, state: &State, request: &TxnRequest, path: &[bool]) -> bool {
     let sum_exceeds = |size: &dyn Fn(&RangeRequest, At, usize) -> usize| {
         let mut left = REPLY_BYTES_MAX;
@@ -229,7 +232,7 @@ fn range_of(key: &Bytes, range_end: &Bytes) -> RangeRequest {
     }
 }
 
-/// Runs a transaction's chosen branch. Everything that can fail was checked before.
+/// Runs a transaction's chosen branch. The caller must already have checked every operation for errors.
 fn run<E: Engine>(
     writer: &mut Writer<'_, E>,
     request: &TxnRequest,
@@ -271,8 +274,8 @@ pub(crate) fn reads_value(put: &PutRequest) -> bool {
     put.prev_kv || put.ignore_value || put.ignore_lease
 }
 
-/// Executes a put. If this transaction has deleted the key, `ignore_value` yields an empty value and `ignore_lease`
-/// yields no lease. etcd accepts such a transaction and then crashes.
+/// Executes a put. If this transaction has already deleted the key, `ignore_value` yields an empty value and
+/// `ignore_lease` yields no lease. etcd crashes in that case.
 pub(crate) fn run_put<E: Engine>(writer: &mut Writer<'_, E>, put: &PutRequest, budget: &mut Budget) -> PutResponse {
     let (mut value, mut lease) = (put.value.clone(), put.lease);
     let prev = reads_value(put).then(|| history::latest(&*writer, &put.key)).flatten();
@@ -358,8 +361,8 @@ fn delete_all<E: Engine>(
 ) {
     for (key, record) in keys {
         reply.deleted += 1;
-        // Copy the key, because the writer keeps it and a scan puts key and value into one buffer. Without the copy,
-        // the value would stay in memory too.
+        // Copy the key. The writer keeps it until the batch ends, and a scanned key shares a buffer with its value,
+        // which would otherwise stay in memory too.
         writer.delete(&Bytes::copy_from_slice(&key), &record);
         if delete.prev_kv {
             let prev = record.to_proto(key);
@@ -370,7 +373,8 @@ fn delete_all<E: Engine>(
     }
 }
 
-/// Reads a range. Returns an empty response if there is no budget for it.
+/// Executes a range operation of a transaction. Returns an empty response if no client awaits the result or the result
+/// exceeds `budget`.
 fn read<E: Engine>(
     writer: &Writer<'_, E>,
     request: &RangeRequest,

@@ -1,8 +1,8 @@
 //! The key metadata cache. It holds the records of recently changed keys without their values, so most writes need no
-//! read. A hit or a miss never changes a result.
+//! read. Command results do not depend on which keys are cached.
 //!
-//! There are two generations. Changed keys go into the young one. When it is full, it becomes the old one and the
-//! previous old one is dropped.
+//! The cache has a young and an old generation. Changed keys go into the young generation. When the young generation is
+//! full, it replaces the old generation, whose keys are evicted.
 //!
 //! The generations grow when evicted keys are written again, as when a million nodes renew their leases every 10 s.
 //! Keys that are written only once do not make them grow.
@@ -12,13 +12,14 @@ use bytes::Bytes;
 use std::{hint::black_box, mem};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Quota overhead of a live key: its record's numbers and its share of an index.
+/// Bytes that each live key counts against the quota in addition to its key and value. They account for the record's
+/// numeric fields and for index space.
 const LIVE_ROW_BYTES: i64 = 48;
 /// Maximum bytes of keys in a generation of the initial size.
 const KEYS_BYTES_MAX: usize = 16 << 20;
 /// Maximum length of a cached key.
 const KEY_BYTES_MAX: usize = 1 << 10;
-/// Number of bits in a bucket that hold the slot's position. The others hold part of the hash.
+/// Number of low bits in a bucket that hold the slot's position. The remaining bits hold part of the key's hash.
 const POSITION_BITS: u32 = 21;
 /// Threshold for growing the cache. The next generation is 4 times as large if more than 1 in `MISS_SHARE` keys of the
 /// current generation existed but were not cached.
@@ -34,7 +35,7 @@ pub(crate) struct KeyMetadata {
     pub(crate) version: i64,
     pub(crate) lease: i64,
     pub(crate) value_bytes: usize,
-    /// The hash of its row: see [`crate::format::record::row_hash`].
+    /// The hash of the record's encoded row, from [`crate::format::record::row_hash`].
     pub(crate) hash: u64,
 }
 
@@ -109,7 +110,7 @@ impl Generation {
         }
     }
 
-    /// Returns the slot in a bucket if its tag matches `hash`.
+    /// Returns the position of the slot that `bucket` points to, if the hash bits stored in the bucket match `hash`.
     fn slot_at(&self, bucket: usize, hash: u64) -> Option<usize> {
         let (tag, position) = (
             self.buckets[bucket] >> POSITION_BITS,
@@ -122,7 +123,8 @@ impl Generation {
         (hash as usize).wrapping_add(step) & (self.buckets.len() - 1)
     }
 
-    /// Returns the key's slot, or else a free bucket for it if there is one.
+    /// Returns `Ok` with the position of the key's slot. If the key is absent, returns `Err` with a free bucket for the
+    /// key, or `Err(None)` if no bucket is free within `PROBES_MAX` probes.
     fn find(&self, hash: u64, key: &[u8]) -> Result<usize, Option<usize>> {
         for bucket in (0..PROBES_MAX).map(|step| self.bucket(hash, step)) {
             match self.slot_at(bucket, hash) {
@@ -176,7 +178,7 @@ pub(crate) struct KeyCache {
     /// The young generation's size as a multiple of the initial size.
     growth: usize,
     growth_max: usize,
-    /// Number of keys in the young generation that already existed but were not cached.
+    /// Number of keys in the young generation that existed in the store but were in neither generation when written.
     misses: usize,
     /// Whether every live key is cached, so that a miss means that the key does not exist.
     is_complete: bool,
@@ -243,7 +245,8 @@ impl KeyCache {
         let slots_before = self.young.slots.len();
         if !self.young.set(hash, key, metadata) {
             self.is_complete = false;
-            // An entry in the old generation would otherwise be stale.
+            // The young generation had no space for the key. Update the old generation's entry, which would otherwise
+            // be stale.
             if self.old.find(hash, key).is_ok() {
                 self.old.set(hash, key, metadata);
             }
@@ -300,7 +303,7 @@ mod tests {
         }
         cache.set(b"b", None);
         assert_eq!((version(&cache, "a"), version(&cache, "b")), (Some(3), Some(0)));
-        // The fourth key fills the generation. Four more keys evict it.
+        // The fourth distinct key fills the young generation. Four more keys then evict that generation.
         cache.set(b"c", Some(metadata(1)));
         cache.set(b"d", Some(metadata(1)));
         cache.set(b"a", Some(metadata(4)));
@@ -313,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_of_new_store_is_complete_until_first_eviction() {
+    fn uncached_keys_of_new_store_are_known_absent_until_first_eviction() {
         let mut cache = KeyCache::new(4, 1, true);
         assert_eq!(version(&cache, "z"), Some(0));
         for key in ["a", "b", "c"] {
@@ -343,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_insert_leaves_no_stale_entry() {
+    fn failed_insert_into_young_generation_updates_the_old_entry() {
         let mut cache = KeyCache::new(1 << 10, 1, true);
         let (hash, key) = (xxh3_64(b"k"), b"k");
         cache.set(key, Some(metadata(1)));

@@ -54,7 +54,8 @@ use std::collections::BTreeMap;
 
 /// Maximum bytes per engine write. This bounds the memory that a large batch needs.
 pub const WRITE_BYTES_MAX: usize = 64 << 20;
-/// Maximum bytes that a batch prefetches (one lookup may overshoot). Commands read the remaining rows one at a time.
+/// Maximum number of bytes that a batch prefetches. The last lookup may exceed the limit. Commands read any remaining
+/// rows one at a time.
 const PREFETCH_BYTES_MAX: usize = 16 << 20;
 /// Keys per prefetch lookup. RocksDB splits larger lookups into batches of this size anyway.
 const PREFETCH_KEYS: usize = 32;
@@ -76,7 +77,7 @@ pub(crate) struct PrefetchKey {
 /// The state of a key before a change.
 struct PreviousState {
     live: Option<KeyMetadata>,
-    /// The key's row of `cur`, if the new event must embed it.
+    /// The key's previous record, encoded. Set only if the new event must embed a copy.
     row: Option<Bytes>,
     /// The revision of the key's tombstone, if it has one.
     deleted: Option<Revision>,
@@ -92,14 +93,14 @@ pub(crate) struct Writer<'s, E: Engine> {
     pub(crate) state: State,
     base: E::Snapshot,
     overlays: [BatchOverlay; 4],
-    /// The batch's rows of `ev`, which do not use the overlay.
+    /// The batch's events. They are kept here instead of in `overlays`.
     events: BatchEvents,
     changed_bytes: usize,
     write_bytes_max: usize,
     /// Minimum size of an out-of-line value.
     out_of_line_bytes_min: usize,
-    /// Rows that are held back until the write that has the state row. No event records them, so recovery could not
-    /// roll them back.
+    /// Rows of `meta` that are written only in the batch's last write, together with the state row. They have no
+    /// events, so recovery could not roll them back after a partial batch.
     deferred: Changes,
     /// Number of changes made by the current request.
     sub: i64,
@@ -121,7 +122,7 @@ pub(crate) struct Written<S> {
     pub(crate) snapshot: S,
     /// Bytes written to `ev`.
     pub(crate) events_bytes: usize,
-    /// The batch's events; `None` if they exceed the event cache's size.
+    /// The batch's events, or `None` if they are too large for the event cache.
     pub(crate) recent: Option<Recent>,
     pub(crate) counted: CountUpdate,
 }
@@ -190,7 +191,7 @@ impl<'s, E: Engine> Writer<'s, E> {
     pub(crate) fn prefetch(&mut self, mut keys: Vec<PrefetchKey>) {
         // Remove adjacent duplicates, because a transaction usually puts the key that it compares.
         keys.dedup();
-        // Each put writes one row of `cur` and one of `ev`.
+        // Each put writes one record and one event.
         self.overlays[Family::Cur as usize] = BatchOverlay::with_capacity(keys.len());
         self.events = BatchEvents::with_capacity(keys.len());
         self.key_cache.warm(keys.iter().map(|wanted| &wanted.key));
@@ -281,7 +282,8 @@ impl<'s, E: Engine> Writer<'s, E> {
         self.change(at, key, None, &was);
     }
 
-    /// Decides whether the delete at `at` embeds the previous record instead of referencing its event.
+    /// Returns whether the delete at `at` must embed a copy of the previous record instead of referencing the event
+    /// that wrote the record.
     fn should_embed(&mut self, at: Revision, record: &Record, bytes: usize) -> bool {
         let written_at = record.modified.main;
         if written_at >= self.reference_rules.floor {
@@ -298,7 +300,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         true
     }
 
-    /// Sets a row of `meta` that is written with the state row.
+    /// Sets a row of `meta`, or deletes it if `row` is `None`. The change is written atomically with the state row.
     pub(crate) fn set_with_state(&mut self, key: Bytes, row: Option<Bytes>) {
         self.deferred.insert(key, row);
     }
@@ -358,7 +360,7 @@ impl<'s, E: Engine> Writer<'s, E> {
         at
     }
 
-    /// Removes a key's tombstone, if there is one, and returns the revision of the delete.
+    /// Removes the tombstone of `key` and returns the revision of the delete, or `None` if the key has no tombstone.
     fn remove_tombstone(&mut self, key: &Bytes) -> Option<Revision> {
         let before = layout::revision_of(&self.get(Family::Gone, key)?);
         self.set(Family::Gone, key.clone(), None);

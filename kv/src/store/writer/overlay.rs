@@ -91,7 +91,7 @@ impl BatchOverlay {
         range.map(|(key, position)| (key, &self.slots[*position].row))
     }
 
-    /// Returns all changes in key order, in which the engine inserts them fastest.
+    /// Returns all changes in key order, because the engine inserts sorted keys fastest.
     pub(crate) fn into_changes(self) -> impl Iterator<Item = (Bytes, MaybeRow)> {
         let mut changed: Vec<Slot> = self.slots.into_iter().filter(|slot| slot.is_changed).collect();
         let order = order(&changed, |slot| &slot.key);
@@ -113,7 +113,7 @@ impl BatchOverlay {
         self.slots.len() - 1
     }
 
-    /// Returns the key's slot, or else the free bucket where it belongs.
+    /// Returns `Ok` with the position of the key's slot, or `Err` with the free bucket to insert the key into.
     fn find(&self, hash: u64, key: &[u8]) -> Result<usize, usize> {
         let Some(mask) = self.buckets.len().checked_sub(1) else {
             return Err(0);
@@ -159,8 +159,8 @@ pub(crate) fn sorted(mut keys: Vec<Bytes>) -> Vec<Bytes> {
     sorted
 }
 
-/// Returns the items' positions in key order. The 8 bytes after the common prefix usually decide the order, so they are
-/// compared as integers. That avoids dereferencing the keys, which are scattered in memory.
+/// Returns the indexes of `items`, sorted by key. Keys usually differ within the first 8 bytes after their common
+/// prefix, so those bytes are compared as integers. That avoids dereferencing the keys, which are scattered in memory.
 fn order<T>(items: &[T], key_of: fn(&T) -> &Bytes) -> Vec<usize> {
     let Some(first) = items.first().map(key_of) else {
         return Vec::new();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn ordered_index_includes_later_changes() {
+    fn overlay_range_read_sees_changes_made_after_an_earlier_range_read() {
         let mut overlay = BatchOverlay::default();
         overlay.cache_read(key(2), Some("unchanged".into()));
         overlay.set(key(3), Some("x".into()));
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn sorts_keys_with_any_common_prefix() {
+    fn keys_are_sorted_and_deduplicated_for_any_common_prefix_length() {
         let texts = [
             &[][..],
             &["same", "same"],

@@ -18,7 +18,8 @@ impl<E: Engine> Rows for Writer<'_, E> {
     }
 
     fn scan<'a>(&'a self, family: Family, from: &'a [u8], to: Option<&'a [u8]>) -> impl Iterator<Item = Row> + 'a {
-        // The batch's rows of `ev` are in `events`, and all others in the overlays, so only one source is used.
+        // The batch keeps its events in `events` and all other rows in `overlays`, so exactly one of the two iterators
+        // below exists.
         let events = (family == Family::Ev).then(|| self.events.in_range(from, to));
         let changed = (family != Family::Ev).then(|| self.overlays[family as usize].changes_in(from, to));
         let mut changes = events
@@ -37,7 +38,8 @@ impl<E: Engine> Rows for Writer<'_, E> {
         to: Option<&[u8]>,
         see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) {
-        // The snapshot can skip out-of-line values, but it does not know this batch's changes.
+        // The snapshot's `measure` is faster because it skips out-of-line values. Use it only if this batch has not
+        // changed the range.
         if family != Family::Ev && self.overlays[family as usize].changes_in(from, to).next().is_none() {
             self.base.measure(family, from, to, see);
         } else {

@@ -22,7 +22,7 @@ pub fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// `revisions[r]` is the state at revision r; the first is 1.
+/// The reference model. `revisions[r]` holds the live keys at revision `r`, and the first revision is 1.
 #[derive(Clone)]
 pub struct Model {
     pub revisions: Vec<Keys>,
