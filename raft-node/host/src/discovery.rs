@@ -1,4 +1,4 @@
-//! Discovers a service's URLs from the SRV records of a domain. `dns` sends the queries.
+//! Discovers a service's URLs from the DNS SRV records of a domain. The `dns` module sends the queries.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use crate::{Url, dns::Srv};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Discovery {
     pub domain: String,
-    /// Suffix of the service name: `a` gives `_etcd-server-a._tcp`.
+    /// Suffix of the service name. For example, the suffix `a` selects `_etcd-server-a._tcp`.
     pub suffix: Option<String>,
 }
 

@@ -1,14 +1,16 @@
 //! DNS lookups that the system resolver does not offer: the SRV records of a name, and all names of an address.
 //!
 //! Queries go to the name servers of `/etc/resolv.conf` in order, over UDP, and over TCP if the response is truncated.
-//! A query stays pending while later ones are sent, so a slow response still counts. SRV records are looked up only at
-//! a first start with `--discovery-srv`, and names only when a member connects with a certificate that has a host name,
-//! so nothing is cached. The system resolves host addresses. The results are used elsewhere
-//! (`config::discovery`, `tls::address`).
+//! Earlier queries stay pending while later ones are sent, so a slow response is still accepted.
 //!
-//! `hickory-resolver` 0.26 does not stagger queries: it sends them in batches that share one deadline. Queried one at a
-//! time, a silent first server holds up the next, and queried together, a fallback server's empty response or refusal
-//! ends the lookup before a slower first server has responded.
+//! Nothing is cached, because lookups are rare. SRV records are looked up only at a first start with `--discovery-srv`
+//! (`config::discovery`). The names of an address are looked up only when a member connects with a certificate that has
+//! a host name (`tls::address`). Ordinary host name lookups use the system resolver.
+//!
+//! `hickory-resolver` 0.26 is not used because it cannot stagger queries: it sends them in batches that share one
+//! deadline. If it queries one server at a time, an unresponsive first server delays the next. If it queries all
+//! servers together, an empty response or a refusal from a fallback server ends the lookup before a slower first server
+//! responds.
 
 use std::{
     collections::VecDeque,
@@ -20,14 +22,14 @@ use std::{
 
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, rdata::RData};
 
-/// Timeout of a whole lookup. The TCP fallback gets the same timeout again. glibc's resolver waits equally long for one
-/// server (2 x 5 s).
+/// Timeout of a whole lookup. A fallback to TCP gets a separate timeout of the same length. The value matches the time
+/// that glibc's resolver waits for one server (2 x 5 s).
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Queries per server, since a datagram may be lost.
+/// Number of queries sent to each server. More than one is needed because a UDP datagram may be lost.
 const ATTEMPTS: u32 = 2;
 /// Delay before a server is queried again.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
-/// Delay before the next server is queried too. All servers are queried within [`RESEND_AFTER`].
+/// Delay between the queries to successive servers. It is short enough to reach all servers within [`RESEND_AFTER`].
 const NEXT_SERVER_AFTER: Duration = Duration::from_millis(500);
 /// Time spent waiting on one pending query before the next one is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -71,7 +73,7 @@ impl NameServers {
         Self(servers)
     }
 
-    /// Returns the SRV records of a name, possibly none. Blocks for up to [`LOOKUP_TIMEOUT`].
+    /// Returns the SRV records of `name`, or an empty list if there are none. Blocks for up to [`LOOKUP_TIMEOUT`].
     pub fn srv(&self, name: &str) -> io::Result<Vec<Srv>> {
         let read = |record: &RData<'_>| match record {
             RData::SRV(srv) => Some(Srv {
@@ -83,7 +85,7 @@ impl NameServers {
         self.lookup(name, TYPE::SRV, read)
     }
 
-    /// Returns the PTR names of an address, possibly none. Blocks for up to [`LOOKUP_TIMEOUT`].
+    /// Returns the PTR names of `address`, or an empty list if there are none. Blocks for up to [`LOOKUP_TIMEOUT`].
     pub fn names(&self, address: IpAddr) -> io::Result<Vec<String>> {
         let read = |record: &RData<'_>| match record {
             RData::PTR(name) => Some(without_dot(&name.0)),
@@ -133,7 +135,7 @@ impl NameServers {
         }
     }
 
-    /// Returns when each query is due, and the index of its server.
+    /// Returns the planned queries, each as a delay from the start of the lookup and the index of a server.
     fn schedule(&self) -> VecDeque<(Duration, usize)> {
         let round = |attempt: u32| {
             (0..self.0.len()).map(move |server| (RESEND_AFTER * attempt + NEXT_SERVER_AFTER * server as u32, server))
@@ -142,7 +144,8 @@ impl NameServers {
     }
 }
 
-/// Returns all names of an address from `/etc/hosts`, or else from DNS. The system resolver returns only one.
+/// Returns all host names of `address` from `/etc/hosts`, or from DNS if that file lists none. The system resolver is
+/// not used because it returns only one name.
 pub fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
     let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
     match names_in(&hosts, address) {
@@ -258,7 +261,7 @@ fn query_over_tcp(server: SocketAddr, question: &[u8], within: Duration) -> io::
     Ok(answer)
 }
 
-/// Fills `buffer`, or fails at the deadline.
+/// Reads from `stream` until `buffer` is full. Fails if the deadline `ends` passes first.
 fn read_until(ends: Instant, stream: &mut TcpStream, mut buffer: &mut [u8]) -> io::Result<()> {
     while !buffer.is_empty() {
         let left = ends.saturating_duration_since(Instant::now());
@@ -337,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn arbitrary_responses_do_not_panic() {
+    fn parsing_arbitrary_dns_responses_does_not_panic() {
         let seeded = Config {
             cases: 5000,
             rng_seed: RngSeed::Fixed(53),

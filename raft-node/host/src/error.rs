@@ -1,7 +1,8 @@
-//! Startup errors. Each says what is wrong and names the flag, file or limit.
+//! Startup errors. Each message says what is wrong and names the flag, file or limit involved.
 //!
-//! Each cause has a stable phrase: operators search for it, `docs/errors.md` explains it, and a test checks that
-//! message, phrase and page agree. Errors for clients are `proto::Error`, and broken invariants panic.
+//! Each [`Cause`] has a fixed phrase that operators can search for, and `docs/errors.md` explains each phrase. A test
+//! checks that the messages, the phrases and that page agree. Errors returned to clients are `proto::Error` instead,
+//! and broken invariants panic.
 
 use std::{fmt, io, path::Path};
 
@@ -123,8 +124,8 @@ impl StartError {
         Self::new(Cause::BadValue, format!("invalid value {text:?} for {origin}: {why}"))
     }
 
-    /// Returns the error for an I/O failure. No data is known to be damaged, so the message must not advise deleting
-    /// any.
+    /// Returns the error for a file operation that the OS refused. Such a failure does not show that any data is
+    /// damaged, so the message must not advise deleting data.
     pub fn refused(error: &FileError) -> Self {
         Self::new(Cause::Unusable, format!("cannot use {error}. {}", error.remedy()))
     }
@@ -150,7 +151,7 @@ impl StartError {
         }
     }
 
-    /// Returns the error for a log with missing or corrupt records at or below the durable index in MARK.
+    /// Returns the error for a log with missing or corrupt records that the MARK file says were fsynced.
     pub fn damaged_log(file: &Path, found: &str) -> Self {
         let file = file.display();
         Self::new(
@@ -162,7 +163,8 @@ impl StartError {
         )
     }
 
-    /// Returns the error for a member that its peers know with a different incarnation.
+    /// Returns the error for a member whose data directory was replaced: its peers have recorded a different
+    /// incarnation.
     pub fn amnesia(member: MemberId, told_by: &str) -> Self {
         Self::new(
             Cause::Amnesia,
@@ -227,7 +229,7 @@ impl std::error::Error for StartError {}
 /// An error that stops a running member.
 #[derive(Clone, Debug)]
 pub struct FatalError {
-    /// Set if this is a startup error that was detected only after the member began to run.
+    /// The cause, if this is a startup error that was detected after the member began to run. Otherwise `None`.
     pub cause: Option<Cause>,
     pub text: String,
 }

@@ -1,7 +1,8 @@
 //! Member and cluster IDs, computed with etcd's algorithm so that the same flags give the same IDs.
 //!
-//! A member ID is the first 8 bytes of the SHA-1 of its sorted peer URLs and the cluster token. A cluster ID is the
-//! same hash of its member IDs in ascending order. Incarnations are random: see `data_dir`.
+//! A member ID is the first 8 bytes of the SHA-1 of the member's sorted peer URLs and the cluster token. A cluster ID
+//! is the first 8 bytes of the SHA-1 of the member IDs in ascending order. Data directory IDs (incarnations) are
+//! random, and are defined in `data_dir`.
 
 use std::fmt;
 
@@ -16,8 +17,8 @@ pub struct MemberId(pub u64);
 pub struct ClusterId(pub u64);
 
 impl MemberId {
-    /// Returns a random ID for a member that is added to a running cluster. etcd hashes the current time to the same
-    /// effect.
+    /// Returns a random ID for a member that is added to a running cluster. etcd makes such IDs unique by hashing the
+    /// current time instead.
     pub fn random() -> Self {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes).expect("the OS provides random bytes");
@@ -25,7 +26,7 @@ impl MemberId {
         Self(u64::from_le_bytes(bytes).max(1))
     }
 
-    /// Returns the ID of an initial member. It depends on the spelling of the URLs but not on their order.
+    /// Returns the ID of an initial member. The ID depends on the exact text of `peer_urls`, but not on their order.
     pub fn of_initial(peer_urls: &[impl AsRef<str>], token: &str) -> Self {
         let mut urls: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
         urls.sort_unstable();
@@ -39,12 +40,12 @@ impl MemberId {
 }
 
 impl ClusterId {
-    /// Returns the ID of a cluster with these initial members, in any order.
+    /// Returns the ID of a cluster with the initial `members`. The order of `members` does not matter.
     pub fn of_initial(members: &[MemberId]) -> Self {
         Self(first_eight_bytes(hash_of(members)))
     }
 
-    /// Returns the ID of a restored cluster. `state` is the hash of its initial state.
+    /// Returns the ID of a restored cluster. `state` is the hash of the restored data.
     pub fn of_restored(members: &[MemberId], state: u64) -> Self {
         let mut hash = hash_of(members);
         hash.update(state.to_be_bytes());
@@ -100,7 +101,7 @@ mod tests {
         assert_eq!(ids(&[&["https://localhost:20001"]], "new").1, "34c21a2d427db393");
     }
 
-    /// Printed by etcd 3.4.23 started with these flags.
+    /// The expected IDs were printed by etcd 3.4.23, started with the same URLs and tokens.
     #[test]
     fn ids_match_etcd() {
         let (members, cluster) = ids(&[&["http://localhost:2380"]], "etcd-cluster");

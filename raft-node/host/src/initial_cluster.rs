@@ -41,7 +41,7 @@ pub fn check_name(name: &str) -> Result<String, StartError> {
     Ok(name.to_owned())
 }
 
-/// Parses `name=url,name=url`. A name occurs once for each of its URLs.
+/// Parses `name=url,name=url` into each member's name and URLs. A member with several URLs repeats its name.
 pub fn parse(text: &str, origin: &str) -> Result<Vec<(String, Vec<Url>)>, StartError> {
     let malformed = |part: &str| StartError::bad_value(text, origin, &format!("{part:?} is not of the form name=url"));
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();

@@ -1,5 +1,5 @@
-//! A member's use of its host: directories, disks, snapshot files, DNS, memory, open files and thread priorities, and
-//! the startup errors about them. `dipperctl` uses this crate to restore snapshots.
+//! Manages the host resources that a member uses: directories, disks, snapshot files, DNS, memory, open files and
+//! thread priorities. Also defines the startup errors. `dipperctl` uses this crate to restore snapshots.
 //!
 //! ```text
 //!   initial_cluster, url, ids, discovery   member identities and addresses

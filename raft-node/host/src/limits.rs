@@ -1,4 +1,4 @@
-//! Limits on a member's use of its host, with their reasons.
+//! Limits on the host resources that a member uses, and the reason for each limit.
 
 use std::time::Duration;
 
@@ -15,41 +15,43 @@ pub const BACKUP_TAKEN_WITHIN: Duration = Duration::from_mins(5);
 pub const BACKUP_WAITS_MAX: Duration = Duration::from_hours(1);
 /// Minimum open-file limit, for RocksDB's tables and logs, peers and client connections.
 pub const OPEN_FILES_MIN: u64 = 1024;
-/// If the state machine's share of the open-file limit is at least this large, it keeps all SST files open. This is
-/// enough for 1 TiB in files of 64 MiB. A bounded table cache adds a small cost to every read.
+/// The state machine keeps all SST files open if its share of the open-file limit is at least this value. That avoids
+/// the small cost that a bounded table cache adds to every read. The value is enough for 1 TiB in files of 64 MiB.
 pub const STATE_FILES_UNBOUNDED: i32 = 16_384;
 
 /// Maximum size of FORMAT and PEERS, which are a few lines long. A larger file is rejected instead of loaded.
 pub const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;
-/// Maximum number of recorded incarnations. Only members are recorded.
+/// Maximum number of peers in the PEERS file. Only cluster members are recorded there.
 pub const KNOWN_PEERS_MAX: usize = 512;
 /// Time that a new peer connection has to identify itself, so that idle connections cannot hold file descriptors.
 pub const PEER_HANDSHAKE: Duration = Duration::from_secs(2);
-/// Timeout for connecting to a peer during startup, and for each read of its response. It covers slow networks, lost
-/// SYNs and the peer's DNS check of our certificate. Peers are queried concurrently, so a dead one delays no other.
+/// Timeout for connecting to a peer during startup, and for each read of the peer's response. It allows for slow
+/// networks, lost SYNs and the peer's DNS check of this member's certificate. Peers are queried concurrently, so a dead
+/// peer does not delay the other requests.
 pub const STARTUP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of client connections, if the open-file limit allows it (see `open_files`). Further connections are
 /// accepted and closed immediately.
 pub const CONNECTIONS_MAX: usize = 16_384;
-/// Throttles a password-hashing thread to about 10% of a contended core: it sleeps this many times as long as it
-/// delayed other threads.
+/// A throttled password-hashing thread sleeps for this multiple of the time by which it delayed other threads. This
+/// limits the thread to about 10% of a contended core.
 pub const PASSWORD_SLEEP_RATIO: u32 = 10;
-/// Amount of accumulated sleep time that a password-hashing thread may owe before it is throttled. This allows a burst
-/// of 20 logins (1 s of CPU) on a busy machine.
+/// A password-hashing thread starts to sleep only when its accumulated sleep time exceeds this value. This allows a
+/// burst of 20 logins (1 s of CPU) on a busy machine.
 pub const PASSWORD_SLEEP_DEBT_MAX: Duration = Duration::from_secs(10);
 
-/// The block cache gets the usable memory divided by this value. It holds only blocks that were read, plus the filters
-/// and indexes of the latest keys.
+/// The block cache size is the usable memory divided by this value. The cache holds only blocks that were read, plus
+/// the filters and indexes of the latest key versions.
 pub const BLOCK_CACHE_SHARE: usize = 8;
 pub const BLOCK_CACHE_BYTES_MIN: usize = 64 << 20;
-/// Number of different memtable sizes among the members of a cluster.
+/// Number of distinct memtable sizes in a cluster. Members use different sizes so that they flush at different times.
 pub const MEMTABLE_SIZES: usize = 3;
-/// Minimum interval between flushes that only free memory. Under heavy load, the memtables fill up within this interval
-/// anyway. Two flushes per second would double the bytes written to disk and raise the p99 of writes.
+/// Minimum interval between flushes whose only purpose is to free memory. Under heavy load, the memtables fill up
+/// within this interval anyway. Two flushes per second would double the bytes written to disk and raise p99 write
+/// latency.
 pub const FLUSH_PAUSE: Duration = Duration::from_secs(6);
-/// The key and event caches may grow by one step for each multiple of this much usable memory. Each step lets them use
-/// up to 100 MB.
+/// The maximum growth factor of the key and event caches is the usable memory divided by this value. Each unit of that
+/// factor lets the caches use up to 100 MB.
 pub const MEMORY_PER_GROWTH: usize = 224 << 20;
-/// Maximum number of concurrent compactions of the state. Lease renewals of 1 million Kubernetes nodes keep one thread
-/// busy, and the rest serve other writes.
+/// Maximum number of concurrent RocksDB compactions in the state machine. The lease renewals of 1 million Kubernetes
+/// nodes keep one compaction thread busy, which leaves the other threads for the remaining writes.
 pub const COMPACTIONS_MAX: u64 = 4;

@@ -1,4 +1,5 @@
-//! The memory available to this process: the lowest of the machine's RAM and the limits of its cgroup and ancestors.
+//! Determines the memory available to this process: the machine's RAM, or a lower limit set on the process's cgroup or
+//! on an ancestor cgroup.
 
 use std::{fs, path::Path};
 
@@ -13,8 +14,9 @@ pub fn usable_bytes() -> u64 {
     limit(&groups, Path::new(CGROUPS)).map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
-/// Returns the lowest limit of the cgroups in `groups`, the content of `/proc/<pid>/cgroup`. In a container those paths
-/// may not exist below the mount, whose root is then the container's own cgroup.
+/// Returns the lowest memory limit of the cgroups listed in `groups` and of their ancestors. `groups` is the content of
+/// `/proc/<pid>/cgroup`. In a container, the listed paths may not exist under `mount`. The limit then comes from
+/// `mount` itself, which is the container's own cgroup.
 fn limit(groups: &str, mount: &Path) -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
@@ -49,7 +51,7 @@ mod tests {
         fs::write(mount.join("pods/memory.max"), "4096\n").expect("a file");
         assert_eq!(limit("0::/pods/a\n", mount), Some(4096));
         assert_eq!(limit("0::/\n", mount), None);
-        // cgroup v1, in a container that cannot see its own path.
+        // Test cgroup v1 in a container, where the process's cgroup path does not exist under the mount.
         fs::create_dir_all(mount.join("memory")).expect("a group");
         fs::write(mount.join("memory/memory.limit_in_bytes"), "1024\n").expect("a file");
         assert_eq!(limit("5:cpu:/x\n4:hugetlb,memory:/unseen/x\n", mount), Some(1024));
@@ -57,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn usable_memory_is_plausible() {
+    fn usable_memory_exceeds_16_mib() {
         assert!(usable_bytes() > 16 << 20);
     }
 }

@@ -1,7 +1,8 @@
-//! The open-file limit: raises it as far as allowed, refuses to start if it is too low, and divides it among its users.
+//! Raises the open-file limit as far as allowed, fails startup if the limit is still too low, and divides the limit
+//! among the parts of a member.
 //!
-//! A member that runs out of file descriptors fails a log write and must stop. Client connections therefore never get
-//! the descriptors that the member's own files need:
+//! A member that runs out of file descriptors fails a log write and must stop. Client connections are therefore capped,
+//! so that they cannot use up the descriptors needed for the member's own files:
 //!
 //! ```text
 //!   limit    1/2 clients' connections | 1/4 tables of the state | 1/4 logs, peers, snapshots, scrapes, the rest
@@ -19,12 +20,12 @@ use crate::{
 pub struct Shares {
     /// Maximum number of client connections.
     pub connections: usize,
-    /// Maximum number of open tables of the state. `None` means unlimited.
+    /// Maximum number of SST files that the state machine keeps open. `None` means unlimited.
     pub state_files: Option<i32>,
 }
 
 impl Shares {
-    /// Divides this process's limit.
+    /// Returns the shares of this process's current open-file limit.
     pub fn of_this_process() -> Self {
         Self::of(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_and_tables_stay_within_their_shares() {
+    fn connections_and_sst_files_stay_within_open_file_limit() {
         for limit in [OPEN_FILES_MIN, 4096, 65_536, 1 << 20, u64::MAX] {
             let shares = Shares::of(limit);
             assert!(shares.connections as u64 <= limit / 2, "{limit}");

@@ -1,6 +1,6 @@
-//! Thread priorities. An overloaded machine must not look like a dead leader, so the threads that handle heartbeats run
-//! at a raised priority, including the log thread, which can take over the event loop. Real-time scheduling is avoided
-//! because a bug could then lock up the machine.
+//! Thread priorities. The threads that handle heartbeats run at a raised priority, so that a leader on an overloaded
+//! machine is not mistaken for a dead leader. The log thread is one of them, because it can take over the event loop.
+//! Real-time scheduling is avoided because a bug could then lock up the machine.
 
 use std::{
     io, thread,
@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 
 use crate::limits::{PASSWORD_SLEEP_DEBT_MAX, PASSWORD_SLEEP_RATIO};
 
-/// Lowers the calling thread's priority. Under contention it gets about 10% of a normal thread's CPU, so it still
-/// finishes.
+/// Lowers the calling thread's priority. Under contention, the thread gets about 10% of the CPU time of a normal
+/// thread, so it still makes progress.
 fn lower_priority() {
     let _ = rustix::process::setpriority_process(None, 10);
 }
@@ -68,7 +68,7 @@ impl Throttle {
         thread::sleep(self.rest(now, now - began, ran().saturating_sub(ran_before)));
     }
 
-    /// Returns how long to sleep after a job with wall time `took` and CPU time `ran`.
+    /// Returns how long to sleep after a job. `took` is the job's wall time, and `ran` is its CPU time.
     fn rest(&mut self, now: Instant, took: Duration, ran: Duration) -> Duration {
         // A thread that never waited for a core has not delayed other threads.
         let taken = ran.min(took.saturating_sub(ran));
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn throttles_only_under_sustained_contention() {
+    fn thread_is_throttled_only_under_sustained_cpu_contention() {
         let (mut pace, began) = (Throttle::default(), Instant::now());
         let (login, waited) = (Duration::from_millis(50), Duration::from_millis(150));
         let mut now = began;

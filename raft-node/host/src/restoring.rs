@@ -1,7 +1,7 @@
 //! Restores a snapshot into the data directory of a member of a new cluster. All members must use the same snapshot.
 //!
-//! The cluster ID depends on the restored state, so members that were restored from different snapshots, or not
-//! restored at all, reject each other.
+//! The cluster ID is derived from the restored data. A member therefore rejects any peer that was restored from a
+//! different snapshot, or was not restored at all.
 
 use std::{fs, path::Path};
 
@@ -28,20 +28,22 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub struct NewMember<'a> {
     pub data_dir: &'a Path,
-    /// `None` keeps the log in the data directory.
+    /// Directory for the Raft log, or `None` to keep the log in `data_dir`.
     pub wal_dir: Option<&'a Path>,
     /// The member's name in `members`.
     pub name: &'a str,
     /// The members of the new cluster.
     pub members: &'a [InitialMember],
-    /// Whether the new cluster follows the snapshot's source cluster, rejecting client writes while it does.
+    /// Whether the new cluster replicates (follows) the cluster that the snapshot came from. A following cluster
+    /// rejects client writes.
     pub follows: bool,
 }
 
-/// Replays the changes made after the snapshot and returns the position reached.
+/// A callback that applies the changes made after the snapshot, and returns the source log position that it reached.
 pub type Replay<'a> = &'a mut dyn FnMut(&mut Store<RocksEngine>) -> Result<Place, StartError>;
 
-/// Restores into the new member's data directory, which must be new or empty. Removes partial results on failure.
+/// Restores `snapshot` into the new member's data directory, which must be missing or empty. On failure, removes the
+/// partially restored data.
 pub fn restore(
     member: &NewMember<'_>,
     snapshot: &SnapshotFile,
@@ -82,8 +84,8 @@ fn fill(
     let version = if member.follows { FOLLOWS_FROM } else { CLUSTER_VERSION };
     let mut cluster = ClusterId(0);
     let mut members = |state: u64, followed: Place| {
-        // Include the follow setting and position in the cluster ID, so that members which disagree on them reject each
-        // other. They would apply the same entries differently.
+        // Mix the follow setting and the source log position into the cluster ID. Members that disagree on either would
+        // apply the same entries differently, so they must reject each other.
         let state = if member.follows { state ^ !followed.index } else { state };
         cluster = ClusterId::of_restored(&ids, state);
         Membership {
@@ -115,7 +117,8 @@ fn fill(
     Ok(imported)
 }
 
-/// Checks free space. The state is about as large as the snapshot, and larger during compactions.
+/// Checks that the disk has space for a restore. The restored data is about as large as the snapshot, and compactions
+/// need extra space.
 fn check_free_space(directory: &Path, snapshot_bytes: u64) -> Result<(), StartError> {
     let needed = snapshot_bytes + snapshot_bytes / 4;
     match free_bytes(directory) {

@@ -1,4 +1,4 @@
-//! The directories of the state machine, and which of them is active.
+//! Manages the state machine's directories, and records which one is active.
 //!
 //! ```text
 //!   kv/ACTIVE              one line: the directory of the active state, and a checksum; replaced by rename
@@ -9,8 +9,9 @@
 //!   kv/void-<name>-<n>/    one of these that is being removed
 //! ```
 //! Switching to another state directory takes one rename, so after a crash either the old or the new directory is
-//! active. Startup removes every state directory that is named neither by ACTIVE nor by the log's install intent. If
-//! ACTIVE is damaged or names a missing directory, startup fails and removes no state directory.
+//! active. Startup keeps the directory named in ACTIVE and the directory of an interrupted snapshot installation, and
+//! removes all other state directories. If ACTIVE is damaged or names a missing directory, startup fails and removes no
+//! state directory.
 
 use std::{
     fs::{self, File},
@@ -41,8 +42,8 @@ pub struct StateDirectory {
 }
 
 impl StateDirectory {
-    /// Removes leftover files that startup never needs, regardless of what the log contains. Opening the log may need
-    /// their disk space.
+    /// Removes outgoing checkpoints and obsolete files left by an earlier run. Call this before opening the Raft log,
+    /// which may need the disk space. These files are never needed again, whatever the log contains.
     pub fn remove_leftovers(root: &Path) -> io::Result<()> {
         create_durably(root)?;
         for entry in fs::read_dir(root)? {
@@ -58,13 +59,14 @@ impl StateDirectory {
         Ok(())
     }
 
-    /// Removes partially received snapshots. They could be resumed, but the leader can also send them again.
+    /// Removes partially received snapshots. This is safe: the transfer cannot resume, but the leader starts it again.
     pub fn remove_partial_snapshots(root: &Path) -> io::Result<()> {
         remove(&root.join(INCOMING))
     }
 
-    /// Prepares `root` and removes leftovers of crashes and earlier snapshots. Keeps the state directory named by
-    /// `arriving`: it holds a snapshot whose interrupted installation must be finished.
+    /// Opens the `kv` directory at `root`, and removes the leftovers of crashes and earlier snapshots. `arriving` names
+    /// the directory of a snapshot whose installation was interrupted. That directory is kept, so that the installation
+    /// can be finished.
     pub fn open(root: &Path, options: RocksOptions, arriving: Option<&str>) -> Result<Self, FileError> {
         let directory = Self {
             root: root.to_owned(),
@@ -75,8 +77,8 @@ impl StateDirectory {
         Ok(directory)
     }
 
-    /// Classifies an I/O error. An error without an OS error code was created in this module and means that data is
-    /// damaged.
+    /// Converts an I/O error to a `FileError`. Errors without an OS error code come from this module's own checks, and
+    /// mean that data is damaged.
     fn error(root: &Path, doing: &str, error: &io::Error) -> FileError {
         if error.raw_os_error().is_none() {
             FileError::Damaged(format!("{}: {error}", root.display()))
@@ -89,7 +91,7 @@ impl StateDirectory {
         create_durably(&self.root)?;
         let active = Self::active(&self.root)?;
         create_durably(&self.root.join(&active))?;
-        // Keep partial snapshots so that the transfer can resume. The receiver removes stale ones.
+        // Keep partial snapshots so that their transfer can resume. The snapshot receiver removes any that are stale.
         self.remove_all_but(&[&active, arriving.unwrap_or(&active), INCOMING])?;
         fs::create_dir_all(self.incoming())
     }
@@ -105,7 +107,8 @@ impl StateDirectory {
         let engine = RocksEngine::open(&Self::active_path(&self.root)?, &self.options)?;
         let default = StoreOptions::default();
         let options = StoreOptions {
-            // Compacted events are kept while later ones may reference them. A small disk keeps fewer.
+            // Compacted events stay on disk while later events may reference them, so shrink the window on a small
+            // disk.
             reference_window_bytes: default.reference_window_bytes.min(self.options.file_bytes as usize),
             growth_max: if self.options.file_bytes < RocksOptions::default().file_bytes {
                 1
@@ -119,14 +122,15 @@ impl StateDirectory {
         Ok(Store::open(engine, options))
     }
 
-    /// Returns the minimum delay before a flush that would only free memory or disk space. Like the memtable size, it
-    /// differs between members.
+    /// Returns the minimum delay before a flush whose only purpose is to free memory or disk space. The delay is
+    /// proportional to the memtable size, so members do not all flush at the same time.
     pub fn flush_pause(&self) -> Duration {
         let share = self.options.memtable_bytes as f64 / memtable_bytes_max(self.options.file_bytes) as f64;
         limits::FLUSH_PAUSE.mul_f64(share)
     }
 
-    /// Returns the bytes applied between two flushes, which is roughly the most that a restart replays.
+    /// Returns how many bytes of entries are applied between two flushes. A restart replays at most about this many
+    /// bytes.
     pub fn flush_bytes(&self) -> usize {
         self.options.file_bytes as usize
     }
@@ -146,7 +150,7 @@ impl StateDirectory {
         format!("state-{}-{}", at.index, at.term)
     }
 
-    /// Moves a verified snapshot to its state directory without activating it.
+    /// Moves the verified snapshot in `files` to the state directory for entry `at`. Does not activate that directory.
     pub fn store_received(&self, files: &Path, at: EntryId) -> Result<(), String> {
         let target = self.root.join(Self::name_of(at));
         let moved = (|| {
@@ -189,8 +193,8 @@ impl StateDirectory {
         self.root.join(name)
     }
 
-    /// Renames an inactive state directory or a checkpoint to mark it for deletion, and returns its files. The
-    /// directory must have no readers. Returns `None` if it is missing or active.
+    /// Marks an inactive state directory or a checkpoint for deletion by renaming it, and returns the files to delete.
+    /// `directory` must have no readers. Returns `None` if `directory` is missing or is the active directory.
     pub fn give_up(directory: &Path) -> io::Result<Option<ObsoleteFiles>> {
         let root = directory.parent().unwrap_or(Path::new("."));
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -198,7 +202,7 @@ impl StateDirectory {
         if !directory.exists() || Self::active(root)? == name {
             return Ok(None);
         }
-        // Pick an unused name: a directory of the same name may be discarded while this one is being deleted.
+        // Pick an unused name, because an earlier directory with the same name may still be in the process of deletion.
         let mut candidates = (0..).map(|number| root.join(format!("{OBSOLETE}{name}-{number}")));
         let obsolete = candidates.find(|path| !path.exists()).expect("the range is unbounded");
         fs::rename(directory, &obsolete)?;
@@ -228,8 +232,8 @@ impl StateDirectory {
         Ok(name.to_owned())
     }
 
-    /// Returns the name of the initial state directory, for use when there is no ACTIVE file. No snapshot can have been
-    /// installed in that case, so it is an error if only another state directory exists.
+    /// Returns the name of the initial state directory, which is active while there is no ACTIVE file. Fails if the
+    /// initial directory is missing but another state directory exists, because ACTIVE must then have been lost.
     fn first(root: &Path) -> io::Result<String> {
         if root.join(FIRST).is_dir() {
             return Ok(FIRST.to_owned());
@@ -269,9 +273,9 @@ fn memtable_bytes_max(file_bytes: u64) -> usize {
     RocksOptions::default().memtable_bytes.min(file_bytes as usize)
 }
 
-/// Returns a member's RocksDB options. Members write the same records at the same time, so with equal memtable sizes
-/// they would all flush and compact together, and no member would respond quickly. Each member therefore gets one of
-/// several sizes.
+/// Returns the RocksDB options of member `own`. Members get different memtable sizes. All members write the same
+/// records at the same time, so with equal sizes they would all flush and compact together, and all would respond
+/// slowly.
 pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> RocksOptions {
     let before = members.iter().filter(|other| **other < own);
     let memtable_bytes = memtable_bytes_max(disk.file_bytes);
@@ -282,13 +286,13 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares) -> Rock
         memtable_bytes: memtable_bytes - smaller,
         file_bytes: disk.file_bytes,
         open_files_max: Shares::of_this_process().state_files,
-        // With fewer than 8 jobs, RocksDB uses one for flushes.
+        // With fewer than 8 background jobs, RocksDB reserves exactly one job for flushes.
         background_jobs: 1 + disk.compactions as i32,
     }
 }
 
-/// Returns the content of ACTIVE for the state directory `name`. Without the checksum, one flipped bit could select an
-/// older directory.
+/// Returns the content of ACTIVE for the state directory `name`. The line includes a checksum, because otherwise one
+/// flipped bit could select an older directory.
 pub fn active_line(name: &str) -> String {
     format!("{name} {:08x}\n", crc32fast::hash(name.as_bytes()))
 }
@@ -300,8 +304,8 @@ fn remove(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a directory and fsyncs its parent. RocksDB fsyncs only the directory's contents, and a lost state cannot be
-/// rebuilt once the log is truncated.
+/// Creates a directory and fsyncs its parent, which RocksDB does not do. Otherwise a power failure could lose the whole
+/// directory, and the state machine cannot be rebuilt once the Raft log has been truncated.
 fn create_durably(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());

@@ -11,7 +11,7 @@ use std::{
 
 use crate::{Cause, StartError};
 
-/// `http://host:port`, `https://host:port` or the URL of a [`ListenSocket`], in its original spelling.
+/// A URL that keeps its original spelling: `http://host:port`, `https://host:port` or the URL of a [`ListenSocket`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url {
     text: String,
@@ -20,7 +20,8 @@ pub struct Url {
 }
 
 impl Url {
-    /// Parses one URL. `origin` names the flag or variable in errors.
+    /// Parses one URL. `origin` is the flag or environment variable that supplied `text`, and appears in error
+    /// messages.
     pub fn parse(text: &str, origin: &str) -> Result<Self, StartError> {
         let text = text.trim();
         let bad = |why: &str| StartError::new(Cause::BadUrl, format!("invalid URL in {origin}: {text:?}: {why}"));
@@ -43,7 +44,7 @@ impl Url {
         })
     }
 
-    /// Returns the text from which IDs are computed and which is advertised to clients.
+    /// Returns the URL as text. This text is advertised to clients, and member IDs are computed from it.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -59,7 +60,7 @@ impl Url {
         self.text.starts_with("https:") || self.text.starts_with("unixs:")
     }
 
-    /// Returns the host without IPv6 brackets. It is empty for a Unix socket.
+    /// Returns the host without IPv6 brackets, or an empty string for a Unix socket.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -85,9 +86,9 @@ impl fmt::Display for Url {
 /// A URL to listen on, with its socket address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenUrl {
-    /// The URL.
+    /// The URL as configured.
     pub url: Url,
-    /// Where to bind. Port 0 lets the system choose.
+    /// Address to bind to. Port 0 lets the OS choose a port.
     pub addr: SocketAddr,
 }
 
@@ -109,9 +110,9 @@ impl ListenUrl {
 /// A Unix socket to listen on: `unix:/run/dipper.sock` or `unix:///run/dipper.sock`, or `unixs:` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenSocket {
-    /// The URL.
+    /// The URL as configured.
     pub url: Url,
-    /// Where to bind.
+    /// Path of the socket file.
     pub path: PathBuf,
 }
 
@@ -119,7 +120,7 @@ impl ListenSocket {
     fn read(text: &str) -> Option<Self> {
         let (scheme, rest) = text.split_once(':')?;
         let scheme = scheme.to_ascii_lowercase();
-        // As in etcd, the host is part of the path.
+        // As in etcd, the host part of the URL belongs to the path: `unix://m0:1` is the file `m0:1`.
         let path = rest.strip_prefix("//").unwrap_or(rest);
         let is_socket = ["unix", "unixs"].contains(&&*scheme) && !path.is_empty();
         is_socket.then(|| Self {
@@ -133,7 +134,8 @@ impl ListenSocket {
     }
 }
 
-/// Splits a URL list into Unix sockets and the remaining URLs. If `may_have` is false, all URLs count as remaining.
+/// Splits a comma-separated URL list into the Unix sockets and a comma-separated list of the other URLs. If `may_have`
+/// is false, no sockets are split off and every URL stays in the second list.
 pub fn split_sockets(text: &str, may_have: bool) -> (Vec<ListenSocket>, String) {
     let (mut sockets, mut urls) = (Vec::new(), Vec::new());
     for part in text.split(',').map(str::trim) {
@@ -163,7 +165,7 @@ pub fn parse_advertised(text: &str, origin: &str) -> Result<Vec<Url>, StartError
     Ok(urls)
 }
 
-/// Parses a list of advertised peer URLs, each of which must also have a nonzero port.
+/// Parses a list of advertised peer URLs, each of which must have a host and a nonzero port.
 pub fn parse_peers(text: &str, origin: &str) -> Result<Vec<Url>, StartError> {
     let urls = parse_advertised(text, origin)?;
     if let Some(url) = urls.iter().find(|url| url.port() == 0) {
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn listen_url_must_have_a_bindable_address() {
+    fn listen_urls_resolve_to_socket_addresses() {
         let urls = parse_listen("http://localhost:0,http://[::]:7,http://0.0.0.0:8", "--x").unwrap();
         let addrs: Vec<String> = urls.iter().map(|listen| listen.addr.to_string()).collect();
         assert_eq!(addrs, ["0.0.0.0:8", "[::]:7", "127.0.0.1:0"]);

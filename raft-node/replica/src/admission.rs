@@ -1,16 +1,16 @@
-//! Decides whether a member may connect although it is missing from the local member table.
+//! Decides whether a peer that is missing from the local member table may connect.
 //!
-//! A member that was down while the membership changed may find that the leader, or the only possible candidate, is a
-//! member that it has never heard of. Only that unknown member can bring it up to date. It therefore accepts a peer
-//! whose member table could be a later version of its own table. Raft stays safe, because a member counts only the
-//! votes and acknowledgements of its own configuration.
+//! If the membership changed while this member was down, the leader or the only possible candidate may be a peer that
+//! this member does not know. Only that peer can bring this member up to date. So this member accepts an unknown peer
+//! whose member table could be a later version of the local table. Raft stays safe, because a member counts votes and
+//! acknowledgements only from its own configuration.
 //!
-//! Member ids are never reused, and a removed id stays in the table forever. A later table therefore still holds every
-//! id of an earlier one, as a member or as removed.
+//! Member IDs are never reused, and a removed ID stays in the table forever. A later table therefore contains every ID
+//! of an earlier table, either as a current member or as a removed member.
 
 use proto::node::{MemberIds, Membership};
 
-/// Returns the ids in `table`, which a member presents to a peer that does not know it.
+/// Returns the current and removed member IDs in `table`. A member sends these IDs to a peer that does not know it.
 pub fn member_ids(table: &Membership) -> MemberIds {
     MemberIds {
         members: table.members.iter().map(|member| member.id).collect(),
@@ -18,8 +18,8 @@ pub fn member_ids(table: &Membership) -> MemberIds {
     }
 }
 
-/// Returns whether `peer` joined the cluster after the version of the member table that member `own_id` has. `own` is
-/// that table, and `theirs` holds the IDs in the peer's table.
+/// Returns whether `peer` joined the cluster in a membership change that this member has not seen yet. `own_id` and
+/// `own` are this member's ID and member table. `theirs` holds the IDs in the peer's member table.
 pub fn joined_later(own_id: u64, own: &Membership, peer: u64, theirs: &MemberIds) -> bool {
     if kv::mutants::is("unknown-members-refused") {
         return false;
@@ -29,8 +29,8 @@ pub fn joined_later(own_id: u64, own: &Membership, peer: u64, theirs: &MemberIds
     let is_kept = |id: &u64| theirs.members.contains(id) || theirs.removed.contains(id);
     let is_successor = own.members.iter().all(|member| is_kept(&member.id))
         && own.removed.iter().all(|id| theirs.removed.contains(id));
-    // If this member is the only voter, no membership change can have committed without it. This check also protects a
-    // member after --force-new-cluster from the rest of its former cluster.
+    // If this member is the only voter, it cannot have missed a committed membership change. After
+    // `--force-new-cluster`, this check also keeps out the members of the former cluster.
     let is_only_voter = own.voters().map(|voter| voter.id).eq([own_id]);
     is_new && has_both && is_successor && !is_only_voter
 }

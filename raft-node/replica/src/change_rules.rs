@@ -1,10 +1,10 @@
-//! Decides whether a membership change is safe now. The leader checks this just before it proposes one. Checks that
-//! depend on reachability and replication progress are here. Checks on the member table itself are in
-//! `kv/src/store/apply/members.rs`.
+//! Decides whether a membership change is safe now. The leader runs these checks just before it proposes the change.
+//! This module has the checks that depend on reachability and replication progress. Checks on the member table itself
+//! are in `kv/src/store/apply/members.rs`.
 //!
-//! A quorum of the resulting voters must have served clients before, be reachable now, and have been reachable for 5 s.
-//! The 5 s rule is skipped where a member is already missing: when an unreachable member is removed or a learner is
-//! promoted. Adding a replacement for another member is always allowed.
+//! A quorum of the voters after the change must have started, must be reachable now, and must have been reachable for
+//! the last 5 s. The 5 s requirement does not apply to removing an unreachable member or to promoting a learner. Adding
+//! a replacement for another member is always allowed.
 //!
 //! These are etcd's rules, with reachability as the leader observes it. `--strict-reconfig-check=false` allows changes
 //! that put the quorum at risk.
@@ -28,7 +28,7 @@ pub(super) enum Verdict {
 impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn check_change(&mut self, command: &Command) -> Verdict {
         let dismissal = match &command.op {
-            // A draining member removes itself later, so check the change as a removal.
+            // Draining a member (`DismissMember`) ends with its removal, so check the command as a removal.
             Some(Op::DismissMember(dismiss)) => Some(Change::Remove(dismiss.id)),
             _ => None,
         };
@@ -60,11 +60,11 @@ impl<W, R: LogReader> Replica<W, R> {
             Change::Add(_) if self.members.table.members.len() >= limits::MEMBERS_MAX => {
                 return Verdict::Refused(Error::InvalidArgument("dipper serves clusters of up to 64 members"));
             }
-            // Allow adding a second voter. The cluster is unavailable until the new voter has started, but there is no
-            // other way to add it directly.
+            // Allow adding a second voter, although the cluster is unavailable until the new voter starts. Otherwise a
+            // single-voter cluster could never add a voter directly.
             Change::Add(_) if voters.len() == 1 => return Verdict::Ready,
             Change::Add(add) => match &add.member {
-                // A replacement is how a missing member is repaired, so it is always allowed.
+                // Always allow a replacement, because that is how a cluster recovers from a lost member.
                 Some(new) if new.replaces != 0 => return Verdict::Ready,
                 Some(new) if !new.is_learner => voters.push(new.id),
                 _ => {}
@@ -108,8 +108,8 @@ impl<W, R: LogReader> Replica<W, R> {
             Change::Promote(_) => false,
             Change::Remove(id) => self.reachable_for(*id, now).is_some() && !self.is_leaving(*id),
         };
-        // This member tracks contact only since its election. Give a voter that has been reachable for all that time
-        // the benefit of the doubt, except in the first 5 s after this member started.
+        // A leader has contact history only since its election. So treat a voter as stable if it has been reachable
+        // since the election. In the first 5 s after this member started, require the full 5 s instead.
         let since_it_leads = leader_duration.saturating_sub(self.members.silence_max);
         let long = if now < limits::MEMBER_STABLE_FOR {
             limits::MEMBER_STABLE_FOR
@@ -135,20 +135,21 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Returns whether a member's removal was already checked, when it started draining or when its replacement was
-    /// added.
+    /// Returns whether member `id` is draining or is being replaced. In both cases, its removal has already been
+    /// checked.
     fn is_leaving(&self, id: u64) -> bool {
         let table = &self.members.table;
         let is_dismissed = table.member(id).is_some_and(|member| member.is_dismissed);
         is_dismissed || table.members.iter().any(|member| member.replaces == id)
     }
 
-    /// Returns the index up to which a member's log is known to match this leader's.
+    /// Returns the index up to which the log of member `id` is known to match the leader's log.
     fn matched(&self, id: u64) -> Option<u64> {
         self.raw.raft.prs().get(id).map(|progress| progress.matched)
     }
 
-    /// Returns whether a learner has at least 90% of the log, which is etcd's rule.
+    /// Returns whether a learner with match index `matched` has at least 90% of the log, as etcd requires for
+    /// promotion.
     fn is_in_sync(&self, matched: u64) -> bool {
         matched * 10 >= self.raw.raft.raft_log.last_index() * 9
     }

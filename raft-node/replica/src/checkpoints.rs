@@ -1,5 +1,5 @@
-//! Tracks which state checkpoint is being sent to which members. There is one checkpoint at a time, shared by all
-//! lagging members. Its files are removed when the last transfer ends.
+//! Tracks which members are receiving the current checkpoint of the state machine as a snapshot. Only one checkpoint
+//! exists at a time, and all lagging members share it. Its files are removed when the last transfer ends.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Creates the tracker. `first` is the first checkpoint number. It is random so that a number identifies one
-    /// checkpoint of one member, because receivers use the number to resume a transfer.
+    /// Creates a tracker that numbers checkpoints upwards from `first + 1`. `first` must be random so that numbers do
+    /// not repeat across members and restarts, because a receiver uses the number to resume a transfer.
     pub fn new(first: u64) -> Self {
         Self {
             number: first,
@@ -27,7 +27,8 @@ impl Checkpoints {
         }
     }
 
-    /// Starts a new checkpoint and returns its number, or `None` if one is still being created or sent.
+    /// Starts a new checkpoint and returns its number. Returns `None` if the previous checkpoint is still being created
+    /// or sent.
     pub fn begin(&mut self) -> Option<u64> {
         if self.is_being_created || !self.sending_to.is_empty() {
             return None;
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_checkpoint_is_replaced_by_the_next() {
+    fn new_checkpoint_replaces_checkpoint_that_was_never_sent() {
         let mut checkpoints = Checkpoints::new(40);
         checkpoints.begin();
         checkpoints.made(AT);

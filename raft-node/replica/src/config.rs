@@ -19,9 +19,9 @@ impl ReplicaConfig {
             pre_vote: !kv::mutants::is("removed-are-heard"),
             min_election_tick: self.election_ticks,
             max_election_tick: stagger.upper_bound(),
-            // Batching produces appends with a gap: see `step_raft`.
+            // With `batch_append`, raft-rs can send an append whose entries have an index gap. See `step_raft`.
             batch_append: false,
-            // Under load followers learn the commit index from the next append; see announce_commit.
+            // Under load, followers learn the commit index from the next append. See `announce_commit`.
             skip_bcast_commit: true,
             max_uncommitted_size: limits::UNCOMMITTED_BYTES_MAX,
             max_committed_size_per_ready: limits::COMMITTED_BYTES_PER_READY_MAX,

@@ -1,19 +1,19 @@
 //! Election timeouts, staggered so that two members rarely campaign at the same time.
 //!
-//! raft-rs draws its timeout from a thread-local random source at every reset. That would make runs nondeterministic,
-//! so the replica sets its own timeout before every tick:
+//! raft-rs draws a new timeout from a thread-local random source at every reset. That would make simulator runs
+//! nondeterministic, so the replica sets its own timeout before every tick:
 //!
 //! ```text
 //! base + MARGIN + step * ((rank of this member among the sorted voters + term) mod n) + 0..2 ticks (seeded)
 //! ```
 //!
-//! With base = 50 ticks of 10 ms and three voters, that is 530, 580 or 630 ms. The order rotates with the term, so a
-//! member that cannot win does not always campaign first. Voters refuse to vote within `base` of the leader's last
-//! message, which they receive at slightly different times. The margin keeps the first candidate from requesting votes
-//! too early.
+//! With base = 50 ticks of 10 ms and three voters, the timeouts are 530, 580 and 630 ms. The order rotates with the
+//! term, so a member that cannot win does not always campaign first. A voter refuses to vote for `base` ticks after the
+//! leader's last message, and each voter receives that message at a slightly different time. `MARGIN` keeps the first
+//! candidate from requesting votes while they would still be refused.
 //!
-//! A step that is shorter than the network delay lets two candidates split the vote in every term. So the step doubles
-//! with each further term that has no leader.
+//! If `step` is shorter than the network delay, two candidates can split the vote in every term. So `step` doubles with
+//! each further term that has no leader.
 
 /// The election timeout schedule of one member, in ticks.
 #[derive(Clone, Copy, Debug)]
@@ -22,15 +22,15 @@ pub struct Stagger {
     pub seed: u64,
 }
 
-/// Maximum number of distinct timeout offsets (steps). In larger clusters, several voters share an offset.
+/// Maximum number of distinct timeout offsets. In a cluster with more voters, several voters share an offset.
 const STEPS_MAX: usize = 7;
 const JITTER: u64 = 3;
 /// Allowance, in ticks, for voters receiving the last heartbeat at different times.
 const MARGIN: usize = 3;
-/// Minimum ticks between the timeouts of two voters: a few round trips and two fsyncs.
+/// Minimum difference, in ticks, between the timeouts of two voters. It covers a few round trips and two fsyncs.
 const STEP_MIN: usize = 5;
-/// Maximum number of times that the step doubles. After 3 doublings it is close to the election timeout, which is
-/// longer than any network delay that a cluster can work with.
+/// Maximum number of times that the step doubles. After 3 doublings, the step is close to the election timeout. A
+/// cluster cannot work with a network delay that long, so a larger step would not help.
 const STEP_DOUBLINGS_MAX: u64 = 3;
 
 impl Stagger {
@@ -38,8 +38,8 @@ impl Stagger {
         (self.base / 10).max(STEP_MIN)
     }
 
-    /// Returns the timeout of `member` in `term`. `voters` need not be sorted. `led_term` is the last term known
-    /// to have had a leader.
+    /// Returns the election timeout of `member` in `term`, in ticks. `voters` need not be sorted. `led_term` is the
+    /// last term known to have had a leader.
     pub fn timeout(&self, member: u64, voters: &[u64], term: u64, led_term: u64) -> usize {
         let step = self.step() << term.saturating_sub(led_term + 1).min(STEP_DOUBLINGS_MAX);
         let rank = Self::rank(member, voters, term) as usize;
@@ -54,7 +54,7 @@ impl Stagger {
         ((rank as u64).wrapping_add(term) % steps as u64) as u32
     }
 
-    /// Returns a value above every timeout, because raft-rs needs an exclusive bound.
+    /// Returns an exclusive upper bound on all timeouts, which raft-rs needs as `max_election_tick`.
     pub fn upper_bound(&self) -> usize {
         self.base + MARGIN + (self.step() << STEP_DOUBLINGS_MAX) * (STEPS_MAX - 1) + JITTER as usize
     }

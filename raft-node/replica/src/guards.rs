@@ -1,4 +1,5 @@
-//! Filters and corrects messages that raft-rs 0.7.0 would mishandle. Each guard describes the failure that it prevents.
+//! Drops or corrects messages that raft-rs 0.7.0 would mishandle. The comment on each check describes the failure that
+//! the check prevents.
 
 use raft::{
     ProgressState,
@@ -9,11 +10,11 @@ use super::{Replica, Time};
 use crate::{limits, log::LogReader};
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// Passes a message to raft-rs, after the guards that version 0.7.0 needs.
+    /// Passes `message` to raft-rs, after dropping or correcting anything that version 0.7.0 would mishandle.
     pub(super) fn step_raft(&mut self, now: Time, mut message: Message) {
         self.now = self.now.max(now);
         if message.get_msg_type() == MessageType::MsgAppendResponse && message.reject {
-            // raft-rs #557 is not in 0.7.0: a late rejection could set `next` below `matched`.
+            // raft-rs 0.7.0 lacks the fix in raft-rs #557, so a late rejection could set `next` below `matched`.
             let matched = self
                 .raw
                 .raft
@@ -38,9 +39,9 @@ impl<W, R: LogReader> Replica<W, R> {
             && message.term >= self.raw.raft.term
             && message.commit > self.raw.raft.raft_log.last_index()
         {
-            // A leader never sends a commit index above what this member has acknowledged to it, and acknowledged
-            // entries are never removed within a term. So this log is an outdated copy. raft-rs would panic without
-            // explaining why.
+            // A leader never sends a commit index above what this member has acknowledged, and acknowledged entries are
+            // never removed within a term. So this member has lost entries: its log is an outdated copy. Report that
+            // here, because raft-rs would panic without an explanation.
             self.status.lost = Some(message.commit);
             return;
         }
@@ -80,9 +81,10 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Ends probing of a member that has the whole log. raft-rs probes a formerly unreachable member until it
-    /// acknowledges a new entry. An idle cluster has none, so the next burst of writes would reach that member one
-    /// round trip late, when a short log may already have truncated them.
+    /// Switches `member` from the probe state to the replicate state if it has the whole log. raft-rs keeps probing a
+    /// formerly unreachable member until that member acknowledges a new entry, and an idle cluster has no new entries.
+    /// The next burst of writes would then reach the member one round trip late, by which time a leader that keeps a
+    /// short log may have truncated them.
     fn end_probe_if_caught_up(&mut self, member: u64) {
         let last = self.raw.raft.raft_log.last_index();
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(member)

@@ -19,17 +19,18 @@ pub(super) struct LeadershipState<W> {
     pub(super) last: u64,
     /// The most recent known leader and its term.
     pub(super) last_elected: (u64, u64),
-    /// When the leader was lost. `None` while there is a leader, and before the first one.
+    /// When this member lost its leader. `None` while a leader is known, and before the first leader is known.
     pub(super) none_since: Option<Time>,
-    /// The member that has sent nothing since its connection broke, or 0 for none. If that member is the leader, it is
-    /// probably down, so writes wait for the next leader instead of being lost in transit.
+    /// ID of the member that has sent nothing since its connection broke, or 0 if there is no such member. If that
+    /// member is the leader, it is probably down. Writes then wait for the next leader instead of being forwarded and
+    /// lost.
     pub(super) unheard: u64,
-    /// When the last message from the last leader arrived.
+    /// When the latest message arrived from the leader in `last`.
     pub(super) heard_at: Time,
-    /// The term whose leader has confirmed that its entries record the origins of forwarded writes.
+    /// The latest term whose leader has confirmed that it records, in each entry, which peer requests the entry holds.
     pub(super) origins_recorded_in: u64,
     pub(super) vacancy: Option<Vacancy>,
-    /// The last pre-vote request that arrived while this member had a leader.
+    /// The last pre-vote request that arrived while this member had a leader. It is replayed if the leader is lost.
     pub(super) early_pre_vote: Option<Message>,
     /// The last leader that resigned, and its term.
     pub(super) resigned: (u64, u64),
@@ -103,8 +104,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leaders.none_since = (leader == 0).then_some(self.now);
     }
 
-    /// Fails pending requests once the leader has been lost for a while, so that clients try another member. After
-    /// startup, requests wait for the first leader instead.
+    /// Fails pending reads and sent writes if this member has had no leader for too long, so that clients try another
+    /// member. Does nothing before the first leader after startup is known, so those requests keep waiting.
     pub(super) fn abandon_if_leaderless(&mut self) {
         let timeout = limits::LEADERLESS_MAX.max(self.timing.election / 2);
         if self
@@ -123,8 +124,8 @@ impl<W, R: LogReader> Replica<W, R> {
         if kv::mutants::is("stale-leader-revokes") && !self.leads() && self.leader() != 0 {
             self.revoke_as_follower();
         }
-        // Wait until all entries of earlier terms are applied, because one of them may revoke a lease. If this cluster
-        // follows another one, the source cluster expires the leases.
+        // Wait until all entries of earlier terms are applied, because such an entry may revoke a lease. A cluster that
+        // replicates (follows) another cluster expires no leases, because the source cluster does that.
         if !self.leads() || !self.raw.raft.apply_to_current_term() || self.members.table.follows {
             return;
         }
@@ -145,8 +146,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Injected bug: expires leases on a follower, whose clock has seen no renewals, and bypasses the command's term
-    /// check.
+    /// Injected bug for tests: a follower expires leases although it has seen no renewals, and bypasses the term check
+    /// of the expiry command.
     fn revoke_as_follower(&mut self) {
         let ids = self.lessor.take_expired(self.now, limits::LEASES_EXPIRED_PER_ENTRY_MAX);
         if ids.is_empty() {
@@ -182,8 +183,9 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Returns the most up-to-date other voter, preferring recently active ones. Activity is only a preference, because
-    /// check-quorum clears the activity flags several times a second and all of them may be clear right now.
+    /// Returns the best target for a leadership transfer: the other voter with the highest match index, preferring
+    /// recently active voters. Inactive voters are not excluded, because check-quorum clears every `recent_active` flag
+    /// several times a second.
     pub(super) fn best_follower(&self) -> Option<u64> {
         let others = self.voters().into_iter().filter(|voter| *voter != self.id);
         others
@@ -192,8 +194,8 @@ impl<W, R: LogReader> Replica<W, R> {
             .map(|(voter, _)| voter)
     }
 
-    /// Transfers leadership to the best follower. Switches targets if the current one is inactive and the best is
-    /// active.
+    /// Starts a leadership transfer to the best follower. If a transfer is already running, changes its target only
+    /// when the current target is inactive and the best follower is active.
     pub(super) fn hand_over(&mut self) {
         let was_heard = |voter: u64| {
             self.raw
@@ -209,9 +211,9 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Transfers leadership if this leader's disk hangs, and steps down if no follower takes over in time. If the
-    /// followers commit nothing either, their disks hang too. The leader then stays, because an election would take as
-    /// long as a write.
+    /// Transfers leadership if this leader's disk hangs, and steps down if no follower takes over in time. Keeps
+    /// leadership if the followers are not committing entries either: their disks also hang, so an election would be as
+    /// slow as a write.
     pub(super) fn check_disk_stall(&mut self) {
         self.abandon_if_hung();
         let since = self.disk.unpersisted.front().map(|(_, since, _)| *since);
@@ -233,20 +235,22 @@ impl<W, R: LogReader> Replica<W, R> {
         self.leaders.handed_over_at = None;
     }
 
-    /// Returns whether the followers commit entries that this member has not persisted, so their disks are faster.
+    /// Returns whether entries have committed that this member has not persisted, which means that the followers' disks
+    /// are faster.
     fn are_followers_ahead(&self) -> bool {
         self.raw.raft.raft_log.committed > self.raw.raft.raft_log.persisted
     }
 
-    /// Fails the pending writes of a former leader whose disk still hangs, because it cannot learn their outcome. This
-    /// happens once per hang. After that the member is just a slow follower, and new requests wait.
+    /// Fails the pending writes of a former leader whose disk still hangs, because the member cannot learn their
+    /// outcome. This happens once per hang. Afterwards the member behaves like any slow follower, and new requests
+    /// wait.
     fn abandon_if_hung(&mut self) {
         let Some(hung) = self.disk.hung_write else { return };
         match self.disk.unpersisted.front() {
             Some((number, since, _)) if *number == hung => {
                 if !self.leads() && self.now.saturating_sub(*since) >= self.timing.scaled(limits::HUNG_SYNC) {
                     self.disk.hung_write = None;
-                    // A lost-leader error would tell clients to stay with this member, so use a timeout.
+                    // Use a plain timeout error, because a leader-failure error makes clients retry on this member.
                     let failed = self.pending.abandon_sent(&Error::Timeout);
                     self.fail(failed);
                     // These writes arrived while this member was leader. If they were forwarded now, their responses

@@ -1,8 +1,9 @@
 //! Lease expiry times. The set of leases is replicated, but only the leader knows when each one expires. A new leader
 //! restarts every TTL, so a failover can extend a lease but never shorten it.
 //!
-//! Expiry is only proposed here. The lease ends when the proposal is applied, and apply rejects a proposal from an
-//! older term. In between the lease is *expiring*, and a renewal must wait for the outcome.
+//! This module only selects the leases to expire. The leader proposes the expiry, and a lease ends when that proposal
+//! is applied. A proposal from an older term is rejected when it is applied. Between proposal and apply, the lease is
+//! *expiring*, and a renewal must wait for the outcome.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,12 +33,12 @@ pub struct Lessor {
 pub enum Renewal {
     Renewed(i64),
     Unknown,
-    /// The lease's expiry has been proposed. Retry when that is decided.
+    /// The lease's expiry has been proposed. Retry the renewal once that proposal has been applied or rejected.
     Expiring,
 }
 
 impl Lessor {
-    /// Replaces all leases, for example with those of a newly opened state.
+    /// Replaces all leases with `leases`, a list of (ID, TTL) pairs. Used at startup and after installing a snapshot.
     pub fn replace(&mut self, leases: &[(i64, i64)], now: Time) {
         self.leases.clear();
         self.by_end.clear();
@@ -64,9 +65,9 @@ impl Lessor {
         }
     }
 
-    /// Marks the leases `ids` as due again, because the proposal to expire them was dropped. Leases of earlier
-    /// proposals stay in the expiring state: their entries are in the log, so a renewal would be acknowledged and then
-    /// undone.
+    /// Makes the leases `ids` eligible for expiry again, because the proposal to expire them was dropped. Leases in
+    /// earlier proposals must stay in the expiring state. Those proposals are already in the log, so a renewal would be
+    /// acknowledged and then undone.
     pub fn expiry_refused(&mut self, ids: &[i64]) {
         for id in ids {
             if let Some(lease) = self.leases.get_mut(id) {
@@ -76,7 +77,7 @@ impl Lessor {
         }
     }
 
-    /// Forgets all proposed expiries. Called when this member is no longer leader.
+    /// Clears the expiring state of all leases. Called when this member is no longer leader.
     pub fn expiry_failed(&mut self) {
         for (id, lease) in self.leases.iter_mut().filter(|(_, lease)| lease.expiring) {
             lease.expiring = false;
@@ -98,19 +99,20 @@ impl Lessor {
         Renewal::Renewed(lease.ttl)
     }
 
-    /// Returns the remaining seconds of a lease, rounded down as in etcd, or -1 if it does not exist.
+    /// Returns the remaining TTL of a lease in seconds, rounded down as in etcd. Returns -1 if the lease does not
+    /// exist.
     pub fn remaining(&self, id: i64, now: Time) -> i64 {
         self.leases
             .get(&id)
             .map_or(-1, |lease| lease.ends.saturating_sub(now).as_secs() as i64)
     }
 
-    /// Returns whether any lease expires by `then`.
+    /// Returns whether any lease expires at or before the time `then`.
     pub fn is_due(&self, then: Time) -> bool {
         self.by_end.first().is_some_and(|(ends, _)| *ends <= then)
     }
 
-    /// Returns the expired leases, oldest first, and marks them as expiring.
+    /// Returns the IDs of up to `count_max` expired leases, earliest expiry first, and marks those leases as expiring.
     pub fn take_expired(&mut self, now: Time, count_max: usize) -> Vec<i64> {
         let mut expired = Vec::new();
         while expired.len() < count_max && self.by_end.first().is_some_and(|(ends, _)| *ends <= now) {

@@ -1,9 +1,9 @@
-//! The deterministic core of a member: raft-rs and the requests that wait on it.
+//! The deterministic core of a member: raft-rs, and the client requests that are waiting for Raft.
 //!
-//! A [`Replica`] turns [`Input`]s into an [`Output`]. It has no I/O, clock, threads or randomness. Time and the
-//! completion of disk writes are inputs, so a simulator can crash a member between a write and its fsync, and the same
-//! inputs always give the same outputs. The driver's threads and the simulator execute the same outputs, and both
-//! create their replica through `recovery.rs`.
+//! A [`Replica`] turns [`Input`]s into an [`Output`]. It has no I/O, clock, threads or randomness, so the same inputs
+//! always give the same outputs. Time and the completion of disk writes are inputs, which lets a simulator crash a
+//! member between a write and its fsync. The outputs are executed by the driver (the threads of a real member) or by
+//! the simulator. Both create their replica through `recovery.rs`.
 //!
 //! ```text
 //!   step(now, inputs) -> Output    handles the inputs; returns what to send, write, apply and respond
@@ -67,11 +67,13 @@ pub type Time = Duration;
 
 /// An event for a replica. `W` is an opaque handle for a waiting request, which the replica returns with the response.
 pub enum Input<W> {
-    /// One tick has passed. [`Replica::step`] generates this itself.
+    /// One Raft tick has passed. Callers need not send this input, because [`Replica::step`] derives ticks from the
+    /// time.
     Tick,
     /// The member is shutting down: fail all pending requests now.
     GiveUp,
-    /// A client's write. Answered through [`Committed`], or with [`Answer::Failed`].
+    /// A client write. If the write commits, `waiter` is returned in a [`Committed`]. Otherwise `waiter` gets an
+    /// [`Answer::Failed`].
     Propose {
         command: Command,
         waiter: W,
@@ -83,7 +85,8 @@ pub enum Input<W> {
     LeaseRenew { ids: Vec<i64>, waiter: W, deadline: Time },
     /// A request for the remaining TTL of a lease.
     LeaseRemaining { id: i64, waiter: W, deadline: Time },
-    /// A request to transfer leadership to `target`. `None`, used at shutdown, picks the best follower.
+    /// A request to transfer leadership to `target`. If `target` is `None`, as at shutdown, the replica picks the most
+    /// up-to-date follower.
     MoveLeader {
         target: Option<u64>,
         waiter: W,
@@ -97,7 +100,7 @@ pub enum Input<W> {
     Unreachable { member: u64 },
     /// A peer's process has exited: its connections are closed in both directions, and its port refuses new ones.
     Gone { member: u64 },
-    /// Every [`Write`] up to this one is durable.
+    /// Every [`Write`] with a sequence number up to and including `number` is durable.
     Persisted { number: u64 },
     /// Every entry up to `index` is applied.
     Applied {
@@ -106,17 +109,19 @@ pub enum Input<W> {
         /// The member table, if it has changed.
         members: Option<Arc<Membership>>,
     },
-    /// The state is durable up to this entry, so recovery no longer needs the log up to there.
+    /// The state machine is durable up to entry `applied`, so recovery no longer needs that entry or earlier ones.
     Flushed { applied: EntryId },
-    /// A snapshot for lagging peers is ready. `members` is its member table.
+    /// The requested checkpoint is ready to send as a snapshot. `at` is its last entry, and `members` is its member
+    /// table.
     SnapshotMade { at: EntryId, members: Arc<Membership> },
     /// A snapshot transfer succeeded or failed.
     SnapshotSent { to: u64, ok: bool },
-    /// A snapshot's files arrived and were verified; `message` is the raft message that belongs to them.
+    /// A snapshot's files have arrived and are verified. `message` is the encoded `MsgSnapshot` that came with them.
     SnapshotArrived { from: u64, message: Bytes },
-    /// The snapshot from [`Output::install`], which ends at `index`, has replaced the state and the log, and every
-    /// [`Write`] up to `number` is durable. `leases` (id, TTL) and `members` come from the snapshot. Installation and
-    /// durability are reported in a single input, because no entry after the snapshot may be applied between them.
+    /// The snapshot from [`Output::install`] has replaced the state machine and the log, and every [`Write`] up to
+    /// `number` is durable. `index` is the snapshot's last entry. `leases` (ID, TTL) and `members` come from the
+    /// snapshot. One input reports both installation and durability, because no later entry may be applied between the
+    /// two events.
     Installed {
         number: u64,
         index: u64,
@@ -143,7 +148,7 @@ pub struct Output<W> {
     pub install: Option<Install>,
     /// Received snapshots that are stale. Remove their files.
     pub discard_snapshots: Vec<EntryId>,
-    /// The new member table, if it has changed. Connect to these members.
+    /// The new member table, if it has changed. The caller must connect to the members in the table.
     pub members: Option<Arc<Membership>>,
 }
 
@@ -179,22 +184,23 @@ pub fn forwarded_writes(frame: &PeerFrame) -> usize {
     }
 }
 
-/// Returns whether a frame is a heartbeat response, which can be deferred to the next tick unless a read waits for it.
+/// Returns whether `frame` is a heartbeat response. Handling such a frame can be deferred to the next tick, unless a
+/// read is waiting for the response.
 pub fn is_heartbeat_response_frame(frame: &PeerFrame) -> bool {
-    // The type is a raft message's first field.
+    // The message type is the first protobuf field (tag byte 8), so there is no need to decode the message.
     let answer = [8, MessageType::MsgHeartbeatResponse as u8];
     matches!(&frame.body, Some(Body::Raft(message)) if message.starts_with(&answer))
 }
 
-/// A group of changes for the log thread to persist, with a sequence number. Numbers never decrease. A write that holds
-/// only the commit index repeats the previous number.
+/// A group of changes for the log thread to persist, with a sequence number. Sequence numbers never decrease. A write
+/// that changes only the commit index reuses the number of the previous write.
 #[derive(Debug)]
 pub struct Write {
     pub number: u64,
     pub group: LogWrite,
 }
 
-/// A committed entry. These are emitted in log order.
+/// A committed entry to apply. Entries are emitted in log order.
 pub struct Committed<W> {
     pub entry: LogEntry,
     /// The waiting requests, each with the offset of its command in the entry.
@@ -220,8 +226,8 @@ pub struct Install {
 }
 
 impl Install {
-    /// Returns the hard state for resetting the log to the snapshot, and a write for the entries that follow it, if
-    /// any.
+    /// Splits the installation into two log updates. Returns the hard state to store when the log is reset to the
+    /// snapshot, and a write with the entries after the snapshot (`None` if there are no such entries).
     pub fn log(self) -> (HardState, Option<LogWrite>) {
         let hard_state = self.group.hard_state.unwrap_or_default();
         // The commit index may point to entries after the snapshot, which are not in the log yet.
@@ -239,12 +245,12 @@ impl Install {
 /// The response to a request. Successful writes are not included: their responses come from applying the command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The published state is now recent enough for the read.
+    /// The state machine has applied the read index, so the caller can now serve the read.
     Read,
-    /// The renewed or remaining TTL in seconds of each requested lease, or, for a lease that does not exist, 0 or -1. A
-    /// renewal may also get [`LEASE_UNDECIDED`].
+    /// The TTL in seconds of each requested lease: the full TTL for a renewal, or the remaining TTL for a TTL query. A
+    /// lease that does not exist gets 0 in a renewal and -1 in a TTL query. A renewal may also get [`LEASE_UNDECIDED`].
     Leases(Vec<i64>),
-    /// Leadership moved.
+    /// The leadership transfer succeeded.
     Moved,
     Failed(Error),
 }
@@ -275,11 +281,12 @@ pub struct RaftStatus {
     pub voters: Vec<u64>,
     /// Each learner's id and matched index. Only set on the leader.
     pub learners: Vec<(u64, u64)>,
-    /// This member was removed from the cluster. It keeps voting until another member confirms that it may exit.
+    /// Whether this member has been removed from the cluster. A removed member keeps voting until a peer confirms that
+    /// it may exit.
     pub is_removed: bool,
     /// The index of an entry that this member acknowledged but no longer has. If set, the member must stop.
     pub lost: Option<u64>,
-    /// Whether a current leader's commit index has been applied since this member started.
+    /// Whether this member has caught up since it started, by applying a commit index confirmed by the current leader.
     pub serving: bool,
     /// Number of leader elections observed. Losing contact with a leader and regaining it does not count.
     pub leader_changes: u64,
@@ -289,7 +296,7 @@ pub struct RaftStatus {
     pub reads_waiting: usize,
     pub read_rounds: u64,
     pub reads_asked_again: u64,
-    /// Number of times that this member lost leadership. `departure` has the latest reason.
+    /// Number of times that this member lost leadership. `departure` holds the reason for the latest loss.
     pub departures: u64,
     pub departure: Option<Departure>,
     pub appends_refused: u64,

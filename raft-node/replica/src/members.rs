@@ -7,10 +7,10 @@
 //!                 +--- one at a time: two could create disjoint quorums ----------------+
 //! ```
 //!
-//! A leader that is to be removed transfers leadership first. The change waits, and is forwarded to the next leader
-//! like any write. All messages from removed members are ignored.
+//! A leader that is about to be removed first transfers leadership. The removal waits, and is then forwarded to the new
+//! leader like any other write. All messages from removed members are ignored.
 //!
-//! `change_rules` decides whether a change is safe now, and `kv` applies it to the table.
+//! `change_rules` decides whether a change is safe now, and the `kv` crate applies the change to the member table.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,19 +40,19 @@ pub(super) struct Members {
     from: u64,
     /// Whether `table` has changed since it was last put in an output.
     has_changed: bool,
-    /// When this member became leader. `heard` covers the time since then.
+    /// When this member became leader. `heard` records contacts only since this time.
     led_since: Time,
     heard: BTreeMap<u64, Contact>,
     /// How long a peer may be silent and still count as reachable.
     pub silence_max: Time,
-    /// Changes that peers have forwarded.
+    /// Membership changes that peers have forwarded to this leader.
     forwarded: VecDeque<FromPeer>,
 }
 
 /// The contact history of one member.
 #[derive(Clone, Copy)]
 struct Contact {
-    /// Start of the current period without a long silence.
+    /// Time of the first contact, reset after a gap of at least `silence_max`.
     since: Time,
     last: Time,
 }
@@ -72,7 +72,8 @@ impl Members {
         }
     }
 
-    /// Returns whether this member is joining a cluster: its table is empty until its first snapshot.
+    /// Returns whether this member is joining a cluster. A joining member's table is empty until it installs a
+    /// snapshot.
     pub fn is_joining(&self) -> bool {
         self.table.members.is_empty()
     }
@@ -86,13 +87,14 @@ impl Members {
         self.table.removed.contains(&id)
     }
 
-    /// Records that a snapshot ending at `index` replaces the state.
+    /// Records that a snapshot ending at `index` replaces the state machine. Member tables from earlier entries are
+    /// then ignored.
     pub fn skip_to(&mut self, index: u64) {
         self.from = index;
         self.next = None;
     }
 
-    /// Records that log write `number` persists the commit of a change.
+    /// Records that log write `number` persists the commit index of a membership change.
     pub fn committed_in(&mut self, number: u64) {
         self.committed_in = number;
     }
@@ -122,7 +124,7 @@ impl Members {
         std::mem::take(&mut self.forwarded)
     }
 
-    /// Marks a member as unreachable, however recent its last message is.
+    /// Marks member `id` as unreachable, even if it sent a message recently.
     pub fn forget(&mut self, id: u64) {
         self.heard.remove(&id);
     }
@@ -138,14 +140,15 @@ impl Members {
         now.saturating_sub(self.led_since)
     }
 
-    /// Returns whether a member sent a message within `timeout`. Winning the election counts as contact with every
-    /// member.
+    /// Returns whether member `id` sent a message within the last `timeout`. The start of this member's leadership
+    /// counts as a message from every member.
     pub fn was_heard_within(&self, id: u64, now: Time, timeout: Time) -> bool {
         let at = self.heard.get(&id).map_or(Time::ZERO, |heard| heard.last);
         now.saturating_sub(at.max(self.led_since)) < timeout
     }
 
-    /// Shifts the contact times after a local stall, so that the stall does not count as silence of the peers.
+    /// Moves the contact times forward with `later` after this process has stalled, so that the peers do not appear
+    /// silent.
     pub fn handle_stall(&mut self, later: impl Fn(&mut Time)) {
         later(&mut self.led_since);
         self.heard.values_mut().for_each(|heard| later(&mut heard.last));
@@ -206,7 +209,8 @@ pub(super) fn changes_raft(command: &Command) -> bool {
     matches!(command.op, Some(Op::Reconfigure(_)))
 }
 
-/// Returns whether a command changes the Raft configuration or starts draining a member. `change_rules` checks both.
+/// Returns whether a command changes the Raft configuration or starts draining a member. Both kinds of command must
+/// pass the checks in `change_rules`.
 pub(super) fn reconfigures(command: &Command) -> bool {
     changes_raft(command) || matches!(command.op, Some(Op::DismissMember(_)))
 }
@@ -221,9 +225,9 @@ fn single(id: u64, kind: ConfChangeType) -> ConfChangeSingle {
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// Handles a new member table from an applied change or an installed snapshot. raft-rs receives the table only once
-    /// a crash cannot undo the change. A removed member may exit from then on, and a member that forgot the removal in
-    /// a crash would wait for its vote forever.
+    /// Handles a new member table from an applied change or an installed snapshot. The table is passed to raft-rs only
+    /// when the commit of the change is durable. A removed member may exit after that point. If a crash then made this
+    /// member forget the removal, this member would wait forever for the removed member's vote.
     pub(super) fn members_changed(&mut self, index: u64, table: Arc<Membership>) {
         if index >= self.members.from {
             self.members.from = index;
@@ -238,28 +242,29 @@ impl<W, R: LogReader> Replica<W, R> {
         }
         let Some(table) = self.members.next.take() else { return };
         if self.members.table.follows && !table.follows {
-            // The cluster stopped following another one, so lease holders renew here from now on.
+            // This cluster has stopped replicating another cluster and now expires leases itself, so restart all TTLs.
             self.lessor.promote(self.now);
         }
         self.members.table = table;
         self.members.has_changed = true;
         if self.members.is_removed(self.id) {
-            // Do not pass this change to raft-rs. It keeps the last configuration that includes this member, so that a
-            // removed leader can still transfer leadership.
+            // Do not pass this member's own removal to raft-rs. raft-rs then keeps the previous configuration, so that
+            // a removed leader can still transfer leadership.
             self.status.is_removed = true;
             return;
         }
         for change in self.differences() {
             let mut changes = ConfChangeV2::default();
             changes.mut_changes().push(change);
-            // Apply changes singly, additions before removals, so that there is always a voter.
+            // Apply one change at a time, additions before removals, so that there is always a voter.
             self.raw
                 .apply_conf_change(&changes)
                 .expect("a single change of a configuration with voters");
         }
     }
 
-    /// Returns the changes that bring raft-rs up to date with the table. A lagging member may need several.
+    /// Returns the changes that make the raft-rs configuration match the member table. A lagging member may need
+    /// several changes.
     fn differences(&self) -> Vec<ConfChangeSingle> {
         let wanted = conf_state(&self.members.table.members);
         let known = self.raw.raft.prs().conf().to_conf_state();

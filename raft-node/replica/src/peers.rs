@@ -1,8 +1,9 @@
 //! Requests between members, and the responses to reads and lease requests.
 //!
-//! A follower serves every request through the leader: it forwards writes and learns their entry id, requests a read
-//! index, or relays a lease request. Every request has a unique id, and a response to an id that is no longer pending
-//! is dropped. Reads are idempotent, so they are resent under the same id. Writes are never resent.
+//! A follower needs the leader for three kinds of request. It forwards writes and learns the ID of their entry, it
+//! requests a read index, and it relays lease requests. Every request has a unique ID, and a response to an ID that is
+//! no longer pending is dropped. Reads are idempotent, so they are resent under the same ID. A request with writes is
+//! never resent.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -61,15 +62,15 @@ impl<W, R: LogReader> Replica<W, R> {
             return;
         }
         match message.get_msg_type() {
-            // Dipper never sends these over the network (see reads.rs and pending.rs).
+            // Ignore these message types, which members never send to each other (see reads.rs and pending.rs).
             MessageType::MsgPropose
             | MessageType::MsgReadIndex
             | MessageType::MsgReadIndexResp
             | MessageType::MsgTransferLeader
-            // Passed to raft-rs only once its files have arrived: see snapshot.rs.
+            // raft-rs gets a `MsgSnapshot` only after the snapshot's files have arrived (see snapshot.rs).
             | MessageType::MsgSnapshot => {}
-            // This message was sent before the leader resigned. Accepting it would make this member follow that leader
-            // again.
+            // Drop a message that the leader sent before it resigned. Accepting the message would make this member
+            // follow that leader again.
             MessageType::MsgAppend | MessageType::MsgHeartbeat if self.leaders.resigned == (from, message.term) => {}
             // raft-rs ignores a pre-vote request while there is a leader. Keep the request, to respond as soon as the
             // leader is known to be lost.
@@ -86,7 +87,7 @@ impl<W, R: LogReader> Replica<W, R> {
             matches!(&request.body, Some(RequestBody::LeaseRenew(renew)) if renew.accepts_undecided);
         let question = match request.body {
             Some(RequestBody::Forward(forward)) => {
-                // A command that this build does not know would crash every member that applies it.
+                // Do not append a command that this build does not know: it would crash every member that applies it.
                 let is_known = forward.commands.iter().all(|command| command.op.is_some());
                 if self.leads() && is_known && !forward.commands.is_empty() {
                     let writes = FromPeer {
@@ -97,11 +98,11 @@ impl<W, R: LogReader> Replica<W, R> {
                     };
                     match &writes.commands[..] {
                         [only] if reconfigures(only) => self.members.queue_forwarded(writes),
-                        // Every release forwards a configuration change in its own request.
+                        // Reject a configuration change that is batched with other commands. No release sends that.
                         several if several.iter().any(changes_raft) => {
                             self.refuse_forward(from, request.id, &Error::RequestTooLarge);
                         }
-                        // Version 0.1 may batch `DismissMember` with other writes.
+                        // Accept a `DismissMember` that is batched with other writes, because version 0.1 sends that.
                         _ => self.from_peers.push_back(writes),
                     }
                 } else {
@@ -177,7 +178,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.reply_to(member, request, refused, Lane::Bulk);
     }
 
-    /// Tells a peer which entry holds its forwarded writes, or that they were not appended.
+    /// Tells `member` that the writes it forwarded in `request` start at `offset` in entry `id`. If `id` is `None`,
+    /// tells `member` that the writes were not appended.
     pub(super) fn answer_forward(&mut self, member: u64, request: u64, id: Option<EntryId>, offset: u64) {
         match id {
             Some(EntryId { index, term }) => {
@@ -230,7 +232,7 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn forward(&mut self, leader: u64, writes: Vec<Waiting<W>>) {
         let commands = writes.iter().map(|write| write.command.clone()).collect();
         let (request, term) = (self.new_request(), self.raw.raft.term);
-        // Membership changes use another entry type, which records no origins.
+        // The leader records the origin (member and request ID) of forwarded writes, but not of membership changes.
         let is_named = self.leaders.origins_recorded_in == term && !writes.iter().any(Waiting::reconfigures);
         let to = (leader, is_named.then_some(term));
         self.pending.forwarded(request, to, self.now(), writes);
@@ -238,7 +240,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.send_request(leader, request, forward, Lane::Bulk);
     }
 
-    /// Matches forwarded writes to a committed entry by its recorded origins, in case the leader's response was lost.
+    /// Checks whether a committed entry holds writes that this member forwarded, using the request IDs recorded in the
+    /// entry. This identifies the writes even if the leader's response was lost.
     pub(super) fn read_origins(&mut self, entry: &Entry) {
         if entry.context.is_empty() || !self.pending.has_forwards_in_flight() {
             return;
@@ -254,7 +257,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Starts one `ReadIndex` round, or sends requests to the leader, for all waiting reads.
+    /// Dispatches all waiting reads. A leader starts one `ReadIndex` round for them, and a follower sends them to the
+    /// leader.
     pub(super) fn dispatch_waiting_reads(&mut self, now: Time) {
         if kv::mutants::is("read-without-index") {
             for read in std::mem::take(&mut self.reads.waiting) {
@@ -343,7 +347,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Handles a quorum's confirmation that this member was still leader after the round began.
+    /// Completes the `ReadIndex` round `context` with read index `index`. A quorum has confirmed that this member was
+    /// still leader after the round began.
     pub(super) fn round_confirmed(&mut self, context: &[u8], index: u64) {
         let mut reads = self.reads.end_round(context);
         for read in reads.extract_if(.., |read| read.question == ReadKind::Index && is_peer(read)) {

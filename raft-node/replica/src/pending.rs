@@ -10,13 +10,14 @@
 //!                            +--- no leader for too long, or the leader's own disk hangs: outcome unknown
 //! ```
 //!
-//! A waiting write may be sent. A sent write is never resent, unless it is certain that it was not executed, which
-//! moves it back to waiting. Every write has a deadline.
+//! A write is resent only when it is certain that the write was not executed. It then moves back to the waiting state.
+//! Every write has a deadline.
 //!
-//! If a leader dies, its responses are lost, but its entries record the requests that they hold (`Origins`). Once an
-//! entry of a later term commits, no further entries of earlier terms can commit, and a later leader rejects requests
-//! meant for an earlier term. So a write that has appeared in no entry by then was not executed. Leaders of earlier
-//! releases record no origins, so writes forwarded to them fail with an unknown outcome.
+//! If a leader dies, its responses are lost. However, each entry records which forwarded requests it holds (`Origins`).
+//! Once an entry of a later term commits, no more entries of earlier terms can commit, and later leaders reject
+//! requests meant for an earlier term. So a forwarded write that is not in a committed entry by then was never
+//! executed. Leaders that run an earlier release record no origins, so writes forwarded to them fail with an unknown
+//! outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -36,12 +37,11 @@ pub struct Waiting<W> {
 struct Forwarded<W> {
     to: u64,
     at: Time,
-    /// The leader's term, if its entries record origins.
+    /// The term of leader `to`, if that leader records the origins of forwarded writes in its entries.
     origins_term: Option<u64>,
-    /// The time since which the outcome is in doubt, because `to` stopped being the known leader or its connection
-    /// broke.
+    /// When the outcome became uncertain, because `to` stopped being the known leader or the connection to `to` broke.
     doubted_at: Option<Time>,
-    /// Each write with its position in the request, which stays valid when another write times out.
+    /// The writes, each with its position in the request. Positions are stored because timed-out writes are removed.
     writes: Vec<(usize, Waiting<W>)>,
 }
 
@@ -53,7 +53,8 @@ struct Sent<W> {
 /// All writes from this member's clients that have no outcome yet.
 pub struct Pending<W> {
     waiting: VecDeque<Waiting<W>>,
-    /// Membership changes. Each needs its own entry and must not block other writes.
+    /// Waiting membership changes. They are queued separately, because each needs its own entry and must not block
+    /// other writes.
     changes: VecDeque<Waiting<W>>,
     waiting_bytes: usize,
     forwarded: BTreeMap<u64, Forwarded<W>>,
@@ -112,7 +113,7 @@ impl<W> Pending<W> {
         !self.forwarded.is_empty()
     }
 
-    /// Takes up to `bytes_max` of waiting writes, but at least one if any is waiting.
+    /// Takes waiting writes totalling at most `bytes_max`. The first write is taken whatever its size.
     pub fn take_waiting(&mut self, bytes_max: usize) -> Vec<Waiting<W>> {
         let mut taken = Vec::new();
         let mut bytes = 0;
@@ -133,7 +134,7 @@ impl<W> Pending<W> {
         self.changes.pop_front()
     }
 
-    /// Returns writes that were certainly not executed to the front of the queue.
+    /// Puts `writes` back at the front of the queue. The caller must be certain that they were not executed.
     pub fn put_back(&mut self, writes: Vec<Waiting<W>>) {
         for write in writes.into_iter().rev() {
             if write.reconfigures() {
@@ -169,9 +170,9 @@ impl<W> Pending<W> {
         self.forwarded.values().filter(is_fresh).count()
     }
 
-    /// Records that the leader put a request's writes into entry `id` (index, term), starting at `offset`. `handed_out`
-    /// is the last index passed to the apply thread. If the entry was already passed on, its results can no longer be
-    /// delivered, so the writes are returned as failed with an unknown outcome.
+    /// Records that the leader put the writes of `request` into entry `id` (index, term), starting at `offset`.
+    /// `handed_out` is the last index passed to the apply thread. If the entry is at or below `handed_out`, its results
+    /// can no longer be delivered, so this function returns the writes as failed with an unknown outcome.
     pub fn accepted(&mut self, request: u64, id: (u64, u64), offset: usize, handed_out: u64) -> Vec<Failed<W>> {
         if id.0 <= handed_out {
             return self.refused(request, &Error::Timeout);
@@ -180,8 +181,8 @@ impl<W> Pending<W> {
         Vec::new()
     }
 
-    /// Records that a request's writes are in entry `id` (index, term), which has not been passed to the apply thread
-    /// yet.
+    /// Records that the writes of `request` start at `offset` in entry `id` (index, term). The entry must not have been
+    /// passed to the apply thread yet.
     pub fn found(&mut self, request: u64, id: (u64, u64), offset: usize) {
         for (position, write) in self
             .forwarded
@@ -193,8 +194,8 @@ impl<W> Pending<W> {
         }
     }
 
-    /// Requeues the writes that were forwarded in terms before `term`. Call this when an entry of `term` commits:
-    /// writes that have not appeared in a committed entry by then never will.
+    /// Requeues the writes that were forwarded in terms before `term` to a leader that records origins. Call this when
+    /// an entry of `term` commits. From then on, a write that is not yet in a committed entry can never commit.
     pub fn settle_before(&mut self, term: u64) {
         let is_settled = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
         let settled = self.forwarded.extract_if(.., |_, forwarded| is_settled(forwarded));
@@ -203,7 +204,7 @@ impl<W> Pending<W> {
         self.put_back(writes);
     }
 
-    /// Requeues the writes of a request that the leader has not executed and never will.
+    /// Requeues the writes of `request`. Call this only if the leader has not executed the request and never will.
     pub fn not_done(&mut self, request: u64) {
         if let Some(forwarded) = self.forwarded.remove(&request) {
             self.put_back(forwarded.writes.into_iter().map(|(_, write)| write).collect());
@@ -216,15 +217,17 @@ impl<W> Pending<W> {
         forwarded.map_or_else(Vec::new, |forwarded| fail(forwarded.writes, error))
     }
 
-    /// Marks requests to members other than `leader` as in doubt. A former leader still responds if it is alive.
+    /// Marks the requests that were forwarded to any member other than `leader` as having an uncertain outcome. They do
+    /// not fail yet, because a former leader that is still alive will respond.
     pub fn mark_in_doubt(&mut self, leader: u64, now: Time) {
         for forwarded in self.forwarded.values_mut().filter(|forwarded| forwarded.to != leader) {
             forwarded.doubted_at.get_or_insert(now);
         }
     }
 
-    /// Fails the requests that have been in doubt since `before` or earlier. Requests whose origins are recorded in a
-    /// term before `term` keep waiting, because the committed entries will reveal their outcome.
+    /// Fails the requests whose outcome became uncertain at or before the time `before`. A request keeps waiting if it
+    /// was sent in a term before `term` to a leader that records origins, because the committed entries will reveal its
+    /// outcome.
     pub fn expire_in_doubt(&mut self, before: Time, term: u64) -> Vec<Failed<W>> {
         let is_resolved_by_log = |forwarded: &Forwarded<W>| forwarded.origins_term.is_some_and(|own| own < term);
         self.take_forwarded(
@@ -233,8 +236,8 @@ impl<W> Pending<W> {
         )
     }
 
-    /// Handles a broken connection to `member`: marks its requests as in doubt, and fails those without recorded
-    /// origins.
+    /// Handles a broken connection to `member`. Marks the requests forwarded to `member` as having an uncertain
+    /// outcome, and fails those whose origins `member` does not record in its entries.
     pub fn lost(&mut self, member: u64, now: Time) -> Vec<Failed<W>> {
         for forwarded in self.forwarded.values_mut().filter(|forwarded| forwarded.to == member) {
             forwarded.doubted_at.get_or_insert(now);
@@ -245,7 +248,7 @@ impl<W> Pending<W> {
         )
     }
 
-    /// Fails all sent writes with `error`, because their outcome will not be known here soon. Unsent writes keep
+    /// Fails all sent writes with `error`, because this member will not learn their outcome soon. Unsent writes keep
     /// waiting.
     pub fn abandon_sent(&mut self, error: &Error) -> Vec<Failed<W>> {
         let mut failed = self.take_forwarded(|_| true, error);
@@ -283,8 +286,8 @@ impl<W> Pending<W> {
         self.sent.entry(id).or_default().push(Sent { offset, write });
     }
 
-    /// Returns the waiters of a committed entry. Requeues the writes of entries that it replaced, which were not
-    /// executed.
+    /// Returns the waiters of the committed entry (`index`, `term`), each with the offset of its command. Also requeues
+    /// the writes of entries that were overwritten at or before `index`, because those writes were not executed.
     pub fn committed(&mut self, index: u64, term: u64) -> Vec<(usize, W)> {
         let (mut done, mut undone) = (Vec::new(), Vec::new());
         while self.sent.first_key_value().is_some_and(|(id, _)| id.0 <= index) {

@@ -1,9 +1,9 @@
 //! Batches local and forwarded writes into log entries.
 //!
 //! A batch is one entry. Regardless of its size, an entry costs every member a message, an fsync and several wake-ups.
-//! One batch is in flight at a time, and writes that arrive meanwhile form the next. That alone gives batches of only 8
-//! on a CPU-bound machine, because the fsync is short and responses wait for a CPU, not for the disk. So under load the
-//! leader adds a short batching delay:
+//! One batch is in flight at a time, and writes that arrive meanwhile form the next batch. On a CPU-bound machine, this
+//! alone gives batches of only 8 writes, because the fsync is short and responses wait for a CPU rather than for the
+//! disk. So under load the leader adds a short batching delay:
 //!
 //! ```text
 //!   close now      recent batches were small (no more writes are expected), or the batch has 3/4 of the
@@ -15,9 +15,9 @@
 //! more writes than there are clients. Measured on 2 cores with 3 members and 64 clients, writes per entry rose from
 //! 8.8 to 31, and CPU per write fell from 140 to 100 us.
 //!
-//! If batches follow each other closely and no follower's client is waiting, the commit index is piggybacked on the
-//! next batch. A separate message, its responses and the followers' applies would delay the client response that
-//! triggers the next write.
+//! If batches follow each other closely and no client of a follower is waiting, the commit index is piggybacked on the
+//! next batch. Sending it separately would cost a message, its responses and an apply on each follower. That work would
+//! delay the response to the client, and therefore the client's next write.
 //!
 //! `pending` tracks writes until they commit, and `peers` forwards them.
 
@@ -42,7 +42,7 @@ const RECENT_BATCHES: usize = 16;
 pub struct FromPeer {
     pub member: u64,
     pub request: u64,
-    /// The term in which the writes may be proposed, or 0 for any.
+    /// The only term in which the writes may be proposed, or 0 if any term is allowed.
     pub term: u64,
     pub commands: Vec<Command>,
 }
@@ -64,13 +64,14 @@ pub struct BatchDelay {
     closed_at: Time,
     /// Time between the last two batches.
     interval: Time,
-    /// Whether peers wait for writes in the last batch.
+    /// Whether the last batch contains writes forwarded by peers, which need the commit index to respond to their
+    /// clients.
     is_awaited: bool,
     /// Ring buffer of recent batch sizes.
     cuts: [usize; RECENT_BATCHES],
     cut: usize,
     grew_at: Time,
-    /// Number of waiting writes at the last count.
+    /// Number of waiting writes at the last call to `record_arrival`.
     seen: usize,
 }
 
@@ -97,8 +98,8 @@ impl BatchDelay {
         }
     }
 
-    /// Returns the deadline until which the last batch's commit index may wait to be piggybacked on the next batch. A
-    /// time in the past means that it must be sent now.
+    /// Returns the latest time at which to send the last batch's commit index to the followers. Until then, the leader
+    /// waits for a next batch that can carry the index. A time in the past means that the index must be sent now.
     pub(super) fn announce_by(&self) -> Time {
         if self.is_awaited || self.interval > limits::COMMIT_ANNOUNCE_DELAY_MAX {
             return Time::ZERO;
@@ -106,7 +107,7 @@ impl BatchDelay {
         self.closed_at + limits::COMMIT_ANNOUNCE_DELAY_MAX
     }
 
-    /// Returns the time at which to close the batch. A time in the past means that it must be closed now.
+    /// Returns the time at which to close the batch. A time in the past means that the batch must be closed now.
     fn until(&self) -> Time {
         let wanted = self.wanted();
         if self.seen >= wanted {
@@ -121,7 +122,7 @@ impl BatchDelay {
 pub struct Idle {
     /// When the next step is due, even without input.
     pub until: Time,
-    /// Number of queued writes that warrants an earlier step.
+    /// Number of queued writes at which the caller should run a step before `until`.
     pub writes: usize,
     /// Whether [`Input::Applied`](super::Input::Applied) can be deferred.
     pub applied: bool,
@@ -148,16 +149,16 @@ impl<W, R: LogReader> Replica<W, R> {
         if self.batch_delay.seen > 0 && until > self.now {
             return rest(until, self.batch_delay.wanted() - self.batch_delay.seen);
         }
-        // Plan to wake at the deadline for sending the commit index even if the entry has not committed yet. Shortening
+        // Schedule the wake-up for sending the commit index now, even if the entry has not committed yet. Shortening
         // the sleep later would cost an extra wake-up.
         let has_news = self.announced_commit < self.raw.raft.raft_log.last_index();
         let announce_by = Some(self.batch_delay.announce_by()).filter(|until| has_news && *until > self.now);
         rest(announce_by.unwrap_or(Time::MAX), 1)
     }
 
-    /// Returns how many ticks the replica may sleep, which saves up to 100 wake-ups/s. An idle leader sleeps until its
-    /// next heartbeat. An idle follower sleeps at most until one tick before its election timeout, because the
-    /// heartbeat that wakes it may be processed only after the elapsed ticks.
+    /// Returns how many ticks the replica may sleep. Sleeping saves up to 100 wake-ups/s. An idle leader sleeps until
+    /// its next heartbeat. An idle follower wakes at least one tick before its election timeout. A step handles elapsed
+    /// ticks before inputs, so a longer sleep could trigger an election although a heartbeat has arrived.
     pub(super) fn idle_ticks(&self) -> u32 {
         let open = self.pending.waiting() + self.pending.changes() + self.pending.sent() + self.reads.open();
         let has_nothing_open = open == 0
@@ -173,8 +174,8 @@ impl<W, R: LogReader> Replica<W, R> {
             self.raw.raft.heartbeat_timeout()
         } else {
             let to_election = self.election_timeout().saturating_sub(self.raw.raft.election_elapsed);
-            // Wake up after 2 heartbeat intervals at the latest. A heartbeat normally arrives sooner. If none does, the
-            // regular wake-ups show that the leader is silent and that this member is not stalled.
+            // Sleep for at most 2 heartbeat intervals. A heartbeat normally arrives sooner. Otherwise, the regular
+            // wake-ups let this member distinguish a silent leader from a stall of its own process.
             let missed = 2 * self.raw.raft.heartbeat_timeout();
             to_election.saturating_sub(1).clamp(1, missed)
         } as u32;
@@ -182,7 +183,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if is_due { 1 } else { ticks }
     }
 
-    /// Returns whether a batch is being written. New writes must then wait, and the completion arrives as an input.
+    /// Returns whether a batch is being written to disk. If so, new writes wait until `Input::Persisted` arrives.
     fn is_writing(&self) -> bool {
         self.disk.unpersisted.len() >= limits::WRITES_IN_FLIGHT_MAX
     }
@@ -224,8 +225,9 @@ impl<W, R: LogReader> Replica<W, R> {
         self.batch_delay.cut(self.now, writes, is_awaited);
     }
 
-    /// Returns whether every member can apply `command`. Logged commands are always applied, and an unknown one would
-    /// crash a member, so every command is checked before it is appended, whatever its source.
+    /// Returns whether every member runs a version that can apply `command`. A committed command cannot be skipped, and
+    /// an unknown command would crash a member. So the leader checks every local and forwarded command before appending
+    /// it.
     pub(super) fn is_known_to_all(&self, command: &Command) -> bool {
         proto::is_known_to_all(command, self.members.table.version)
     }
@@ -268,8 +270,8 @@ impl<W, R: LogReader> Replica<W, R> {
         (commands, parts)
     }
 
-    /// Handles the result of appending one part of a batch: records entry `id` for local writes, or reports it to the
-    /// peer that forwarded them. `None` means that the batch was not appended.
+    /// Handles the append result for one part of a batch. `id` is the batch's entry, or `None` if the append failed.
+    /// Local writes are recorded as sent or are requeued. For forwarded writes, the result is sent to the peer.
     fn settle(&mut self, part: Part<W>, id: Option<EntryId>) {
         match (part.from, id) {
             (From::Peer { member, request }, id) => self.answer_forward(member, request, id, part.offset as u64),
@@ -311,7 +313,7 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 }
 
-/// Returns the origins of the forwarded writes in a batch.
+/// Returns the origin (member, request ID and offset) of each forwarded request in a batch.
 fn origins<W>(parts: &[Part<W>]) -> Vec<Origin> {
     let named = parts.iter().filter_map(|part| match part.from {
         From::Peer { member, request } => Some(Origin {
@@ -354,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_stays_open_until_near_recent_size_while_writes_arrive() {
+    fn arriving_writes_keep_batch_open_until_expected_size() {
         let mut batch_delay = after(&[LARGE, 1, 1]);
         batch_delay.record_arrival(NOW, 1);
         assert_eq!(batch_delay.until(), NOW + limits::BATCH_IDLE_GAP);
@@ -377,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_is_piggybacked_only_on_frequent_local_batches() {
+    fn commit_index_is_piggybacked_only_on_frequent_batches_of_local_writes() {
         let soon = limits::COMMIT_ANNOUNCE_DELAY_MAX / 2;
         let announce_by = |interval: Time, is_awaited| {
             let mut batch_delay = after(&[1]);

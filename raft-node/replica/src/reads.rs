@@ -1,5 +1,5 @@
-//! Linearizable reads. A read may be served once the state has applied the read index: the commit index of a leader
-//! whose leadership a quorum confirmed *after* the read arrived.
+//! Linearizable reads. A read may be served once the state machine has applied the read index. The read index is the
+//! leader's commit index, and a quorum must have confirmed that leader *after* the read arrived.
 //!
 //! ```text
 //!   waiting --- this member leads ---> a round of raft-rs's read_index ---+
@@ -12,10 +12,11 @@
 //! raft-rs also drops reads silently when there is no leader or nothing is committed in the term yet. Those reads keep
 //! waiting, and every step retries them.
 //!
-//! A request to the leader is resent with backoff under the same id. Its reads all arrived before the first copy left,
-//! so a response to any copy is valid for them, however late it is.
+//! A request to the leader is resent with backoff under the same ID. All reads in the request arrived before the first
+//! copy was sent, so a response to any copy is valid for them, however late it arrives.
 //!
-//! Lease requests are reads too: the leader responds after its leadership was confirmed. See also `renewals.rs`.
+//! Lease requests are handled as reads: the leader responds only after a quorum confirms its leadership. See also
+//! `renewals.rs`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -52,7 +53,7 @@ pub enum ReadOrigin<W> {
         /// Whether the peer understands `LEASE_UNDECIDED`. Earlier releases do not.
         accepts_undecided: bool,
     },
-    /// The member's own read at startup. The member starts serving when it completes.
+    /// A read that the member issues itself at startup. The member starts serving clients when this read completes.
     Boot,
 }
 
@@ -60,7 +61,7 @@ pub enum ReadOrigin<W> {
 pub struct Read<W> {
     pub question: ReadKind,
     pub origin: ReadOrigin<W>,
-    /// When it arrived.
+    /// When the request arrived.
     pub since: Time,
     pub deadline: Time,
 }
@@ -72,8 +73,8 @@ struct SentRead<W> {
     first_sent_at: Time,
     resend_at: Time,
     backoff: Time,
-    /// Each read, with the position of its first lease in the request. The position stays valid when another read
-    /// expires.
+    /// The reads, each with the position of its first lease in the request. Positions are stored because expired reads
+    /// are removed.
     reads: Vec<(usize, Read<W>)>,
 }
 
@@ -82,7 +83,7 @@ pub struct Resend {
     pub to: u64,
     pub request: u64,
     pub body: RequestBody,
-    /// Number of reads that wait for it.
+    /// Number of reads that are waiting for the response to this request.
     pub reads: usize,
 }
 
@@ -92,7 +93,8 @@ pub struct Reads<W> {
     rounds: VecDeque<(Vec<u8>, Vec<Read<W>>)>,
     in_flight: BTreeMap<u64, SentRead<W>>,
     confirmed: BTreeMap<u64, Vec<Read<W>>>,
-    /// Renewals with a lease that may be undecided, each with the index at which it was confirmed.
+    /// Renewals that wait because a grant, revocation or expiry of one of their leases may be pending. Each renewal is
+    /// stored with its read index.
     pub undecided: Vec<(u64, Read<W>)>,
 }
 
@@ -175,19 +177,20 @@ impl<W> Reads<W> {
         self.in_flight.insert(request, sent);
     }
 
-    /// Closes a request and returns its reads.
+    /// Removes `request` from the requests in flight and returns its reads.
     pub fn answered(&mut self, request: u64) -> Vec<Read<W>> {
         let reads = self.answered_with_offsets(request).into_iter();
         reads.map(|(_, read)| read).collect()
     }
 
-    /// Closes a request and returns its reads, each with the position of its first lease in the response.
+    /// Removes `request` from the requests in flight and returns its reads, each with the position of its first lease
+    /// in the response.
     pub fn answered_with_offsets(&mut self, request: u64) -> Vec<(usize, Read<W>)> {
         self.in_flight.remove(&request).map_or_else(Vec::new, |sent| sent.reads)
     }
 
-    /// Moves the confirmed renewals that arrived no later than `arrived_by` to `undecided`, so that they stop waiting
-    /// for their read index to be applied.
+    /// Moves renewals from `confirmed` to `undecided` if they arrived at or before `arrived_by`. They then no longer
+    /// wait for their read index to be applied.
     pub fn take_renewals_from_apply(&mut self, arrived_by: Time) {
         let is_due = |read: &mut Read<W>| matches!(read.question, ReadKind::Renew(_)) && read.since <= arrived_by;
         for (index, reads) in &mut self.confirmed {
@@ -210,8 +213,9 @@ impl<W> Reads<W> {
         ready
     }
 
-    /// Requeues reads after a leader change, which invalidates open `ReadIndex` rounds and requests. Confirmed lease
-    /// requests are requeued too, because only the current leader can respond to them. Returns the number requeued.
+    /// Requeues the reads in open `ReadIndex` rounds and in requests to the leader, which a leader change invalidates.
+    /// Confirmed lease requests are requeued too, because only the current leader can respond to them. Returns the
+    /// number of requeued reads.
     pub fn requeue_after_leader_change(&mut self) -> usize {
         let mut again: Vec<Read<W>> = Vec::new();
         again.extend(
@@ -248,8 +252,8 @@ impl<W> Reads<W> {
         .collect()
     }
 
-    /// Schedules the requests to `member` to be resent on the next tick and resets their backoff, because they may have
-    /// been lost with the connection.
+    /// Schedules the requests sent to `member` for a resend on the next tick, and resets their backoff. The requests
+    /// may have been lost when the connection broke.
     pub fn connection_lost(&mut self, member: u64) {
         for sent in self.in_flight.values_mut().filter(|sent| sent.to == member) {
             (sent.resend_at, sent.backoff) = (Time::ZERO, limits::READ_RETRY / 2);
@@ -264,13 +268,14 @@ impl<W> Reads<W> {
         count
     }
 
-    /// Takes the waiting reads of peers, when this member can no longer serve them.
+    /// Takes the waiting reads that came from peers. Called when this member is no longer leader.
     pub fn take_peer_reads(&mut self) -> Vec<Read<W>> {
         extract(&mut self.waiting, |read| matches!(read.origin, ReadOrigin::Peer { .. }))
     }
 
-    /// Fails the local reads that arrived up to `before`, so that clients of a leaderless member try another one. Later
-    /// reads also wait before they fail, because etcd's clients retry immediately after an error.
+    /// Fails the local reads that arrived at or before the time `before`, so that clients of a leaderless member try
+    /// another member. Newer reads keep waiting instead of failing fast, because etcd clients retry immediately after
+    /// an error.
     pub fn abandon(&mut self, before: Time) -> Vec<(W, Error)> {
         let is_over = |read: &Read<W>| matches!(read.origin, ReadOrigin::Local(_)) && read.since <= before;
         let mut reads = extract(&mut self.waiting, is_over);

@@ -24,21 +24,21 @@ use crate::{
     log::{EntryId, LogReader, LogWrite},
 };
 
-/// The durability progress of the log and the state, and the messages that wait for it.
+/// Tracks how much of the log and the state machine is durable, and holds the messages that wait for an fsync.
 pub(super) struct OnDisk {
-    /// Writes that are not durable yet, with the messages that wait for them.
+    /// Log writes that are not durable yet, as (write number, time issued, messages to send once durable).
     pub(super) unpersisted: VecDeque<(u64, Time, Vec<Message>)>,
     pub(super) hard_state: HardState,
     /// Number of the first write that contains the current term.
     pub(super) term_since: u64,
-    /// The last entry in the flushed state.
+    /// The last entry that the state machine has flushed to disk.
     pub(super) flushed: EntryId,
-    /// The write whose hanging fsync made this member transfer leadership.
+    /// Number of the log write whose hanging fsync made this member transfer leadership.
     pub(super) hung_write: Option<u64>,
     /// The commit index in the last write to the log, and when that write was issued.
     written_commit: u64,
     written_at: Time,
-    /// The number of the last Ready.
+    /// Sequence number of the last `Ready`.
     last_ready: u64,
 }
 
@@ -56,7 +56,7 @@ impl OnDisk {
         }
     }
 
-    /// Returns the hard state for a write that is issued now.
+    /// Returns the hard state to include in a new log write, and records that its commit index was written at `now`.
     fn hard_state_to_write(&mut self, now: Time) -> HardState {
         (self.written_commit, self.written_at) = (self.hard_state.commit, now);
         self.hard_state.clone()
@@ -67,7 +67,7 @@ impl OnDisk {
 pub(super) struct Unapplied {
     /// The last index passed to the apply thread.
     pub(super) handed_out: u64,
-    /// Index and payload. The apply thread's queue shares the bytes.
+    /// Index and payload of each entry. The payload buffers are shared with the apply thread's queue.
     pub(super) entries: VecDeque<(u64, Bytes)>,
     pub(super) bytes: usize,
 }
@@ -100,9 +100,9 @@ impl<W, R: LogReader> Replica<W, R> {
             self.disk.hard_state = hard_state.clone();
         }
         let is_term_durable = self.disk.term_since < number && self.is_persisted(self.disk.term_since);
-        // A leader sends appends before its own fsync, but only once its term is durable. A sole voter becomes leader
-        // before that. After a crash it could lead the same term again and send learners different entries with the
-        // same index and term.
+        // A leader may send appends before its own fsync, but only if its term is durable. A sole voter becomes leader
+        // before its term is durable. After a crash, it could lead the same term again and send learners different
+        // entries with the same index and term.
         let mut held = ready.take_messages();
         if is_term_durable {
             self.send(std::mem::take(&mut held));
@@ -153,8 +153,9 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Writes the commit index once the log is idle. A member that restarts without a quorum applies only what its own
-    /// disk says is committed, so a snapshot of it would otherwise lack the last acknowledged writes.
+    /// Writes the commit index to the log once the log is idle. A member that restarts without a quorum applies entries
+    /// only up to its persisted commit index. Without this write, a backup taken from such a member would lack the last
+    /// acknowledged writes.
     pub(super) fn persist_commit_if_idle(&mut self, output: &mut Output<W>) {
         let disk = &mut self.disk;
         if disk.hard_state.commit > disk.written_commit
@@ -166,13 +167,14 @@ impl<W, R: LogReader> Replica<W, R> {
                 entries: Vec::new(),
                 hard_state: Some(disk.hard_state_to_write(self.now)),
             };
-            // No message waits for this write, so it needs no number of its own.
+            // No message waits for this write, so it can reuse the previous write number.
             let number = disk.last_ready;
             output.writes.push(Write { number, group });
         }
     }
 
-    /// Returns whether to drop `message`. An idle follower responds only to every second heartbeat.
+    /// Returns whether `message` is a heartbeat response that should be dropped. An idle follower responds only to
+    /// every second heartbeat.
     fn skips_heartbeat_response(&mut self, message: &Message) -> bool {
         if !is_heartbeat_response(message) {
             return false;
@@ -183,8 +185,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.skipped_heartbeat_reply
     }
 
-    /// Sends the commit index to the followers if no append is about to carry it. While entries are in flight, one of
-    /// the next appends does, and a separate message would double the traffic.
+    /// Sends the commit index to the followers, unless an upcoming append will carry it. While entries are in flight,
+    /// the next append carries the index, and a separate message would double the traffic.
     pub(super) fn announce_commit(&mut self, output: &mut Output<W>) {
         let committed = self.raw.raft.raft_log.committed;
         let is_news = committed != self.announced_commit && committed == self.raw.raft.raft_log.last_index();
@@ -253,26 +255,27 @@ impl<W, R: LogReader> Replica<W, R> {
         self.raw.mut_store().evict(persisted, applied);
     }
 
-    /// Truncates the log view if that is due, and returns the last entry removed.
+    /// Truncates the log view if enough entries can be removed. Returns the last removed entry, or `None` if nothing
+    /// was removed.
     pub(super) fn truncate(&mut self) -> Option<EntryId> {
         let view = self.raw.store();
         let (first, last) = (view.truncated().index, view.last().index);
         let mut keep_from = last.saturating_sub(self.catch_up_entries());
         let progress = self.raw.raft.prs();
-        // Check-quorum resets `recent_active` several times a second, and a member may be down only briefly. So keep
-        // the catch-up entries unless all members are active.
+        // Drop the catch-up entries early only if every member is active. An inactive member may be down only briefly,
+        // or check-quorum may just have reset `recent_active`, which it does several times a second.
         if self.leads() && progress.iter().all(|(_, p)| p.recent_active) {
             let slowest = progress.iter().map(|(_, p)| p.matched).min();
             keep_from = keep_from.max(slowest.unwrap_or(0).min(last));
         } else if !self.leads() {
-            // A follower needs old entries only if it becomes leader, so keep few of them. Its peers will then either
-            // lag only slightly, or lag so far that they need a snapshot anyway.
+            // A follower keeps few old entries, because it needs them only if it becomes leader. At that point, each
+            // peer either lags only slightly or lags so far that it needs a snapshot anyway.
             keep_from = keep_from.max(view.mebibytes().last_before(limits::FOLLOWER_LOG_MEBIBYTES));
         }
         let in_flight = self.kept_for_snapshots(last);
         let view = self.raw.store();
         let to = keep_from.min(self.disk.flushed.index).min(in_flight);
-        // Truncate in steps, because each truncation costs a write.
+        // Truncate many entries at a time, because each truncation costs a disk write.
         let is_step = to >= first + limits::TRUNCATE_STEP.min(self.catch_up_entries().max(1));
         if !is_step && view.mebibytes().until(to) < limits::TRUNCATE_STEP_MEBIBYTES {
             return None;

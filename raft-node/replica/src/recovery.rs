@@ -1,5 +1,6 @@
-//! Recovery at startup. The log and the state are written independently, so the state first catches up with the log.
-//! Real members (`node/start.rs`) and the simulator share this code. The caller reads the disk.
+//! Recovery at startup. The log and the state machine are persisted independently, so recovery first replays the
+//! committed entries that the state machine is missing. Real members (`node/start.rs`) and the simulator share this
+//! code. The caller opens the log and the state machine.
 
 use kv::{
     LogEntry, Store,
@@ -13,8 +14,8 @@ use crate::{
     log::{EntryId, LogReader, Recovered},
 };
 
-/// Returns the new start of the log and its hard state if a crash interrupted a snapshot installation. The state is
-/// switched first, and the log must follow.
+/// Returns the entry and hard state to reset the log to after a crash interrupted a snapshot installation, or `None` if
+/// no installation was interrupted. The caller must switch the state machine to the snapshot first, then reset the log.
 pub fn log_start_after_install(found: &Recovered) -> Option<(EntryId, HardState)> {
     let intent = found.install_intent.as_ref()?;
     let at = EntryId {
@@ -26,7 +27,7 @@ pub fn log_start_after_install(found: &Recovered) -> Option<(EntryId, HardState)
     Some((at, hard_state))
 }
 
-/// Replays the committed entries into the state through `apply`, and returns the replica that continues from there.
+/// Replays the committed entries into `store` by calling `apply`, and then creates the replica.
 pub fn recover<W, R: LogReader, E: Engine>(
     config: &ReplicaConfig,
     found: &Recovered,
@@ -38,7 +39,7 @@ pub fn recover<W, R: LogReader, E: Engine>(
     Ok(Replica::new(config, found, reader, store))
 }
 
-/// Replays the committed entries into the state through `apply`. This is the first half of [`recover`].
+/// Replays the committed entries into `store` by calling `apply`. Unlike [`recover`], does not create a replica.
 pub fn replay<R: LogReader, E: Engine>(
     found: &Recovered,
     reader: &R,

@@ -7,9 +7,10 @@
 //!   or apply lags       the entries up to i are decoded. If none of them grants or ends a lease, the lessor already has
 //!                       that lease's state as of i, and the response need not wait
 //! ```
-//! A lease is *undecided* while an unapplied entry or a proposed expiry concerns it. Renewals are batched, so one such
-//! lease would hold up all others. After [`limits::RENEWAL_DECIDED_WITHIN`] the response therefore reports it as
-//! [`LEASE_UNDECIDED`], and the keep-alive stream requests it again.
+//! A lease is *undecided* while an unapplied entry or a proposed expiry affects it. Renewals are batched, so one
+//! undecided lease would delay all other leases in its batch. The leader therefore responds after at most
+//! [`limits::RENEWAL_DECIDED_WITHIN`] and reports that lease as [`LEASE_UNDECIDED`]. The keep-alive stream then retries
+//! the renewal.
 
 use std::collections::BTreeMap;
 
@@ -27,12 +28,13 @@ use crate::{limits, log::LogReader};
 /// Placeholder TTL in a renewal response for a lease whose state is not known yet. The caller must retry the renewal.
 pub const LEASE_UNDECIDED: i64 = -2;
 
-/// The leases that committed but unapplied entries grant or end. Entries are decoded only while renewals wait.
+/// Tracks which leases are granted, revoked or expired by committed but unapplied entries. The entries are decoded only
+/// while renewals are waiting.
 #[derive(Default)]
 pub(super) struct UnappliedLeases {
-    /// The last entry that was decoded.
+    /// Index of the last entry that was decoded.
     scanned: u64,
-    /// For each lease, the last entry that concerns it.
+    /// Maps each lease ID to the index of the last entry that grants, revokes or expires the lease.
     last_entry: BTreeMap<i64, u64>,
     /// Index of the last entry that could affect any lease, such as an entry that could not be decoded.
     last_entry_for_all: u64,
@@ -59,7 +61,8 @@ impl UnappliedLeases {
 }
 
 impl<W, R: LogReader> Replica<W, R> {
-    /// Extends the leases of a renewal that has just arrived, so that they cannot expire while it waits.
+    /// If `question` is a renewal and this member is leader, extends the leases immediately, so that they cannot expire
+    /// while the renewal waits for its response.
     pub(super) fn extend_on_arrival(&mut self, question: &ReadKind) {
         if let ReadKind::Renew(ids) = question
             && self.leads()
@@ -71,7 +74,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Responds to a confirmed renewal, or queues it again while one of its leases is undecided.
+    /// Responds to a renewal that was confirmed at read index `index`. If one of its leases is undecided and the
+    /// renewal is not overdue, queues the renewal for a retry instead.
     pub(super) fn renew(&mut self, index: u64, read: Read<W>) {
         let ReadKind::Renew(ids) = &read.question else { return };
         let applied = self.raw.raft.raft_log.applied;
@@ -98,7 +102,7 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Responds to the renewals that have waited for apply for too long. Called on every tick.
+    /// Tries to respond to renewals that have waited too long for their read index to be applied. Called on every tick.
     pub(super) fn renew_ahead_of_apply(&mut self) {
         if !self.leads() || kv::mutants::is("renewals-wait-for-apply") {
             return;
@@ -137,7 +141,8 @@ impl<W, R: LogReader> Replica<W, R> {
     }
 }
 
-/// Returns whether a renewal should get its response now, with the undecided leases marked as such.
+/// Returns whether a renewal has waited long enough to get a response with `LEASE_UNDECIDED`. Always false for a peer
+/// that does not understand that value.
 fn is_overdue<W>(read: &Read<W>, now: Time) -> bool {
     let accepts_undecided = match read.origin {
         ReadOrigin::Peer { accepts_undecided, .. } => accepts_undecided,

@@ -1,9 +1,9 @@
 //! The replica's step function, which passes inputs to raft-rs and turns its `Ready`s into an output.
 //!
-//! A step handles the elapsed ticks and then every input. Next, waiting writes become entries and waiting reads become
-//! one `ReadIndex` round. Finally it drains raft-rs's `Ready`s. Their entries go to the log view immediately, and to
-//! the log thread for the fsync (`advance_append_async`). Messages that promise durability wait for `Persisted`. The
-//! leader sends its appends before its own fsync.
+//! A step handles the elapsed ticks and then every input. Next, it turns waiting writes into entries, and waiting reads
+//! into one `ReadIndex` round. Finally it drains raft-rs's `Ready`s. New entries are added to the in-memory `LogView`
+//! immediately, and are passed to the log thread for the fsync (`advance_append_async`). Messages that promise
+//! durability wait for `Input::Persisted`. The leader sends its appends before its own fsync.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -39,15 +39,15 @@ use crate::{
 /// The configuration of a replica.
 pub struct ReplicaConfig {
     pub id: u64,
-    /// In ticks of [`limits::TICK`].
+    /// Election timeout, in ticks of [`limits::TICK`].
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
     /// Number of already applied entries kept for lagging members.
     pub catch_up_entries: u64,
     /// Whether to reject membership changes that would leave no reachable quorum.
     pub checks_members: bool,
-    /// Seed for election timeouts, request ids and checkpoint numbers. It differs at every start, except in the
-    /// simulator, which fixes it.
+    /// Seed for election timeouts, request IDs and checkpoint numbers. A real member picks a new seed at every start,
+    /// whereas the simulator uses fixed seeds.
     pub seed: u64,
     pub logger: Logger,
 }
@@ -61,13 +61,13 @@ pub struct Replica<W, R: LogReader> {
     pub(super) reads: Reads<W>,
     pub(super) lessor: Lessor,
     pub(super) unapplied_leases: UnappliedLeases,
-    /// Remaining ticks in which no lease expires.
+    /// Number of ticks for which lease expiry stays paused after a process stall.
     pub(super) expiry_pause_ticks: u32,
     pub(super) members: Members,
     pub(super) checks_members: bool,
     pub(super) snapshots: Snapshots,
     pub(super) checkpoints: Checkpoints,
-    /// Whether forwarding to the leader has failed. Writes are retried on the next tick.
+    /// Whether forwarding is paused until the next tick, because a request could not be sent to the leader.
     pub(super) forwards_pause: bool,
     pub(super) unapplied: Unapplied,
     pub(super) frames: Vec<Outgoing>,
@@ -162,7 +162,7 @@ impl<W, R: LogReader> Replica<W, R> {
         if late >= limits::STALL_THRESHOLD {
             self.handle_stall(late);
         }
-        // Tick first, so that inputs see the current time: a vote that was refused earlier may be granted now.
+        // Handle ticks before inputs, so that a vote request is checked against an up-to-date election timer.
         for _ in 0..self.ticks.take(now) {
             self.handle(now, Input::Tick);
         }
@@ -271,7 +271,7 @@ impl<W, R: LogReader> Replica<W, R> {
             discard_snapshots: Vec::new(),
             members: self.members.take_changed_table(),
         };
-        // Writes that follow a snapshot installation must not be issued before it.
+        // Stop after a snapshot installation. Later writes must wait for the next output, so that they run after it.
         while self.raw.has_ready() && output.install.is_none() {
             let ready = self.raw.ready();
             self.take_ready(ready, &mut output);
@@ -362,8 +362,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.resend_reads();
         self.renew_ahead_of_apply();
         self.expiry_pause_ticks = self.expiry_pause_ticks.saturating_sub(1);
-        // Fail the writes that were forwarded to a former leader only once a new leader is known. Otherwise their
-        // clients might retry on the former leader.
+        // Fail the writes that were forwarded to a former leader only when a new leader is known. Otherwise the
+        // clients' retries might go to the former leader again.
         if self.leader() != 0 {
             let before = self
                 .now

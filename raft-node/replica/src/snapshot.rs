@@ -1,8 +1,9 @@
 //! The Raft side of snapshots, which handles only metadata. The files are transferred separately.
 //!
-//! To send one, raft-rs requests a snapshot from the log view, which records the request. The driver creates a
-//! checkpoint and reports its last entry. When raft-rs retries, its `MsgSnapshot` is sent together with the files. The
-//! receiver passes the message to raft-rs only after it has verified every file.
+//! To send a snapshot, raft-rs requests one from the `LogView`, which records the request. The driver then creates a
+//! checkpoint and reports the checkpoint's last entry. When raft-rs requests the snapshot again, it produces a
+//! `MsgSnapshot`, which is sent together with the checkpoint's files. The receiver passes the message to raft-rs only
+//! after verifying every file.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ pub(super) struct Snapshots {
     pub(super) to_send: Vec<(u64, EntryId, Bytes)>,
     /// Received snapshots that raft-rs ignored.
     pub(super) ignored: Vec<EntryId>,
-    /// Write number of the latest snapshot that has replaced the in-memory log but not yet the state.
+    /// Write number of the snapshot that is being installed. It is set when the snapshot replaces the in-memory log,
+    /// and cleared when the snapshot has also replaced the state machine.
     pub(super) installing: Option<u64>,
 }
 
@@ -88,7 +90,8 @@ impl<W, R: LogReader> Replica<W, R> {
             .unwrap_or(u64::MAX)
     }
 
-    /// Queues `message` for a snapshot transfer if it is a `MsgSnapshot`, and returns whether it was.
+    /// If `message` is a `MsgSnapshot`, queues it for a snapshot transfer and returns `true`. Otherwise returns
+    /// `false`.
     pub(super) fn queue_if_snapshot(&mut self, message: &Message) -> bool {
         if message.get_msg_type() != MessageType::MsgSnapshot {
             return false;
@@ -111,8 +114,8 @@ impl<W, R: LogReader> Replica<W, R> {
                     at,
                     message,
                 }),
-                // The checkpoint was removed in the step in which raft-rs decided to send it. Report a failure, or
-                // raft-rs would wait for the transfer forever.
+                // The checkpoint was removed during the same step in which raft-rs decided to send it. Report a
+                // failure, because raft-rs would otherwise wait for the transfer forever.
                 None => self.snapshot_sent(to, false),
             }
         }
@@ -138,9 +141,9 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Takes the ignored snapshots that can never be installed, so that their files can be removed. A snapshot that was
-    /// ignored because of its term may be resent and accepted, and its files must survive that installation. Each
-    /// ignored snapshot is therefore kept until the commit index has reached it.
+    /// Takes the ignored snapshots that can never be installed, so that their files can be removed. An ignored snapshot
+    /// is kept until the commit index reaches its last entry. Before then, a snapshot that was ignored because of a
+    /// stale term may be resent and accepted, and its installation would need the same files.
     pub(super) fn take_stale_snapshots(&mut self) -> Vec<EntryId> {
         if self.snapshots.installing.is_some() {
             return Vec::new();
@@ -152,7 +155,8 @@ impl<W, R: LogReader> Replica<W, R> {
             .collect()
     }
 
-    /// Resets the log view to start after the snapshot. The state follows with `Installed`.
+    /// Starts installing a snapshot by resetting the log view to start after it. `Input::Installed` later reports that
+    /// the state machine has been replaced too.
     pub(super) fn begin_install(&mut self, number: u64, metadata: &SnapshotMetadata) -> EntryId {
         let at = EntryId {
             index: metadata.index,

@@ -1,7 +1,7 @@
 //! The log as raft-rs sees it: recent entries in memory, older ones through a [`LogReader`].
 //!
-//! raft-rs may read an entry as soon as it has emitted it, long before the fsync. So every entry stays in memory until
-//! it is both persisted and applied. The driver does the writing, and reports `Persisted` when it is done.
+//! raft-rs may read an entry back immediately after emitting it, long before the fsync. So every entry stays in memory
+//! until it is both persisted and applied. The driver writes the entries to disk, and then reports `Input::Persisted`.
 
 use std::{cell::Cell, cmp::min, collections::VecDeque};
 
@@ -12,7 +12,7 @@ use raft::{
 
 use crate::log::{EntryId, LogReader, Recovered};
 
-/// The log of one member: recent entries in memory, older ones behind a reader.
+/// The log of one member. Recent entries are cached in memory, and older entries are read from disk through `reader`.
 pub struct LogView<R> {
     reader: R,
     start: RaftState,
@@ -23,7 +23,7 @@ pub struct LogView<R> {
     cache_bytes: usize,
     cache_bytes_max: usize,
     mebibytes: Mebibytes,
-    /// Set by raft-rs when a peer needs a snapshot and none is prepared.
+    /// ID of a peer for which raft-rs requested a snapshot while no usable snapshot existed.
     snapshot_wanted: Cell<Option<u64>>,
     snapshot: Option<SnapshotMetadata>,
 }
@@ -36,7 +36,7 @@ pub(super) struct LogStart {
     pub last: EntryId,
 }
 
-/// Combines the recovered log with the configuration that the state has applied.
+/// Returns the initial state of a log view, from the recovered log and the state machine's Raft configuration.
 pub(super) fn start_of(recovered: &Recovered, conf_state: ConfState) -> LogStart {
     let hard_state = recovered.hard_state.clone();
     LogStart {
@@ -111,7 +111,7 @@ impl<R: LogReader> LogView<R> {
         }
     }
 
-    /// Drops everything up to `to`.
+    /// Drops the entries up to and including `to`.
     pub fn truncate(&mut self, to: EntryId) {
         assert!(
             self.truncated <= to && to.index <= self.last.index,
@@ -145,7 +145,7 @@ impl<R: LogReader> LogView<R> {
         self.snapshot_wanted.take()
     }
 
-    /// Sets the snapshot to offer to lagging peers, or `None` once its files are gone.
+    /// Sets the snapshot to offer to lagging peers. Pass `None` when the snapshot's files are no longer available.
     pub fn set_snapshot(&mut self, snapshot: Option<SnapshotMetadata>) {
         self.snapshot = snapshot;
     }
@@ -156,7 +156,7 @@ impl<R: LogReader> LogView<R> {
     }
 }
 
-/// The log indexes at which each MiB of entries ends. A larger entry counts as 1 MiB.
+/// The log indexes at which each MiB of entries ends. An entry larger than 1 MiB counts as 1 MiB.
 #[derive(Default)]
 pub struct Mebibytes {
     ends: VecDeque<u64>,
@@ -270,8 +270,8 @@ impl<R: LogReader> Storage for LogView<R> {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         match &self.snapshot {
-            // Offer the snapshot only if it is usable. After a snapshot that is older than the start of the log, the
-            // receiver would need another one. raft-rs also ignores a snapshot whose configuration lacks the receiver.
+            // Offer the snapshot only if the receiver can use it. If it ends before the start of the log, the receiver
+            // would need a second snapshot. If its configuration lacks the receiver, raft-rs ignores it.
             Some(metadata)
                 if metadata.index >= request_index && metadata.index >= self.truncated.index && has(metadata, to) =>
             {

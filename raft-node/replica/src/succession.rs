@@ -1,17 +1,17 @@
 //! Fast failover, and the reasons why a leader loses leadership.
 //!
-//! Silence alone is weak evidence, because busy machines and container CPU limits stall a member for hundreds of
-//! milliseconds. So a leader is presumed dead only after a full election timeout, and a member that stalled restarts
-//! its own timer. Two signals are stronger and immediate:
+//! A silent leader may still be alive, because busy machines and container CPU limits can stall a member for hundreds
+//! of milliseconds. So a silent leader is presumed dead only after a full election timeout, and a member that has
+//! stalled restarts its own election timer. Two signals show immediately that the leader is gone:
 //!
 //! ```text
 //!   the leader's process exited  its connections are closed both ways, and its port refuses new ones    Input::Gone
 //!   the leader resigned          it lost its quorum or its disk hangs, and it tells the voters          Body::Resigned
 //! ```
 //!
-//! On either signal a member forgets the leader, which lets it vote again, and campaigns after a delay that depends on
-//! its rank among the voters. A sole voter also campaigns immediately at startup. Pre-vote still applies, and members
-//! in contact with a leader refuse it, so one broken link cannot depose a leader.
+//! On either signal, a member forgets the leader so that it can vote again. It then campaigns after a delay that
+//! depends on its rank among the voters. A sole voter also campaigns immediately at startup. One broken link cannot
+//! depose a leader, because members that are still in contact with the leader reject the pre-vote.
 
 use proto::node::{Lane, PeerFrame, peer_frame::Body};
 use raft::{INVALID_ID, StateRole};
@@ -30,7 +30,7 @@ pub enum Departure {
 }
 
 impl Departure {
-    /// Returns a description for the log.
+    /// Returns a description of the reason, for use in log messages.
     pub fn text(self) -> &'static str {
         match self {
             Self::NoMajority => "it had no contact with a quorum for an election timeout",
@@ -45,7 +45,8 @@ impl Departure {
 /// Number of fast campaign rounds before the voters fall back to the election timeout.
 const ROUNDS: u32 = 3;
 
-/// The campaign schedule for a term that this member knows to be leaderless without waiting for a timeout.
+/// The schedule of fast campaigns. It is used instead of the election timeout when this member knows that `term` has no
+/// leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Vacancy {
     term: u64,
@@ -82,8 +83,8 @@ impl<W, R: LogReader> Replica<W, R> {
     pub(super) fn resigned(&mut self, from: u64, term: u64) {
         self.leaders.resigned = (from, term);
         if from == self.leader() && term == self.raw.raft.term && !self.leads() {
-            // The leader has responded to every request that it received, and will never receive the rest. Backdate its
-            // last message, so that the remaining forwarded writes fail sooner.
+            // The leader has already responded to every request that it received, so no other forwarded write will get
+            // a response. Backdate the leader's last message, so that those writes fail sooner.
             let silence = limits::FORMER_LEADER_SILENCE.saturating_sub(limits::RESIGNED_RESPONSES_WITHIN);
             let silence = self.timing.scaled(silence);
             self.leaders.heard_at = self.now.saturating_sub(silence);
@@ -97,8 +98,8 @@ impl<W, R: LogReader> Replica<W, R> {
         left.retain(|voter| *voter != leader);
         let rank = Stagger::rank(self.id, &left, term);
         self.raw.raft.become_follower(term, INVALID_ID);
-        // A peer that noticed sooner has already requested a pre-vote. Replaying it is safe: to Raft it is just a
-        // delayed message, and a pre-vote is not binding.
+        // A peer that noticed the loss earlier may already have requested a pre-vote. Replaying that request is safe:
+        // Raft treats it as a delayed message, and a pre-vote is not binding.
         if let Some(pre_vote) = self.leaders.early_pre_vote.take()
             && !self.members.is_removed(pre_vote.from)
         {
@@ -108,8 +109,8 @@ impl<W, R: LogReader> Replica<W, R> {
         self.campaign_if_due();
     }
 
-    /// Starts a campaign if this member's scheduled time has come. Stops campaigning once there is a leader, or once
-    /// there is a vote in a later term. The candidate of that term then has a full election timeout to win.
+    /// Starts a campaign if this member's scheduled time has come. Cancels the schedule once a leader is known or the
+    /// term has advanced, so that the candidate of the new term has a full election timeout to win.
     pub(super) fn campaign_if_due(&mut self) {
         let Some(vacancy) = &mut self.leaders.vacancy else {
             return;
@@ -130,8 +131,8 @@ impl<W, R: LogReader> Replica<W, R> {
         }
     }
 
-    /// Steps down after one election timeout without contact to a quorum. raft-rs checks only once per election
-    /// timeout, so a partitioned leader could otherwise block its clients for two.
+    /// Steps down after one election timeout without contact with a quorum. raft-rs's check-quorum runs only once per
+    /// election timeout, so on its own it lets a partitioned leader block clients for up to two timeouts.
     pub(super) fn check_majority(&mut self) {
         if !self.leads() {
             return;
@@ -187,13 +188,13 @@ impl<W, R: LogReader> Replica<W, R> {
         self.status.departure = Some(why);
     }
 
-    /// Handles a stall of this process that lasted `late`. Messages and disk completions from that period are still
-    /// unread, so the period does not count as silence of a peer or as a slow fsync.
+    /// Handles a stall of this process that lasted for `late`. Messages and disk completions from that period have not
+    /// been read yet, so the period must not count as peer silence or as a slow fsync.
     pub(super) fn handle_stall(&mut self, late: Time) {
         if self.raw.raft.state != StateRole::Leader {
             self.raw.raft.election_elapsed = 0;
         }
-        // Never extend a running pause of lease expiry, so that leases still expire on a member that stalls repeatedly.
+        // Do not extend an active pause of lease expiry. Otherwise leases would never expire under repeated stalls.
         if self.expiry_pause_ticks == 0 {
             self.expiry_pause_ticks = limits::EXPIRY_PAUSE_TICKS;
         }

@@ -65,10 +65,10 @@ struct Peer {
     replica: Replica<u64, MemoryReader>,
     log: MemoryLog,
     store: Store<MemoryEngine>,
-    /// Writes that are not synced, while the disk hangs.
+    /// Log writes that are queued while `hangs` is set.
     unsynced: VecDeque<Write>,
     hangs: bool,
-    /// Committed entries that are not applied, while apply stalls.
+    /// Committed entries that are queued while `apply_stalls` is set.
     unapplied: VecDeque<Committed<u64>>,
     apply_stalls: bool,
 }
@@ -190,7 +190,7 @@ impl Trio {
         self.ask(id, Input::Tick);
     }
 
-    /// Steps a member, and executes its writes and applies, until it has nothing left to do.
+    /// Runs member `id` until it is idle: takes its outputs, persists its log writes and applies its committed entries.
     fn turn(&mut self, id: u64) {
         for _ in 0..10 {
             let output = self.peer(id).replica.take_output();
@@ -253,7 +253,7 @@ impl Trio {
         self.settle_if(|_| true);
     }
 
-    /// Ticks member 1 until `end` is reached, and delivers all frames.
+    /// Ticks member 1 until the time `end`, and delivers all frames after each tick.
     fn run_until(&mut self, end: Time) {
         while self.now < end {
             self.tick(1);
@@ -285,7 +285,7 @@ impl Trio {
         );
     }
 
-    /// Elects `id` while `without` is partitioned from the others.
+    /// Elects member `id` while member `without` is partitioned from the other two.
     fn elect(&mut self, id: u64, without: u64) {
         self.elect_if(id, without, |_| true);
     }
@@ -294,8 +294,8 @@ impl Trio {
         let other = IDS.into_iter().find(|own| *own != id && *own != without).unwrap();
         for _ in 0..40 {
             self.tick(id);
-            // Pretend that the leader has been silent long enough for this member to vote, but not long enough to
-            // campaign.
+            // Advance the election timer of `other` far enough that it grants its vote, but not so far that it starts
+            // its own campaign.
             self.peer(other).replica.raw.raft.election_elapsed = 15;
             self.settle_if(|sent| sent.from != without && sent.to != without && passes(sent));
             if self.status(id).role == Role::Leader {
@@ -312,7 +312,7 @@ impl Trio {
             .map(|(_, answer)| answer.clone())
     }
 
-    /// Returns how often the key of [`put`] was written on each member.
+    /// Returns, for each member, how many times the key used by [`put`] has been written.
     fn versions(&self) -> [i64; 3] {
         IDS.map(|id| {
             let view = self.peers[id as usize - 1].store.view();
@@ -403,8 +403,9 @@ impl Raw {
     }
 }
 
-/// Replays the schedule that made etcd serve stale reads (etcd #20418). The first half shows that raft-rs 0.7.0 is
-/// affected when a context is repeated. The second shows that replicas are not, because they use their own requests.
+/// Replays the message order that made etcd serve stale reads (etcd #20418). The first half shows that raft-rs 0.7.0
+/// has the same bug when a read context is repeated. The second half shows that `Replica` avoids the bug, because it
+/// sends its own read requests instead of `MsgReadIndex`.
 #[test]
 fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
     let mut raw = Raw::new();
@@ -423,7 +424,7 @@ fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
         ask.set_entries(vec![entry].into());
         ask
     };
-    // The first copy completes, but the responses to its first heartbeats are delayed.
+    // Read A completes, but the responses to its first heartbeats are held back.
     let mut held = Vec::new();
     raw.deliver(ask());
     for round in 0..2 {
@@ -441,7 +442,7 @@ fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
     }
     raw.settle(|_| true);
     assert!(!held.is_empty());
-    // Another leader commits, and member 1 does not know.
+    // Member 2 becomes leader and commits an entry, without member 1 noticing.
     raw.node(2).campaign().unwrap();
     raw.work(2);
     raw.settle(|message| message.to != 1 && message.from != 1);
@@ -450,7 +451,7 @@ fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
     raw.work(2);
     raw.settle(|message| message.to != 1 && message.from != 1);
     let committed = raw.node(2).raft.raft_log.committed;
-    // A new read, then the duplicate, then the delayed heartbeat responses.
+    // Member 1 receives a new read B, then a duplicate of read A, then the held heartbeat responses.
     raw.node(1).read_index(b"B".to_vec());
     raw.work(1);
     raw.wire.clear();
@@ -466,7 +467,7 @@ fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
         "raft 0.7.0 answers {index} while {committed} is committed"
     );
 
-    // The same schedule with replicas.
+    // Repeat the same message order with `Replica`.
     let mut trio = Trio::led();
     trio.wire.clear();
     trio.read(2, 10);
@@ -524,7 +525,7 @@ fn late_rejection_cannot_set_next_below_matched() {
     let mut trio = Trio::led();
     let matched = trio.peer(1).replica.raw.raft.prs().get(2).unwrap().matched;
     assert!(matched > 0);
-    // Enter the probe state, where a rejection of exactly next - 1 takes effect.
+    // Put member 2 in the probe state, in which raft-rs acts on a rejection of index `next - 1`.
     trio.ask(1, Input::Unreachable { member: 2 });
     let mut late = Message::default();
     late.set_msg_type(MessageType::MsgAppendResponse);
@@ -543,8 +544,8 @@ fn late_rejection_cannot_set_next_below_matched() {
     );
 }
 
-/// raft-rs's `batch_append` added entries to a queued empty append with a different start index, and the follower
-/// acknowledged one more entry than it had.
+/// Regression test: raft-rs's `batch_append` added entries to a queued empty append that had a different start index.
+/// The follower then acknowledged an entry that it did not have.
 #[test]
 fn an_append_with_a_gap_is_not_acknowledged() {
     let mut trio = Trio::led();
@@ -735,7 +736,7 @@ fn leader_keeps_leadership_when_all_disks_hang() {
 }
 
 #[test]
-fn hung_disk_fails_former_leaders_writes_once() {
+fn former_leader_with_hung_disk_fails_pending_writes_but_not_later_writes() {
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("committed"), 32);
@@ -761,7 +762,7 @@ fn hung_disk_fails_former_leaders_writes_once() {
 }
 
 #[test]
-fn hung_disk_fails_unsent_writes_with_no_leader() {
+fn unsent_writes_fail_with_no_leader_error_when_leader_disk_hangs() {
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("sent"), 35);
@@ -778,7 +779,7 @@ fn hung_disk_fails_unsent_writes_with_no_leader() {
 }
 
 #[test]
-fn slow_disk_transfers_leadership_right_after_check_quorum_reset() {
+fn leader_with_slow_disk_transfers_leadership_when_no_follower_is_marked_active() {
     let mut trio = Trio::led();
     // Move to a point between two of check-quorum's periodic resets.
     let now = trio.now;
@@ -798,7 +799,7 @@ fn slow_disk_transfers_leadership_right_after_check_quorum_reset() {
 }
 
 #[test]
-fn heartbeat_response_check_rejects_other_frames() {
+fn is_heartbeat_response_frame_matches_only_heartbeat_responses() {
     let frame = |kind: MessageType| {
         let mut message = Message::default();
         message.set_msg_type(kind);
@@ -881,7 +882,8 @@ fn long_pause_counts_as_a_single_tick() {
     assert!(trio.wire.is_empty(), "the follower requested votes");
 }
 
-/// Forwards member 2's first write of the term to member 1, then breaks their connection.
+/// Returns a cluster in which member 2 forwarded its first write of the term to leader 1, and then lost the connection
+/// before any response arrived. `what_arrives` selects which other frames are delivered.
 fn broken(what_arrives: impl Fn(&Sent) -> bool) -> Trio {
     let mut trio = Trio::led();
     trio.propose(2, put("once"), 40);
@@ -933,7 +935,7 @@ fn succeeded(what_arrives: impl Fn(&Sent) -> bool) -> (Trio, Vec<Sent>) {
     (trio, forwards)
 }
 
-/// Asserts that the remaining members execute that forwarded write exactly once.
+/// Asserts that members 2 and 3 execute the write forwarded in [`succeeded`] exactly once.
 fn assert_done_without_the_former_leader(mut trio: Trio) {
     for _ in 0..8 {
         trio.tick(2);
@@ -944,19 +946,19 @@ fn assert_done_without_the_former_leader(mut trio: Trio) {
 }
 
 #[test]
-fn forward_missed_by_dead_leader_is_retried_on_next_leader() {
+fn forwarded_write_is_retried_if_dead_leader_never_received_it() {
     let (trio, _) = succeeded(|_| false);
     assert_done_without_the_former_leader(trio);
 }
 
 #[test]
-fn forward_replicated_by_dead_leader_executes_once() {
+fn forwarded_write_executes_once_if_leader_dies_after_replicating_it() {
     let (trio, _) = succeeded(|_| true);
     assert_done_without_the_former_leader(trio);
 }
 
 #[test]
-fn reelected_leader_rejects_forward_from_earlier_term() {
+fn reelected_leader_rejects_write_forwarded_in_earlier_term() {
     let (mut trio, forwards) = succeeded(|_| false);
     for _ in 0..8 {
         trio.tick(2);
@@ -997,7 +999,7 @@ fn move_leader_fails_when_another_member_wins() {
 }
 
 #[test]
-fn forward_to_dead_leader_fails_after_failover() {
+fn write_forwarded_to_dead_leader_fails_after_failover() {
     let mut trio = Trio::led();
     trio.propose(3, put("lost"), 42);
     trio.wire.clear();
@@ -1009,7 +1011,7 @@ fn forward_to_dead_leader_fails_after_failover() {
 }
 
 #[test]
-fn forward_to_dead_leader_fails_after_leaderless_timeout() {
+fn write_forwarded_to_dead_leader_fails_if_no_leader_is_elected() {
     let mut trio = Trio::led();
     trio.propose(3, put("lost"), 43);
     let began = trio.now;
@@ -1046,7 +1048,7 @@ fn forwarded_write_rejected_by_former_leader_goes_to_next_leader() {
 }
 
 #[test]
-fn unanswered_forward_does_not_block_later_writes() {
+fn forwarded_write_without_response_does_not_block_later_writes() {
     let mut trio = Trio::led();
     for waiter in 50..50 + limits::FORWARDS_MAX as u64 {
         trio.propose(2, put("lost"), waiter);
@@ -1061,7 +1063,7 @@ fn unanswered_forward_does_not_block_later_writes() {
 }
 
 #[test]
-fn forward_to_former_leader_does_not_block_later_writes() {
+fn write_forwarded_to_former_leader_does_not_block_later_writes() {
     let mut trio = Trio::led();
     for waiter in 50..50 + limits::FORWARDS_MAX as u64 {
         trio.propose(3, put("lost"), waiter);
@@ -1089,7 +1091,7 @@ fn write_is_resent_only_after_its_entry_is_overwritten() {
     trio.propose(2, put("other"), 71);
     trio.settle_if(|sent| sent.from != 1 && sent.to != 1);
     assert_eq!(trio.answer(70), None);
-    // Member 1 learns of the new leader, but the fate of its entry is still unknown.
+    // Member 1 learns of the new leader, but does not know yet whether its own entry will commit.
     trio.tick(2);
     trio.tick(2);
     trio.tick(2);
@@ -1160,7 +1162,7 @@ fn leaderless_member_fails_pending_requests() {
         trio.wire.clear();
     }
     assert_eq!(trio.answer(76), Some(Answer::Failed(Error::NoLeader)));
-    // The partition heals. The indeterminate write commits, and the waiting write is executed once.
+    // The partition heals. Write 72, which already failed with an unknown outcome, commits. Write 75 is executed once.
     trio.elect(1, 3);
     trio.settle();
     assert_eq!(trio.outcome(72), None, "the client already got an error");
@@ -1193,7 +1195,7 @@ fn renewal_waits_for_outcome_of_proposed_expiry() {
     trio.propose(1, Command::from(Op::LeaseGrant(grant)), 80);
     trio.settle();
     assert!(matches!(trio.outcome(80), Some(Ok(_))));
-    // The lease expires and the leader proposes that. The client renews it before any follower has the entry.
+    // The leader proposes the lease's expiry. The client renews the lease before any follower has that entry.
     let end = trio.now + 3 * S;
     let mut appends = Vec::new();
     while appends.is_empty() {
@@ -1217,7 +1219,7 @@ fn renewal_waits_for_outcome_of_proposed_expiry() {
         None,
         "a renewal was acknowledged for an expiring lease"
     );
-    // Another proposal that is dropped meanwhile does not affect this lease.
+    // Dropping an unrelated expiry proposal must not make this lease renewable again.
     trio.peer(1).replica.lessor.expiry_refused(&[]);
     for append in appends {
         trio.deliver(append);
@@ -1253,7 +1255,7 @@ fn lease_expiry_proposed_by_deposed_leader_is_rejected() {
     };
     let expire = |term| Op::LeaseExpire(LeaseExpire { term, ids: vec![7] });
     store.apply(&[entry(1, 1, Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 2 }))]);
-    // A leader of term 2 took over a proposal that was made in term 1.
+    // An expiry that was created in term 1 is appended by the leader of term 2.
     let outcomes = store.apply(&[entry(2, 2, expire(1))]);
     assert_eq!(outcomes[0].results, [Ok(Response::LeaseExpire(vec![]))]);
     assert_eq!(store.view().leases(), [7]);
@@ -1274,7 +1276,7 @@ fn snapshot_at(index: u64, term: u64, to: u64) -> Bytes {
 
 /// Regression test from the simulator: ignoring the first copy of a snapshot removed the files of the second copy.
 #[test]
-fn stale_term_snapshot_keeps_its_files_for_a_resend() {
+fn files_of_snapshot_from_stale_term_are_kept_until_it_is_resent() {
     let mut trio = Trio::led();
     let term = trio.status(2).term;
     let arrives = |sent_in: u64| {
@@ -1317,7 +1319,7 @@ fn stale_term_snapshot_keeps_its_files_for_a_resend() {
 }
 
 #[test]
-fn entries_in_same_step_as_snapshot_are_kept() {
+fn entries_received_together_with_snapshot_survive_its_installation() {
     let mut trio = Trio::led();
     let term = trio.status(2).term;
     let message = snapshot_at(100, term, 2);
@@ -1394,7 +1396,7 @@ fn member_installing_snapshot_does_not_campaign() {
         .take_output()
         .install
         .expect("the snapshot is accepted");
-    // The leader dies. In a campaign, raft-rs would look for unapplied entries that are gone, and panic.
+    // The leader dies. Member 2 must not campaign: raft-rs would look for entries replaced by the snapshot, and panic.
     for _ in 0..60 {
         trio.tick(2);
     }

@@ -1,10 +1,10 @@
-//! Converts elapsed time into Raft ticks. A process pause of any length yields at most the planned number of ticks,
-//! because a burst of ticks would trigger elections and expire leases early.
+//! Converts elapsed time into Raft ticks. However long the process pauses, it gets no more ticks than it planned to
+//! sleep for. A burst of ticks would trigger elections and expire leases early.
 
 use super::Time;
 use crate::limits;
 
-/// The time of the last tick, and the number of ticks that one step may take.
+/// The time of the last tick, and the maximum number of ticks that the next step may process.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ticks {
     last: Time,
@@ -29,7 +29,8 @@ impl Ticks {
         self.last + limits::TICK * self.planned
     }
 
-    /// Takes the elapsed ticks, up to the planned number.
+    /// Returns the number of ticks that have elapsed by `now`, capped at the planned number, and marks them as
+    /// consumed.
     pub fn take(&mut self, now: Time) -> u32 {
         let passed = now.saturating_sub(self.last).as_nanos() / limits::TICK.as_nanos();
         let ticks = self.planned.min(u32::try_from(passed).unwrap_or(u32::MAX));

@@ -1,7 +1,7 @@
-//! Timeouts that follow `--heartbeat-interval` and `--election-timeout`.
+//! Timeouts that scale with `--heartbeat-interval` and `--election-timeout`.
 //!
-//! Operators raise those flags for slow networks and disks, so no timeout that assumes a fast network or disk may stay
-//! fixed. The constants in `limits.rs` are the values for the default flags, and are also the minimums.
+//! Operators raise those flags for slow networks and disks, so every timeout that assumes a fast network or disk must
+//! grow with them. The constants in `limits.rs` are the values for the default flags, and are also the minimums.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::limits;
 /// The election timeout for which the constants in the `limits.rs` files are chosen.
 const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_millis(500);
 
-/// Grows `default` in proportion to `election_timeout`. Never shortens it.
+/// Scales the timeout `default` by the ratio of `election_timeout` to the default election timeout. The result is never
+/// less than `default`.
 pub fn scale_timeout(default: Duration, election_timeout: Duration) -> Duration {
     let scaled_ms = default.as_millis() * election_timeout.as_millis() / ELECTION_TIMEOUT_DEFAULT.as_millis();
     default.max(Duration::from_millis(scaled_ms as u64))
@@ -18,7 +19,8 @@ pub fn scale_timeout(default: Duration, election_timeout: Duration) -> Duration 
 
 /// Returns the timeout of a request that has no deadline of its own.
 ///
-/// The formula is etcd's. Clients rely on the 7 s that etcd's default flags give, so that is the minimum.
+/// The formula is the same as etcd's. The result is at least 7 s, because that is etcd's default and clients rely on
+/// it.
 pub fn request_timeout(election_timeout: Duration) -> Duration {
     (Duration::from_secs(5) + 2 * election_timeout).max(Duration::from_secs(7))
 }
@@ -43,16 +45,17 @@ impl Timing {
         scale_timeout(default, self.election)
     }
 
-    /// Returns how long a peer may be silent and still count as reachable. An idle follower responds to every second
-    /// heartbeat, so this allows for one lost response.
+    /// Returns how long a peer may be silent and still count as reachable. An idle follower responds only to every
+    /// second heartbeat, and the result is long enough for one such response to be lost.
     pub fn peer_silence_max(self) -> Duration {
         limits::MEMBER_HEARD_WITHIN
             .max(5 * self.heartbeat)
             .max(self.election / 2)
     }
 
-    /// Returns the delay between the campaigns of two voters when the leader is known to be gone. etcd advises a
-    /// heartbeat interval of about one round trip, which is what the first candidate needs.
+    /// Returns the delay between the campaigns of two voters when the leader is known to be gone. The first candidate
+    /// needs about one round trip. The delay is therefore at least the heartbeat interval, which etcd advises setting
+    /// to about one round trip.
     pub fn campaign_spacing(self) -> Duration {
         limits::CAMPAIGN_SPACING.max(self.heartbeat).max(self.election / 20)
     }

@@ -1,4 +1,4 @@
-//! A writer that appends the SHA-256 of its data, as in etcd's snapshots.
+//! A writer that appends the SHA-256 checksum of everything written through it, as etcd does for snapshots.
 
 use std::io::{self, Write};
 
@@ -20,7 +20,8 @@ impl<W: Write> ChecksumWriter<W> {
         }
     }
 
-    /// Writes the checksum. Clients receive it in a separate message.
+    /// Appends the checksum and returns the inner writer. Flushes first, so that a streaming client receives the
+    /// checksum in a separate message.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.to.flush()?;
         self.to.write_all(self.sum.finish().as_ref())?;

@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, sync::mpsc::Sender, time::timeout};
 
 use crate::limits;
 
-/// The writing end of the channel. A flush ends the current chunk.
+/// A writer that sends its bytes over a channel in chunks. `flush` sends the current chunk even if it is not full.
 pub(super) struct ChunkWriter {
     runtime: Handle,
     to: Sender<io::Result<Bytes>>,
@@ -26,8 +26,8 @@ impl ChunkWriter {
         }
     }
 
-    /// Sends a chunk. Fails with a timeout if the client stalls, because a running backup prevents the state machine's
-    /// obsolete files from being deleted.
+    /// Sends a chunk, and fails with a timeout if the client stops reading. The wait is bounded because the state
+    /// machine cannot delete its obsolete files while a backup is running.
     pub(super) fn send(&self, chunk: io::Result<Bytes>) -> io::Result<()> {
         let sent = self
             .runtime

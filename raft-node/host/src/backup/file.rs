@@ -1,5 +1,5 @@
-//! A snapshot file as `snapshot save` writes it: an etcd database followed by its SHA-256. A copy of etcd's own
-//! database, which has no checksum, is accepted too.
+//! Reads and verifies snapshot files. `snapshot save` writes an etcd database followed by its SHA-256 checksum. A plain
+//! copy of an etcd database file, which has no checksum, is also accepted.
 
 use std::{
     fs::File,
@@ -12,8 +12,8 @@ use kv::{bolt::Reader, engine::FileError};
 
 use super::CHECKSUM_BYTES;
 
-/// The size of a bbolt database is a multiple of this value. A file that is 32 bytes longer than a multiple therefore
-/// ends with a checksum.
+/// The size of a bbolt database is always a multiple of this value. If a file has 32 extra bytes, those bytes are the
+/// checksum.
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
 

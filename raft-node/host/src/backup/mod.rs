@@ -1,5 +1,5 @@
-//! Writes backups: a dedicated thread exports the state in etcd's file format, to a client or to a directory. The
-//! thread never blocks client writes and runs at low CPU priority.
+//! Writes backups. A dedicated thread exports the state machine in etcd's snapshot format, either to a client or to a
+//! directory. The thread runs at low CPU priority and never blocks client writes.
 //!
 //! See `kv::backup` for the file's content, `api::services::snapshot` for the RPC and `node::tasks::backups` for scheduling.
 
@@ -106,7 +106,7 @@ impl Backups {
         priority::run_low_priority("backup", run).map_err(|error| refused(&error))
     }
 
-    /// Starts streaming a backup of the latest `View` to a client.
+    /// Starts streaming a backup to a client. `latest` returns the state machine's current `View`.
     pub async fn begin<E: Engine>(
         &self,
         latest: impl Fn() -> Arc<View<E>> + Send + 'static,
@@ -127,8 +127,8 @@ impl Backups {
         })
     }
 
-    /// Writes a backup of the latest `View` to a temporary file, verifies it, and renames it to `path`. `admit` may
-    /// reject the backup because of its size.
+    /// Saves a backup at `path`: writes a temporary file, verifies it, and then renames it. `latest` returns the state
+    /// machine's current `View`. `admit` is called before writing, and can reject a backup that is too large.
     pub async fn save<E: Engine>(
         &self,
         latest: impl Fn() -> Arc<View<E>> + Send + 'static,
@@ -165,8 +165,8 @@ fn write<E: Engine, W: Write>(export: Export<E>, to: W) -> io::Result<W> {
     checksum.finish()
 }
 
-/// Exports the state into `to`, and reports any error to the receiver. If the receiver has been dropped, that is what
-/// caused the error, so the error is ignored.
+/// Exports the state machine: sends the backup's metadata to `begun` and its data to `to`. Errors go to the same
+/// channels. A failure to deliver an error is ignored, because it means that the client has stopped reading.
 fn send<E: Engine>(
     latest: impl Fn() -> Arc<View<E>>,
     directory: &Path,

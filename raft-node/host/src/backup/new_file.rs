@@ -1,5 +1,5 @@
-//! Writes a backup file without delaying fsyncs of a Raft log on the same disk: in small fsynced chunks with pauses
-//! between them. The file gets its final name only when it is complete.
+//! Writes a backup file in small chunks, with an fsync and a pause after each chunk. This avoids delaying the fsyncs of
+//! a Raft log on the same disk. The file gets its final name only when it is complete.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -14,10 +14,10 @@ use rustix::fs::{Advice, fadvise};
 
 /// Number of bytes written between two fsyncs. Syncing this much takes a few milliseconds on most disks.
 const SYNCED_BYTES: usize = 1 << 20;
-/// Upper limit on the pause after an fsync. Below this limit, the pause is as long as the fsync took.
+/// Maximum pause after an fsync. The writer pauses for as long as the fsync took, up to this limit.
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// A file that is fsynced as it grows. It is removed if dropped before [`Self::keep`].
+/// A file that is fsynced as it grows. Dropping it without calling [`Self::keep`] deletes the file.
 #[derive(Debug)]
 pub struct NewFile {
     file: File,
@@ -56,7 +56,7 @@ impl NewFile {
     /// Fsyncs the file and evicts it from the page cache, so that the next read comes from the disk.
     pub fn sync(&self) -> io::Result<()> {
         self.file.sync_all()?;
-        // If eviction fails, verification reads from the cache, which is only a weaker check.
+        // Ignore a failed eviction. Verification then reads from the page cache, which is a weaker but valid check.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
         Ok(())
     }

@@ -1,11 +1,11 @@
 //! Saves a snapshot from the data directory of a stopped member.
 //!
-//! The flushed state lags behind the Raft log, so the log is replayed over it first. That includes entries beyond the
-//! persisted commit index, as with `--force-new-cluster`: the commit index is persisted lazily, so those entries may
-//! have been acknowledged.
+//! The flushed state machine lags behind the Raft log, so the log is replayed first. As with `--force-new-cluster`, the
+//! replay includes entries beyond the persisted commit index. The commit index is persisted lazily, so those entries
+//! may already have been acknowledged to clients.
 //!
-//! Opening RocksDB and replaying both write files, so they run on a temporary copy next to the snapshot. The files are
-//! copied, not linked, because the store truncates obsolete table files in place.
+//! Opening RocksDB and replaying the log both write files, so both steps run on a temporary copy next to the snapshot.
+//! Hard links cannot replace the copy, because the store truncates obsolete SST files in place.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -48,7 +48,7 @@ pub enum OfflineStep {
     Verify,
 }
 
-/// Receives the current step, the amount done and the step's total.
+/// A progress callback. Its arguments are the current step, the amount done so far and the step's total.
 type Progress<'a> = &'a mut dyn FnMut(OfflineStep, u64, u64);
 
 /// Summary of a snapshot saved by [`save_offline`].
@@ -61,13 +61,13 @@ pub struct OfflineSnapshot {
     pub revision: i64,
     /// Index of the last log entry that the snapshot includes.
     pub last_index: u64,
-    /// Term of that entry.
+    /// Term of the entry at `last_index`.
     pub last_term: u64,
     /// Number of log entries replayed over the flushed state.
     pub replayed: u64,
     /// Number of replayed entries beyond the persisted commit index.
     pub beyond_commit: u64,
-    /// Whether the CORRUPT alarm names this member.
+    /// Whether a CORRUPT alarm is raised for this member.
     pub is_corrupt: bool,
 }
 
@@ -133,7 +133,7 @@ fn open_copy(
     Ok((log, store))
 }
 
-/// Rewrites an error about the temporary copy so that it names the user's files.
+/// Replaces the path of the temporary `copy` with the `original` path in an error message.
 fn name_original(error: FileError, copy: &Path, original: &Path) -> FileError {
     match error {
         FileError::Damaged(what) => {
@@ -143,7 +143,7 @@ fn name_original(error: FileError, copy: &Path, original: &Path) -> FileError {
     }
 }
 
-/// Copies the files of a RocksDB directory. Its subdirectories hold only obsolete files.
+/// Copies the files of a RocksDB directory. Skips subdirectories, which hold only obsolete files.
 fn copy_files(from: &Path, to: &Path, step: OfflineStep, progress: Progress<'_>) -> Result<(), StartError> {
     let files = list_files(from).map_err(|error| StartError::unusable(from, "listing it", &error))?;
     let total: u64 = files.iter().map(|(_, bytes)| bytes).sum();
@@ -206,7 +206,7 @@ fn replay_all(log: &RocksLog, store: &mut Store<RocksEngine>, progress: Progress
     replay(&found, &log.reader(), store, apply).map_err(StartError::of_log)
 }
 
-/// Writes the snapshot, reads it back, and only then gives it its final name.
+/// Writes the snapshot to a temporary file, reads it back to verify it, and then renames it to `path`.
 fn write_snapshot(
     store: &Store<RocksEngine>,
     scratch: &Path,

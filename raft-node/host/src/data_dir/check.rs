@@ -14,7 +14,8 @@ use rustix::{
 use super::{Format, KnownPeers, MemberPaths, check_free, check_separate, in_use};
 use crate::{ClusterId, MemberId, StartError};
 
-/// Returns the member that owns these directories, if any, or the error with which startup would fail.
+/// Runs the startup checks on the directories. Returns the member ID and cluster ID stored there, or `None` if no
+/// member has been initialized yet. An error is the same error that startup would report.
 pub fn check(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<(MemberId, ClusterId)>, StartError> {
     for directory in [Some(data_dir), wal_dir].into_iter().flatten() {
         check_access(directory)?;
@@ -63,7 +64,8 @@ fn check_access(directory: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Checks that the directory is not in use. Takes a shared lock only briefly, which does not disturb a running member.
+/// Checks that no other process is using the directory. The check briefly takes a shared lock, which does not affect a
+/// running member.
 fn check_lock(directory: &Path) -> Result<(), StartError> {
     let Ok(lock) = File::open(directory.join("LOCK")) else {
         return Ok(());

@@ -1,7 +1,8 @@
-//! Checks around a member's files: parent directories, permissions, and unrelated directory entries.
+//! Creates and checks a member's directories: their parent directories, their permissions, and any unrelated files.
 //!
-//! A volume often has files of its own, or a mode set by its manager. These only cause a warning. Another program's
-//! data is an error: an operator who passes an etcd data directory expects to find its keys.
+//! Unrelated files and loose permissions cause only a warning, because both are common on mounted volumes. Data of
+//! another database causes an error. For example, an operator who passes an etcd data directory expects to keep the
+//! keys in it.
 
 use std::{
     fs::{self, DirBuilder},
@@ -26,7 +27,7 @@ const OWN: &[&str] = &[
     "kv",
     "lost+found",
 ];
-/// The subdirectories among [`OWN`]. They must be empty if there is no FORMAT.
+/// The entries of [`OWN`] that are subdirectories. They must be empty if the directory has no FORMAT file.
 const OWN_DIRECTORIES: &[&str] = &["raft", "kv"];
 /// Entries that identify another program's data directory.
 const FOREIGN: &[&str] = &[
@@ -43,10 +44,10 @@ const FOREIGN: &[&str] = &[
     "dump.rdb",
     "ibdata1",
 ];
-/// The files in etcd's `--wal-dir`.
+/// Suffix of etcd's WAL files, which identifies an etcd `--wal-dir`.
 const FOREIGN_SUFFIX: &str = ".wal";
 
-/// Creates a missing directory with mode 0700. The mode of an existing one is left unchanged.
+/// Creates `dir` with mode 0700 if it does not exist. An existing directory keeps its mode.
 pub fn make_directory(dir: &Path) -> Result<(), StartError> {
     match fs::metadata(dir) {
         Ok(_) => Ok(()),
@@ -59,8 +60,8 @@ pub fn make_directory(dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Fsyncs every ancestor of `dir`, because an fsynced log is lost if a power failure loses its directory. This includes
-/// ancestors that already existed: an earlier start may have crashed before it fsynced them.
+/// Fsyncs every ancestor of `dir`. Otherwise a power failure could lose a parent directory, and the fsynced log with
+/// it. Existing ancestors are fsynced too, because an earlier start may have created them and then crashed.
 pub fn sync_ancestors(dir: &Path) -> Result<(), StartError> {
     let failed = |level: &Path, error| StartError::unusable(level, "syncing it", &error);
     let real = dir.canonicalize().map_err(|error| failed(dir, error))?;
@@ -75,8 +76,8 @@ pub fn sync_ancestors(dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Checks that a directory without a FORMAT file is safe to initialize. It may hold only the leftovers of an
-/// interrupted first start. Anything else is another program's data, or the data of a member whose FORMAT is lost.
+/// Checks that a directory without a FORMAT file is safe to initialize. Fails if the directory holds another program's
+/// data, or the data of a member whose FORMAT file is lost. Leftovers of an interrupted first start are accepted.
 pub fn check_free(dir: &Path) -> Result<(), StartError> {
     for name in names(dir)? {
         let is_foreign = FOREIGN.contains(&&*name) || name.ends_with(FOREIGN_SUFFIX);
@@ -92,7 +93,7 @@ pub fn check_free(dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Returns warnings about a directory that do not prevent a start. A missing directory has none.
+/// Returns warnings about loose permissions and unrelated files in `dir`. Returns no warnings if `dir` does not exist.
 pub fn directory_warnings(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let Ok(metadata) = fs::metadata(dir) else { return found };

@@ -21,8 +21,8 @@
 //! | 5 | a corrupt member stops alone; large values may be stored out of line | version 4 of the cluster |
 //! | 6 | the cluster follows another one, or did | version 5 of the cluster |
 //!
-//! An older directory is read as it is. Its version is raised just before the first record that needs the newer format
-//! is written. Until then the previous release can still open it.
+//! A directory in an older format is read without conversion. The version in FORMAT is raised just before the first
+//! record that needs the newer format is written. Until then, the previous release can still open the directory.
 
 use std::{
     fmt,
@@ -33,12 +33,12 @@ use std::{
 use super::small_file;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
-/// The newest format that this build reads.
+/// The newest format version that this build reads.
 pub const FORMAT_VERSION: u64 = 6;
-/// The oldest format that this build writes.
+/// The oldest format version that this build writes.
 pub const FIRST_FORMAT: u64 = 2;
 
-/// Returns the format that a cluster version requires.
+/// Returns the format version that `cluster_version` requires.
 fn needed(cluster_version: u32) -> u64 {
     match cluster_version {
         0 | 1 => FIRST_FORMAT,
@@ -51,7 +51,7 @@ fn needed(cluster_version: u32) -> u64 {
 
 const FIRST_LINE: &str = "dipper data directory";
 
-/// Random identity of a data directory, which distinguishes a wiped directory from the original.
+/// Random ID of a data directory. Peers use the ID to detect that a member's directory was wiped and recreated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub [u8; 16]);
 
@@ -63,7 +63,7 @@ impl Incarnation {
         Self(bytes)
     }
 
-    /// Parses the output of `Display`.
+    /// Parses the 32 hexadecimal digits that `Display` writes.
     pub fn from_hex(text: &str) -> Option<Self> {
         if text.len() != 32 || !text.is_ascii() {
             return None;
@@ -169,8 +169,8 @@ impl FormatFile {
         Self { path, written }
     }
 
-    /// Raises the format to the one that `cluster_version` requires. Must be called before writing data that needs this
-    /// version. Panics if the write fails, like every other failed write.
+    /// Raises the format version to the version that `cluster_version` requires. Call this before writing data that
+    /// needs the new format. Panics if FORMAT cannot be written, as a member does on any failed disk write.
     pub fn raise_for_cluster_version(&self, cluster_version: u32) {
         self.raise_for(cluster_version)
             .unwrap_or_else(|error| panic!("{error}"));
@@ -180,7 +180,8 @@ impl FormatFile {
         self.change(|format| format.version = format.version.max(needed(cluster_version)))
     }
 
-    /// Writes the first FORMAT of a directory whose state requires `cluster_version`.
+    /// Writes FORMAT for a restored directory, with `begun: yes` and the format version that `cluster_version`
+    /// requires.
     pub(super) fn begin_at(&self, cluster_version: u32) -> Result<(), StartError> {
         self.change(|format| (format.version, format.begun) = (needed(cluster_version), true))
     }

@@ -1,4 +1,5 @@
-//! The data directory: checks its owner and completeness, and locks it against other processes.
+//! Opens the data directory: checks which member it belongs to and that no file is missing, and locks it against other
+//! processes.
 //!
 //! ```text
 //! <data-dir>/ LOCK    held (flock) by the process that uses the directory
@@ -21,8 +22,8 @@
 //! 6 FORMAT, begun: yes (`begin`)      a member                     none; raft/ must exist from now on
 //! ```
 //!
-//! The member must not send any message before `begin` has returned. `unused` undoes a first start that the cluster
-//! rejects. The contents of `raft/` and `kv/` are managed elsewhere.
+//! The member must not send any message before [`DataDir::begin`] has returned. If the cluster rejects a new member,
+//! the `unused` module undoes the first start. This module does not manage the contents of `raft/` and `kv/`.
 
 mod check;
 mod directory;
@@ -69,19 +70,20 @@ pub struct NewIdentity {
 /// An opened data directory.
 #[derive(Debug)]
 pub struct DataDir {
-    /// The data directory itself.
+    /// Path of the data directory.
     pub root: PathBuf,
     wal_dir: Option<PathBuf>,
     /// Directory of the Raft log.
     pub raft: PathBuf,
     /// Directory of the state machine.
     pub kv: PathBuf,
-    /// The cluster that this directory belongs to. Command-line flags determine it only at the first start.
+    /// ID of the cluster that this directory belongs to. Flags determine the ID at the first start, and later starts
+    /// read it from FORMAT.
     pub cluster: ClusterId,
     pub member: MemberId,
     /// Random identity of this directory.
     pub incarnation: Incarnation,
-    /// Whether the first start is incomplete: the caller must create the log and then call `begin`.
+    /// Whether the first start is still incomplete. If so, the caller must create the log and then call `begin`.
     pub is_new: bool,
     /// Incarnations of the peers.
     pub peers: KnownPeers,
@@ -96,7 +98,8 @@ pub struct DataDirLock {
 }
 
 impl DataDirLock {
-    /// Removes the LOCK files and then releases them. A LOCK file that cannot be removed does no harm.
+    /// Deletes the LOCK files and then releases the locks. Errors are ignored, because a leftover LOCK file is
+    /// harmless.
     fn remove_files(self) {
         for (path, _file) in self.files {
             drop(fs::remove_file(path));
@@ -115,15 +118,16 @@ pub struct MemberPaths<'a> {
     pub kv: PathBuf,
 }
 
-/// Returns whether a member was initialized in `data_dir`. [`DataDir::open`] checks its identity and completeness.
+/// Returns whether a member has been initialized in `data_dir`. Does not validate the directory: [`DataDir::open`] does
+/// that.
 pub fn holds_member(data_dir: &Path) -> bool {
     let path = data_dir.join("FORMAT");
-    // An incomplete first start starts over, so it needs discovery and the initial cluster flags again.
+    // An incomplete first start does not count. It is redone, which needs discovery or `--initial-cluster` again.
     path.exists() && !matches!(Format::read(&path), Ok(Some(Format { begun: false, .. })))
 }
 
 impl DataDir {
-    /// Opens a member's directory, or initializes it with the identity that `newcomer` returns.
+    /// Opens and locks a member's directory. A new directory is initialized with the identity that `newcomer` returns.
     pub fn open(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -156,13 +160,13 @@ impl DataDir {
         Ok((opened, lock))
     }
 
-    /// Returns whether `--force-new-cluster` has been applied since the last start without the flag.
+    /// Returns whether an earlier start applied `--force-new-cluster`. A start without the flag resets this to `false`.
     pub fn was_forced(&self) -> bool {
         self.root.join(FORCED).exists()
     }
 
-    /// Records that `--force-new-cluster` has been applied, so that the next start does not apply it again. With
-    /// `false`, clears that record.
+    /// Records whether `--force-new-cluster` has been applied. While the record is set, a restart with the flag does
+    /// not apply it again.
     pub fn record_forced(&self, is_forced: bool) -> Result<(), StartError> {
         let path = self.root.join(FORCED);
         let noted = match is_forced {
@@ -297,8 +301,8 @@ impl<'a> MemberPaths<'a> {
         Ok(())
     }
 
-    // Fails if `--wal-dir` holds a log that was not created by an earlier attempt at this first start. Such a log may
-    // be a member's only remaining data and must not be wiped.
+    // Fails if `--wal-dir` already holds a log, unless an earlier attempt at this first start created that log. Any
+    // other log may be a member's only remaining data and must not be wiped.
     fn check_wal_dir_is_free(&self, found: Option<&Format>) -> Result<(), StartError> {
         let Some(wal_dir) = self.wal_dir else { return Ok(()) };
         let wal = Format::read(&wal_dir.join("FORMAT"))?;
@@ -318,7 +322,7 @@ impl<'a> MemberPaths<'a> {
     }
 }
 
-/// Fails if one of the two paths contains the other.
+/// Fails if `data_dir` is inside `wal_dir`, or the reverse. Compares the paths without resolving symbolic links.
 pub fn check_names(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), StartError> {
     let Some(wal_dir) = wal_dir else { return Ok(()) };
     if wal_dir.starts_with(data_dir) || data_dir.starts_with(wal_dir) {
@@ -360,7 +364,7 @@ fn lock_directory(dir: &Path) -> Result<(PathBuf, File), StartError> {
         .map_err(|error| StartError::unusable(&path, "opening it", &error))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) if is_same_file(&path, &file) => Ok((path, file)),
-        // The previous holder removed the file after it was opened here, so this lock excludes no other process.
+        // The previous holder deleted LOCK after this process opened it. A lock on a deleted file protects nothing.
         Ok(()) => Err(in_use(dir)),
         Err(error) if error == rustix::io::Errno::WOULDBLOCK => Err(in_use(dir)),
         Err(error) => Err(StartError::unusable(&path, "locking it", &error.into())),

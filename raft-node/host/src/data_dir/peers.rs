@@ -1,8 +1,8 @@
-//! The PEERS file, which records the incarnation of every peer that this member has accepted.
+//! The PEERS file, which records the incarnation (the random data directory ID) of every accepted peer.
 //!
-//! A vote or an acknowledgement is valid only if it comes from the same data directory as the peer's earlier ones. The
-//! incarnation is therefore persisted before the peer's first response is used. A peer that returns with a different
-//! incarnation has lost its votes and acknowledged entries (amnesia) and is rejected.
+//! Raft requires a peer to remember its votes and acknowledged entries. A peer that reconnects with a different
+//! incarnation has lost both (amnesia), so it is rejected. To detect this after a restart, a peer's incarnation is
+//! persisted before the first response from that peer is used.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ pub struct KnownPeers {
 }
 
 impl KnownPeers {
-    /// Creates an empty file.
+    /// Creates a PEERS file at `path` that lists no peers.
     pub fn create(path: &Path) -> Result<Self, StartError> {
         let known = Self {
             path: path.to_owned(),
@@ -39,7 +39,7 @@ impl KnownPeers {
         Ok(known)
     }
 
-    /// Reads the file.
+    /// Reads the PEERS file at `path`.
     pub fn open(path: &Path) -> Result<Self, StartError> {
         let Some(text) = small_file::read(path)? else {
             let dir = path.parent().unwrap_or(path).display();
@@ -59,7 +59,7 @@ impl KnownPeers {
         self.by_member.get(&member).copied()
     }
 
-    /// Durably records a peer's incarnation. Fails if a different one is already recorded.
+    /// Durably records the incarnation of `member`. Fails if a different incarnation is already recorded for `member`.
     ///
     /// Panics if the write fails, because an incarnation that is not persisted must not be relied on.
     pub fn learn(&mut self, member: MemberId, incarnation: Incarnation) -> Result<(), Amnesia> {
@@ -83,7 +83,7 @@ impl KnownPeers {
         }
     }
 
-    /// Forgets removed members. Their IDs are never reused.
+    /// Deletes the incarnations of the `removed` members. This is safe because member IDs are never reused.
     pub fn forget(&mut self, removed: &[MemberId]) {
         let before = self.by_member.len();
         self.by_member.retain(|member, _| !removed.contains(member));

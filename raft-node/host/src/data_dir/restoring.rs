@@ -1,5 +1,5 @@
-//! A data directory that is being restored from a backup. FORMAT is written last. Until then a start treats the
-//! directory as neither a member's nor empty, so an interrupted restore cannot result in an empty cluster.
+//! Creates the data directory for a restore from a backup. FORMAT is written last. Startup rejects a directory that has
+//! data but no FORMAT, so an interrupted restore cannot result in an empty cluster.
 
 use std::path::Path;
 
@@ -11,9 +11,9 @@ use super::{
 };
 use crate::{Cause, StartError};
 
-/// A new data directory whose state is being filled from a snapshot.
+/// A new data directory into which a snapshot is being restored.
 pub struct Restoring<'a> {
-    /// Directories of the log and the state to create.
+    /// Directories in which the caller creates the Raft log and the state machine.
     pub paths: MemberPaths<'a>,
     _lock: DataDirLock,
 }

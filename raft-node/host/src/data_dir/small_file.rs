@@ -1,7 +1,8 @@
-//! Small files that are replaced atomically: FORMAT and PEERS.
+//! Reads and atomically replaces small files such as FORMAT and PEERS.
 //!
-//! The last line is a CRC of the rest. A file is written under a temporary name, fsynced and renamed, and then its
-//! directory is fsynced. The log's MARK file changes too often for this method.
+//! The last line of a file is a CRC of the preceding lines. A file is written under a temporary name, fsynced and
+//! renamed, and then its directory is fsynced. The Raft log's MARK file uses a cheaper method, because it changes
+//! often.
 
 use std::{
     fs::{File, OpenOptions},
@@ -12,7 +13,7 @@ use std::{
 
 use crate::{Cause, StartError, limits::SMALL_FILE_BYTES_MAX};
 
-/// Replaces the file atomically and durably. A crash leaves the old text, or the new one once this has returned.
+/// Atomically replaces the contents of `path` with `body`. After this returns, the new contents survive a crash.
 pub fn replace(path: &Path, body: &str) -> io::Result<()> {
     let temporary = temporary(path);
     let mut file = OpenOptions::new()
@@ -27,14 +28,14 @@ pub fn replace(path: &Path, body: &str) -> io::Result<()> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// Returns the name of the file while it is being written. A crash may leave that file behind.
+/// Returns the temporary path that is used while `path` is being written. A crash may leave the temporary file behind.
 pub fn temporary(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".tmp");
     name.into()
 }
 
-/// Makes creations and renames in a directory durable.
+/// Fsyncs `dir`, so that files created or renamed in it survive a crash.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }

@@ -50,8 +50,8 @@ impl StoppedDir {
     }
 }
 
-/// Takes a shared lock on the directory's LOCK file. Returns `None` if there is no such file, as in some copies of a
-/// directory. A running member always has a LOCK file.
+/// Takes a shared lock on the directory's LOCK file. Returns `None` if LOCK does not exist, which can happen in a
+/// copied directory. No member is running in that case, because a running member always has a LOCK file.
 fn lock_shared(directory: &Path) -> Result<Option<File>, StartError> {
     let path = directory.join("LOCK");
     let file = match File::open(&path) {

@@ -1,11 +1,11 @@
-//! Undoes a first start that never took part in a cluster.
+//! Undoes the first start of a member that never took part in a cluster.
 //!
-//! A first start writes its identity before it contacts a peer, because peers remember the incarnation. If the cluster
-//! then rejects that identity, the directory must not keep it, or the member could not be added again. This is safe
-//! while the directory is *unused*: it holds no Raft term, vote, entry or data.
+//! A first start writes the member's identity to disk before it contacts a peer, because peers remember the
+//! incarnation. If the cluster then rejects that identity, the identity must be erased, or the member could not be
+//! added again. Erasing it is safe while the directory is *unused*: it holds no Raft term, vote, entry or data.
 //!
-//! Both operations first write `begun: no` to FORMAT. After a crash at any later step, the next start finds an
-//! incomplete first start and starts over.
+//! [`UnusedDir::reassign`] and [`UnusedDir::remove_if_still_unused`] both begin by writing `begun: no` to FORMAT. After
+//! a crash at any later step, the next start finds an incomplete first start and starts over.
 
 use std::{
     fs, io,
@@ -56,14 +56,15 @@ fn has_only_initial_members(store: &Store<RocksEngine>) -> bool {
 }
 
 impl UnusedDir {
-    /// Recreates the directory for another member. The log and the state must be closed and the lock held.
+    /// Reinitializes the directory with the identity `newcomer`. The caller must have closed the log and the state
+    /// machine, and must hold the directory lock.
     pub fn reassign(self, newcomer: NewIdentity) -> Result<DataDir, StartError> {
         self.format.undo_begin()?;
         MemberPaths::of(&self.root, self.wal_dir.as_deref()).make(newcomer)
     }
 
-    /// Removes the member's files, unless it has persisted a term since the directory was opened. Returns whether they
-    /// were removed. The member must be stopped.
+    /// Deletes the member's files if the member has still not persisted any term. Returns whether the files were
+    /// deleted. The member must be stopped.
     pub fn remove_if_still_unused(self, lock: DataDirLock) -> Result<bool, StartError> {
         let data = MemberPaths::of(&self.root, self.wal_dir.as_deref());
         // MARK records each new term before the member sends a vote or an acknowledgement in that term.

@@ -1,7 +1,7 @@
-//! Tracks free space on a member's disks and how much of it writes may still use. Also keeps a reserve file, which is
-//! deleted if another process fills the disk.
+//! Tracks the free space on a member's disks, and how much of that space new writes may use. Also keeps a preallocated
+//! reserve file, which is deleted to free space if another process fills the disk.
 //!
-//! `shares` computes the thresholds. The caller raises the alarm.
+//! The `shares` module computes the thresholds. The caller raises the NOSPACE alarm.
 
 mod shares;
 
@@ -24,12 +24,13 @@ pub(crate) const RESERVE: &str = "RESERVE";
 /// The disks that a member writes to.
 pub struct Disks {
     state: Disk,
-    /// The disk of the Raft log, if it is not the disk of the state machine.
+    /// The disk of the Raft log, or `None` if the log shares the state machine's disk.
     log: Option<Disk>,
 }
 
 impl Disks {
-    /// Inspects the disks of these directories, which must not be in use yet.
+    /// Finds and measures the disks that hold the `state` and `log` directories. Call this before opening either
+    /// directory.
     pub fn find(state: &Path, log: &Path) -> io::Result<Self> {
         let has_own = fs::metadata(state)?.dev() != fs::metadata(log)?.dev();
         let (own, with_state) = if has_own { (Some(log), None) } else { (None, Some(log)) };
@@ -44,14 +45,15 @@ impl Disks {
         (self.state.shares, self.log.as_ref().unwrap_or(&self.state).shares)
     }
 
-    /// Returns whether the state machine's disk is so low on space that files which can be recreated should be deleted.
+    /// Returns whether free space on the state machine's disk is below the minimum. The caller should then delete files
+    /// that can be recreated.
     pub fn is_short(&self) -> bool {
         free_bytes(&self.state.directory).is_some_and(|free| free < self.state.shares.free_bytes_min)
     }
 
-    /// Returns how many more bytes may be admitted before writes that grow the database are rejected. Subtracts the
-    /// space that earlier writes may still need (`owed_bytes`). Also subtracts `pending_bytes` once for each copy of a
-    /// pending value: in the log, in the key's record and in the event.
+    /// Returns how many more bytes of writes can be accepted before writes that grow the database must be rejected. The
+    /// result excludes `owed_bytes`, the space that earlier writes may still need. It also excludes `pending_bytes`
+    /// three times, because a pending value is stored in the log, in the key's record and in the event.
     pub fn left(&mut self, owed_bytes: u64, pending_bytes: u64) -> u64 {
         match &mut self.log {
             None => self.state.left(owed_bytes + 3 * pending_bytes),
@@ -82,7 +84,7 @@ struct Disk {
     directory: PathBuf,
     shares: Shares,
     is_short: bool,
-    /// Whether the reserve file exists, or would if the file system supported preallocation.
+    /// Whether the reserve file has been created. Also `true` if preallocation failed, so that it is not retried.
     has_reserve: bool,
 }
 
@@ -156,8 +158,8 @@ impl Drop for Disk {
     }
 }
 
-/// Returns how many bytes can be written to `directory`. If it is on the same disk as the state directory `state`, the
-/// space that the member must keep free is excluded.
+/// Returns how many bytes can be written to `directory`. If `directory` is on the same disk as the state directory
+/// `state`, the result excludes the space that the member must keep free.
 pub fn available_bytes_beside(directory: &Path, state: &Path) -> Option<u64> {
     let free = free_bytes(directory)?;
     let device = |path| fs::metadata(path).map(|found| found.dev()).ok();

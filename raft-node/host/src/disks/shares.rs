@@ -1,8 +1,8 @@
-//! The space budget of a disk: the size of table files, and the free space below which growing writes (those that add
-//! data) are rejected so that all other writes can continue.
+//! Computes the space budget of a disk: the size of table (SST) files, and the minimum free space. Below that minimum,
+//! growing writes (writes that add data) are rejected so that all other writes can continue.
 //!
-//! The unit is the table file: 64 MiB, or 1/256 of the available space ("room") if that is less. A small disk gets
-//! small files and therefore small compactions.
+//! Space is measured in table files. A table file is 64 MiB or 1/256 of the available space ("room"), whichever is
+//! less. A small disk gets small files and therefore small compactions.
 //!
 //! ```text
 //!   |<------------ room: the member's own files, and what is free on their disk ------------>|
@@ -10,7 +10,7 @@
 //!                                                          ^ growing writes end here
 //! ```
 //!
-//! Maximum written after that point, in table files:
+//! The most data that may still be written once growing writes are rejected, in table files:
 //!
 //! | | with the state | log alone |
 //! |---|---|---|
@@ -20,21 +20,22 @@
 //! | *free space that is kept* | *16* | *4* |
 //! | the reserve file: for other processes that fill the disk, and for starting on a full disk | 4 | 4 |
 //!
-//! With enough cores and space, several compactions run concurrently, and space is kept for each.
+//! With enough cores and disk space, several compactions run concurrently, and free space is kept for each compaction.
 //!
-//! The threshold is raised by the space that existing data may still need: admitted writes that are not flushed yet,
-//! and the records that deleting every key would write before any space is freed. A delete writes little per key, but
-//! it rewrites the whole value if a compaction has dropped the event that created it.
+//! The minimum free space is increased by the space that existing data may still need. That covers accepted writes that
+//! are not flushed yet, and the records that deleting every key would write before any space is freed. A delete
+//! normally writes little per key. However, it rewrites the whole value if a compaction has dropped the event that
+//! created the value.
 //!
-//! `disks` measures the disks.
+//! The parent module, `disks`, measures the disks.
 
 use kv::{RocksOptions, engine::rocks::COMPACTION_FILES_MAX};
 
 use crate::limits::COMPACTIONS_MAX;
 
-/// Divisor for the table file size: on a small disk, a file is the available space divided by this value.
+/// On a small disk, the size of a table file is the available space divided by this value.
 const ROOM_FILES: u64 = 256;
-/// Minimum table file size. It holds 1 or 2 values of 1 MiB, the largest that clients usually send.
+/// Minimum table file size. Such a file holds 1 or 2 values of 1 MiB, the largest size that clients usually send.
 const FILE_BYTES_MIN: u64 = 2 << 20;
 
 /// Free space, in table files, below which growing writes are rejected.
@@ -43,15 +44,15 @@ const FREE_FILES_MIN: u64 = 16;
 const LOG_FREE_FILES_MIN: u64 = 4;
 const RESERVE_FILES: u64 = 4;
 
-/// Bytes written per deleted key: an event, a record by key, a record by revision, and a tombstone for the old record.
-/// Table files compress common key prefixes.
+/// Estimated bytes that deleting one key writes: an event, a record indexed by key, a record indexed by revision, and a
+/// tombstone for the old record. The estimate assumes that table files compress common key prefixes.
 const DELETE_BYTES: u64 = 160;
-/// Maximum space kept free for deletes. A single delete that needs more is treated as exceptional.
+/// Maximum space kept free for deletes. A single delete that needs more space is rare, and is not budgeted for.
 const DELETES_BYTES_MAX: u64 = 1 << 30;
 
-/// Returns the disk space that the state machine may still need even if no new write is admitted. That is the space to
-/// flush `unflushed_bytes` of entries, whose values go to both the key's record and the event, plus the space to delete
-/// all `keys`, which rewrites `held_bytes` of values.
+/// Returns the disk space that the state machine may still need even if no new write is accepted. The result has two
+/// parts. Flushing `unflushed_bytes` of entries writes each value twice, to the key's record and to the event. Deleting
+/// all `keys` writes a few records per key and rewrites `held_bytes` of values.
 pub fn owed_bytes(unflushed_bytes: u64, keys: u64, held_bytes: u64) -> u64 {
     2 * unflushed_bytes + (keys * DELETE_BYTES + held_bytes).min(DELETES_BYTES_MAX)
 }
@@ -70,16 +71,16 @@ pub enum DiskContents {
 pub struct Shares {
     /// The size of a table file.
     pub file_bytes: u64,
-    /// Maximum number of concurrent compactions of the state.
+    /// Maximum number of concurrent RocksDB compactions in the state machine.
     pub compactions: u64,
-    /// Free space below which growing writes are rejected.
+    /// Free space below which writes that add data are rejected.
     pub free_bytes_min: u64,
     /// The size of the reserve file.
     pub reserve_bytes: u64,
 }
 
 impl Shares {
-    /// Computes the budget. `room_bytes` is the member's own files plus the free space.
+    /// Computes the budget of a disk. `room_bytes` is the size of the member's own files plus the disk's free space.
     pub(super) fn of(room_bytes: u64, cores: u64, holds: DiskContents) -> Self {
         let file_bytes = (room_bytes / ROOM_FILES).clamp(FILE_BYTES_MIN, RocksOptions::default().file_bytes);
         let with_room = room_bytes / (ROOM_FILES * file_bytes);
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_disk_leaves_most_space_for_data() {
+    fn reserved_space_stays_within_limit_for_each_disk_size() {
         for (room, kept_max) in [(200 << 20, 40 << 20), (1200 << 20, 96 << 20), (1 << 40, 1280 << 20)] {
             let Shares {
                 free_bytes_min,

@@ -1,8 +1,8 @@
 //! The `MARK` file, which records outside RocksDB how far the log is known to be durable.
 //!
-//! RocksDB cannot tell a torn tail, which a power failure may leave and which was never acknowledged, from a corrupt
-//! record that was synced and acknowledged. MARK makes the distinction: entries up to the index in MARK must exist, and
-//! later entries may be torn.
+//! RocksDB cannot distinguish a torn tail from corruption. A power failure may leave a torn tail, which was never
+//! acknowledged and is safe to discard. A corrupt record may have been fsynced and acknowledged. MARK separates the two
+//! cases: entries up to the index in MARK must be intact, and later entries may be torn.
 //!
 //! ```text
 //!   event                              MARK                                   crash in between leaves
@@ -12,13 +12,16 @@
 //!   group overwrites at or below MARK  lowered before the log is written      MARK below the log: still the old suffix
 //! ```
 //!
-//! So the log on disk always contains MARK's entry, and a log that lacks it is corrupt.
+//! These rules ensure that the log on disk always contains the entry named in MARK. A log without that entry is
+//! corrupt.
 //!
-//! The file has two slots of one disk block each, written alternately, each with a sequence number and a checksum. A
-//! torn write can only hit the slot being written. The other slot holds the previous MARK, which is valid until that
-//! write completes. A temporary file and a rename would cost two fsyncs and two journal commits per vote, whereas
-//! overwriting allocated blocks costs one. The drawback is that a corrupt slot looks torn, so the previous MARK is
-//! used. Losing a vote undetected then takes two simultaneous corruptions.
+//! The file has two slots of one disk block each, which are written alternately. Each slot has a sequence number and a
+//! checksum. A torn write can damage only the slot being written, and the other slot still holds the previous valid
+//! MARK. Overwriting a slot costs one fsync, whereas writing and renaming a temporary file would cost two fsyncs and
+//! two journal commits per vote.
+//!
+//! The drawback is that a corrupt slot looks like a torn write, so the previous MARK is used. A vote is lost undetected
+//! only if both the newest slot and the log are corrupt.
 
 use super::{EntryId, HardState, row::Link};
 use kv::engine::FileError;
@@ -46,11 +49,11 @@ const CRC_AT: usize = NUMBER_COUNT * 8;
 pub struct Mark {
     /// The last entry known to be synced.
     pub entry: EntryId,
-    /// The chain hash up to and including that entry.
+    /// Hash chain over all log entries up to and including `entry`.
     pub chain: u64,
     /// The term of the synced HardState.
     pub term: u64,
-    /// The vote of the synced HardState, 0 for none.
+    /// The vote in the synced `HardState`, or 0 if the member has not voted.
     pub vote: u64,
 }
 
@@ -149,8 +152,8 @@ impl MarkFile {
         }))
     }
 
-    /// Opens a log's MARK, or creates it in an empty directory. MARK is always a log's first file, so if only other
-    /// files exist, it has been lost.
+    /// Opens the MARK file in `directory`, or creates the file if the directory is empty or missing. Fails if the
+    /// directory has other files but no MARK. MARK is always created first, so it must have been lost.
     pub fn open_or_create(directory: &Path) -> Result<MarkFile, FileError> {
         let refused = |error: std::io::Error| FileError::refused(directory, "creating or listing it", &error);
         if !directory.try_exists().map_err(refused)? {
@@ -176,7 +179,7 @@ impl MarkFile {
         MarkFile::create(directory)
     }
 
-    /// Creates an empty MARK. It must be the first file in the directory.
+    /// Creates a MARK file that covers no entries. Call this before creating any other file in `directory`.
     fn create(directory: &Path) -> Result<MarkFile, FileError> {
         let path = directory.join(MARK_FILE);
         let new = directory.join(MARK_FILE_NEW);

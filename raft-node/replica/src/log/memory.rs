@@ -5,9 +5,9 @@
 //!   write_unsynced(g1)  sync()  crash(0)               ->  the log holds g1
 //! ```
 //!
-//! Like RocksDB's batches, groups survive atomically and in order. There is no clock, randomness or file, so the same
-//! calls give the same log. Corruption is not modelled, because it is tested on real files. Speed does not matter,
-//! because simulated logs are short.
+//! Like RocksDB write batches, groups of writes survive a crash atomically and in order. This log uses no clock,
+//! randomness or files, so the same calls always give the same log. It does not model corruption, which is tested on
+//! real files. It is not optimized, because simulated logs are short.
 
 #![allow(
     clippy::disallowed_types,
@@ -52,7 +52,7 @@ impl MemoryLog {
         MemoryLog::default()
     }
 
-    /// Writes a group that a crash may still undo.
+    /// Writes `group` without syncing, so a crash may still lose it.
     pub fn write_unsynced(&mut self, group: &[LogWrite]) {
         self.current.state().write(group);
         self.unsynced.push_back(group.to_vec());

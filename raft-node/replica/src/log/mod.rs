@@ -1,8 +1,8 @@
 //! The durable Raft log.
 //!
-//! It stores the entries, the `HardState` (term, vote, commit), the entry after which the log starts (`truncated`), and
-//! the intent to install a snapshot. `Log` is the single-threaded writer. The raft thread reads old entries through a
-//! `LogReader`.
+//! The log stores the entries, the `HardState` (term, vote, commit), the last truncated entry (`truncated`), and a
+//! record of any snapshot installation in progress (`InstallIntent`). `Log` is the single-threaded writer. The raft
+//! thread reads old entries through a `LogReader`.
 //!
 //! ```text
 //!   truncated          first                         last
@@ -25,12 +25,12 @@ mod row;
 
 use raft::eraftpb::{Entry, HardState};
 
-/// An entry's index and term. Equal ids imply equal entries.
+/// An entry's index and term. In Raft, two entries with the same index and term are identical.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
-    /// Position in the log; the first entry of a new cluster has 1.
+    /// Position in the log. The first entry of a new cluster has index 1.
     pub index: u64,
-    /// Term of the leader that proposed it.
+    /// Term of the leader that proposed the entry.
     pub term: u64,
 }
 
@@ -43,27 +43,30 @@ pub struct LogWrite {
     pub hard_state: Option<HardState>,
 }
 
-/// A record that a snapshot's files are complete in `directory` and are about to become the member's state.
+/// A durable record that a snapshot installation has started. The snapshot's files are complete in `directory`, and are
+/// about to replace the member's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstallIntent {
     /// Index of the last entry that the snapshot contains.
     pub index: u64,
-    /// Term of that entry.
+    /// Term of the entry at `index`.
     pub term: u64,
-    /// Where the verified files are, relative to the member's data directory.
+    /// Directory of the verified snapshot files, relative to the member's `kv` directory.
     pub directory: String,
 }
 
 /// The contents of a log when it was opened (or, in the simulator, after a crash).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Recovered {
-    /// The last HardState that survived; the default one on a new log.
+    /// The last `HardState` that reached the disk, or the default value for a new log.
     pub hard_state: HardState,
-    /// The entry before the first one: (0, 0) in a new log, otherwise the truncation point or a snapshot's last entry.
+    /// The entry just before the log's first entry: the last truncated entry, or a snapshot's last entry. It is (0, 0)
+    /// in a new log.
     pub truncated: EntryId,
     /// The last entry; equals `truncated` when the log is empty.
     pub last: EntryId,
-    /// Lower bound on the bytes or entries discarded from a torn tail after MARK. 0 if no torn tail was detected.
+    /// Amount discarded from a torn tail, or 0 if no torn tail was detected. This is a lower bound, computed as the
+    /// number of discarded entries plus the number of discarded WAL bytes.
     pub torn_tail_cut: u64,
     /// A snapshot whose installation was interrupted.
     pub install_intent: Option<InstallIntent>,
@@ -83,8 +86,8 @@ pub trait Log: Send + 'static {
     /// Writes all of `group` as one batch and returns once it is synced.
     fn write(&mut self, group: &[LogWrite]);
 
-    /// Raises MARK to the last synced state. Called off the critical path: when idle, every 100 ms under load, and at
-    /// shutdown.
+    /// Updates the MARK file to cover everything synced so far. Called off the critical path: when idle, every 100 ms
+    /// under load, and at shutdown.
     fn mark(&mut self);
 
     /// Releases memory after a burst of writes. Does not wait for the disk.
@@ -94,8 +97,8 @@ pub trait Log: Send + 'static {
     /// after `to`.
     fn truncate(&mut self, to: EntryId);
 
-    /// Empties the log after a snapshot installation so that it starts after `to`, and atomically clears the install
-    /// intent.
+    /// Empties the log after a snapshot installation, so that the log starts after entry `to`. The same atomic write
+    /// stores `hard_state` and clears the install intent.
     fn reset(&mut self, to: EntryId, hard_state: &HardState);
 
     /// Durably writes the install intent, or removes it if `intent` is `None`.
@@ -105,17 +108,18 @@ pub trait Log: Send + 'static {
     fn bytes(&self) -> u64;
 }
 
-/// Reads of old entries, from any thread.
+/// A handle for reading old entries from any thread.
 pub trait LogReader: Clone + Send + 'static {
-    /// Returns the existing entries of [low, high), starting at `low`. Stops before exceeding `bytes_max`, but returns
-    /// at least one.
+    /// Returns the entries in `low..high` that exist, starting at `low`. Their total size is at most `bytes_max`,
+    /// except that the first entry is returned whatever its size.
     fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Vec<Entry>;
 
-    /// Returns the term of an entry in the log, or of the entry at which the log was truncated.
+    /// Returns the term of the entry at `index`, or `None` if that entry is not in the log. The term of the last
+    /// truncated entry is also available.
     fn term(&self, index: u64) -> Option<u64>;
 }
 
-/// A group merged into one write, without the entries that later parts of the group overwrite.
+/// Several `LogWrite`s merged into one. Entries that a later `LogWrite` overwrites are left out.
 struct MergedWrite<'a> {
     entries: Vec<&'a Entry>,
     hard_state: Option<&'a HardState>,
@@ -161,7 +165,8 @@ impl<'a> MergedWrite<'a> {
         }
     }
 
-    /// Asserts the invariants of a write for every log implementation. The replica already guarantees them.
+    /// Asserts that this write is valid for the current state of the log. Every log implementation calls this as a
+    /// safety check, although the replica should never issue an invalid write.
     fn assert_allowed(
         &self,
         truncated: EntryId,

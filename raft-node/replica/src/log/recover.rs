@@ -1,4 +1,4 @@
-//! Validates the log at startup: it is intact, has a torn tail to discard, or is damaged.
+//! Validates the log at startup, and decides whether it is intact, has a torn tail to discard, or is damaged.
 //!
 //! ```text
 //!   found                                              verdict
@@ -10,8 +10,8 @@
 //!   a gap or broken record after MARK                  torn tail: discard from there
 //! ```
 //!
-//! Records come from an iterator, so every line of the table has a unit test without a disk. Entries up to the
-//! truncation point are covered by the state machine and are not checked.
+//! Records are read from an iterator, so that each case above can be unit-tested without a disk. Truncated entries are
+//! not checked, because the state machine already contains their effects.
 
 use super::mark::Mark;
 use super::row::{Link, decode_entry};
@@ -27,14 +27,15 @@ pub struct LogMetadata {
     pub(super) install_intent: Option<InstallIntent>,
 }
 
-/// A valid log. It ends at `last` once the records after that are removed.
+/// The result of a successful validation. `last` is the last valid entry, and `torn_rows` is the number of later
+/// records that the caller must delete.
 #[derive(Debug, PartialEq)]
 pub struct ValidatedLog {
     pub(super) last: Link,
     pub(super) torn_rows: u64,
 }
 
-/// Validates a log against MARK. `rows` yields, in order, the entry records after the truncation point, or read errors.
+/// Validates a log against its MARK. `rows` yields the entry records after the truncation point, in index order.
 pub(super) fn validate(
     mark: Mark,
     metadata: &LogMetadata,
@@ -143,7 +144,7 @@ mod tests {
 
     type Rows = Vec<(u64, Box<[u8]>)>;
 
-    /// Returns the records of entries 1 to `last`, and the link after each.
+    /// Returns the encoded records of entries 1 to `last`, and the `Link` (ID and chain hash) for each index from 0.
     fn rows(last: u64) -> (Rows, Vec<Link>) {
         let (mut rows, mut links, mut row) = (Rows::new(), vec![Link::default()], Vec::new());
         for index in 1..=last {
@@ -206,7 +207,7 @@ mod tests {
         }
     }
 
-    /// Returns a well-formed record from a different history.
+    /// Returns a record for `index` with a valid checksum, but with a chain hash from a different log.
     fn encoded_alone(index: u64) -> Box<[u8]> {
         let (mut row, entry) = (
             Vec::new(),
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_beyond_log_is_damage_unless_snapshot_covers_it() {
+    fn commit_index_beyond_log_is_rejected_unless_snapshot_covers_it() {
         let (rows, _) = rows(4);
         let mut metadata = LogMetadata {
             hard_state: hard_state(2, 0, 5),

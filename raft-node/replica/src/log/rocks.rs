@@ -1,10 +1,11 @@
 //! The Raft log in RocksDB: one instance, one column family, one writer, and one synced `WriteBatch` per group.
 //!
 //! RocksDB replays its WAL in point-in-time mode: it stops at the first bad record and opens without an error. That is
-//! right for a torn tail but wrong for corruption. So every open scans all records, verifies the checksums and the hash
-//! chain, and validates the result against MARK (see `mark` and `recover`). RocksDB flushes what it replayed before
-//! open returns. If the process dies earlier, the next open replays the same WAL again. The opened log is therefore
-//! durable, and `mark()` may cover it.
+//! correct for a torn tail, but it hides corruption. So every open scans all records, verifies the checksums and the
+//! hash chain, and validates the result against MARK (see `mark` and `recover`).
+//!
+//! RocksDB flushes the replayed records before the open returns. If the process dies earlier, the next open replays the
+//! same WAL again. Everything in an opened log is therefore durable, and `mark()` may record it as synced.
 //!
 //! ```text
 //!   write        [lower MARK]  batch+sync  [raise MARK if term or vote changed]
@@ -12,13 +13,13 @@
 //!   reset        [lower MARK]  batch (delete all, metadata, HardState, no intent)+sync  raise MARK
 //! ```
 //!
-//! WAL files are recycled (`wal`). There is no block cache: recent entries come from the replica's cache, older ones
-//! are read once, and a scrub must read the disk.
+//! WAL files are recycled (see `wal`). There is no block cache, because recent entries come from the replica's cache,
+//! older entries are read only once, and checksum verification must read from the disk.
 //!
 //! A reader keeps the database open. The log can be reopened once the writer and all readers are dropped.
 //!
-//! `opening` sets the options and opens the log, and the driver measures fsyncs. Corruption is reported, never
-//! repaired.
+//! The `opening` module sets the RocksDB options and opens the log. The driver measures fsync latency. Corruption is
+//! reported, never repaired.
 
 mod opening;
 pub mod wal;
@@ -42,10 +43,10 @@ use std::{path::Path, sync::Arc};
 
 /// Block and readahead size. It is large because reads are long and sequential.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Upper bound on a record's key and header, used to presize a batch so that it is not reallocated.
+/// Upper bound on the size of a record's key and header. Used to preallocate write batches.
 const ROW_BYTES: usize = 128;
 
-/// The writer of a log in RocksDB, with its MARK.
+/// The writer of a Raft log stored in RocksDB. It also maintains the log's MARK file.
 pub struct RocksLog {
     reader: RocksReader,
     mark_file: MarkFile,
@@ -55,7 +56,8 @@ pub struct RocksLog {
     hard_state: HardState,
     install_intent: Option<InstallIntent>,
     row: Vec<u8>,
-    /// RocksDB's super version number, which changes with its memtables and files.
+    /// The last seen value of RocksDB's super version number, which changes whenever the set of memtables or files
+    /// changes.
     changes: Option<u64>,
 }
 
@@ -86,7 +88,7 @@ impl RocksLog {
         }
     }
 
-    /// Lowers MARK so that it does not cover entries that the next batch removes.
+    /// Moves MARK back to entry `to`. Call this before a batch removes entries that MARK covers.
     fn lower_mark(&mut self, to: Link) {
         let written = self.mark_file.written();
         self.mark_file.write(Mark {
@@ -96,9 +98,9 @@ impl RocksLog {
         });
     }
 
-    /// Closes the previous WAL after a memtable switch. RocksDB would keep it open until two memtables are flushed.
-    /// Until then, every write would also sync that WAL and record its length in the MANIFEST, which costs another
-    /// fsync.
+    /// Closes the previous WAL after a memtable switch. RocksDB would otherwise keep that WAL open until two memtables
+    /// are flushed. While it is open, every write also syncs it and records its length in the MANIFEST, at the cost of
+    /// an extra fsync.
     fn close_previous_wal(&mut self) {
         let changes = self
             .reader
@@ -112,7 +114,8 @@ impl RocksLog {
         }
     }
 
-    /// Adds the records of `entries` to the batch, and deletes the rest of an overwritten suffix.
+    /// Adds `entries` to `batch`. If they overwrite a conflicting suffix, also deletes the old entries after the last
+    /// new entry.
     fn put_entries(&mut self, batch: &mut WriteBatch, entries: &[&Entry]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
@@ -205,7 +208,7 @@ impl Log for RocksLog {
             "a snapshot at {to:?} is older than the log's start {truncated:?}"
         );
         if self.mark_file.written().entry.index >= to.index {
-            // This MARK is valid both before and after the batch: either way the log starts at or after this entry.
+            // Lower MARK to the old truncation point, which is valid whether or not the batch survives a crash.
             self.lower_mark(truncated);
         }
         let link = if to == truncated.id {
@@ -282,7 +285,7 @@ impl RocksReader {
             .map_err(|error| error.map(|what| format!("{}: {what}", self.directory.display())))
     }
 
-    /// Returns the maximum size of a memtable, which is also roughly that of a WAL.
+    /// Returns the maximum size of a memtable. A WAL file grows to roughly the same size.
     pub fn memtable_bytes(&self) -> usize {
         self.memtable_bytes
     }
@@ -292,17 +295,18 @@ impl RocksReader {
         !self.is_thrifty
     }
 
-    /// Pads the current WAL to preallocate it for recycling. The padding holds no records.
+    /// Appends `bytes` of padding to the current WAL, so that the file's blocks are already allocated when it is
+    /// recycled. The padding contains no log records.
     pub fn lengthen_wal(&self, bytes: usize) {
         let mut filler = WriteBatch::default();
         filler.put_log_data(vec![0; bytes]);
         self.write_synced(filler);
     }
 
-    /// Switches to a new WAL. The current one is kept for recycling.
+    /// Switches to a new WAL file. RocksDB keeps the previous file for recycling.
     pub fn change_wal(&self) {
         let mut batch = WriteBatch::default();
-        // A dummy write: RocksDB switches WALs with the memtable, and does not flush an empty one.
+        // Write a dummy record. RocksDB switches WALs only when it flushes a memtable, and it skips empty memtables.
         batch.delete(b"-");
         self.write_synced(batch);
         self.flush(true);
@@ -316,8 +320,8 @@ impl RocksReader {
             .unwrap_or_else(|error| panic!("{}: cannot flush the Raft log: {error}", self.directory.display()));
     }
 
-    /// Verifies all records. An iterator reads one snapshot, so a concurrent truncation or overwrite does not look
-    /// corrupt.
+    /// Verifies all records. The iterator reads a consistent snapshot, so a concurrent truncation or overwrite is not
+    /// mistaken for corruption.
     fn verify_rows(&self) -> Result<(), FileError> {
         self.metadata()?;
         let mut before = None;
@@ -330,7 +334,7 @@ impl RocksReader {
         Ok(())
     }
 
-    /// Iterates over the records of entries [low, high) in order, or to the end without `high`.
+    /// Iterates in order over the entry records in `low..high`. If `high` is `None`, iterates to the end of the log.
     fn rows(&self, low: u64, high: Option<u64>) -> impl Iterator<Item = Result<(u64, Box<[u8]>), FileError>> + '_ {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(entry_key(low));
@@ -384,7 +388,7 @@ impl RocksReader {
         self.synced(self.db.write_opt(batch, &options));
     }
 
-    /// Closes all WALs but the current one.
+    /// Fsyncs the WAL files, which makes RocksDB close all of them except the current file.
     fn sync_wals(&self) {
         if !kv::mutants::is("no-sync") {
             self.synced(self.db.flush_wal(true));
@@ -401,7 +405,8 @@ impl RocksReader {
         }
     }
 
-    /// Deletes the files that hold only entries up to `last`, whose records are already deleted.
+    /// Deletes the SST files that contain only entries up to index `last`. The caller must already have deleted those
+    /// entries.
     fn delete_whole_files(&self, last: u64) {
         if let Err(error) = self.db.delete_file_in_range(entry_key(0), entry_key(last)) {
             panic!(

@@ -6,9 +6,9 @@
 //!   'm' name                   crc32 (4) payload
 //! ```
 //!
-//! The checksum also covers the key, so a record under the wrong key is detected. An entry's chain hash covers the
-//! entry and the previous chain hash, so 8 bytes in MARK identify the whole prefix. A log with a different history does
-//! not match, even if it has an entry with the same index and term.
+//! The checksum also covers the key, so a record stored under the wrong key is detected. An entry's chain hash covers
+//! the entry and the previous entry's chain hash, so the 8-byte hash in MARK identifies all entries up to that point. A
+//! log with a different history has a different hash, even if it has an entry with the same index and term.
 
 use super::{EntryId, InstallIntent};
 use protobuf::Message;
@@ -25,7 +25,7 @@ pub const INSTALL_INTENT_KEY: &[u8] = b"minstall_intent";
 /// A key that sorts after all entry records and before all other records.
 pub const ENTRIES_END: &[u8] = &[ENTRY_PREFIX + 1];
 
-/// An entry's id and the hash of the chain up to and including it.
+/// An entry's ID and its chain hash, which covers that entry and all earlier entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     pub id: EntryId,
@@ -33,7 +33,8 @@ pub struct Link {
 }
 
 impl Link {
-    /// Returns the first link of a log that starts after a snapshot, whose earlier entries are unknown.
+    /// Returns the link that starts a new hash chain after a snapshot that ends at entry `id`. The earlier entries are
+    /// unknown, so the hash covers only `id`.
     pub fn after_snapshot(id: EntryId) -> Link {
         Link {
             id,
@@ -56,7 +57,8 @@ pub fn entry_index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(index.try_into().ok()?))
 }
 
-/// Encodes `entry` into `row`, replacing its contents, and returns the entry's link.
+/// Encodes `entry` into `row`, replacing the contents of `row`, and returns the entry's link. `before` is the link of
+/// the previous entry.
 pub fn encode_entry(before: Link, entry: &Entry, row: &mut Vec<u8>) -> Link {
     row.clear();
     row.resize(ENTRY_HEAD_BYTES, 0);
@@ -75,7 +77,8 @@ pub fn encode_entry(before: Link, entry: &Entry, row: &mut Vec<u8>) -> Link {
     link
 }
 
-/// Verifies and decodes the record at `index`. If `before` is given, also verifies that the entry follows that link.
+/// Verifies and decodes `row`, the record of entry `index`. If `before`, the link of the previous entry, is given, also
+/// verifies the hash chain.
 pub fn decode_entry(index: u64, row: &[u8], before: Option<Link>) -> Result<(Entry, Link), String> {
     let body = checked(&entry_key(index), row)?;
     let (chain, encoded) = body

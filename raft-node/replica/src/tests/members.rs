@@ -1,5 +1,5 @@
 //! Membership changes: when they are proposed, which members learn of them, and which members are ignored afterwards.
-//! The simulator tests that a new member catches up, because that needs snapshots.
+//! Catch-up of a new member needs snapshots, so the simulator tests it instead.
 
 use proto::node::{AddMember, DismissMember, Reconfigure, reconfigure::Change};
 
@@ -29,7 +29,7 @@ fn ids(trio: &mut Trio, of: u64) -> Vec<u64> {
     members.iter().map(|member| member.id).collect()
 }
 
-/// Ticks the leader for 600 ms while `cut` is partitioned.
+/// Ticks the leader for 600 ms while member `cut` is partitioned.
 fn run_without(trio: &mut Trio, cut: u64) {
     for _ in 0..60 {
         trio.tick(1);
@@ -45,7 +45,7 @@ fn go_on(trio: &mut Trio, ticks: usize) {
 }
 
 #[test]
-fn changes_from_different_members_are_serialized() {
+fn concurrent_membership_changes_are_proposed_one_at_a_time() {
     let mut trio = Trio::led();
     trio.propose(1, add(true), 1);
     trio.propose(2, change(Change::Remove(3)), 2);
@@ -69,7 +69,7 @@ fn changes_from_different_members_are_serialized() {
 }
 
 #[test]
-fn change_rejected_at_apply_keeps_raft_configuration() {
+fn membership_change_rejected_at_apply_leaves_voters_unchanged() {
     let mut trio = Trio::led();
     trio.propose(2, change(Change::Promote(3)), 1);
     trio.propose(2, change(Change::Remove(9)), 2);
@@ -86,7 +86,7 @@ fn change_rejected_at_apply_keeps_raft_configuration() {
 }
 
 #[test]
-fn change_without_reachable_quorum_is_refused() {
+fn membership_change_that_leaves_no_reachable_quorum_is_rejected() {
     let mut trio = Trio::led();
     run_without(&mut trio, 3);
     for (waiter, wanted) in [(1, change(Change::Remove(2))), (2, add(false))] {
@@ -101,7 +101,7 @@ fn change_without_reachable_quorum_is_refused() {
 }
 
 #[test]
-fn dead_member_is_removable_without_stable_quorum() {
+fn dead_member_can_be_removed_right_after_another_member_reconnects() {
     let mut trio = Trio::led();
     run_without(&mut trio, 2);
     go_on(&mut trio, 10);
@@ -115,7 +115,7 @@ fn dead_member_is_removable_without_stable_quorum() {
 }
 
 #[test]
-fn removing_live_member_requires_stable_quorum() {
+fn removing_live_member_requires_quorum_reachable_for_5_seconds() {
     let mut trio = Trio::led();
     run_without(&mut trio, 2);
     go_on(&mut trio, 10);

@@ -72,7 +72,7 @@ fn renewals_are_answered_while_apply_stalls() {
 }
 
 #[test]
-fn lease_with_unapplied_revoke_is_not_renewed_and_delays_no_other_lease() {
+fn unapplied_revoke_blocks_renewal_of_only_that_lease() {
     for member in [1, 2] {
         let mut trio = Trio::led();
         trio.grant(LEASE);
@@ -125,7 +125,7 @@ fn waiting_reads_leave_capacity_for_renewals() {
 }
 
 #[test]
-fn stalled_leader_reads_renewals_before_it_expires_leases() {
+fn leader_accepts_queued_renewals_before_expiring_leases_after_stall() {
     let mut trio = Trio::led();
     trio.grant(LEASE);
     trio.now += 3 * S;

@@ -58,7 +58,7 @@ fn exited_leader_is_replaced_immediately() {
 }
 
 #[test]
-fn early_pre_vote_is_answered_once_leader_exit_is_noticed() {
+fn pre_vote_ignored_while_leader_was_known_is_granted_after_leader_exits() {
     for order in [[2, 3], [3, 2]] {
         let mut trio = Trio::led();
         for id in order {

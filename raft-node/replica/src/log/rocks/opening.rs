@@ -21,32 +21,33 @@ use crate::log::{
 
 /// Size of an SST file when disk space is ample.
 const FILE_BYTES: u64 = 64 << 20;
-/// Memtables per SST file. The WAL rotates with the memtable, and most entries are truncated before a flush writes
-/// them.
+/// Ratio of the SST file size to the memtable size. Each memtable has its own WAL file, and most entries are truncated
+/// before their memtable is flushed.
 const MEMTABLES_PER_FILE: u64 = 2;
-/// Memtables that may wait for a flush before writes stall.
+/// Maximum number of memtables. Writes stall when all of them are waiting for a flush.
 const WRITE_BUFFER_COUNT_MAX: i32 = 4;
-/// Memtables merged per flush. If an entry and its deletion are in the same flush, neither is written.
+/// Number of memtables merged in one flush. If an entry and its deletion are in the same flush, neither is written.
 const WRITE_BUFFERS_PER_FLUSH: i32 = 2;
-/// WAL files kept for recycling: as many as are in use at the same time.
+/// Maximum number of WAL files kept for recycling. It equals the number of WAL files that can be in use at once.
 const SPARE_WALS_MAX: usize = 4;
-/// If the SST file size is below this value, the log minimizes its disk usage. It does not recycle WALs, because a
-/// recycled WAL never shrinks. It also compacts after every flush, because truncated entries in the newest files would
-/// otherwise keep their space.
+/// SST file size below which the log is configured to minimize disk usage. In that mode, WAL files are not recycled,
+/// because a recycled file never shrinks. Every flush also triggers a compaction, to reclaim the space of truncated
+/// entries in the newest files.
 const THRIFTY_FILE_BYTES: u64 = 16 << 20;
-/// Size of level 1, as a number of SST files. The next constant limits the input of one compaction in the same unit.
+/// Size of level 1, as a number of SST files.
 const LEVEL_FILES: u64 = 4;
+/// Maximum input size of one compaction, as a number of SST files.
 const COMPACTION_FILES_MAX: u64 = 12;
-/// Spreads the write-back of a flush, so that a WAL sync does not wait behind all of it.
+/// Interval in bytes at which RocksDB writes back an SST file, so that a WAL fsync does not wait behind a whole flush.
 const BYTES_PER_SYNC: u64 = 1 << 20;
-/// One flush and one compaction, which is enough for a single writer.
+/// Number of background jobs: one flush and one compaction, which is enough for a single writer.
 const BACKGROUND_JOBS_MAX: i32 = 2;
-/// Maximum number of RocksDB warnings kept during open for the error message. More would be repetitive.
+/// Maximum number of RocksDB warnings included in the error message of a failed open. Later warnings tend to repeat.
 const WARNINGS_MAX: usize = 16;
 
 impl RocksLog {
-    /// Opens the log in `directory`, creating it if the directory is empty or absent. A corruption error explains how
-    /// to recover.
+    /// Opens the log in `directory`, or creates a log if the directory is empty or missing. If the log is corrupt, the
+    /// error message explains how to recover.
     pub fn open(directory: &Path) -> Result<RocksLog, FileError> {
         Self::open_sized(directory, FILE_BYTES)
     }
@@ -76,11 +77,11 @@ impl RocksLog {
         let refused = |error: io::Error| FileError::refused(directory, "reading its files", &error);
         let mark_file = MarkFile::open_or_create(directory)?;
         let files_found = files_found(directory).map_err(refused)?;
-        // RocksDB would skip an unreadable WAL and delete it.
+        // Check first that every WAL is readable, because RocksDB would skip an unreadable WAL and delete it.
         wal::read_all(directory)?;
         let wal_tail = wal::last_tail(directory).map_err(refused)?;
         let is_mark_empty = mark_file.written() == Mark::default();
-        // Never recreate a log that has held durable data: the member would vote without its earlier votes and entries.
+        // Create a database only if MARK is empty. Otherwise the member would forget its earlier votes and entries.
         let options = options(is_mark_empty, file_bytes, complaints);
         let db = DB::open(&options, directory).map_err(|error| {
             FileError::of_rocksdb(error.as_ref())
@@ -129,7 +130,8 @@ impl RocksLog {
     }
 }
 
-/// The warnings that RocksDB logged during open. They are its only report of what it dropped, and from which file.
+/// The warnings that RocksDB logged while opening. RocksDB reports dropped records and their files only in these
+/// warnings.
 type RocksWarnings = Arc<Mutex<Vec<String>>>;
 
 fn memtable_bytes(file_bytes: u64) -> usize {
@@ -137,7 +139,7 @@ fn memtable_bytes(file_bytes: u64) -> usize {
 }
 
 fn options(create: bool, file_bytes: u64, complaints: &RocksWarnings) -> Options {
-    // This option has no setter. Without it, RocksDB would try to resume after a failed write.
+    // `max_bgerror_resume_count` has no setter. Setting it to 0 stops RocksDB from resuming after a failed write.
     let options = Options::default().get_options_from_string("max_bgerror_resume_count=0");
     let mut options = options.expect("RocksDB knows the option");
     options.create_if_missing(create);
@@ -169,7 +171,7 @@ fn options(create: bool, file_bytes: u64, complaints: &RocksWarnings) -> Options
     options.set_block_based_table_factory(&blocks);
     let complaints = Arc::clone(complaints);
     let logger = InfoLogger::new_callback_logger(LogLevel::Warn, move |level, line| {
-        // Header lines bypass the level filter and arrive as `Info`.
+        // RocksDB's log header lines bypass the level filter and arrive as `Info`, so check the level again.
         let complains = matches!(level, LogLevel::Warn | LogLevel::Error | LogLevel::Fatal);
         let mut complaints = complaints.lock().unwrap_or_else(PoisonError::into_inner);
         if complains && complaints.len() < WARNINGS_MAX {
@@ -180,7 +182,7 @@ fn options(create: bool, file_bytes: u64, complaints: &RocksWarnings) -> Options
     options
 }
 
-/// Lists the MANIFEST, WAL and SST files, for the error message when records are missing without a known cause.
+/// Lists the MANIFEST, WAL and SST files in `directory`. The list goes into the error message if validation fails.
 fn files_found(directory: &Path) -> io::Result<String> {
     let names = fs::read_dir(directory)?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;

@@ -1,12 +1,13 @@
 //! Finds the end of the last record in RocksDB's recycled write-ahead logs (WALs).
 //!
-//! An fsync of a growing file must journal its new length, whereas overwriting allocated blocks does not. With 3
-//! members on one ext4, that is 240 vs. 137 us of latency and 94 vs. 46 us of CPU. RocksDB therefore recycles old WAL
-//! files. A newly opened log has none yet, so one is prepared for it.
+//! An fsync of a growing file must journal the new file length, whereas an fsync after overwriting allocated blocks
+//! need not. With 3 members on one ext4 file system, overwriting cuts fsync latency from 240 to 137 us and CPU time
+//! from 94 to 46 us. RocksDB is therefore configured to recycle old WAL files. A newly opened log has no old file yet,
+//! so a padded WAL file is created for it to recycle.
 //!
-//! The drawback is that stale data follows the last record. RocksDB distinguishes current from stale records by the WAL
-//! number in each record, but does not report whether it dropped a torn record or stale data. Only a torn record
-//! deserves a warning, so this module finds the end itself, using RocksDB's format (`db/log_format.h`):
+//! The drawback of recycling is that stale data follows the last record. RocksDB distinguishes current from stale
+//! records by the WAL number in each record, but does not report whether it dropped a torn record or stale data. Only a
+//! torn record deserves a warning, so this module parses the WAL itself, using RocksDB's format (`db/log_format.h`):
 //!
 //! ```text
 //!   block of 32 KiB   record*  zeros where no header fits
@@ -22,7 +23,7 @@ use std::{
 };
 
 const BLOCK_BYTES: usize = 32 << 10;
-/// How far to search for the next record after one whose header is damaged.
+/// Number of bytes to search for the next intact record after a damaged record header.
 const SEARCHED_BYTES: usize = 4 * BLOCK_BYTES;
 /// Offset of a record's type, which is also where the checksummed data starts.
 const KIND_AT: usize = 6;
@@ -32,9 +33,10 @@ const NUMBERED: RangeInclusive<u8> = 5..=8;
 /// The end of a WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tail {
-    /// Bytes up to the end of its last whole record.
+    /// Offset of the end of the last complete record.
     pub end: u64,
-    /// Lower bound on this WAL's bytes after `end`: a torn record, or intact ones after a damaged one.
+    /// Lower bound on the bytes after `end` that belong to this WAL and are not stale data. They are a torn record, or
+    /// intact records that follow a damaged record.
     pub torn: u64,
 }
 
@@ -126,7 +128,7 @@ impl Format {
         if self.is_numbered { 11 } else { 7 }
     }
 
-    /// Parses the record at the start of `rest`, the remainder of a block.
+    /// Parses the record at the start of `rest`, which is the unread part of a block.
     fn record(&self, rest: &[u8]) -> Record {
         let Some(header) = rest.get(..self.header_bytes()) else {
             return match rest.len() {
