@@ -33,7 +33,8 @@ use crate::{
 /// A future that resolves to an RPC's response.
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Result<HttpResponse, Infallible>> + Send>>;
 
-/// Serves a request and, if there are subscribers, records its usage.
+/// Calls the handler of `rpc`. Also records usage statistics while a client, such as `dipperctl top`, subscribes to
+/// them.
 pub(crate) fn dispatch<M: Member>(
     rpc: Rpc,
     mut context: Context<M>,

@@ -15,7 +15,8 @@ use std::{
     time::Duration,
 };
 
-/// A histogram with `BUCKETS` buckets. The first upper bound is `FIRST_US` microseconds, and each further one doubles.
+/// A histogram with `BUCKETS` buckets. The first upper bound is `FIRST_US` microseconds, and each later bound is twice
+/// the previous bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<const FIRST_US: u64, const BUCKETS: usize> {
     counts: [u64; BUCKETS],

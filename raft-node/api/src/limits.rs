@@ -1,87 +1,101 @@
 //! Limits and timeouts of the client API, with their reasons.
 //!
-//! A timeout that is marked as scaled grows in proportion to `--election-timeout`: see `Limits::scaled`.
+//! A timeout described as scaling with `--election-timeout` is adjusted by `Limits::scaled`.
 
 use std::time::Duration;
 
-/// How long before its deadline a request times out, so that the client still receives the error. At most 10% of the
-/// request's timeout.
+/// Time by which the server shortens a client's deadline, so that the timeout error still reaches the client. The
+/// margin is capped at 10% of the request's timeout.
 pub const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
-/// How long a membership change waits for the cluster version, which a new cluster raises in its first second. Scaled.
+/// Time that a membership change waits for the cluster version to be raised, which happens in a new cluster's first
+/// second. Scales with `--election-timeout`.
 pub const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that a member being removed has to drain its clients.
+/// Maximum wait for a member that is being removed to drain its clients.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 // gRPC.
-/// Maximum number of watches on one member, so that a client in a loop cannot exhaust memory. At about 500 bytes each,
-/// they take up to 500 MB. Further watches are reported as created and canceled.
+/// Maximum number of watches on one member, so that a client that creates watches in a loop cannot exhaust memory. At
+/// about 500 bytes each, the watches take up to 500 MB. A create request above the limit gets a response with both
+/// `created` and `canceled` set.
 pub const WATCHES_MAX: usize = 1_000_000;
-/// Bytes of events that one watch pulls from the event cache at a time. Sized for 10,000 streams whose clients do not
-/// read: each holds at most one page, as references to encoded events that all streams share.
+/// Size of a page: the events that one watch reads from the event cache at a time. The size allows for 10,000 streams
+/// with stalled clients. Each such stream holds at most one page, as references to encoded events that all streams
+/// share.
 pub const WATCH_PAGE_BYTES: usize = 16 << 10;
-/// Bytes of events that one watch reads from disk at a time. Larger, because each page costs a hop to the blocking
-/// pool. The size of that pool bounds the number of such pages.
+/// Size of a page of events that one watch reads from disk. Larger than `WATCH_PAGE_BYTES`, because each disk read
+/// costs a handoff to the blocking pool. The pool's size limits how many such pages are read concurrently.
 pub const WATCH_CATCH_UP_BYTES: usize = 128 << 10;
-/// Maximum pages per iteration of a stream's loop, so that its next request waits a few hundred microseconds at most.
+/// Maximum pages that a watch stream reads per event-loop iteration, so that the client's next request waits at most a
+/// few hundred microseconds.
 pub const WATCH_PAGES_PER_ITERATION: usize = 128;
-/// Bytes of responses collected per iteration. A stream whose client does not read holds this plus one response.
+/// Response bytes at which a watch stream ends an event-loop iteration. A stream with a stalled client buffers at most
+/// this many bytes plus one response.
 pub const WATCH_ITERATION_BYTES: usize = 16 << 10;
-/// Maximum bytes that a stream copies into one HTTP/2 chunk. It equals the largest frame that clients accept by
+/// Maximum bytes that a watch stream copies into one HTTP/2 chunk. This equals the largest frame that clients accept by
 /// default. An event of this size or more is sent without a copy.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 10;
-/// The reduced chunk size that applies once the unsent chunks of all streams total `WATCH_COPIED_BYTES`. At this size,
-/// 10,000 clients that do not read, each holding 2 chunks, add 20 MB.
+/// Smaller chunk size that replaces `WATCH_CHUNK_BYTES` while the unsent chunks of all streams total at least
+/// `WATCH_COPIED_BYTES`. At this size, 10,000 stalled clients with 2 chunks each add 20 MB.
 pub const WATCH_CHUNK_BYTES_MIN: usize = 1 << 10;
 pub const WATCH_COPIED_BYTES: usize = 32 << 20;
-/// Size of the cache of encoded events, in addition to those that streams still hold. It spans many pages, because
-/// streams that tail or catch up together are within a few pages of each other.
+/// Size of the cache of recently encoded events, not counting older events that streams still reference. The cache
+/// spans many pages, because streams that read the same events are usually within a few pages of each other.
 pub const WATCH_RECENT_BYTES: usize = 4 << 20;
 pub const WATCH_RECENT_EVENTS: usize = 2 << 10;
 /// Maximum connections on each listener that serves only metrics and health checks. Scrapers and probes are few.
 pub const METRICS_CONNECTIONS_MAX: usize = 64;
-/// Maximum accepted connections queued for a runtime. Further ones are closed immediately.
+/// Maximum accepted connections that wait for one worker thread. Further connections are closed immediately.
 pub const CONNECTIONS_WAITING_MAX: usize = 256;
-/// Requests that one connection may start or finish before it yields to the next: enough to batch their responses.
+/// Maximum requests that one connection starts or finishes before it yields to other connections. This is enough to
+/// batch the responses.
 pub const REQUESTS_PER_POLL: usize = 64;
-/// Maximum requests that a client may reset before the server has accepted them. More indicates an HTTP/2 rapid reset
-/// attack. A lower limit would disconnect a client that cancels its watches.
+/// Maximum requests that a client may reset before the server has accepted them. Exceeding the limit indicates an
+/// HTTP/2 rapid reset attack. A lower limit would disconnect a legitimate client that cancels many watches.
 pub const RESET_STREAMS_MAX: usize = 1_000;
-/// Maximum operations in flight on one stream: enough to keep a member busy for a few milliseconds, and few enough for
-/// 5 such clients to stay within `PROPOSALS_WAITING_MAX`.
+/// Maximum operations in flight on one Operations stream. This is enough to keep a member busy for a few milliseconds,
+/// while 5 full streams still stay within `PROPOSALS_WAITING_MAX`.
 pub const OPERATIONS_IN_FLIGHT_MAX: usize = 4_096;
-/// Bytes of operations in flight above which a stream stops reading requests. A single operation may be larger.
+/// Total size of in-flight operations at which an Operations stream stops reading requests. A single operation may
+/// exceed this size.
 pub const OPERATIONS_BYTES_MAX: usize = 4 << 20;
-/// Bytes of outcomes in one response of an operations stream, not counting the last outcome.
+/// Size at which an Operations stream stops adding outcomes to a response. The last outcome may take the response over
+/// this size.
 pub const OUTCOMES_CHUNK_BYTES: usize = 64 << 10;
 /// Bytes by which a request may exceed `--max-request-bytes` on the wire: etcd's allowance for gRPC framing.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
-/// How long a denied request waits for this member to apply recent permission changes. Scaled.
+/// Maximum time that a denied request waits for this member to apply recent permission changes. Scales with
+/// `--election-timeout`.
 pub const AUTH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Largest body that the JSON gateway translates inline, which takes under 1 ms. Larger ones go to another thread.
+/// Largest body that the JSON gateway translates on the connection's thread, which takes under 1 ms. Larger bodies are
+/// translated on the blocking pool.
 pub const GATEWAY_INLINE_BYTES: usize = 64 << 10;
-/// Maximum protobuf size of a unary response through the JSON gateway, which holds both the message and its JSON text.
+/// Maximum protobuf size of a unary response through the JSON gateway. The gateway keeps both the protobuf message and
+/// its JSON text in memory.
 pub const GATEWAY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Size of the read buffer of each open WebSocket.
 pub const WEBSOCKET_BUFFER_BYTES: usize = 4 << 10;
 /// Maximum large responses built in memory concurrently, each on a thread; see `rpc/response_budget.rs`.
 pub const LARGE_RESPONSES_CONCURRENT_MAX: usize = 4;
-/// Limit on the unsent bytes of all large responses. While it is reached, no further large response is built.
+/// Limit on the total unsent bytes of large responses. At this limit, requests wait before building another large
+/// response.
 pub const LARGE_RESPONSES_UNSENT_BYTES_MAX: usize = 512 << 20;
-/// Largest range limit that needs no permit for a large response. Kubernetes requests 500 keys per page.
+/// Largest `RangeRequest.limit` for which a response is assumed to be small, and so needs no large-response permit.
+/// Kubernetes requests 500 keys per page.
 pub const SMALL_RANGE_LIMIT_MAX: i64 = 1_000;
-/// Interval at which a request that waits to build a large response checks whether the unsent bytes are below their
-/// limit.
+/// Interval at which a waiting request rechecks whether unsent responses total less than
+/// `LARGE_RESPONSES_UNSENT_BYTES_MAX`.
 pub const UNSENT_POLL_EVERY: Duration = Duration::from_millis(20);
-/// Bytes in one message of a RangeStream: large enough to be cheap, small enough for 1,000 slow readers.
+/// Target size of one `RangeStream` message. It keeps the per-message overhead low, yet the member can buffer a message
+/// for each of 1,000 slow clients.
 pub const RANGE_CHUNK_BYTES: usize = 128 << 10;
-/// HTTP/2 receive window of one request: the largest common request in one round trip.
+/// HTTP/2 receive window of one request. It is large enough for common requests to arrive in one round trip.
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 receive window of one connection, which bounds the request bytes that have not been read yet.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// Largest HTTP/2 frame that is accepted: fewer frames for large requests.
+/// Largest HTTP/2 frame that the server accepts. A high limit lets clients send large requests in fewer frames.
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// Maximum size of a request's headers, which are buffered until complete. It fits any token, and stays within the 6
-/// header frames that `h2` accepts. Go clients put 16 KiB into each frame.
+/// Maximum size of a request's headers, which are buffered until complete. Any auth token fits. `h2` accepts at most 6
+/// header frames, and Go clients, which put 16 KiB into each frame, stay within that limit.
 pub const HEADER_BLOCK_BYTES_MAX: usize = 64 << 10;
 /// How long a connection with no open requests waits for the client to close its side.
 pub const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
@@ -89,13 +103,14 @@ pub const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum concurrent TLS handshakes. Each takes a file descriptor and about 20 KB.
 pub const HANDSHAKES_MAX: usize = 1024;
-/// Maximum concurrent DNS lookups for certificates that list no IP address. Each takes a thread, which broken DNS
-/// blocks for 30 s, while peers reconnect every 2 s.
+/// Maximum concurrent DNS lookups for checking certificates by host name. The limit is needed because each lookup
+/// occupies a thread, for 30 s if DNS is broken, while peers reconnect every 2 s.
 pub const ADDRESS_LOOKUPS_MAX: usize = 64;
-/// Seconds before its expiry at which a certificate causes a warning, or is regenerated if it is self-signed.
+/// Remaining validity, in seconds, below which a self-signed certificate is regenerated and any other certificate
+/// causes a warning.
 pub const CERTIFICATE_EXPIRY_MARGIN_SECONDS: i64 = 30 * 24 * 3600;
-/// How long a new connection may stay silent while it holds a slot and a file descriptor. Equal to hyper's timeout for
-/// HTTP/1.1 headers.
+/// Time limit for a new connection to send its first bytes, so that silent clients do not hold connection permits and
+/// file descriptors. Equal to hyper's timeout for HTTP/1.1 headers.
 pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time before the first TCP keepalive probe.
 pub const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
@@ -103,36 +118,39 @@ pub const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 pub const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of unanswered probes that closes the connection.
 pub const TCP_KEEPALIVE_PROBES: u32 = 3;
-/// The accept loop's pause after an error such as "too many open files": it would spin otherwise.
+/// Delay after an `accept` error such as "too many open files", which keeps the accept loop from spinning.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Delay before a watch retries a catch-up read that found the blocking pool full.
 pub const BLOCKING_RETRY: Duration = Duration::from_millis(10);
 /// Minimum lease TTL in seconds. etcd derives it from its election timeout (ceil(1.5 x 1 s)). Dipper's timeout is
 /// shorter, but clients' keep-alive intervals rely on this minimum.
 pub const LEASE_TTL_MIN: i64 = 2;
-/// Leases of one keep-alive stream that are renewed in one round. 100,000 leases take 25 rounds.
+/// Maximum keep-alive requests that one stream batches into a renewal round. 100,000 leases take 25 rounds.
 pub const LEASES_PER_RENEWAL_MAX: usize = 4096;
 /// Maximum number of leases on one keep-alive stream whose renewal must be retried (`LEASE_UNDECIDED`). At this limit
-/// the stream stops reading requests. Every renewal round retries all of them, which takes about 600 kB.
+/// the stream stops reading requests. Every renewal round resends all these lease IDs, which takes up to about 600 kB.
 pub const LEASES_UNDECIDED_MAX: usize = 16 * LEASES_PER_RENEWAL_MAX;
 /// Maximum lease TTL in seconds, as in etcd.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
-/// Maximum passwords queued for one user, or queued to be hashed: a few seconds of work. Further ones are rejected.
+/// Maximum jobs in one password queue, which amounts to a few seconds of work. Each user's logins have their own queue,
+/// and all new passwords share another. A request fails if its queue is full.
 pub const PASSWORDS_WAITING_MAX: usize = 64;
 /// Maximum users with queued passwords: enough for 1,000 clients that log in concurrently as different users.
 pub const PASSWORD_QUEUES_MAX: usize = 4_096;
 /// Maximum entries in the cache of verified passwords, at about 200 bytes each.
 pub const PASSWORD_CACHE_ENTRIES_MAX: usize = 10_000;
-/// Delay between closing two watch streams when authentication is enabled and their clients must log in. 1,000 streams
-/// take 5 s.
+/// Delay between closing consecutive anonymous watch streams after authentication is enabled, so that their clients do
+/// not all log in together. Closing 1,000 streams takes 5 s.
 pub const LOGIN_SPACING: Duration = Duration::from_millis(5);
-/// Number of distinct closing times, `LOGIN_SPACING` apart. This bounds the delay of a watch stream to 20 s.
+/// Number of time slots, `LOGIN_SPACING` apart, over which anonymous watch streams are closed. The last slot is 20 s
+/// after authentication is enabled.
 pub const LOGIN_SLOTS: usize = 4_000;
-/// Maximum entries in the cache of verified tokens. Other tokens are verified on every request.
+/// Maximum entries in the cache of verified tokens. Tokens that do not fit are verified on every request.
 pub const TOKEN_CACHE_ENTRIES_MAX: usize = 100_000;
 
-/// Maximum rows in one usage list. Each subscriber has 5 lists, which take about 1 MB with typical names.
+/// Maximum rows in one usage list, such as the top keys in `dipperctl top`. Each subscriber has 5 lists, which take
+/// about 1 MB with typical names.
 pub const USAGE_ROWS_MAX: usize = 4_096;
 /// Default number of rows returned per usage list.
 pub const USAGE_ROWS: usize = 10;
@@ -145,7 +163,7 @@ pub const USAGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between usage reports.
 pub const USAGE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Default number of changes in one response with a key's history.
+/// Default number of changes in a `KeyHistory` response.
 pub const HISTORY_CHANGES: usize = 10;
 /// Size at which no further changes are added to a history response. The first change is added whatever its size.
 pub const HISTORY_BYTES: usize = 1 << 20;

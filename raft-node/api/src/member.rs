@@ -27,7 +27,7 @@ pub struct Identity {
     pub member_id: u64,
 }
 
-/// Request limits, derived from the flags.
+/// Limits and timeouts for client requests, derived from the command-line flags.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Maximum operations in one branch of a transaction.
@@ -38,24 +38,26 @@ pub struct Limits {
     pub connections_max: usize,
     /// Maximum concurrent requests per connection.
     pub streams_per_connection_max: u32,
-    /// Idle time before a client is pinged, and the timeout of the ping.
+    /// HTTP/2 keepalive settings: the idle time before a client is pinged, and the timeout of the ping.
     pub keep_alive: Option<(Duration, Duration)>,
     /// Maximum number of learners.
     pub learners_max: u32,
-    /// Live bytes above which writes that add data are rejected. `None` disables the quota.
+    /// Storage quota on live keys and values. Above the quota, writes that add data are rejected. `None` disables the
+    /// quota.
     pub quota_bytes: Option<u64>,
     /// Interval of progress notifications on idle watches that requested them.
     pub progress_interval: Duration,
     /// Timeout of a request that has no deadline.
     pub request_timeout: Duration,
-    /// Time without a leader after which streams that require one are closed.
+    /// Time without a leader after which the member closes streams that were opened with etcd's require-leader option.
     pub require_leader_after: Duration,
     /// The value of `--election-timeout`.
     pub election_timeout: Duration,
 }
 
 impl Limits {
-    /// Grows a timeout that waits for the cluster in proportion to the election timeout.
+    /// Scales the timeout `default` in proportion to `--election-timeout`. Used for timeouts that wait for other
+    /// members.
     pub fn scaled(&self, default: Duration) -> Duration {
         replica::scale_timeout(default, self.election_timeout)
     }
@@ -74,12 +76,12 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     /// Whether free space is so low that writes that add data must be rejected.
     pub disk_full: bool,
-    /// Whether this member has applied a current leader's commit index since it started. Until then, a local read could
-    /// return older data than it did before the restart.
+    /// Whether this member has caught up with a current leader's commit index since startup. While this is `false`, a
+    /// local read could return older data than the member served before it restarted.
     pub serving: bool,
 }
 
-/// A member, as the services see it.
+/// The interface through which the gRPC services use the local member.
 pub trait Member: Send + Sync + 'static {
     /// The storage engine.
     type Engine: Engine;
@@ -90,16 +92,17 @@ pub trait Member: Send + Sync + 'static {
     fn limits(&self) -> &Limits;
     /// Records that the quota rejected a write.
     fn quota_is_reached(&self) {}
-    /// Replicates and applies `command`; forwards it when another member leads.
+    /// Replicates and applies `command`. A follower forwards the command to the leader.
     fn propose(&self, command: Command, deadline: Instant) -> impl Future<Output = Result<Response, Error>> + Send;
-    /// Like [`Self::propose`] for a batch. Each outcome arrives in `to` under its command's id. Returns the ids of the
-    /// commands that were not proposed because the queue was full.
+    /// Proposes a batch of `(ID, command, deadline)` tuples without waiting. Each result is delivered to the mailbox
+    /// `to` with its command's ID. Returns the IDs of the commands that were not proposed because the queue was full.
     fn submit(&self, commands: Vec<(u64, Command, Instant)>, to: &Arc<Mailbox>) -> Vec<u64>;
-    /// Returns a view that includes every write that any member acknowledged before the call.
+    /// Waits for a read index, then returns a view that includes every write acknowledged by any member before this
+    /// call.
     fn read_index(&self, deadline: Instant) -> impl Future<Output = Result<Arc<View<Self::Engine>>, Error>> + Send;
     /// Returns the latest published view.
     fn view(&self) -> Arc<View<Self::Engine>>;
-    /// Waits until this member is serving, then returns the latest published view.
+    /// Waits until [`ClusterStatus::serving`] is `true`, then returns the latest published view.
     fn settled_view(&self, deadline: Instant) -> impl Future<Output = Result<Arc<View<Self::Engine>>, Error>> + Send {
         async move {
             if !self.cluster_status().serving {
@@ -110,13 +113,14 @@ pub trait Member: Send + Sync + 'static {
             Ok(self.view())
         }
     }
-    /// Runs a read that may touch the disk on the bounded pool, or fails with `RequestTooManyRequests` if that is full.
-    /// The read starts immediately, not when the future is polled.
+    /// Runs `read`, which may touch the disk, on the bounded blocking pool. Fails with `RequestTooManyRequests` if the
+    /// pool is full. The read starts immediately, not when the future is polled.
     fn blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> + Send + 'static;
-    /// Like [`Self::blocking`], but for a single-key read. Such reads are queued and share a thread.
+    /// Runs a single-key `read` that may touch the disk. Unlike with [`Self::blocking`], such reads are queued and
+    /// share a thread.
     fn look_up<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -129,7 +133,7 @@ pub trait Member: Send + Sync + 'static {
     fn leader(&self) -> watch::Receiver<u64>;
     /// Subscribes to [`ClusterStatus::serving`].
     fn serving(&self) -> watch::Receiver<bool>;
-    /// Subscribes to membership changes. `is_learner` reflects a change before subscribers are notified.
+    /// Subscribes to membership changes. [`Self::is_learner`] is updated before subscribers are notified.
     fn members(&self) -> watch::Receiver<Arc<Membership>>;
     /// Subscribes to a flag that is set when the member starts to shut down.
     fn stopping(&self) -> watch::Receiver<bool>;
@@ -148,19 +152,21 @@ pub trait Member: Send + Sync + 'static {
     fn lease_remaining(&self, id: i64, deadline: Instant) -> impl Future<Output = Result<i64, Error>> + Send;
     /// Transfers leadership to the voter `target` and waits until it leads. Works only on the leader.
     fn move_leader(&self, target: u64, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
-    /// Returns whether this member is a learner, or does not know of its promotion yet.
+    /// Returns whether this member is a learner. Still returns `true` after a promotion, until this member learns of
+    /// the promotion.
     fn is_learner(&self) -> bool;
     /// Returns whether `member` is reachable.
     fn is_reachable(&self, member: u64) -> bool;
-    /// Raises the cluster version enough to allow membership changes, if only `gone` blocks that. `gone` is an
-    /// unreachable member that is being removed.
+    /// Prepares the removal of the member with ID `gone`. If that member is unreachable and is the only one holding
+    /// back the cluster version, raises the version enough to allow membership changes.
     fn raise_version_without(&self, gone: u64) -> impl Future<Output = Result<(), Error>> + Send;
     /// Removes this member, which is already draining, from the cluster. Succeeds only once the removal is committed.
     fn leave_cluster(&self, deadline: Instant) -> impl Future<Output = Result<(), Error>> + Send;
     /// Collects the status of all members.
     fn cluster_overview(&self) -> impl Future<Output = Arc<doctor::Cluster>> + Send;
-    /// Returns the peers' top usage by `order`, counted since the last call for `subscriber`.
+    /// Returns each peer's usage statistics, sorted by `order`. The statistics cover the time since the previous call
+    /// with the same `subscriber`.
     fn peer_usage(&self, subscriber: u64, order: Order) -> impl Future<Output = Vec<TopResponse>> + Send;
-    /// Wakes the Raft thread for the queued requests. A runtime calls this when it becomes idle.
+    /// Wakes the Raft thread to process queued requests. Each client-serving runtime calls this when it becomes idle.
     fn flush_inbox(&self);
 }

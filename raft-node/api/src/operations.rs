@@ -4,10 +4,12 @@
 //!   request --+-- writes, checked --> Member::submit --> mailbox --+
 //!             +-- reads: a future each, as unary ones ------------+--> available outcomes --> response
 //! ```
-//! A write needs no task, future or wakeup of its own. Operations have the same semantics and errors as in the KV
-//! service. For backpressure, no request is read while too much is in flight or the client does not read.
+//! A write does not need its own task, future or wake-up. Operations have the same semantics and errors as in the KV
+//! service. For backpressure, the stream stops reading requests while too many operations or bytes are in flight, or
+//! while the client is not reading responses.
 //!
-//! A stopping member announces that and keeps responding to every request, until the client half-closes.
+//! On shutdown, the member sends a response with `closing` set. It then keeps responding to every request until the
+//! client half-closes the stream.
 
 use crate::{
     limits::{OPERATIONS_BYTES_MAX, OPERATIONS_IN_FLIGHT_MAX, OUTCOMES_CHUNK_BYTES},
@@ -82,10 +84,12 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     })))
 }
 
-/// Maximum reads of one stream that build a large response concurrently. One request can start thousands of reads.
+/// Maximum reads per stream that may build a large response concurrently. The limit is needed because one request can
+/// start thousands of reads.
 const LARGE_READS_MAX: usize = 2;
 
-/// The encoded responses of a stream, then its status. A large response is encoded while it is sent.
+/// The response body of an Operations stream: the encoded responses, then the gRPC status. Large responses are encoded
+/// incrementally as they are sent.
 struct Frames<M: Member> {
     responses: LazyStream<Session<M>>,
     large: Option<Parts>,
@@ -134,12 +138,12 @@ const UNREADABLE: Error = Error::InvalidArgument("the transaction is not an etcd
 
 type Read = BoxFuture<'static, (u64, Result<Outcomes, Error>)>;
 
-/// One client's stream.
+/// The server-side state of one Operations stream.
 pub struct Session<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
     caller: Caller,
-    /// Signals that the member is stopping. `None` once the client has been notified of that.
+    /// Signals that the member is stopping. Set to `None` once the client has been sent `closing`.
     shutdown: Option<StreamShutdown>,
     /// The client's request stream. `None` once the client has half-closed it.
     requests: Option<Streaming<OperationsRequest>>,
@@ -327,11 +331,12 @@ impl<M: Member> Session<M> {
                 };
                 return Ok(Step::Read(Box::pin(read)));
             }
-            // The operation comes from a newer client.
+            // An unknown operation type, sent by a newer client.
             None => return Err(Error::Unimplemented("this member does not know the operation")),
         };
         if kv::authorize(&*member, &op, &caller).is_err() {
-            // Take the unary path, which waits for permission changes that are not applied here yet.
+            // This member may not have applied a recent permission change yet. Fall back to `kv::write`, which catches
+            // up and authorizes the write again.
             let written = async move {
                 let written = kv::write(&*member, op, &caller).await;
                 (id, written.map(|applied| reply(&*member, applied)))

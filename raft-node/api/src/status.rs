@@ -1,5 +1,5 @@
-//! A snapshot of a member's status. The driver publishes a `Status` on each event-loop iteration, and metrics, health
-//! checks, Maintenance.Status and response headers read the latest one.
+//! A snapshot of a member's status. The driver publishes a `Status` on each event-loop iteration. Metrics, health
+//! checks, Maintenance.Status and response headers read the latest `Status`.
 //!
 //! This is plain data that readers never update. The contents of the state machine (revision, keys, alarms) are in its
 //! `View` instead.
@@ -42,7 +42,8 @@ pub struct Status {
     pub snapshots_installed: u64,
     /// Whether a snapshot is being installed.
     pub snapshot_installing: bool,
-    /// Unsynced bytes truncated from the end of the log at startup, after the durable index in `MARK`.
+    /// Bytes of torn writes truncated from the end of the Raft log at startup. Only unsynced data after the index in
+    /// the durable-index file (`MARK`) is truncated.
     pub torn_tail_cut_bytes: u64,
     /// Every bounded queue of the member.
     pub queues: Vec<Queue>,

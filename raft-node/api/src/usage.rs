@@ -4,7 +4,8 @@
 //!   no subscriber   a request costs one atomic load
 //!   subscribers     each request is added to each subscriber's lists by client, user, method, prefix and key
 //! ```
-//! A full list evicts the half of its rows with the fewest operations. This bounds memory and keeps the heavy hitters.
+//! When a list is full, it evicts the 50% of its rows that have the fewest operations. This bounds memory and keeps the
+//! heavy hitters.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,9 +30,9 @@ pub struct Request<'a> {
     pub client: &'a str,
     pub user: &'a [u8],
     pub method: &'a str,
-    /// The request's key, or its first key. Empty if it has none.
+    /// The request's key, or the first key of its range or transaction. Empty for requests without a key.
     pub key: &'a [u8],
-    /// The request's counts. The `name` field is unused.
+    /// The amounts that this request adds to the statistics, such as bytes and duration. The `name` field is unused.
     pub asked: Asked,
 }
 
@@ -105,15 +106,16 @@ impl Lists {
     }
 }
 
-/// Returns the prefix under which a `/`-separated key is counted: its first two components, or only the first if the
-/// key has just two.
+/// Returns the prefix under which `key` is counted: up to its first two `/`-separated directories. For example,
+/// `/a/b/c/d` gives `/a/b/`, and `/a/b` gives `/a/`.
 fn prefix(key: &[u8]) -> &[u8] {
     let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
     let last = slashes.take(2).last();
     last.map_or(key, |(at, _)| &key[..=at])
 }
 
-/// Builds this member's report for an interval of `micros`, with `rows` rows per list. The caller fills in `leases`.
+/// Builds this member's usage report for an interval of `micros` microseconds, with the top `rows` rows of each list.
+/// The caller fills in `leases`.
 pub fn report(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (usize, Order)) -> TopResponse {
     let first = |list: List| list.largest(rows, order);
     let behind = watchers
@@ -142,7 +144,8 @@ pub fn report(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (us
     }
 }
 
-/// Returns a client's display name: its IP address, with the port for loopback clients because they share an address.
+/// Returns a client's display name, which is its IP address. Loopback clients all share one address, so their names
+/// include the port.
 pub fn client_label(client: Option<SocketAddr>) -> String {
     match client {
         Some(address) if address.ip().to_canonical().is_loopback() => address.to_string(),
@@ -253,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn each_subscriber_sees_matching_requests_once() {
+    fn usage_subscriber_counts_each_request_matching_its_filter_once() {
         let usage = Arc::new(Usage::default());
         assert!(!usage.has_subscribers());
         let all = Subscription::new(Arc::clone(&usage), TopRequest::default());

@@ -7,8 +7,8 @@
 //!   producer --WakeBatch::put--> WakeQueue of a stream  --one wake-up--> the stream
 //!                            --> WakeQueue of a runtime --one wake-up--> its delivery task --> many local tasks
 //! ```
-//! No wake-up is lost. The producer announces after it puts, the consumer takes after it wakes, and an announcement
-//! that finds the consumer busy is stored for its next wait. The consumer may wake to an empty queue.
+//! No wake-up is lost. The producer calls `announce` after `put`, and the consumer calls `take` after waking. If the
+//! consumer is busy during `announce`, its next wait returns immediately. The consumer may wake to an empty queue.
 
 use std::{
     mem,
@@ -30,8 +30,9 @@ pub struct WakeBatch<T> {
 }
 
 impl<T> WakeQueue<T> {
-    /// Creates a queue whose consumer is a task on the current runtime that passes each item to `deliver`. Waking
-    /// another task of that runtime from there needs no system call. The task runs until the runtime shuts down.
+    /// Creates a queue and spawns its consumer task on the current runtime. The task passes each item to `deliver`,
+    /// which can wake other tasks of the same runtime without a system call. The task runs until the runtime shuts
+    /// down.
     pub fn spawn(deliver: impl Fn(T) + Send + 'static) -> Arc<Self>
     where
         T: Send + 'static,
@@ -184,8 +185,8 @@ mod tests {
         assert!(is_announced(&queue));
     }
 
-    /// Each producer waits until its item is delivered before it sends the next, so a lost wake-up would stall that
-    /// producer.
+    /// Each producer waits until its item is delivered before it sends the next item, so a lost wake-up would stall
+    /// that producer.
     #[tokio::test]
     async fn concurrent_producers_lose_no_wake_up() {
         let queue = WakeQueue::spawn(|delivered: oneshot::Sender<()>| delivered.send(()).unwrap());

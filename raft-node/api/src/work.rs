@@ -11,13 +11,14 @@ use crate::status::{FineHistogram, SlowHistogram};
 #[derive(Clone, Debug, Default)]
 pub struct Work {
     pub tally: Tally,
-    /// Duration of the batch in which each command was applied, by command kind and outcome (failed, succeeded).
+    /// Apply latency, indexed by command kind and then by outcome (0 for failure, 1 for success). Each command is
+    /// recorded with the duration of its whole batch.
     pub applied: [[FineHistogram; 2]; Counted::ALL.len()],
-    /// Duration of state flushes and checkpoints.
+    /// Duration of state machine flushes and checkpoints.
     pub flushes: SlowHistogram,
     /// Bytes of entries written to the Raft log.
     pub log_bytes: u64,
-    /// Number of integrity scans of all keys that found no corruption.
+    /// Number of completed integrity scans that found no corruption. Each scan covers all keys.
     pub row_checks: u64,
 }
 

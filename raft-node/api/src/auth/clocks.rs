@@ -1,8 +1,8 @@
 //! Monotonic clocks that measure the age of tokens, so that no member's wall clock decides when a token expires.
 //!
-//! Every member process has a clock with a random id that starts at zero. A token names the clock of the process that
-//! issued it and its reading at that moment. Members exchange the readings of all clocks that they know, and each
-//! member extrapolates them with its own monotonic clock:
+//! Every member process has a clock that starts at zero and has a random ID. A token records the issuing process's
+//! clock ID and the clock's reading at the time of issue. Members exchange the readings of all clocks that they know,
+//! and each member extrapolates the readings with its own monotonic clock:
 //!
 //! ```text
 //!   m1 issues a token            clock 7f3a, reading 500 s
@@ -17,8 +17,8 @@ use std::{
     time::Instant,
 };
 
-/// Maximum number of other processes' clocks that a member remembers. Every start of a member adds one, and the clock
-/// that has been silent for longest is evicted.
+/// Maximum number of other processes' clocks that a member remembers. Each member start creates a new clock. Above this
+/// limit, the clock with the oldest reading is evicted.
 const CLOCKS_MAX: usize = 256;
 
 /// The clock of this process, and the clocks of other members' processes.
@@ -32,7 +32,7 @@ pub struct TokenClocks {
 #[derive(Clone, Copy)]
 struct Reading {
     ms: u64,
-    /// The value of this process's clock when the reading was taken. Negative if that was before this process started.
+    /// This process's clock at the time of the reading. Negative if the reading was taken before this process started.
     taken_at_ms: i64,
 }
 
@@ -61,8 +61,8 @@ impl TokenClocks {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Returns what the clock `id` reads when this process's clock reads `now_ms`, or `None` if it is unknown. The
-    /// estimate is low by the network delay of the last exchange, so a token never expires early.
+    /// Estimates the reading of clock `id` at local time `now_ms`. Returns `None` if that clock is unknown. The
+    /// estimate is too low by the network delay of the last exchange, so a token never expires early.
     pub(super) fn reading_ms(&self, id: u64, now_ms: u64) -> Option<u64> {
         if id == self.own_id {
             return Some(now_ms);
@@ -122,13 +122,13 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    /// Returns the reading in whole hours, which hides the time that the test takes.
+    /// Returns the reading of clock `id` in whole hours, so that the test's own run time does not affect the result.
     fn hours(clocks: &TokenClocks, id: u64) -> Option<u64> {
         clocks.reading_ms(id, clocks.own_ms()).map(|ms| ms / HOUR_MS)
     }
 
     #[test]
-    fn exited_process_clock_spreads_to_peers_and_keeps_advancing() {
+    fn clock_of_exited_process_is_shared_with_peers_and_keeps_advancing() {
         let (first, second) = (TokenClocks::start(), TokenClocks::start());
         first.merge(&format!("a.{}.{}", 5 * HOUR_MS, 2 * HOUR_MS));
         second.merge(&first.encode_all());
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_entries_are_skipped() {
+    fn clock_merge_skips_malformed_entries() {
         let clocks = TokenClocks::start();
         clocks.merge(&format!(",x.1.1,a,a.1,a.-1.0,a.1.-1,a.1.{0},b.{0}.5", u64::MAX));
         assert_eq!(hours(&clocks, 0xa), None);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_silent_clock_is_evicted() {
+    fn clock_with_oldest_reading_is_evicted_at_limit() {
         let clocks = TokenClocks::start();
         for id in 0..=CLOCKS_MAX as u64 {
             clocks.merge(&format!("{id:x}.0.{}", id * HOUR_MS));

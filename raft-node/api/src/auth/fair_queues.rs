@@ -22,7 +22,7 @@ pub struct FairQueues {
 struct Waiting {
     /// The pending jobs of each queue. A queue is removed as soon as it is empty.
     queues: HashMap<Bytes, VecDeque<Job>>,
-    /// The name of each queue, in service order.
+    /// The queue names, in the order in which workers will serve them.
     rotation: VecDeque<Bytes>,
     is_closed: bool,
 }

@@ -110,7 +110,8 @@ impl Keys {
         keys.check_pair().map(|()| keys)
     }
 
-    /// Rejects a mismatched key pair, with which every login would fail without an explanation.
+    /// Checks that the public key matches the private key. With a mismatched pair, every login would fail without an
+    /// explanation.
     fn check_pair(&self) -> Result<(), String> {
         if self.private.is_none() {
             return Ok(());
@@ -143,7 +144,8 @@ impl Keys {
         let (text, signature) = std::str::from_utf8(token).ok()?.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
         let read = |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
-        // Accept only the configured method. A token that selects HMAC could use the public key as the secret.
+        // Accept only the configured method. Otherwise an attacker could forge an HMAC token with the public key as the
+        // secret.
         if read(header)?.get("alg")?.as_str()? != self.method.name() {
             return None;
         }
@@ -211,7 +213,7 @@ fn public_key(scheme: &Scheme, der: &[u8]) -> Result<ParsedPublicKey, String> {
     read.map_err(|why| format!("pub-key is not a valid key for the sign-method: {why}"))
 }
 
-/// Returns the public key in DER. The file may also be a certificate.
+/// Extracts the DER public key from a PEM `file` that contains a public key or a certificate.
 fn public_der(file: &[u8]) -> Result<Vec<u8>, String> {
     let wrong = |why: String| format!("pub-key is not a valid key for the sign-method: {why}");
     let block = key_block(file).map_err(wrong)?;
@@ -222,8 +224,7 @@ fn public_der(file: &[u8]) -> Result<Vec<u8>, String> {
     Ok(certificate.public_key().raw.to_vec())
 }
 
-/// Returns the first PEM block that may hold a key. Skips the curve parameters that `openssl ecparam -genkey` writes
-/// before it.
+/// Returns the first PEM block other than `EC PARAMETERS`, which `openssl ecparam -genkey` writes before the key.
 fn key_block(file: &[u8]) -> Result<Pem, String> {
     for block in Pem::iter_from_buffer(file) {
         let block = block.map_err(|why| why.to_string())?;

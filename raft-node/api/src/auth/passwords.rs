@@ -29,17 +29,18 @@ use crate::limits::PASSWORD_CACHE_ENTRIES_MAX;
 const BYTES_MAX: usize = 72;
 const TOO_LONG: Error = Error::InvalidArgument("bcrypt: password length exceeds 72 bytes");
 
-/// The error for a full queue. It avoids etcd's `too many requests`, because etcd's Go client closes a watch whose
-/// login fails with an error text that it recognizes.
+/// The error for a full password queue. The text deliberately differs from etcd's `too many requests`: etcd's Go client
+/// permanently closes a watch if its login fails with an error text that the client recognizes.
 pub const TOO_MANY: Error = Error::Unavailable("auth: too many password checks are queued, try again");
 
-/// Name of the queue for hashing new passwords. Every other queue is named by the hash that it verifies against.
+/// Name of the queue for hashing new passwords. Verification jobs use the user's stored hash as their queue name.
 const NEW: Bytes = Bytes::new();
 
 /// Hashes and verifies passwords on dedicated threads.
 pub struct Passwords {
     cost: u32,
-    /// Hash of a random password. Unknown users are verified against it, so that timing does not reveal them.
+    /// Hash of a random password. Logins of unknown users are verified against this hash, so that response times do not
+    /// reveal which users exist.
     dummy_hash: Bytes,
     cache: Arc<VerifiedCache>,
     queues: Arc<FairQueues>,
@@ -92,7 +93,7 @@ impl Passwords {
 
     /// Returns whether `password` matches `hash`. If `hash` is `None`, returns `false` after the same amount of work.
     pub async fn verify(&self, password: String, hash: Option<Bytes>) -> Result<bool, Error> {
-        // Keep only the bytes that bcrypt reads, or queued passwords could exhaust memory.
+        // Truncate the password to the bytes that bcrypt reads, so that long queued passwords cannot exhaust memory.
         let password = password.as_bytes()[..password.len().min(BYTES_MAX)].to_vec();
         let Some(hash) = hash else {
             let hash = self.dummy_hash.clone();
@@ -102,7 +103,7 @@ impl Passwords {
         if self.cache.has(&hash, &password) {
             return Ok(true);
         }
-        // A password that differs from the cached one is wrong, but is still hashed: guesses must not be cheap.
+        // Run bcrypt even if the cache already shows that the password is wrong, so that guessing stays slow.
         let (cache, queue) = (Arc::clone(&self.cache), hash.clone());
         let compare = move || {
             // Another login of the same user may have filled the cache meanwhile.

@@ -7,9 +7,9 @@
 //! A token records the auth revision at which its user logged in. It becomes invalid when the user's password changes
 //! or the user is deleted.
 //!
-//! A token states its expiry twice. The claim `dipper` refers to the monotonic clock of the issuing process (see
-//! `clocks`), and decides wherever that clock is known. The standard claim `exp` refers to wall time, and decides
-//! everywhere else: in earlier releases, in other programs, and for tokens that they issue.
+//! A token has two expiry claims. The `dipper` claim uses the monotonic clock of the issuing process (see `clocks`),
+//! and takes precedence on every member that knows this clock. The standard `exp` claim uses wall time and is the
+//! fallback. Earlier Dipper releases and other programs issue and check only `exp`.
 
 use std::{
     collections::HashMap,
@@ -70,7 +70,7 @@ struct CachedToken {
     /// The cluster's key at the time of verification.
     key: Bytes,
     clock: Clock,
-    /// Expiry by `clock`. Every use of a simple token extends it.
+    /// Expiry time, as measured by `clock`. Every use of an `--auth-token simple` token extends this time.
     expires_ms: AtomicU64,
 }
 
@@ -83,10 +83,11 @@ enum Clock {
     Wall,
 }
 
-/// The claim `dipper`: when a token was issued, by the monotonic clock of the issuing process.
+/// The `dipper` claim: a token's TTL, and its issue time on the monotonic clock of the issuing process.
 struct Issued {
     clock_id: u64,
-    /// Whole seconds, like `exp`, so that frequent logins of one user share a token and its cache entry.
+    /// Issue time. It is truncated to whole seconds, like `exp`, so that a user's logins within one second share a
+    /// token and its cache entry.
     at_s: u64,
     ttl_s: u64,
 }
@@ -109,7 +110,7 @@ impl Issued {
 }
 
 impl Tokens {
-    /// Loads the keys that `signing` names.
+    /// Creates the token issuer, loading any key files that `signing` names.
     pub fn new(signing: &Signing, ttl: Duration) -> Result<Self, StartError> {
         let (configured_keys, ttl) = match signing {
             Signing::Simple => (None, ttl),
@@ -232,8 +233,9 @@ impl Tokens {
         }
         let begins_ms = millis(second(claims, "nbf", 0)?);
         let expires_ms = millis(second(claims, "exp", u64::MAX)?);
-        // A token from a member whose wall clock was a year ahead must not be valid for a year. This tolerates a skew
-        // of one TTL, which is also what `exp` tolerates in the other direction.
+        // Reject a token with more than twice its TTL left: if the issuer's wall clock was a year ahead, the token must
+        // not be valid for a year. This tolerates an issuer that is up to one TTL ahead, just as `exp` tolerates an
+        // issuer that is up to one TTL behind.
         let left_ms_max = issued.map_or(u64::MAX, |issued| millis(issued.ttl_s).saturating_mul(2));
         let now_ms = wall_ms();
         let is_valid = (begins_ms..expires_ms).contains(&now_ms) && expires_ms - now_ms <= left_ms_max;
@@ -252,8 +254,8 @@ const CANNOT_SIGN: Error = Error::InvalidArgument("auth: cannot sign a token wit
 const VERIFY_ONLY: Error =
     Error::InvalidArgument("auth: token signing attempted with verify-only key: --auth-token names no private key");
 
-/// Returns a time claim in seconds. As in etcd, 0 or a missing claim gives `otherwise`, and a claim that is not a
-/// number invalidates the token.
+/// Returns the time claim `name` in seconds. As in etcd, returns `otherwise` if the claim is 0 or missing. Returns
+/// `None`, which invalidates the token, if the claim is not a number.
 fn second(claims: &Value, name: &str, otherwise: u64) -> Option<u64> {
     let second = claims.get(name).map_or(Some(0.0), Value::as_f64)?;
     Some(if second == 0.0 { otherwise } else { second as u64 })
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn known_issuer_clock_overrides_wall_time() {
+    fn token_expiry_ignores_wall_time_when_issuer_clock_is_known() {
         let tokens = tokens();
         tokens.clocks().merge("a.1000000.0");
         for skew_s in [-YEAR_S, 0, YEAR_S] {
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_issuer_clock_falls_back_to_wall_time() {
+    fn token_expiry_uses_wall_time_when_issuer_clock_is_unknown() {
         for (skew_s, is_valid) in [(-600, false), (-200, true), (0, true), (200, true), (YEAR_S, false)] {
             let expiry = tokens().expiry(&claims(0, skew_s));
             assert_eq!(expiry.is_some(), is_valid, "skew {skew_s} s");

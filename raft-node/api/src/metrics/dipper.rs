@@ -69,7 +69,8 @@ pub(super) fn render(page: &mut Page, status: &Status) {
     );
 }
 
-/// The only queue that rejects items itself. Rejections by the replica are counted as failed proposals.
+/// Name of the only queue that rejects items when it is full. Requests that the Raft replica rejects are counted as
+/// failed proposals instead.
 const REFUSING_QUEUE: &str = "raft";
 
 fn queues(

@@ -1,9 +1,9 @@
 //! A minimal writer for the Prometheus text format, version 0.0.4.
 //!
-//! The `prometheus-client` crate does not fit. It writes OpenMetrics and appends `_total` to every counter, but etcd
-//! has counters without that suffix (`etcd_server_health_success`, `etcd_network_snapshot_send_success`) and gauges
-//! with it, and dashboards and alerts depend on the exact names. The crate also has to own the values, whereas here
-//! they belong to the components that collect them.
+//! The `prometheus-client` crate is not used, for two reasons. First, it writes OpenMetrics and appends `_total` to
+//! every counter. etcd has counters without that suffix (`etcd_server_health_success`,
+//! `etcd_network_snapshot_send_success`) and gauges with it, and dashboards and alerts depend on the exact names.
+//! Second, the crate must own the metric values, whereas in Dipper each component owns the values that it collects.
 //!
 //! Each metric family is written in one go, so its `HELP` and `TYPE` lines appear once, before its series.
 
@@ -16,7 +16,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Label names and values that identify a series within its family.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// A page being written.
+/// A buffer that accumulates the text of the `/metrics` response.
 #[derive(Default)]
 pub struct Page {
     text: String,

@@ -54,14 +54,15 @@ pub struct MetricsSnapshot {
     pub certificates: Vec<(&'static str, i64)>,
     /// Automatic backups, if they are configured.
     pub backups: Option<BackupMetrics>,
-    /// The change archive, if it is configured. The age is that of the oldest change not yet archived.
+    /// Statistics of the change archive, or `None` if archiving is not configured.
     pub archive: Option<BackupMetrics>,
 }
 
 /// Statistics of [`MetricsSnapshot::backups`] or [`MetricsSnapshot::archive`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupMetrics {
-    /// For backups, the time since the last successful one, or since startup if there is none.
+    /// For backups: the time since the last successful backup, or since startup if no backup has succeeded. For the
+    /// archive: the age of the oldest change not yet archived.
     pub age_seconds: u64,
     /// Number of attempts that failed to write or to verify.
     pub failures: u64,
@@ -142,7 +143,7 @@ fn server(page: &mut Page, status: &Status, quota_bytes: Option<u64>) {
     )
     .series(&[("server_version", proto::ETCD_VERSION)], 1);
     if status.raft.serving {
-        // etcd omits the patch version in this metric only.
+        // This is the only metric in which etcd omits the patch version.
         let version = proto::ETCD_CLUSTER_VERSION;
         let version = version.rsplit_once('.').map_or(version, |(minor, _patch)| minor);
         page.family(

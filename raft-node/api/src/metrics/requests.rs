@@ -17,13 +17,13 @@ pub struct RpcMetrics {
     pub method: &'static str,
     /// Number of calls started.
     pub started: u64,
-    /// Completed calls by Go's name of the status code, such as `OK` or `InvalidArgument`. Every code is included even
-    /// at 0, because `rate()` would otherwise miss the first error of each kind.
+    /// Number of completed calls per status code, named as in Go (`OK`, `InvalidArgument`). Codes with a count of 0 are
+    /// included, because Prometheus's `rate()` would otherwise miss the first error of each kind.
     pub handled: Vec<(&'static str, u64)>,
     /// Number of messages received and sent.
     pub received: u64,
     pub sent: u64,
-    /// Latency of failed and successful calls.
+    /// Call latency, indexed by outcome: 0 for failure, 1 for success.
     pub took: [SlowHistogram; 2],
     /// The histogram behind `grpc_server_handling_seconds`. Set only with `--metrics=extensive`.
     pub handling: Option<Handling>,
@@ -45,9 +45,9 @@ impl Handling {
 /// Statistics aggregated over all RPCs.
 #[derive(Clone, Debug, Default)]
 pub struct RequestMetrics {
-    /// Latency of failed and successful range reads.
+    /// Latency of range reads, indexed by outcome: 0 for failure, 1 for success.
     pub ranges: [FineHistogram; 2],
-    /// Latency of failed and successful read-only transactions, which etcd reports separately.
+    /// Latency of read-only transactions, indexed like `ranges`. etcd reports these separately from other transactions.
     pub read_only_txns: [SlowHistogram; 2],
     /// Number of range reads made by RPCs other than Range.
     pub other_ranges: u64,

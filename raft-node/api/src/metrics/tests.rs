@@ -206,7 +206,7 @@ fn sample(parsed: &mut Parsed, family: &str, line: &str) {
 }
 
 #[test]
-fn prometheus_can_read_every_line() {
+fn metrics_page_is_valid_prometheus_text() {
     for snapshot in [MetricsSnapshot::default(), busy_member()] {
         let text = page(&snapshot);
         let parsed = parse(&text);
@@ -275,7 +275,7 @@ fn metrics_used_by_alerts_and_dashboards_exist() {
 }
 
 #[test]
-fn values_and_labels_match_the_input() {
+fn rendered_values_and_labels_match_the_metrics_snapshot() {
     let series = parse(&page(&busy_member())).series;
     let expected = [
         ("etcd_server_is_leader", 1.0),
@@ -316,7 +316,7 @@ fn alerts_on_space(series: &BTreeMap<String, f64>) -> (bool, bool) {
 }
 
 #[test]
-fn space_alerts_use_live_bytes() {
+fn etcd_quota_and_fragmentation_alerts_use_live_bytes() {
     let mut snapshot = busy_member();
     assert_eq!(alerts_on_space(&parse(&page(&snapshot)).series), (false, false));
     snapshot.store.live_bytes = (2 << 30) / 100 * 96;

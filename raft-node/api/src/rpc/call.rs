@@ -1,6 +1,6 @@
 //! Steps common to every RPC: metadata checks, the deadline, counters, and conversion of errors to gRPC statuses.
 //!
-//! This is a helper that each handler calls rather than a tower layer, which would cost one allocation per request.
+//! Each handler calls these helpers directly. A tower layer would cost one allocation per request.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -26,8 +26,8 @@ use crate::{
     usage,
 };
 
-/// Metadata key for the leader's client URL, attached to errors that the leader could have avoided. `dipper-client`
-/// follows this hint.
+/// Metadata key that carries the leader's client URL. It is attached to errors that a retry on the leader could avoid,
+/// and `dipper-client` follows this hint.
 const LEADER_KEY: &str = "dipper-leader";
 
 /// Upper bound on a request's timeout, regardless of the client's deadline.
@@ -43,7 +43,7 @@ pub struct Context<M> {
     pub certificate_user: Option<Bytes>,
     /// The client's address, or `None` for a Unix socket.
     pub client: Option<SocketAddr>,
-    /// The client's address as text, recorded with its writes.
+    /// The client's address as text. It is stored with each write that the client makes.
     pub client_name: Bytes,
     /// Collects usage statistics for this request. Set only while there is a usage subscriber.
     pub usage_record: Option<Arc<UsageRecord>>,
@@ -62,7 +62,7 @@ impl<M> Clone for Context<M> {
     }
 }
 
-/// A call that has passed the admission checks.
+/// An RPC call that has passed the learner, API version, leader and permission checks.
 pub struct Call<'a, M> {
     context: &'a Context<M>,
     tracker: CallTracker,
@@ -108,7 +108,7 @@ impl<M: Member> Context<M> {
         Instant::now() + timeout.min(DEADLINE_MAX)
     }
 
-    /// Converts `error` to a gRPC status, with a leader hint where one helps.
+    /// Converts `error` to a gRPC status. Attaches the leader's URL if a retry on the leader could succeed.
     pub fn status(&self, error: &Error) -> Status {
         let mut status = Status::new(Code::from_i32(error.code() as i32), error.text());
         if let Some(url) = self.leader_hint(error) {
@@ -130,7 +130,8 @@ impl<M: Member> Context<M> {
         }
         match (token, &self.certificate_user) {
             (Some(token), _) => self.member.tokens().principal(auth, token),
-            // A certificate involves no login that could be outdated, so its user gets the current auth revision.
+            // Certificate users do not log in, so their credentials cannot predate a password change. Use the current
+            // auth revision.
             (None, Some(name)) => Ok(Principal {
                 name: name.clone(),
                 revision: auth.revision(),
@@ -242,7 +243,8 @@ pub fn may_be_stale(refusal: &Error) -> bool {
     )
 }
 
-/// Waits briefly until this member has applied all acknowledged auth and membership changes. Returns whether it has.
+/// Waits up to `AUTH_CATCH_UP_TIMEOUT` for this member to apply all acknowledged auth and membership changes. Returns
+/// `true` if the member caught up in time.
 pub async fn catch_up<M: Member>(member: &M, caller: &Caller) -> bool {
     let soon = caller
         .deadline
@@ -256,7 +258,8 @@ fn requires_leader(metadata: &MetadataMap) -> bool {
     value.is_some_and(|value| value.as_bytes() == b"true")
 }
 
-/// Returns `false` if the version is not UTF-8. As in etcd, any other value is accepted and only counted.
+/// Returns whether the `client-api-version` header is absent or valid UTF-8. As in etcd, the value is otherwise used
+/// only for metrics.
 fn client_api_version_is_valid(metadata: &MetadataMap) -> bool {
     let version = metadata.as_ref().get(&metadata_keys::CLIENT_API_VERSION);
     version.is_none_or(|version| std::str::from_utf8(version.as_bytes()).is_ok())

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kv::Principal;
 use tokio::time::Instant;
 
-/// The context that accompanies a request through all handlers.
+/// The sender, deadline and trace context of a request, as passed to every handler.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The time at which the request times out.
@@ -21,7 +21,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Returns the caller for a request that the member issues itself.
+    /// Returns a `Caller` for an internal request, which comes from the member itself instead of a client.
     pub fn member(deadline: Instant) -> Self {
         Self {
             deadline,

@@ -29,9 +29,9 @@ const VERSIONS: usize = 32;
 /// Counters for all RPCs.
 pub struct RpcCounters {
     counts: Vec<Count>,
-    /// Latency of failed and successful range reads, excluding the wait for the read index.
+    /// Latency of range reads, excluding the wait for the read index. Index 0 is for failures and 1 for successes.
     ranges: [SharedHistogram<100, 20>; 2],
-    /// Latency of failed and successful read-only transactions, which etcd reports separately from other transactions.
+    /// Latency of read-only transactions, indexed like `ranges`. etcd reports these separately from other transactions.
     read_only_txns: [SharedHistogram<1000, 14>; 2],
     /// Number of range reads made by RPCs other than Range.
     other_ranges: AtomicU64,
@@ -59,7 +59,7 @@ struct Count {
     /// Messages received on streams.
     received: AtomicU64,
     sent: AtomicU64,
-    /// Latency of failed and successful calls.
+    /// Call latency, indexed by outcome: 0 for failure, 1 for success.
     took: [SharedHistogram<1000, 14>; 2],
     handling: [AtomicU64; Handling::BOUNDS_MS.len()],
 }
@@ -90,7 +90,8 @@ impl RpcCounters {
         &self.usage
     }
 
-    /// Counts a new call. The call ends when [`CallTracker::end`] is called or the value is dropped.
+    /// Counts a new call and starts its span. The call ends when [`CallTracker::end`] is called or the tracker is
+    /// dropped.
     pub fn start(self: &Arc<Self>, rpc: Rpc, metadata: &MetadataMap) -> (CallTracker, Trace) {
         self.of(rpc).started.fetch_add(1, Ordering::Relaxed);
         let version = metadata
@@ -250,7 +251,7 @@ pub struct CallTracker {
 }
 
 impl CallTracker {
-    /// Records the end of the call. Later calls have no effect.
+    /// Records the call's status code and latency. Invoking this method again has no effect.
     pub fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.ended, true) {
             return;
@@ -287,7 +288,7 @@ impl CallTracker {
         }
     }
 
-    /// Records the end of a stream if `result`, its next message, is an error.
+    /// Records the end of a streaming call if `result`, the stream's next item, is an error.
     pub fn end_on_error<T>(&mut self, result: &Result<T, Status>) {
         if let Err(status) = result {
             self.end(status.code());

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn other_statuses_are_unchanged() {
+    fn statuses_other_than_oversized_message_are_not_rewritten() {
         let compacted = Status::out_of_range("etcdserver: mvcc: required revision has been compacted");
         assert_eq!(grpc_go_status(compacted.clone()).message(), compacted.message());
     }

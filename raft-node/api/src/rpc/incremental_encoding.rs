@@ -1,7 +1,7 @@
-//! Encodes a large response piece by piece while it is sent, so that it is never in memory twice.
+//! Encodes a large response incrementally as it is sent, so that no complete encoded copy is held in memory.
 //!
-//! A protobuf message is its fields in any order. So a response is split into its lists of key-value pairs, which are
-//! encoded on demand, and the short rest, which is encoded immediately.
+//! Protobuf allows a message's fields to be encoded in any order. A response is therefore split in two: its lists of
+//! key-value pairs are encoded on demand, and its remaining small fields are encoded immediately.
 
 use std::{collections::VecDeque, mem, vec};
 
@@ -16,8 +16,8 @@ use proto::{
     operations::{OperationsResponse, outcome},
 };
 
-/// Target size of a piece. The actual size may differ by one key-value pair. A response up to this size is encoded
-/// immediately.
+/// Target size of one encoded piece of a response. A piece may exceed this size by one key-value pair. A response up to
+/// this size is encoded all at once.
 pub const PIECE_BYTES: usize = 256 << 10;
 
 /// A response that can hold many key-value pairs.
@@ -25,7 +25,7 @@ pub trait Large: Message + Sized {
     /// Appends the message's fields to `parts`.
     fn split(self, parts: &mut Parts);
 
-    /// Returns the encoded message in pieces, none of them empty.
+    /// Converts the message into an iterator over its encoded pieces. No piece is empty.
     fn into_pieces(self) -> Parts {
         let mut parts = Parts(VecDeque::new());
         self.split(&mut parts);
@@ -38,7 +38,7 @@ pub struct Parts(VecDeque<Part>);
 
 enum Part {
     Encoded(Vec<u8>),
-    /// A field number and its pairs.
+    /// A repeated field: its field number and the key-value pairs that are not encoded yet.
     Pairs(u32, vec::IntoIter<KeyValue>),
 }
 
@@ -51,7 +51,7 @@ impl Parts {
         self.0.push_back(Part::Pairs(field, kvs.into_iter()));
     }
 
-    /// Appends the tag and length of a field whose contents follow.
+    /// Appends only the tag and length of the nested `message`. The caller appends its contents.
     fn open(&mut self, field: u32, message: &impl Message) {
         let mut prefix = Vec::new();
         encode_key(field, WireType::LengthDelimited, &mut prefix);
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_decode_to_the_same_response() {
+    fn incrementally_encoded_response_round_trips() {
         let header = Some(ResponseHeader {
             revision: 7,
             ..ResponseHeader::default()

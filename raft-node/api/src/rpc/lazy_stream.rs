@@ -27,7 +27,8 @@ type Slot<S> = Arc<Mutex<Option<Item<S>>>>;
 
 /// The response stream of a [`Source`].
 pub struct LazyStream<S: Source> {
-    /// A single future for the stream's lifetime, so that the large source is not moved for each message.
+    /// The future that runs the source. One future serves the whole stream, so that the source, which can be large, is
+    /// not moved for each message.
     run: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     slot: Slot<S>,
 }

@@ -1,6 +1,6 @@
 //! Reads the messages and metadata of an incoming gRPC request.
 //!
-//! Uncompressed unary requests are read here instead of by tonic, whose copying through 8 KiB buffers costs as much as
+//! Uncompressed unary requests bypass tonic, which copies through 8 KiB buffers. That copying costs as much CPU as
 //! serving the request. Compressed requests go through tonic.
 
 use super::{
@@ -156,7 +156,8 @@ pub(crate) fn decoded<R: Message + Default>(message: Bytes) -> Result<R, Status>
     R::decode(message).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Reads a single uncompressed message. It almost always arrives in one frame and is then returned without copying.
+/// Reads a single uncompressed message. A message that arrives in one frame, as almost all do, is returned without
+/// copying.
 async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Status> {
     let mut read = Bytes::new();
     let mut more = BytesMut::new();
@@ -168,7 +169,8 @@ async fn message(mut body: RequestBody, bytes_max: usize) -> Result<Bytes, Statu
             read = data;
         } else {
             if more.is_empty() {
-                // Reserve the exact size once. The stored value keeps this buffer alive, including any spare capacity.
+                // Reserve the exact message size. A value stored from this request keeps the whole buffer alive, so
+                // spare capacity would waste memory.
                 more.reserve(check_prefix(&read, bytes_max)?);
             }
             more.extend_from_slice(&std::mem::take(&mut read));

@@ -1,5 +1,5 @@
-//! gRPC response bodies: a single message, whose pieces are encoded in advance or while sending, or a stream of
-//! messages.
+//! gRPC response bodies for unary and streaming RPCs. A large unary message is sent in pieces, which are encoded either
+//! in advance or on demand.
 //!
 //! ```text
 //!   one message     prefix, message | more pieces of a large one, as flow control allows | trailers
@@ -119,7 +119,7 @@ impl Pieces {
         })
     }
 
-    /// Applies `wrap` to the first piece, which is the whole message unless it is large.
+    /// Applies `wrap` to the first piece of the message. For a small message, that piece is the whole message.
     pub(crate) fn map_first(mut self, wrap: fn(Bytes) -> Bytes) -> Self {
         self.first = self.first.map(wrap);
         self
@@ -227,7 +227,7 @@ mod tests {
     use proto::etcdserverpb::PutRequest;
 
     #[test]
-    fn pieces_form_one_prefixed_message() {
+    fn body_pieces_concatenate_to_one_length_prefixed_message() {
         let part = PutRequest {
             key: "k".into(),
             ..PutRequest::default()

@@ -1,6 +1,6 @@
-//! Bounds the memory of large responses that are built in full before they are sent: ranges that are sorted,
-//! historical, or part of a transaction. Each can take 100 MB. Only a few are built concurrently, and none while too
-//! many bytes are unsent; further requests wait.
+//! Bounds the memory used by large responses that must be built in full before they are sent. These come from ranges
+//! that are sorted, historical, or part of a transaction, and each can take 100 MB. A request waits while too many such
+//! responses are being built, or while too many of their bytes are still unsent.
 //!
 //! Other ranges are encoded while they are sent, and need no such limit.
 
@@ -25,7 +25,7 @@ use crate::limits::{
     LARGE_RESPONSES_CONCURRENT_MAX, LARGE_RESPONSES_UNSENT_BYTES_MAX, SMALL_RANGE_LIMIT_MAX, UNSENT_POLL_EVERY,
 };
 
-/// Total unsent bytes of these responses.
+/// Total unsent bytes of all large responses.
 static BYTES: AtomicUsize = AtomicUsize::new(0);
 static PERMITS: Semaphore = Semaphore::const_new(LARGE_RESPONSES_CONCURRENT_MAX);
 
@@ -44,13 +44,13 @@ impl Drop for UnsentPiece {
     }
 }
 
-/// Wraps `piece` so that it counts as unsent.
+/// Adds the size of `piece` to the unsent bytes until the returned `Bytes` is dropped.
 pub(crate) fn track_unsent(piece: Bytes) -> Bytes {
     BYTES.fetch_add(piece.len(), Ordering::Relaxed);
     Bytes::from_owner(UnsentPiece(piece))
 }
 
-/// Bytes of a response that are not encoded yet. They count as unsent until this is dropped.
+/// A guard that counts the not yet encoded bytes of a response as unsent until the guard is dropped.
 struct Unencoded(usize);
 
 impl Unencoded {
@@ -66,8 +66,8 @@ impl Drop for Unencoded {
     }
 }
 
-/// Returns the body for a response that was built in memory. A large one is encoded while it is sent, and counts as
-/// unsent until then.
+/// Returns the body for a response that was built in memory. A large response is encoded incrementally, and counts
+/// toward the unsent bytes until it has been sent.
 pub(crate) fn body(response: impl Large) -> Result<Pieces, Status> {
     let bytes = response.encoded_len();
     if bytes <= PIECE_BYTES {
@@ -84,13 +84,15 @@ pub(crate) fn body(response: impl Large) -> Result<Pieces, Status> {
 /// A permit to build a large response. It is held until the response is built.
 pub(crate) type Permit = SemaphorePermit<'static>;
 
-/// Returns whether the response to `request` may be large. A small `limit` rules that out.
+/// Returns whether the response to `request` may be large: the request reads the values of a key range, with no `limit`
+/// or a high one.
 pub(crate) fn may_be_large(request: &RangeRequest) -> bool {
     let is_page = (1..=SMALL_RANGE_LIMIT_MAX).contains(&request.limit);
     !request.range_end.is_empty() && !request.count_only && !request.keys_only && !is_page
 }
 
-/// Waits for a permit if the response may be large and cannot be encoded while it is sent.
+/// Waits for a permit if the range is sorted or historical and its response may be large. Returns `None` if no permit
+/// is needed.
 pub(crate) async fn permit_for_range(request: &RangeRequest, deadline: Instant) -> Result<Option<Permit>, Error> {
     let is_sorted = request.sort_order != i32::from(SortOrder::None);
     permit_if(may_be_large(request) && (is_sorted || request.revision > 0), deadline).await
@@ -130,7 +132,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_large_buffered_responses_wait_for_memory() {
+    async fn only_large_buffered_responses_wait_for_the_memory_budget() {
         let list = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),

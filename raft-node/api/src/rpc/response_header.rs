@@ -1,6 +1,6 @@
 //! Builds response headers. The state machine sets the revision, because only it knows which revision a response
-//! reflects. This module adds the cluster ID, member ID and term. As in etcd, only top-level responses get them;
-//! responses nested in a transaction do not.
+//! reflects. This module adds the cluster ID, member ID and term. As in etcd, responses nested in a transaction do not
+//! get these three fields.
 
 use crate::member::Member;
 use proto::etcdserverpb::ResponseHeader;

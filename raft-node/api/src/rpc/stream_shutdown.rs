@@ -1,5 +1,5 @@
-//! Detects when the server must close a stream: the member is shutting down, or the client requires a leader and there
-//! has been none for too long. In both cases clients resume on another member.
+//! Detects when the server must close a stream: either the member is shutting down, or the client requires a leader and
+//! the member has been without a leader for too long. In both cases clients resume on another member.
 
 use crate::member::Member;
 use proto::Error;

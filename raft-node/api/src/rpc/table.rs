@@ -15,8 +15,8 @@
 //!   learner        learners serve it too; they reject all other RPCs, so that clients try another member
 //! ```
 
-/// Invokes the macro `$generate` with the table as its input. `define_rpc` below ignores the handlers; their paths are
-/// resolved in `dispatch`, so this module does not depend on the services.
+/// Invokes the macro `$generate` with the RPC table as its input. Only `dispatch` resolves the handler paths.
+/// `define_rpc` below ignores them, so this module does not depend on the services.
 macro_rules! rpc_table {
     ($generate:ident) => {
         $generate! {

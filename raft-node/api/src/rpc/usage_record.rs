@@ -1,4 +1,5 @@
-//! Collects the user, key and size of one request for the usage statistics, while there is a subscriber.
+//! Collects the user, key and size of one request while a client, such as `dipperctl top`, subscribes to usage
+//! statistics.
 
 use std::sync::{
     OnceLock,
@@ -34,7 +35,7 @@ impl UsageRecord {
 /// Returns the request's key, or the first key of its range or transaction. Empty for other RPCs.
 fn key_of(rpc: Rpc, message: &Bytes) -> Bytes {
     match rpc {
-        // All of these store the key in the same protobuf field, and only that field is used.
+        // These requests all store the key in the same protobuf field, so decoding as `PutRequest` finds the key.
         Rpc::Range | Rpc::RangeStream | Rpc::Put | Rpc::DeleteRange => PutRequest::decode(message.clone())
             .map(|request| request.key)
             .unwrap_or_default(),
@@ -43,7 +44,8 @@ fn key_of(rpc: Rpc, message: &Bytes) -> Bytes {
     }
 }
 
-/// Returns the key of the transaction's first comparison or, if it has none, of its first success operation.
+/// Returns the key of the transaction's first comparison. If there is no comparison, returns the key of the first
+/// success operation.
 pub(crate) fn key_of_txn(message: &Bytes) -> Bytes {
     let Ok(Ok(txn)) = proto::decode_txn(message.clone()) else {
         return Bytes::new();

@@ -85,7 +85,7 @@ pub async fn user_add<M: Member>(
     Ok(AuthUserAddResponse { header })
 }
 
-/// Changes a user's password. If the request has no plaintext password, it carries a hash copied from another cluster.
+/// Changes a user's password. A request may carry a hash copied from another cluster instead of a plaintext password.
 pub async fn user_change_password<M: Member>(
     member: &M,
     mut request: AuthUserChangePasswordRequest,
@@ -128,8 +128,8 @@ pub async fn authenticate<M: Member>(
     if !checked.map_err(|_| TOO_MANY)?? {
         return Err(Error::AuthFailed);
     }
-    // Issue the token from the view that the password hash came from, so that a password change since then invalidates
-    // it.
+    // Issue the token from the same view as the verified password hash, so that any later password change invalidates
+    // the token.
     let token = member
         .tokens()
         .issue(view.auth(), &request.name)

@@ -28,7 +28,7 @@ use std::{collections::VecDeque, sync::Arc};
 use tonic::{Code, Status};
 
 const NOT_LEADER: Error = Error::Unknown("election: not leader");
-/// The candidate's key was deleted, usually because its lease ended.
+/// The error returned when a candidate's key was deleted, usually because its lease expired.
 const EXPIRED: Error = Error::Unknown("election: session expired");
 const NO_LEADER: Error = Error::Unknown("election: no leader");
 const NO_KEY: Error = Error::Unknown("\"leader\" field must be provided");
@@ -85,7 +85,7 @@ pub(crate) async fn resign<M: Member>(queue: LockQueue<M>, request: ResignReques
     Ok(ResignResponse { header: reply.header })
 }
 
-/// Streams the current leader, then every proclaimed value and every later leader.
+/// Handles `Observe`: streams the current leader, then every proclaimed value and every later leader.
 pub(crate) async fn handle_observe<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request: LeaderRequest = decoded(message)?;
@@ -127,7 +127,8 @@ impl<M: Member> Observer<M> {
         }
     }
 
-    /// Queues the values proclaimed from revision `next` on. Leaves `self.leader` unset if the leader's key is deleted.
+    /// Queues a response for each value that the leader's `key` takes at or after revision `next`. Leaves `self.leader`
+    /// as `None` if the key is deleted.
     async fn follow(&mut self, key: Bytes, mut next: i64) -> Result<(), Error> {
         let range = KeyRange::Key(key.clone());
         let watched = Watched::new(&self.queue.member, range.clone())?;
@@ -153,7 +154,8 @@ impl<M: Member> Observer<M> {
                 self.leader = Some((key, next));
                 return Ok(());
             }
-            // A page scans a bounded number of events, so the event that woke this observer may be on a later page.
+            // Wait only after reading all events. Each page scans a limited number of events, so the event that woke
+            // this observer may be on a later page.
             if next > view.revision() {
                 self.queue.wait(&watched).await?;
             }

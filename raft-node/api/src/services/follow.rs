@@ -1,4 +1,4 @@
-//! The Following service: applies changes that `dipperctl` forwards from the cluster that this one follows.
+//! The Following service: applies changes that `dipperctl` forwards from a source cluster to this follower cluster.
 
 use proto::{
     Error,
@@ -21,7 +21,7 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
             return Err(Error::LeaseTTLTooLarge);
         }
         for change in &mut journal.users {
-            // Archives omit the token signing key, and users cannot log in without one.
+            // Generate a token signing key, which logins need. Archives do not contain the source cluster's key.
             if let Some(Change::Enable(enable)) = &mut change.change {
                 enable.token_key = new_token_key();
             }

@@ -34,7 +34,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-/// Handles `Range`. Records are sent in the encoding in which they were read, and a large response is sent while it is
+/// Handles `Range`. Records are encoded as they are read, and the start of a large response is sent while the rest is
 /// still being read.
 pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
@@ -42,7 +42,7 @@ pub(crate) async fn handle_range<M: Member>(request: Request<M>) -> Result<Respo
     let mut call = head.begin().await?;
     let member = &*head.context.member;
     if !request.serializable && member.is_learner() {
-        // A client may send a request right after promoting this member.
+        // This member may have just been promoted without knowing it yet, so catch up before rejecting the read.
         catch_up(member, &call.caller).await;
         if member.is_learner() {
             return Err(call.refuse(&Error::NotSupportedForLearner));
@@ -87,7 +87,7 @@ pub(crate) async fn handle_range_stream<M: Member>(request: Request<M>) -> Resul
     }))
 }
 
-/// Handles `Txn`. Its nesting depth is checked before it is decoded.
+/// Handles `Txn`. The transaction's nesting depth is checked before decoding.
 pub(crate) async fn handle_txn<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request = proto::decode_txn(message).map_err(|error| Status::internal(error.to_string()))?;
@@ -117,7 +117,7 @@ pub(crate) async fn handle_txn<M: Member>(request: Request<M>) -> Result<Respons
     }))
 }
 
-/// Handles `DeleteRange`. Previous values are encoded while they are sent.
+/// Handles `DeleteRange`. A response with many previous values is encoded incrementally as it is sent.
 pub(crate) async fn handle_delete_range<M: Member>(request: Request<M>) -> Result<ResponseBody, Status> {
     let (head, message) = request.message().await?;
     let request = decoded(message)?;
@@ -200,7 +200,7 @@ pub(crate) async fn txn_with<M: Member>(
     })
 }
 
-/// Checks and proposes one write.
+/// Authorizes, validates and proposes one write, and returns the result of applying it.
 pub async fn write<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
     let mut step = caller.trace.step(|| tracing::of_write(&op));
     if authorize(member, &op, caller).is_err_and(|refusal| may_be_stale(&refusal)) {
@@ -268,7 +268,8 @@ async fn acquire<'a>(permits: Option<&'a Semaphore>, caller: &Caller) -> Result<
     permit.map(Result::ok).map_err(|_| Error::RequestTooManyRequests)
 }
 
-/// Reads a range. A response that must be built in full waits for a permit, and counts as unsent until it is sent.
+/// Reads a range within the `response_budget`. If a large response must be built in full, waits for a permit first and
+/// counts the response toward the unsent bytes.
 async fn range_with_permit<M: Member>(
     member: &M,
     view: Arc<View<M::Engine>>,
@@ -302,8 +303,8 @@ pub async fn range_encoded<M: Member>(
     Ok(range)
 }
 
-/// Returns whether this reads one key at the latest revision, which touches only a few blocks. A historical read may
-/// follow any number of versions.
+/// Returns whether `request` reads a single key at the latest revision, which touches only a few blocks. Historical
+/// reads do not qualify, because they may walk through any number of versions.
 fn is_lookup(request: &RangeRequest) -> bool {
     request.range_end.is_empty() && request.revision == 0
 }
@@ -336,7 +337,7 @@ async fn range_stream<M: Member>(
 }
 
 /// The remaining records of a large response. At most one batch is read ahead while the previous batch is sent, which
-/// bounds the cost of a client that does not read. Read-ahead is disabled while many large responses are in flight.
+/// bounds the memory held for a stalled client. Read-ahead is disabled while many large responses are in flight.
 pub struct Tail<M: Member> {
     member: Arc<M>,
     /// The next batch of records. `None` after the last batch.
@@ -389,13 +390,13 @@ impl<M: Member> Source for Tail<M> {
                 self.next = next(&*self.member, rows);
                 Some(Ok(pieces))
             }
-            // Part of the message has already been sent, so the error aborts both the message and the stream.
+            // Part of the response has already been sent, so the only way to report the error is to abort the stream.
             Err(error) => Some(Err(Status::new(Code::from_i32(error.code() as i32), error.text()))),
         }
     }
 }
 
-/// The chunks of a `RangeStream`. Only the last one has a header with ids and revision.
+/// The response messages of a `RangeStream`. Only the last message has a header with the IDs and the revision.
 pub struct Chunks<M: Member> {
     context: Context<M>,
     tracker: CallTracker,

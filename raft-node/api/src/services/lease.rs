@@ -160,11 +160,11 @@ pub async fn time_to_live<M: Member>(
     })
 }
 
-/// A keep-alive stream, with one response for each request. Requests that arrive during one round of renewals are
-/// renewed together in the next.
+/// The server-side state of a `LeaseKeepAlive` stream, which sends one response per request. Renewals are batched:
+/// requests that arrive during one round of renewals are renewed together in the next round.
 ///
-/// Responses are in request order, with one exception: a lease whose grant, revocation or expiry is stuck behind a slow
-/// apply gets its response later, so that the other leases of the stream stay alive.
+/// Responses are in request order, with one exception. If a lease's grant, revocation or expiry is delayed by a slow
+/// apply, the response for that lease is deferred, so that the stream's other leases stay alive.
 pub struct KeepAlives<M: Member> {
     context: Context<M>,
     tracker: CallTracker,
@@ -174,9 +174,10 @@ pub struct KeepAlives<M: Member> {
     shutdown: StreamShutdown,
     /// Unsent responses of the last round.
     unsent: VecDeque<LeaseKeepAliveResponse>,
-    /// Leases whose renewal must be retried in the next round, each with the number of requests that await a response.
+    /// Leases whose renewal must be retried in the next round. Maps each lease ID to the number of requests that await
+    /// a response.
     undecided: BTreeMap<i64, usize>,
-    /// How the stream ends, once `unsent` has been sent.
+    /// The stream's final status, which is reported after all responses in `unsent`. `None` while the stream is open.
     end: Option<Result<(), Status>>,
 }
 
@@ -253,8 +254,10 @@ impl<M: Member> KeepAlives<M> {
         }
     }
 
-    /// Queues the responses of one renewal round, and records the leases whose renewal must be retried. `owed` yields
-    /// the number of requests that each response answers. Responses beyond the end of `owed` answer one request each.
+    /// Queues the responses of one renewal round, and adds the leases that need a retry to `undecided`.
+    ///
+    /// For each of `responses` in order, `owed` yields how many requests wait for that response. Once `owed` is
+    /// exhausted, the count is 1.
     fn queue(&mut self, responses: Vec<LeaseKeepAliveResponse>, owed: impl Iterator<Item = usize>) {
         for (response, count) in responses.into_iter().zip(owed.chain(std::iter::repeat(1))) {
             if response.ttl == LEASE_UNDECIDED {

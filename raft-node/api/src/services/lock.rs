@@ -1,4 +1,5 @@
-//! The Lock service: queues a key on the client's lease and responds once that key is first. See `lock_queue`.
+//! The Lock service. A lock request adds a key, attached to the client's lease, to the lock's queue. The response is
+//! sent once that key is the oldest in the queue. See `lock_queue`.
 
 use super::{kv, lock_queue::LockQueue};
 use crate::{member::Member, rpc::caller::Caller};
@@ -8,7 +9,7 @@ use proto::{
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
 
-/// The waiter's key was deleted, usually because its lease ended.
+/// The error returned when a waiter's key was deleted, usually because its lease expired.
 const EXPIRED: Error = Error::Unknown("mutex: session is expired");
 
 pub(crate) async fn lock<M: Member>(mut queue: LockQueue<M>, request: LockRequest) -> Result<LockResponse, Error> {

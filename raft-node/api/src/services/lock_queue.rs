@@ -10,16 +10,17 @@
 //!
 //! # Cleanup
 //!
-//! A call that is cancelled or fails deletes its key, so that it does not block the queue. But all calls with the same
-//! lease share that key, they may run on different members, and a cleanup may be delayed indefinitely. It must never
-//! delete a key that any call has reported as held. Two rules, both checked in the deleting transaction, ensure that:
+//! A call that is cancelled or fails deletes its key, so that the key does not block the queue. However, all calls with
+//! the same lease share that key, the calls may run on different members, and a cleanup may be delayed indefinitely. A
+//! cleanup must never delete a key that any call has reported as holding the lock. The deleting transaction therefore
+//! checks two rules:
 //!
-//! 1. Every call *claims* the key by writing it, even if it exists, and deletes it only if it has not been written
-//!    since. This protects later calls.
-//! 2. A call that found the key already there deletes it only while an older key exists. Such a key has never been
-//!    first in the queue. This protects earlier calls.
+//! 1. Every call *claims* the key by writing it, even if the key exists. The call deletes the key only if the key has
+//!    not been written since that claim. This protects later calls.
+//! 2. A call that did not create the key deletes it only while the queue has an older key. In that case the call's key
+//!    has never held the lock. This protects earlier calls.
 //!
-//! Otherwise the key stays until it is unlocked or its lease ends.
+//! If either rule forbids the deletion, the key stays until it is unlocked or its lease expires or is revoked.
 
 use super::{kv, lease::grant};
 use crate::{
@@ -43,7 +44,8 @@ use proto::{
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
-/// TTL in seconds of the lease granted to a call that names none, as in etcd. It is renewed while the call waits.
+/// TTL in seconds of the lease that the server grants when a request specifies no lease, as in etcd. The server renews
+/// this lease while the call waits.
 const LEASE_TTL: i64 = 60;
 const RENEW_EVERY: Duration = Duration::from_secs(LEASE_TTL as u64 / 3);
 
@@ -53,12 +55,12 @@ pub(crate) struct LockQueue<M: Member> {
     caller: Caller,
     /// The client's deadline, or `None` if the client set no deadline.
     until: Option<Instant>,
-    /// The lease granted for this call, or 0 if the client named its own.
+    /// ID of the lease that the server granted for this call, or 0 if the client supplied a lease.
     own_lease: i64,
     renew_at: Instant,
 }
 
-/// A key in the queue, as claimed by one call.
+/// A call's key in the lock queue, and the revision at which the call claimed that key.
 #[derive(Clone)]
 pub(crate) struct Entry {
     name: Bytes,
@@ -73,7 +75,7 @@ pub(crate) struct Entry {
 /// The result of one attempt to claim a key.
 enum Claim<M: Member> {
     Claimed(Entry, Cleanup<M>),
-    /// The key was not in the expected state. Holds its current state, or `None` if it does not exist.
+    /// The key was not in the expected state. Contains the current key-value pair, or `None` if the key does not exist.
     Conflict(Option<KeyValue>),
 }
 
@@ -100,7 +102,8 @@ impl<M: Member> LockQueue<M> {
         }
     }
 
-    /// Creates or claims the key of `lease` in the queue `name`. If `value` is `None`, an existing key keeps its value.
+    /// Adds the key for `lease` to the queue `name`, or claims the key if it already exists. If `value` is `None`, an
+    /// existing key keeps its value.
     pub async fn enter(
         &mut self,
         name: &Bytes,
@@ -117,9 +120,9 @@ impl<M: Member> LockQueue<M> {
         };
         let mut expected = None;
         loop {
-            // Each attempt runs in its own task, so that its key is cleaned up even if the call is cancelled first. The
-            // retry loop itself stops with the call. A cancelled call therefore cannot take the claim back from the
-            // client's next call.
+            // Run each attempt in its own task, so that the key is cleaned up even if the call is cancelled during the
+            // attempt. The retry loop stays outside that task and stops on cancellation, so a cancelled call cannot
+            // reclaim the key from the client's next call.
             let claim = self.detached().claim(name.clone(), value.clone(), lease, expected);
             let claim = tokio::select! {
                 claim = tokio::spawn(claim) => claim.map_err(|_| Error::Stopped)??,
@@ -134,7 +137,8 @@ impl<M: Member> LockQueue<M> {
         }
     }
 
-    /// Writes the key of `lease` if it is still in the state `expected`, where `None` means that it does not exist.
+    /// Writes the key for `lease`, provided that the stored key still matches `expected`. An `expected` of `None`
+    /// requires that the key does not exist.
     async fn claim(
         self,
         name: Bytes,
@@ -188,8 +192,8 @@ impl<M: Member> LockQueue<M> {
         .await
     }
 
-    /// Waits until all keys older than `entry` are deleted, and returns the header of a read at which `entry` was
-    /// first. Fails with `expired` if the entry's own key was deleted meanwhile.
+    /// Waits until all keys older than `entry` are deleted. Returns the header of a read in which `entry` was the
+    /// oldest key. Returns the error `expired` if the entry's own key was deleted meanwhile.
     pub async fn wait_for_turn(&mut self, entry: &Entry, expired: Error) -> Result<Option<ResponseHeader>, Error> {
         loop {
             let before = RangeRequest {
@@ -207,8 +211,8 @@ impl<M: Member> LockQueue<M> {
                 self.wait(&watched).await?;
             }
         }
-        // Even without a wait, the key may have been deleted since it was claimed. The local state is at least as new
-        // as the linearizable read above.
+        // Check that this call's key still exists. It may have been deleted since it was claimed, even if the call
+        // never waited. A local read is enough, because local state is at least as new as the linearizable read above.
         let own = self.get_local(&entry.key).await?;
         if exists(&own, entry.create_revision) {
             Ok(own.header)
@@ -232,7 +236,7 @@ impl<M: Member> LockQueue<M> {
         Ok(reply.kvs.into_iter().next().map(|first| (reply.header, first)))
     }
 
-    /// Waits until a watched key changes, renewing this call's own lease meanwhile.
+    /// Waits until a watched key changes. Meanwhile renews the lease that the server granted for this call, if any.
     pub async fn wait(&mut self, watched: &Watched<M>) -> Result<(), Error> {
         let mut stopping = self.member.stopping();
         loop {
@@ -271,11 +275,13 @@ impl<M: Member> LockQueue<M> {
     }
 }
 
-/// A guard that withdraws a call's entry from the queue when dropped, where that is safe.
+/// A guard that, when dropped, deletes a call's key from the queue if the cleanup rules in the module documentation
+/// allow it.
 pub(crate) struct Cleanup<M: Member>(Option<Box<(LockQueue<M>, Entry)>>);
 
 impl<M: Member> Cleanup<M> {
-    /// Keeps the entry. Must be called before the client is told that it holds the lock.
+    /// Cancels the cleanup, so that the key stays in the queue. Must be called before the client is told that it holds
+    /// the lock.
     pub fn disarm(mut self) {
         self.0 = None;
     }
@@ -301,7 +307,8 @@ fn withdrawal(entry: &Entry) -> TxnRequest {
     if entry.claimed_at == entry.create_revision {
         return when(is_latest_claim, delete(&entry.key));
     }
-    // A comparison over a range holds only if it holds for every key, so "an older key exists" is its failure branch.
+    // A range comparison succeeds only if it is true for every key in the range. So test that no key is older, and put
+    // the delete in the failure branch.
     let RangeRequest { key, range_end, .. } = by_creation(&entry.name);
     let is_first = Compare {
         result: CompareResult::Greater as i32,
@@ -361,7 +368,7 @@ pub(crate) struct Watched<M: Member> {
 }
 
 impl<M: Member> Watched<M> {
-    /// Registers the range. Every later change is signalled.
+    /// Registers a watch on `range`. Every later change in the range is signalled.
     pub fn new(member: &Arc<M>, range: KeyRange) -> Result<Self, Error> {
         let stream = Arc::new(Stream::on_this_runtime(None));
         let (registration, _) = member.watchers().register(&stream, 0, range)?;

@@ -106,7 +106,8 @@ pub async fn hash_kv<M: Member>(member: &M, request: HashKvRequest, _: &Caller) 
     let found = member.blocking(move || view.hash_kv(request.revision)).await??;
     Ok(HashKvResponse {
         header: Some(header(member, current)),
-        // An empty store hashes to 0, which JSON would omit, but clients expect the field.
+        // Report at least 1. An empty store hashes to 0, and the JSON encoding would omit that value although clients
+        // expect the field.
         hash: found.hash.max(1),
         compact_revision: found.compact_revision,
         hash_revision: found.hash_revision,

@@ -27,13 +27,13 @@ use crate::{
 /// Polling interval while waiting for the membership to change.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// Returns the current membership without keeping the view alive. A view pins the state's files, so a waiting request
-/// must not hold a view.
+/// Returns the current membership without keeping the view alive. A view pins the state machine's files, so a waiting
+/// request must not hold a view.
 fn members<M: Member>(member: &M) -> Arc<Membership> {
     Arc::clone(member.view().membership())
 }
 
-/// Adds a member, and gives it an id.
+/// Assigns a random ID to `new` and adds it to the cluster.
 pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) -> Result<NodeMember, Error> {
     new.id = MemberId::random().0;
     let change = Change::Add(AddMember {
@@ -44,7 +44,7 @@ pub async fn add<M: Member>(member: &M, mut new: NodeMember, caller: &Caller) ->
     Ok(new)
 }
 
-/// Adds a learner to replace voter `id`. If such a learner already exists, returns it instead.
+/// Adds a learner to replace voter `id`. If a replacement for `id` already exists, returns that learner instead.
 pub async fn replace<M: Member>(
     member: &M,
     id: u64,
@@ -70,7 +70,8 @@ pub async fn replace<M: Member>(
     add(member, new, caller).await
 }
 
-/// Removes a member, and returns once that is committed. A member that is reachable drains its clients first.
+/// Removes member `id` and waits until the removal is committed. If that member is reachable, it drains its clients
+/// first.
 pub async fn remove<M: Member>(member: &M, id: u64, caller: &Caller) -> Result<(), Error> {
     let current = members(member);
     let leaving = current.member(id).ok_or(Error::MemberNotFound)?;
@@ -108,8 +109,9 @@ pub async fn change<M: Member>(member: &M, op: Op, caller: &Caller) -> Result<()
     write_since(MEMBERS_CHANGE_FROM, member, op, caller).await.map(drop)
 }
 
-/// Proposes a command that requires cluster version `version`. Retries briefly, because a new cluster is about to reach
-/// that version, and the leader may apply it later than this member. Fails if older members hold the version back.
+/// Proposes a command that requires cluster version `version`. Retries for up to `CLUSTER_VERSION_TIMEOUT`, because a
+/// new cluster raises its version shortly after startup, and the leader may apply that change later than this member.
+/// Fails if members that run an older release keep the cluster below `version`.
 pub async fn write_since<M: Member>(version: u32, member: &M, op: Op, caller: &Caller) -> Result<Applied, Error> {
     let until = caller
         .deadline

@@ -58,7 +58,7 @@ fn with_metrics(known: overview::Member, cluster: &Cluster, sampled: &MemberRepo
     let rate = |series: &str| sampled.increase(series) / cluster.sample_interval.as_secs_f64().max(0.001);
     let slowest = |histogram: &str, labels: &str| {
         let slowest = sampled.now.p99(&sampled.before, histogram, labels);
-        // The last bucket is unbounded, so report its lower bound.
+        // If the p99 falls into the last bucket, which has no upper bound, report the bucket's lower bound.
         slowest.map_or(0.0, |slowest| {
             if slowest.upper.is_finite() {
                 slowest.upper

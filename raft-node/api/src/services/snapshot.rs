@@ -53,7 +53,8 @@ impl<M: Member> SnapshotStream<M> {
             && let Err(error) = member.read_index(self.deadline).await
             && member.cluster_status().leader != 0
         {
-            // The snapshot would silently lack acknowledged writes, and another member can provide them.
+            // A leader is known but the read index failed. Return the error, because a snapshot could silently lack
+            // acknowledged writes. The client can get a complete snapshot from another member.
             return Err(error);
         }
         member.back_up(self.deadline).await
@@ -69,7 +70,7 @@ impl<M: Member> SnapshotStream<M> {
         };
         let outgoing = self.outgoing.insert(outgoing);
         Ok(Some(SnapshotResponse {
-            // etcd sends no header either.
+            // Like etcd, send no header.
             header: None,
             // As in etcd, the count excludes the checksum.
             remaining_bytes: outgoing.bytes_left.saturating_sub(CHECKSUM_BYTES as u64),

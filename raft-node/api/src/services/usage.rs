@@ -85,7 +85,8 @@ impl<M: Member> Top<M> {
         let now = Instant::now();
         let micros = (now - std::mem::replace(&mut self.since, now)).as_micros() as u64;
         let member = &self.context.member;
-        // The top rows of the cluster need not be the top rows of each member, so collect extra rows.
+        // A row can rank high for the cluster without ranking high on any one member, so collect extra rows before
+        // merging.
         let rows = if self.everyone { USAGE_PEER_ROWS } else { self.rows };
         let own = TopResponse {
             leases: member.view().leases().len() as u64,

@@ -11,7 +11,7 @@ use proto::{
     node::{Command, command::Op},
 };
 
-/// Rejects a command that grows the state if it would exceed the quota or the disk is full.
+/// Rejects a command that adds data if the disk is full or if the command would exceed the quota.
 pub fn quota<M: Member>(member: &M, command: &Command) -> Result<(), Error> {
     let cost = kv::quota_cost(command);
     if cost == 0 {
@@ -40,8 +40,8 @@ pub fn validity(limits: &Limits, command: &Command) -> Result<(), Error> {
 
 /// Rejects a command that is too large to replicate.
 pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
-    // `Follow` is exempt because it adds overhead to requests that the source cluster accepted under the same limit.
-    // The gRPC message size limit still bounds it.
+    // Exempt `Follow`: it wraps requests that the source cluster already accepted, and the wrapping could push them
+    // over the limit. The gRPC message size limit still applies.
     if command.encoded_len() > limits.max_request_bytes && !matches!(command.op, Some(Op::Follow(_))) {
         Err(Error::RequestTooLarge)
     } else {
@@ -52,11 +52,11 @@ pub fn size(limits: &Limits, command: &Command) -> Result<(), Error> {
 /// Whether a transaction can be served as a read, and with which consistency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TxnRead {
-    /// It may write, so it goes through the Raft log.
+    /// The transaction may write, so it goes through the Raft log.
     No,
-    /// It is read-only and must observe every acknowledged write.
+    /// The transaction is read-only and must observe every acknowledged write.
     Linearizable,
-    /// It is read-only and may be served from local state.
+    /// The transaction is read-only and may be served from local state.
     Serializable,
 }
 
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_are_classified_as_by_etcd() {
+    fn txn_read_only_classification_matches_etcd() {
         let txn = |success: Vec<RequestOp>, failure| TxnRequest {
             compare: vec![],
             success,

@@ -59,7 +59,8 @@ impl Lookups {
         Err(format!("{refusal} ({first}; {second})"))
     }
 
-    /// Runs a blocking lookup. The lookup may outlive its caller, so it holds the permit until it finishes.
+    /// Runs a DNS lookup on a blocking thread. That thread holds the permit until the lookup finishes, even if the
+    /// caller is cancelled.
     async fn run(&self, lookup: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
         let permit = Arc::clone(&self.0).acquire_owned().await.map_err(io::Error::other)?;
         let done = spawn_blocking(move || {
@@ -108,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn checks_without_dns_do_not_wait_for_a_permit() {
+    async fn address_checks_without_dns_need_no_lookup_permit() {
         let all_taken = Lookups(Arc::new(Semaphore::new(0)));
         let at = |addresses: &[IpAddr], hosts: &[&str]| Certificate {
             addresses: addresses.to_vec(),

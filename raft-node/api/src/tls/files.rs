@@ -37,7 +37,7 @@ pub struct Files {
 /// Size, inode and modification time (seconds, nanoseconds) of a file, used to detect changes.
 pub type Stamp = Option<(u64, u64, i64, i64)>;
 
-/// Returns the stamps of all files named in `settings`.
+/// Returns the size, inode and modification time of each file named in `settings`.
 pub fn stamps(settings: &TlsSettings) -> Vec<Stamp> {
     let own = match &settings.certificate {
         OwnCertificate::Files { certificate, key } => vec![certificate, key],
@@ -125,8 +125,8 @@ fn server_config(
     Ok(config)
 }
 
-/// Returns whether the named cipher suite is supported. Go's names for TLS 1.3 suites, which start with `TLS_` instead
-/// of `TLS13_`, are accepted too. As in Go, those suites are always enabled.
+/// Returns whether the cipher suite `name` is supported. Also accepts Go's names for TLS 1.3 suites, which start with
+/// `TLS_` instead of `TLS13_`. As in Go, TLS 1.3 suites are always enabled.
 pub fn is_supported_suite(name: &str) -> bool {
     let supported = provider().cipher_suites;
     let mut supported = supported.iter().filter_map(|suite| suite.suite().as_str());

@@ -37,8 +37,8 @@ impl Handshakes {
         })
     }
 
-    /// Runs a handshake. If too many are in progress, the oldest is aborted, so idle connections cannot lock out
-    /// others.
+    /// Runs `handshake` on the handshake thread. If too many handshakes are in progress, aborts the oldest, so that
+    /// stalled connections cannot lock out new clients.
     pub async fn run<T: Send + 'static>(
         &self,
         handshake: impl Future<Output = io::Result<T>> + Send + 'static,

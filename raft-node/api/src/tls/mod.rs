@@ -76,7 +76,8 @@ impl Side {
 pub enum OwnCertificate {
     /// Loaded from a certificate file and a key file.
     Files { certificate: PathBuf, key: PathBuf },
-    /// Self-signed for these hosts at each startup. Other members cannot know it in advance, so they do not verify it.
+    /// A certificate for `hosts`, generated and self-signed at each startup. Other members cannot know the certificate
+    /// in advance, so they do not verify it.
     SelfSigned { hosts: Vec<String>, years: u32 },
 }
 
@@ -104,7 +105,8 @@ pub struct TlsSettings {
     pub common_name_is_user: bool,
     pub revoked: Option<PathBuf>,
     pub allowed: Allowed,
-    /// Whether the source address must match the certificate, if that lists any addresses or host names.
+    /// Whether the connection's source address must match the certificate. Certificates that list no IP address or host
+    /// name are exempt.
     pub checks_address: bool,
     pub versions: Vec<&'static SupportedProtocolVersion>,
     /// Names of the TLS 1.2 cipher suites to enable; empty enables all supported ones. Unsupported names are ignored.
@@ -126,7 +128,7 @@ pub struct Accepted {
     pub stream: Moving,
     /// The user named by the client certificate.
     pub user: Option<Bytes>,
-    /// Whether the connection is without TLS.
+    /// Whether the connection is plaintext instead of TLS.
     pub is_plain: bool,
 }
 
@@ -182,7 +184,7 @@ impl Acceptor {
         }
     }
 
-    /// Like [`Self::admit`], for a connection that stays on the calling runtime.
+    /// Admits a connection like [`Self::admit`], but registers the resulting stream with the calling runtime.
     pub async fn admit_here(&self, stream: TcpStream) -> io::Result<Stream> {
         if self.is_plain() {
             Ok(stream.into())
@@ -322,8 +324,8 @@ impl Tls {
         Ok(Box::new(StreamOwned::new(session, stream)))
     }
 
-    /// Checks a verified certificate chain against the revocation list and the allowed names or hosts. Returns the leaf
-    /// certificate, or `None` if the chain is empty because no certificate was required.
+    /// Checks a verified certificate chain against the revocation list and the allowed names or hosts, and returns the
+    /// leaf certificate. Returns `None` for an empty chain, which occurs when no certificate is required.
     fn authorize(&self, files: &Files, chain: &[CertificateDer<'_>]) -> io::Result<Option<Certificate>> {
         let Some(first) = chain.first() else { return Ok(None) };
         let mut leaf = None;

@@ -60,7 +60,8 @@ pub struct Settings {
     pub service_name: String,
     /// The `service.instance.id` attribute. Omitted if empty.
     pub instance_id: String,
-    /// Sampling rate, per million, for requests without a parent span. Other requests follow their parent's decision.
+    /// Number of requests sampled per million, for requests without a parent span. A request with a parent span is
+    /// sampled if its parent is.
     pub per_million: u32,
 }
 
@@ -147,7 +148,8 @@ impl Tracer {
         (CallSpan(Some(Box::new(span))), trace)
     }
 
-    /// Emits a span for each of this member's phases of a command. `of` is the span context from [`Step::bytes`].
+    /// Emits one span for each phase, such as log sync or apply, that a command went through on this member. `of` is
+    /// the parent span context, serialized by [`Step::bytes`].
     pub fn emit_phases(&self, of: &[u8], times: &PhaseTimes) {
         let (Some(enabled), Some(parent)) = (&self.0, parse_span_context(of)) else {
             return;
@@ -175,9 +177,10 @@ impl Tracer {
 #[derive(Clone, Copy, Debug)]
 pub struct PhaseTimes {
     pub index: u64,
-    /// When the request arrived. Set only on the member that received it.
+    /// When the client's request arrived. Set only on the member that received the request.
     pub received: Option<Instant>,
-    /// Start and end of the write to this member's log, if it is recent enough to be remembered.
+    /// Start and end of the entry's write to this member's log. `None` if the write is so old that its times are no
+    /// longer kept.
     pub synced: Option<(Instant, Instant)>,
     pub committed: Instant,
     pub applying: Instant,

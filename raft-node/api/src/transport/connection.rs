@@ -1,11 +1,12 @@
-//! A client connection with accounting. It counts open connections, which compete with the store for file descriptors,
-//! and the bytes sent and received on gRPC connections. It sits below HTTP/2, so the counts include framing.
+//! A wrapper around a client connection that counts open connections and gRPC traffic. Open connections are counted
+//! because they compete with the store for file descriptors. The wrapper sits below HTTP/2, so the byte counts include
+//! framing.
 //!
 //! A connection whose protocol is still unknown after [`FIRST_BYTES_TIMEOUT`] is closed.
 //!
-//! Shutdown uses a lingering close: the write half is closed first, and the socket once the client has closed its half.
-//! A closed socket responds to any incoming bytes (even a window update) with a TCP reset, and a client that gets the
-//! reset before reading the last responses would treat those requests as lost.
+//! Shutdown uses a lingering close: the server closes its write half first, and closes the socket once the client has
+//! closed its own half. A closed socket responds to any incoming bytes, even a window update, with a TCP reset. A
+//! client that got the reset before reading its last responses would treat those requests as lost.
 
 use super::authority::{AuthorityFilter, Protocol};
 use crate::limits::{
@@ -109,9 +110,9 @@ pub(crate) struct Connection {
     first_bytes_timer: Option<Pin<Box<Sleep>>>,
     /// Bytes received before the protocol was known.
     uncounted: usize,
-    /// Set once the write half is closed; limits the wait for the client to close its half.
+    /// Timer that limits the wait for the client to close its half. Set once the server has closed its write half.
     lingering: Option<Pin<Box<Sleep>>>,
-    /// Graceful shutdown waits until this is dropped, even after an upgrade to WebSocket.
+    /// A guard that makes graceful shutdown wait for this connection, even after an upgrade to WebSocket.
     _open: Watcher,
 }
 
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn only_connections_without_first_bytes_time_out() {
+    fn first_bytes_timeout_closes_only_silent_connections() {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let silence = Duration::from_millis(50);

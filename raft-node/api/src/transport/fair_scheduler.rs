@@ -1,9 +1,9 @@
-//! Schedules requests fairly across connections. A connection's requests run inside its task, a bounded number per
-//! poll, and then the task yields to other connections.
+//! Schedules requests fairly across connections. All requests of a connection run inside the connection's task. The
+//! task handles a limited number of requests per poll, then yields to other connections.
 //!
-//! If each request were its own task, all would share one run queue, and a client with 10,000 concurrent requests would
-//! delay every other client. Here it delays only its own requests. A response is also sent in the poll that produced
-//! it, which saves one wake-up per request.
+//! If each request had its own task, all requests would share one run queue, and a client with 10,000 concurrent
+//! requests would delay every other client. With this scheduler, such a client delays only its own requests. Each
+//! response is also sent in the poll that produced it, which saves one wake-up per request.
 
 use std::{
     cell::RefCell,
@@ -39,8 +39,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor
     }
 }
 
-/// A waker that wakes its connection only if the connection is not about to be polled anyway. This avoids an extra poll
-/// per response.
+/// A waker that skips the wake-up if the connection is about to be polled anyway. This avoids an extra poll per
+/// response.
 #[derive(Default)]
 struct ConnectionWaker {
     is_next: AtomicBool,

@@ -33,7 +33,8 @@ pub(super) struct RequestRouter<M: Member> {
     request_bytes_max: usize,
     others: axum::Router,
     web: Arc<Web>,
-    /// Whether the connection is without TLS. If so, the `Host` header is checked (see `web/origin_checks.rs`).
+    /// Whether the connection is plaintext. The `Host` header is checked only on plaintext connections (see
+    /// `web/origin_checks.rs`).
     is_plain: bool,
 }
 
@@ -67,7 +68,7 @@ impl<M: Member> RequestRouter<M> {
 }
 
 impl<M: Member> RequestRouter<M> {
-    /// Binds the services to one connection. `user` comes from the client certificate, if there is one.
+    /// Returns the router for one connection. `user` is the name from the client certificate, if any.
     pub(super) fn for_client(mut self, client: Option<SocketAddr>, user: Option<Bytes>, is_plain: bool) -> Self {
         (self.context.client, self.context.certificate_user, self.is_plain) = (client, user, is_plain);
         self.context.client_name = usage::client_label(client).into();

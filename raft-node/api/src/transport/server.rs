@@ -5,8 +5,8 @@
 //! (measured: 8 us of CPU per call, against 13 us on a multi-threaded runtime). One listener per thread was rejected:
 //! the kernel balances a small number of connections unevenly, and Kubernetes opens only a few.
 //!
-//! On shutdown the server stops accepting, asks open connections to finish, and streams end on the member's `stopping`
-//! signal. Connections still open at the deadline are dropped.
+//! On shutdown, the server stops accepting connections and asks the open ones to finish. Streams end when the member's
+//! `stopping` signal is set. Connections still open at the deadline are dropped.
 
 use super::{
     connection::{Connection, ConnectionPermit, Traffic},
@@ -316,7 +316,7 @@ impl Dispatcher {
 async fn report_health<M: Member>(health: HealthReporter, member: Arc<M>) {
     let (mut serving, mut stopping, mut members) = (member.serving(), member.stopping(), member.members());
     loop {
-        // Mark before reading the state, so that no change is missed.
+        // Mark the membership as seen before reading the state, so that any later change wakes this loop.
         members.mark_unchanged();
         let is_serving = *serving.borrow_and_update() && !*stopping.borrow_and_update() && !member.is_learner();
         let status = if is_serving {

@@ -31,8 +31,8 @@ pub struct WatchAuth {
     principal: Result<Principal, Error>,
     /// The users and roles against which all watches were last authorized.
     auth: Arc<Auth>,
-    /// Whether the stream was opened while authentication was disabled. If an anonymous stream is opened after
-    /// authentication was enabled, each of its watches is rejected individually, as in etcd.
+    /// Whether the stream was opened while authentication was disabled. Only such streams are closed to force a login.
+    /// An anonymous stream that is opened later stays open, and each of its watches is rejected, as in etcd.
     opened_without_auth: bool,
 }
 
@@ -88,8 +88,10 @@ impl WatchAuth {
 }
 
 /// Finds the watches that would receive an event from before their creation if the client resumed them now. Returns
-/// each watch's id and the revision after which it must resume. The cause is etcd's Go client: if a watch has received
-/// nothing, the client resumes it at the revision at which it was opened, instead of at the next revision.
+/// each watch's ID and the revision after which the watch must resume.
+///
+/// This works around etcd's Go client. If a watch has received nothing yet, that client resumes the watch at the
+/// revision at which it was opened, instead of at the next revision.
 pub fn resumed_too_early<E: Engine>(view: &View<E>, cursors: &HashMap<i64, Cursor>) -> Vec<(i64, i64)> {
     let everything = KeyRange::From(Bytes::new());
     let mut pages = HashMap::new();

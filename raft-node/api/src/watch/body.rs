@@ -1,9 +1,9 @@
-//! The response body of a watch stream. tonic's body copies each message into a per-stream buffer. This one passes
-//! shared events to HTTP/2 by reference, so 10,000 clients that do not read hold one copy.
+//! The response body of a watch stream. tonic's body copies each message into a per-stream buffer. `WatchBody` instead
+//! passes shared events to HTTP/2 by reference, so 10,000 stalled clients share one copy of each event.
 //!
-//! The server polls for a chunk only after flow control has admitted the previous one, so a client that does not read
-//! costs 2 small chunks and the events in its outbox. Small messages are copied into one chunk, because a frame costs
-//! more than a copy.
+//! The server polls for a chunk only after flow control has admitted the previous chunk. A stalled client therefore
+//! costs 2 small chunks plus the events in its outbox. Small messages are copied into one chunk, because sending a
+//! separate frame costs more than the copy.
 
 use super::{
     encoded_events::Encodings,

@@ -19,13 +19,14 @@ use std::sync::Arc;
 pub struct Cursor {
     registration: Arc<Registration>,
     watch_id: i64,
-    /// The requested start revision. For a watch "from now", the revision at which it was opened.
+    /// The requested start revision. If the request had `start_revision` 0, the revision at which the watch was opened.
     start: i64,
     phase: Phase,
-    /// The first revision that the watch has not seen. The index may show that later ones had no matching event.
+    /// The first revision that the watch has not read. A mark from the index can move this forward, past revisions
+    /// without a matching event.
     next: i64,
-    /// Whether the watch has events to pull. If `false`, the only events that it has not seen are those of a pending
-    /// mark.
+    /// Whether the watch has events to pull. If `false`, the watch has seen all its events, except those reported by a
+    /// mark that `follow_mark` has not consumed yet.
     lagging: bool,
     options: Options,
     /// Whether the watch has had events since the last progress tick.
@@ -34,7 +35,7 @@ pub struct Cursor {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The watch began "from now" and has had no event yet.
+    /// The watch was created with `start_revision` 0 and has had no event yet.
     NoEventYet,
     /// The watch began at a past revision and has not yet reached the store's revision.
     CatchingUp,
@@ -95,8 +96,8 @@ impl EventOptions {
     }
 }
 
-/// Returns the range of a create request. Unlike in `Range`, an empty key means the smallest key. The key is copied,
-/// because a slice would keep its whole HTTP/2 frame alive.
+/// Returns the key range of a create request. Unlike in a `Range` request, an empty key means the smallest key. The key
+/// is copied, because a slice would keep the whole HTTP/2 frame alive.
 pub fn requested_range(request: &WatchCreateRequest) -> KeyRange {
     let copy = |bytes: &[u8]| bytes::Bytes::copy_from_slice(bytes);
     let key = if request.key.is_empty() {
@@ -108,8 +109,8 @@ pub fn requested_range(request: &WatchCreateRequest) -> KeyRange {
 }
 
 impl Cursor {
-    /// Registers a watch, and returns it with the current revision. No later event is missed: the watch pulls the
-    /// events that are too early for the index to mark.
+    /// Registers a watch in the index, and returns its cursor and the current revision. No event is missed: the index
+    /// marks the watch for events after registration, and the watch pulls earlier events on its own.
     pub fn open(
         watchers: &Watchers,
         published: impl FnOnce() -> i64,
@@ -158,8 +159,8 @@ impl Cursor {
         watchers.unregister(&self.registration);
     }
 
-    /// Consumes the watch's pending mark, and returns whether that made the watch start lagging. A watch that is
-    /// already lagging ignores the mark, because it will pull from a view that includes the marked event.
+    /// Consumes the watch's pending mark. Returns `true` if the watch was caught up and now has events to pull. A watch
+    /// that is already lagging ignores the mark, because its next pull uses a view that includes the marked event.
     pub fn follow_mark(&mut self) -> bool {
         let Some(revision) = self.registration.take_mark() else {
             return false;
@@ -192,7 +193,8 @@ impl Cursor {
         self.next
     }
 
-    /// Returns the revision at which a watch "from now" was opened, if it has had no event yet.
+    /// Returns the revision at which the watch was opened, if it was created with `start_revision` 0 and has had no
+    /// event yet.
     pub fn without_events_since(&self) -> Option<i64> {
         (self.phase == Phase::NoEventYet).then_some(self.start)
     }
@@ -202,7 +204,8 @@ impl Cursor {
         self.options.progress
     }
 
-    /// Returns the revision that the index must reach before progress can be reported, or `None` if events are pending.
+    /// Returns the revision that `Watchers::notified` must reach before this watch can report progress. Returns `None`
+    /// if the watch has pending events.
     pub fn progress_from(&self) -> Option<i64> {
         let caught_up = (!self.lagging && !self.registration.is_marked()) || kv::mutants::is("progress-not-synced");
         caught_up.then(|| self.start.max(self.next - 1))
@@ -215,10 +218,12 @@ impl Cursor {
 
     /// Returns the header revision for the response that carries `page`.
     ///
-    /// While the watch is catching up, this is the store's revision, as in etcd, even though older events may still
-    /// follow. That is safe because clients resume after the last event they received. They use the header's revision
-    /// only if a response has no events, and a page never produces such a response. Once the watch has caught up, the
-    /// header's revision is always below that of any unsent event, even when a burst takes several pages.
+    /// While the watch is catching up, the header carries the store's revision, as in etcd, even though older events
+    /// may still follow. This is safe because clients resume after the last event that they received. Clients resume
+    /// from the header's revision only if a response has no events, and a page never produces an empty response.
+    ///
+    /// Once the watch has caught up, the header's revision is always below that of any unsent event, even when a burst
+    /// of events takes several pages.
     pub fn header_revision(&self, page: &EncodedPage) -> i64 {
         if self.phase == Phase::CatchingUp {
             page.revision

@@ -6,8 +6,8 @@
 //!   recent   strong references to the newest encodings, so that a stream can reuse what another one just sent
 //! ```
 //!
-//! The module also tracks how many bytes all streams have copied but not yet sent. Above a limit, streams copy less and
-//! send more by reference.
+//! The module also tracks how many bytes all streams have copied but not yet sent. Above `WATCH_COPIED_BYTES`, streams
+//! use smaller chunks and send more events by reference.
 //!
 //! `session` decides which events a watch receives, and `body` sends the bytes.
 
@@ -47,8 +47,8 @@ pub struct Encodings {
     copied: AtomicUsize,
 }
 
-/// Revision, sub-revision, and whether the encoding includes the previous value. The flag describes what was encoded,
-/// not what was requested, because an event without a previous value has only one encoding.
+/// The cache key: revision, sub-revision, and whether the encoding includes the previous value. For an event without a
+/// previous value the flag is `false` even if the watch requested `prev_kv`, so such an event is encoded only once.
 type Key = (i64, i64, bool);
 
 #[derive(Default)]
@@ -148,7 +148,8 @@ impl EncodingCache {
         while self.recent_bytes > WATCH_RECENT_BYTES || self.recent.len() > WATCH_RECENT_EVENTS {
             let (key, oldest) = self.recent.pop_front().expect("a queue over its limit is not empty");
             self.recent_bytes -= oldest.0.len();
-            // Usually the encoding has been sent by now, so remove it here instead of waiting for a sweep.
+            // Usually no stream references the evicted encoding any more. In that case remove it from `alive` now
+            // instead of waiting for a sweep.
             if Arc::into_inner(oldest).is_some() {
                 self.alive.remove(&key);
             }
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_is_bounded_and_finds_encodings_in_use() {
+    fn bounded_cache_still_finds_encodings_that_streams_hold() {
         let encodings = Encodings::default();
         let held = encodings.of([&event(1, 100_000, false)].into_iter(), PrevKv::Without);
         for revision in 2..4_000 {

@@ -67,8 +67,8 @@ impl EventsResponse {
         message
     }
 
-    /// Splits the response at event boundaries into fragments smaller than `bytes_max`. An event that is larger gets
-    /// its own fragment. All fragments but the last have `fragment` set.
+    /// Splits the response at event boundaries into fragments smaller than `bytes_max`, and pushes them to `out`. An
+    /// event that exceeds `bytes_max` gets its own fragment. All fragments but the last have `fragment` set.
     pub fn fragments(self, bytes_max: usize, out: &mut Outbox) {
         if self.bytes < bytes_max || self.range.len() < 2 {
             out.push(self);
@@ -107,7 +107,7 @@ impl Outbox {
         self.replies.push_back(reply);
     }
 
-    /// Returns whether the byte limit of one iteration is reached.
+    /// Returns whether the queued responses total at least `WATCH_ITERATION_BYTES`.
     pub fn is_full(&self) -> bool {
         self.bytes >= WATCH_ITERATION_BYTES
     }
@@ -136,8 +136,8 @@ pub enum Chunk {
 #[derive(Default)]
 pub struct Chunks {
     replies: VecDeque<EventsResponse>,
-    /// Number of events of the first queued response that have been written. `None` until its other fields have been
-    /// written.
+    /// Number of events already written from the response at the front of `replies`. `None` until that response's
+    /// prefix and non-event fields have been written.
     sent: Option<usize>,
     copied: BytesMut,
 }
@@ -152,8 +152,8 @@ impl Chunks {
         }
     }
 
-    /// Returns the next full chunk: `chunk_bytes` of copied data, or one event of at least that size. Returns `None` if
-    /// the current chunk has space for more responses; see [`Chunks::rest`].
+    /// Returns the next full chunk: either `chunk_bytes` of copied data, or one event of at least that size. Returns
+    /// `None` if the queued responses do not fill a chunk. [`Chunks::rest`] then returns the partial chunk.
     pub fn next_full(&mut self, chunk_bytes: usize) -> Result<Option<Chunk>, Status> {
         while let Some(reply) = self.replies.front() {
             if self.copied.len() >= chunk_bytes {
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_concatenate_to_the_messages() {
+    fn body_chunks_concatenate_to_the_encoded_responses() {
         let replies = || {
             SIZES
                 .iter()

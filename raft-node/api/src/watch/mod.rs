@@ -1,5 +1,5 @@
-//! Watches. A watch is a cursor into the store's history, not a queue: the apply thread only marks the watches that
-//! match new events, and each stream reads the events itself when its client can receive them.
+//! Watches. A watch holds a position in the store's history and buffers no events. The apply thread only marks the
+//! watches that match new events. Each stream reads the events from the store when its client can receive them.
 //!
 //! ```text
 //!   index             maps changed keys to watches, marks them and wakes their streams

@@ -3,12 +3,13 @@
 //!
 //! ```text
 //! iteration   waits for a request, mark, tick or shutdown, then pulls one page for each lagging watch
-//! outbox      the responses of one iteration. It is empty before the next one starts, so a page's fragments are
-//!             contiguous, `created` precedes the first event, and a client that does not read responses has no
-//!             further requests read
+//! outbox      the responses of one iteration, which are drained before the next iteration starts. As a result, a
+//!             page's fragments are contiguous, `created` precedes the first event, and the server stops reading
+//!             requests from a client that does not read responses
 //! ```
 //!
-//! Progress is reported at the index's `notified` revision, after every marked watch has pulled; see `index`.
+//! A progress notification carries the index's `notified` revision, and is sent only after every marked watch has
+//! pulled its events; see `index`.
 
 use super::{
     authorization::{self, WatchAuth},
@@ -59,7 +60,8 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     let (head, requests) = request.messages()?;
     let member = &*head.context.member;
     let call = head.begin().await?;
-    // On a member that has just restarted, a watch "from now" could repeat events that the client has seen.
+    // Wait until a restarted member has caught up. Otherwise a watch with `start_revision` 0 could repeat events that
+    // the client has already seen.
     if let Err(error) = member.settled_view(call.caller.deadline).await {
         return Err(call.refuse(&error));
     }
@@ -85,13 +87,14 @@ pub struct Session<M: Member> {
     number: usize,
     stream: Arc<Stream>,
     cursors: HashMap<i64, Cursor>,
-    /// Watches that a compaction canceled. As in etcd, their ids stay in use until the client cancels them.
+    /// IDs of watches that were canceled by a compaction. As in etcd, these IDs stay reserved until the client cancels
+    /// the watches.
     compacted: HashSet<i64>,
     /// Ids of watches with events to pull. Entries that have since caught up or closed are skipped.
     lagging: VecDeque<i64>,
     outbox: Outbox,
     next_id: i64,
-    /// The revision at which the client asked for progress.
+    /// The revision at which the client sent its pending progress request, if any.
     progress_requested_at: Option<i64>,
     /// The progress timer. It is reused, because creating a timer costs more than the rest of an iteration.
     tick: Pin<Box<Sleep>>,
@@ -101,7 +104,7 @@ pub struct Session<M: Member> {
 impl<M: Member> Source for Session<M> {
     type Item = VecDeque<EventsResponse>;
 
-    /// Runs iterations until one produces responses, and returns those.
+    /// Runs the event loop until an iteration produces responses, and returns the responses.
     async fn next(&mut self) -> Option<Result<VecDeque<EventsResponse>, Status>> {
         let mut result = Ok(());
         while result.is_ok() && self.outbox.is_empty() {
@@ -179,7 +182,8 @@ impl<M: Member> Session<M> {
             }
             self.cancel_denied();
         }
-        // Check in every iteration: a request may have won the `select!` over a pending wakeup.
+        // Check the marks in every iteration, because `select!` may have chosen a request while a wake-up was also
+        // pending.
         self.follow_marks();
         self.pull().await;
         self.respond_to_progress();
@@ -215,7 +219,8 @@ impl<M: Member> Session<M> {
         });
     }
 
-    /// Opens a watch. Returns its id and the current revision, or the reason for canceling it.
+    /// Opens a watch, and returns its ID and the current revision. On failure, returns the `cancel_reason` for the
+    /// response.
     fn open(&mut self, request: &WatchCreateRequest) -> Result<(i64, i64), String> {
         if request.start_revision < 0 {
             return Err(Error::Compacted.text().to_owned());
@@ -316,7 +321,8 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Pulls one page for each lagging watch, longest waiting first, until the outbox is full or a pull is slow.
+    /// Pulls one page for each lagging watch, longest waiting first. Stops early when the outbox is full, a page is
+    /// empty or compacted, or a page has to be read from disk.
     async fn pull(&mut self) {
         // This view is at least as new as every consumed mark, so a watch that reaches its revision has caught up.
         let view = self.context.member.view();
@@ -348,14 +354,15 @@ impl<M: Member> Session<M> {
         }
     }
 
-    /// Reads one page from disk.
+    /// Reads the next page of events for `watch_id` from disk, on the blocking pool.
     async fn catch_up(&mut self, watch_id: i64) {
         let Some(cursor) = self.cursors.get(&watch_id) else {
             return;
         };
         let (view, key) = (self.context.member.view(), PageKey::of(cursor));
         let encodings = Arc::clone(self.context.member.watchers().encodings());
-        // Encode on the blocking pool, so that the result already uses shared events while it waits for this stream.
+        // Encode on the blocking pool too. If the stream is slow to collect the result, the result then holds shared
+        // encodings instead of a private copy of the events.
         let read = move || {
             let page = view.events(&key.range, key.from, WATCH_CATCH_UP_BYTES, key.event_options.prev_kv())?;
             Ok(key.event_options.encode(&page, view.revision(), &encodings))
@@ -387,8 +394,8 @@ impl<M: Member> Session<M> {
         self.context.member.watchers().encodings()
     }
 
-    /// Cancels a watch whose next revision has been compacted. The cancellation is a separate response after `created`
-    /// and has revision 0, which is how clients distinguish it from an error.
+    /// Cancels a watch whose next revision has been compacted. The cancellation is sent as a separate response after
+    /// `created`, with header revision 0. Clients rely on this form to tell a compaction from other errors.
     fn cancel_compacted(&mut self, watch_id: i64, Compacted { compact_revision }: Compacted) {
         if let Some(cursor) = self.cursors.remove(&watch_id) {
             cursor.close(self.context.member.watchers());
@@ -426,7 +433,7 @@ impl<M: Member> Session<M> {
                 self.outbox.push(self.response(NO_WATCH, notified));
             }
             Some(needed) => self.context.member.watchers().wake_after(&self.stream, needed),
-            // A watch has a pending mark, which has also woken the stream.
+            // A watch has a pending mark. That mark has also woken the stream, so the next iteration tries again.
             None => {}
         }
     }
@@ -481,7 +488,8 @@ async fn next_request(requests: &mut Option<Streaming<WatchRequest>>) -> Result<
     }
 }
 
-/// Adds up to 10% of jitter that depends on the stream's number, so that streams do not all tick together.
+/// Adds up to 10% of jitter to `interval`, derived from the stream's number, so that streams do not all send progress
+/// notifications together.
 fn spread(interval: Duration, stream: usize) -> Duration {
     interval + interval * u32::try_from(stream % 11).expect("it is below 11") / 100
 }

@@ -5,9 +5,11 @@
 //!   POST /console/rpc/SERVICE/METHOD    any RPC in the JSON gateway's format, authorized by the request's token
 //! ```
 //! Browsers send client certificates automatically and can reach anything on their network, so a malicious site could
-//! make changes on a visitor's behalf (CSRF). To prevent that, RPCs require a custom header that cross-origin scripts
-//! cannot send, regardless of `--cors`, and the page cannot be framed. A site that points its own DNS name at this
-//! member would count as same-origin (DNS rebinding), so without TLS the host name must be a known one.
+//! make changes on a visitor's behalf (CSRF). To prevent CSRF, the page cannot be framed, and RPCs require a custom
+//! header that cross-origin scripts cannot send, regardless of `--cors`.
+//!
+//! A site that points its own DNS name at this member would count as same-origin (DNS rebinding). Plaintext requests
+//! must therefore name a known host in their `Host` header.
 
 use hyper::body::Incoming;
 use tonic::{

@@ -64,8 +64,9 @@ impl Web {
         Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Rejects a request unless its host is an IP address, `localhost`, named in `--host-whitelist`, or the host of one
-    /// of `urls`. The `*` wildcard does not count, because any site can point its own name at this member.
+    /// Rejects a request whose host name is unknown. Known hosts are IP addresses, `localhost`, the names in
+    /// `--host-whitelist`, and the hosts in `urls`. The `*` wildcard is ignored here, because any site can point its
+    /// own DNS name at this member.
     pub(crate) fn reject_unknown_host<'a, B>(
         &self,
         request: &http::Request<B>,
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_known_hosts_are_served() {
+    fn hosts_outside_the_whitelist_are_rejected() {
         let web = Web {
             hosts: vec!["good.example".to_owned(), "::1".to_owned()],
             ..Web::default()

@@ -79,7 +79,7 @@ impl Decoder for Raw {
     }
 }
 
-/// The callers that may send an RPC's request from the matrix.
+/// The kind of caller that is permitted to send a request in the permission matrix.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Allowed {
     Anyone,
@@ -108,7 +108,7 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
             };
             (Allowed::App, delete.encode_to_vec())
         }
-        // A put of another key, three transactions deep.
+        // A put of a key other than `k`, nested in three transactions.
         Rpc::Txn => (Allowed::Root, crate::fake::nested(3).encode_to_vec()),
         Rpc::Watch => {
             let key = "k".into();
@@ -319,7 +319,8 @@ async fn token(served: &Served, name: &str, password: &str) -> Result<String, St
     Ok(client(served).authenticate(request).await?.into_inner().token)
 }
 
-/// Serves the users root, app and nobody, each with its name as its password. app may read and write the key `k`.
+/// Starts a server with the users `root`, `app` and `nobody`. Each user's password equals the user name. `app` may read
+/// and write the key `k`.
 async fn with_users() -> Served {
     let served = Served::start();
     add_users(&served).await;
@@ -394,7 +395,7 @@ async fn check_matrix(served: &Served, certified: impl IntoIterator<Item = Serve
         tokens.issue(served.fake.view().auth(), "root").unwrap()
     };
     let forged = with_key(&[8; 32], Duration::from_mins(5));
-    // From here on, the token key is the one that `enable` uses.
+    // The remaining tokens are signed with the key that `enable` installs.
     let ended = with_key(&[7; 32], Duration::ZERO);
     let mut known = Vec::new();
     for name in ["nobody", "app", "root"] {
@@ -512,7 +513,7 @@ async fn watch_is_cancelled_when_its_permission_is_revoked() {
     };
     requests.send(on("k", "")).await.unwrap();
     assert!(!responses.message().await.unwrap().unwrap().canceled);
-    // All keys from `k` on. Regression: permission for `k` alone once allowed this.
+    // Watch all keys at or after `k`. This is a regression test: permission for `k` alone used to allow this watch.
     requests.send(on("k", "\0")).await.unwrap();
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     let response = responses.message().await.unwrap().unwrap();
@@ -606,7 +607,7 @@ async fn enabling_auth_closes_anonymous_streams_gradually() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-faults: asserts that the first stream closes promptly"]
-async fn anonymous_stream_closures_span_the_whole_period() {
+async fn anonymous_stream_closures_are_spread_out_by_login_spacing() {
     let (first, last) = close_anonymous_streams().await;
     let between = last.saturating_sub(first);
     let whole = api::limits::LOGIN_SPACING * ANONYMOUS_STREAMS;
@@ -642,7 +643,7 @@ async fn close_anonymous_streams() -> (Duration, Duration) {
     (ended[0], ended[ended.len() - 1])
 }
 
-/// etcd's Go client permanently closes a watch if its login fails with an error text that it knows.
+/// etcd's Go client permanently closes a watch if its login fails with an error text that the client recognizes.
 #[tokio::test(flavor = "multi_thread")]
 async fn retryable_login_errors_avoid_etcd_error_texts() {
     let served = with_users().await;
@@ -658,9 +659,9 @@ fn code_of(error: &Error) -> Code {
     Code::from_i32(error.code() as i32)
 }
 
-/// Covers every shape of range: a single key, an open end, and an end at or before the key.
+/// Covers every kind of watch range: a single key, an unbounded range, and a `range_end` at or before the key.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_shows_only_what_its_user_may_read() {
+async fn watch_delivers_only_keys_that_its_user_may_read() {
     let served = with_users().await;
     let app = token(&served, "app", "app").await.unwrap();
     let (requests, stream) = mpsc::channel(100);

@@ -1,5 +1,5 @@
-//! A fake member without Raft, which applies proposals immediately to an in-memory `Store`. Its leases never expire. It
-//! is served on a real listener, so that tests connect as any client does.
+//! A fake member without Raft, which applies proposals immediately to an in-memory `Store`. Its leases never expire.
+//! The fake is served on a real listener, so tests connect like ordinary clients.
 
 use api::{
     auth::{Passwords, Signing, Tokens},
@@ -113,7 +113,7 @@ pub fn limits() -> Limits {
     }
 }
 
-/// Decrements the counter unless it is 0. Returns whether it did.
+/// Decrements `left` and returns `true`, or returns `false` if `left` is already 0.
 fn take_one(left: &AtomicU64) -> bool {
     let less = |left: u64| left.checked_sub(1);
     left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok()
@@ -405,8 +405,9 @@ pub struct Served {
 fn channel_to(address: std::net::SocketAddr) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
         .unwrap()
-        // h2 forgets most cancelled streams, counts their in-flight frames as server errors, and closes the connection
-        // after 1,024 of those. Tests drop thousands of streams concurrently.
+        // Disable h2's limit on error resets. h2 forgets most cancelled streams and counts their in-flight frames as
+        // server errors. After 1,024 errors it would close the connection, and tests drop thousands of streams
+        // concurrently.
         .http2_max_local_error_reset_streams(None)
         .connect_lazy()
 }
@@ -420,7 +421,8 @@ impl Served {
         Self::behind(limits, event_cache_bytes, Acceptor::default())
     }
 
-    /// Serves through `acceptor`. The returned channel is plaintext, which some acceptors refuse.
+    /// Starts a server that admits connections through `acceptor`. The `channel` field is always plaintext, so TLS
+    /// tests must replace it.
     pub fn behind(limits: Limits, event_cache_bytes: usize, acceptor: Acceptor) -> Self {
         let fake = Arc::new(Fake::new(limits, event_cache_bytes));
         let counters = Arc::new(RpcCounters::default());
@@ -454,7 +456,7 @@ impl Served {
         channel_to(self.address)
     }
 
-    /// Returns another reference to the same server. Only the original stops the server.
+    /// Returns another handle to the same server. Only the original handle can stop the server.
     pub fn share(&self) -> Self {
         Self {
             fake: Arc::clone(&self.fake),

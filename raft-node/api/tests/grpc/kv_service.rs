@@ -241,7 +241,7 @@ async fn compressed_requests_are_served() {
     let mut kv = client(&served).send_compressed(CompressionEncoding::Gzip);
     kv.put(put("a", &"1".repeat(1000))).await.unwrap();
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().kvs[0].value.len(), 1000);
-    // A small message that decompresses beyond the request limit is rejected before it uses that memory.
+    // A small message that would decompress beyond the request limit is rejected before it is fully decompressed.
     let bomb = kv.put(put("a", &"1".repeat(64 << 20))).await;
     assert_eq!(refusal(bomb).0, Code::ResourceExhausted);
     let mut watch = WatchClient::new(served.channel.clone()).send_compressed(CompressionEncoding::Gzip);
@@ -270,7 +270,8 @@ async fn oversized_requests_fail_at_request_limit_or_grpc_limit() {
     };
     kv.put(of(1_572_000)).await.unwrap();
     assert_eq!(refusal(kv.put(of(1_572_864)).await), row(&Error::RequestTooLarge));
-    // A message over 512 KiB above the limit is not decoded. The 8 extra bytes are the key, tags and lengths.
+    // A message that exceeds the limit by more than 512 KiB is rejected before decoding. The key, tags and lengths add
+    // 8 bytes to the value's size.
     let text = "grpc: received message larger than max (3000008 vs. 2097152)".to_owned();
     assert_eq!(refusal(kv.put(of(3_000_000)).await), (Code::ResourceExhausted, text));
 }
@@ -389,7 +390,7 @@ async fn large_response_has_bounded_read_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_quota_rejects_puts_but_allows_reads_and_deletes() {
+async fn exceeded_quota_rejects_puts_but_allows_reads_and_deletes() {
     let served = Served::with(
         Limits {
             quota_bytes: Some(1000),
@@ -413,7 +414,7 @@ async fn full_quota_rejects_puts_but_allows_reads_and_deletes() {
 async fn range_stream_chunks_equal_the_unary_range() {
     let served = Served::start();
     let mut kv = client(&served);
-    // More data than a unary response buffers at a time.
+    // Write more data than a unary response buffers at a time.
     for i in 0..2600 {
         kv.put(put(&format!("k{i:04}"), &"v".repeat(2000))).await.unwrap();
     }
@@ -431,7 +432,7 @@ async fn range_stream_chunks_equal_the_unary_range() {
         },
         get("k0007"),
         get("missing"),
-        // A target without an order is ascending, as in a plain Range.
+        // As in a unary Range, a `sort_target` without a `sort_order` means ascending order.
         RangeRequest {
             sort_target: SortTarget::Value as i32,
             ..all()
@@ -468,7 +469,7 @@ async fn range_stream_chunks_equal_the_unary_range() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metadata_is_checked_and_errors_name_the_leader() {
+async fn request_metadata_is_enforced_and_errors_carry_the_leader_url() {
     let served = Served::start();
     let mut kv = client(&served);
     let with = |key: &'static str, value: &[u8]| {

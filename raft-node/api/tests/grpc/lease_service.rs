@@ -16,7 +16,7 @@ async fn lease_can_be_granted_queried_and_revoked() {
     let served = Served::start();
     let mut lease = LeaseClient::new(served.channel.clone());
     let mut kv = KvClient::new(served.channel.clone());
-    // Generated ids skip those that clients chose.
+    // Generated lease IDs must not collide with IDs that clients chose.
     let given = lease
         .lease_grant(LeaseGrantRequest { ttl: 30, id: 100 })
         .await
@@ -153,7 +153,7 @@ async fn queued_keep_alives_are_batched() {
     while send.capacity() < REQUESTS {
         tokio::task::yield_now().await;
     }
-    // This call follows them on the same connection, so its response proves that they arrived.
+    // This call follows the keep-alive requests on the same connection, so its response proves that they have arrived.
     lease.lease_leases(LeaseLeasesRequest {}).await.unwrap();
     drop(hangs);
     let (_, mut answers) = first.await.unwrap();

@@ -279,7 +279,7 @@ async fn canceled_operations_get_no_outcome() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_member_sends_a_notice_and_keeps_responding() {
+async fn stopping_member_sets_closing_and_keeps_serving_operations() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream.send(vec![operation(1, Op::Put(put("a", "1")))]).await;

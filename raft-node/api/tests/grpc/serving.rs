@@ -16,7 +16,7 @@ use tonic::Code;
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_list_is_sorted_and_without_a_revision() {
+async fn member_list_is_sorted_and_has_header_revision_zero() {
     let served = Served::start();
     let mut cluster = ClusterClient::new(served.channel.clone());
     let list = cluster
@@ -125,7 +125,7 @@ async fn status_reports_no_quota_as_minus_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alarms_are_listed_and_printed() {
+async fn active_alarms_appear_in_alarm_list_and_status() {
     let served = Served::start();
     let mut maintenance = MaintenanceClient::new(served.channel.clone());
     let act = |action, alarm| AlarmRequest {
@@ -190,7 +190,8 @@ async fn unsupported_rpc_returns_an_explanation() {
     assert_eq!(served.counters.handled(Rpc::Hash, Code::Unimplemented), 1);
 }
 
-/// clientv3 with a user and password first requests a token, and continues without one on this error.
+/// When etcd's Go client has a user name and password, it first requests a token. If it gets this error, it continues
+/// without a token.
 #[tokio::test(flavor = "multi_thread")]
 async fn authenticate_reports_that_auth_is_disabled() {
     let served = Served::start();
@@ -281,8 +282,8 @@ async fn closing_connection_lingers_while_the_client_writes() {
     tokio::time::timeout(Duration::from_secs(5), closed).await.unwrap();
 }
 
-/// HTTP/2 rapid reset: opening and immediately resetting a stream costs the client two frames, and must be just as
-/// cheap for the member.
+/// In an HTTP/2 rapid reset attack, a client opens and immediately resets streams, at a cost of two frames each.
+/// Handling these streams must be just as cheap for the member.
 #[tokio::test(flavor = "multi_thread")]
 async fn rapid_reset_flood_does_not_block_other_clients() {
     put_during_rapid_reset_flood(Duration::from_secs(20)).await;
@@ -299,7 +300,7 @@ async fn put_during_rapid_reset_flood(put_timeout: Duration) {
     let mut flood = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     for stream in (1_u32..100_000).step_by(2) {
         let id = stream.to_be_bytes();
-        // POST, http, /
+        // An HPACK header block with `:method POST`, `:scheme http` and `:path /`, then a `RST_STREAM` frame.
         flood.extend([&[0, 0, 3, 1, 4], &id[..], &[0x83, 0x86, 0x84]].concat());
         flood.extend([&[0, 0, 4, 3, 0], &id[..], &[0, 0, 0, 8]].concat());
     }
@@ -360,7 +361,8 @@ async fn shutdown_drops_open_streams_at_the_deadline() {
     drop(requests);
 }
 
-/// etcdctl 3.4 sends a URL as `:authority` when it targets one member. Without the repair, these four commands fail.
+/// etcdctl 3.4 sends a URL as `:authority` when it targets one member. These four commands fail unless the server
+/// replaces that invalid header.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-compat: needs etcdctl 3.4"]
 async fn url_as_authority_is_accepted() {

@@ -25,7 +25,7 @@ async fn fill(served: &Served) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn remaining_bytes_count_down_to_the_checksum() {
+async fn snapshot_remaining_bytes_decrease_and_exclude_the_checksum() {
     let served = Served::start();
     fill(&served).await;
     // Learners serve snapshots too.
@@ -52,9 +52,10 @@ async fn remaining_bytes_count_down_to_the_checksum() {
     assert_eq!(served.counters.handled(Rpc::Snapshot, Code::Ok), 1);
 }
 
-/// Each snapshot stream holds a permit and a view of the state until the member notices the disconnect.
+/// Each snapshot stream holds a permit and a view of the state machine, and must release both when its client
+/// disconnects.
 #[tokio::test(flavor = "multi_thread")]
-async fn disconnected_clients_release_their_permits() {
+async fn snapshot_permit_is_released_when_client_disconnects() {
     let served = Served::start();
     fill(&served).await;
     for _ in 0..3 * BACKUPS_MAX {

@@ -1,5 +1,5 @@
-//! The Watch behaviour that etcd's clients rely on. To show that a response is not sent, a test checks the next
-//! response on the stream instead of waiting.
+//! Tests the Watch behaviour that etcd's clients rely on. To prove that a response is not sent, a test checks which
+//! response comes next on the stream, instead of waiting for a timeout.
 
 use crate::fake::{CLUSTER, OWN, Served, TERM, limits, refusal, row};
 use api::{member::Limits, rpc::Rpc};
@@ -156,7 +156,7 @@ fn summary(event: &Event) -> (EventType, &[u8], i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_follow_created_and_include_prev_kv() {
+async fn watch_events_arrive_after_created_response_and_include_prev_kv() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     put(&served, "a", "0");
@@ -259,7 +259,7 @@ async fn watch_ids_are_assigned_and_invalid_watches_rejected() {
     };
     assert_eq!(refused(stream.create(past).await), Error::Compacted.text());
 
-    // Cancelling an unknown id gets no response, so the next one belongs to the next request.
+    // Cancelling an unknown ID gets no response, so the next response is for the second cancel request.
     stream.cancel(77).await;
     stream.cancel(1).await;
     let canceled = stream.next().await;
@@ -310,7 +310,7 @@ async fn watch_treats_empty_key_as_smallest_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compacted_start_cancels_the_watch_but_not_the_stream() {
+async fn compacted_start_revision_cancels_the_watch_but_not_the_stream() {
     let served = Served::start();
     for i in 0..4 {
         put(&served, "a", &i.to_string());
@@ -467,7 +467,7 @@ async fn large_revisions_are_fragmented_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn require_leader_watch_fails_without_leader_at_open_and_later() {
+async fn new_and_open_require_leader_watches_fail_without_a_leader() {
     let served = Served::start();
     let mut stream = Stream::try_open(&served, true).await.unwrap();
     let mut tolerant = Stream::open(&served).await;
@@ -534,7 +534,7 @@ async fn watch_retries_history_read_when_blocking_pool_is_full() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn catching_up_watch_reports_the_store_revision() {
-    // With the history in the event cache, and with the history on disk.
+    // Run once with the history in the event cache, and once with the history on disk.
     for served in [Served::start(), Served::with(limits(), 4096)] {
         let value = "v".repeat(20_000);
         let last = (0..30).map(|_| put(&served, "k", &value)).max().unwrap();
@@ -563,7 +563,7 @@ async fn catching_up_watch_reports_the_store_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn header_of_a_caught_up_watch_never_passes_an_unsent_event() {
+async fn caught_up_watch_keeps_header_revision_below_unsent_events() {
     let served = Served::start();
     let first = put(&served, "k", "v");
     let mut stream = Stream::open(&served).await;
@@ -573,7 +573,7 @@ async fn header_of_a_caught_up_watch_never_passes_an_unsent_event() {
     };
     stream.create(from_the_start).await;
     assert_eq!(summary(&stream.next().await.events[0]).2, first);
-    // More than HTTP/2 flow control admits, so the watch lags behind the store.
+    // Write more data than HTTP/2 flow control admits, so that the watch lags behind the store.
     let value = "v".repeat(100_000);
     let last = (0..100).map(|_| put(&served, "k", &value)).max().unwrap();
     let mut received = first;
@@ -585,7 +585,7 @@ async fn header_of_a_caught_up_watch_never_passes_an_unsent_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_matching_watches_of_ten_thousand_get_events() {
+async fn events_reach_only_matching_watches_among_ten_thousand() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     for i in 0..10_000 {
@@ -621,7 +621,7 @@ async fn only_matching_watches_of_ten_thousand_get_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stalled_clients_block_no_others_and_lose_no_events() {
+async fn stalled_watch_clients_lose_no_events_and_do_not_block_other_clients() {
     let served = Served::with(limits(), 1 << 20);
     let mut lazy = Vec::new();
     for _ in 0..2000 {
@@ -673,10 +673,11 @@ impl XorShift {
     }
 }
 
-/// Opens watches at random times on past, current and future revisions during writes. Each must see exactly the events
-/// in its range from its start revision, in order, and progress must never run ahead of events.
+/// Opens watches at random times while writes are in progress, with past, current and future start revisions. Each
+/// watch must see exactly the events in its range at or after its start revision, in order. A progress notification
+/// must never report a revision whose events are still unsent.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_watch_sees_its_range_exactly_once_and_in_order() {
+async fn every_watch_receives_each_event_in_its_range_once_and_in_order() {
     for seed in 1..=6u64 {
         println!("seed {seed}");
         let served = Served::with(limits(), if seed % 2 == 0 { 3000 } else { 1 << 20 });

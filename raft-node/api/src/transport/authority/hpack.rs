@@ -25,14 +25,16 @@ const INDEXED: u8 = 0x80;
 const WITH_INDEXING: u8 = 0x40;
 const TABLE_SIZE: u8 = 0x20;
 
-/// A valid placeholder authority that is never read, encoded as a value and as a complete field.
+/// A valid placeholder authority, `x`, which the server never uses. `VALUE` encodes only the value, and `FIELD` the
+/// complete header field.
 const VALUE: &[u8] = b"\x01x";
 const FIELD: &[u8] = b"\x01\x01x";
 
 /// Tracks which entries of the client's dynamic table are authorities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Table {
-    /// One bit per entry, newest lowest. The default table size of 4 KiB, which hyper keeps, fits at most 128 entries.
+    /// One bit per table entry, with the newest entry in the lowest bit. hyper keeps the default table size of 4 KiB,
+    /// which fits at most 128 entries.
     is_authority: u128,
 }
 
@@ -53,8 +55,8 @@ impl Repair {
 }
 
 impl Table {
-    /// Scans a header block. Returns the updated table, or `Err` with the repair that `h2` needs to accept the block.
-    /// Returns `None` if the block is not valid HPACK.
+    /// Scans a header block for `:authority`. Returns `Some(Ok(table))` with the updated table if the block needs no
+    /// repair, `Some(Err(repair))` if the authority must be replaced, and `None` if the block is not valid HPACK.
     pub fn read(mut self, block: &[u8]) -> Option<Result<Self, Repair>> {
         let mut fields = Fields { block, at: 0 };
         while let Some(&first) = block.get(fields.at) {
@@ -143,7 +145,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Decoder for HPACK's Huffman code (RFC 7541, appendix B). The code is canonical: codes of one length are consecutive,
-/// and each length continues where the shorter one ended.
+/// and the first code of each length follows from the last code of the previous length.
 mod huffman {
     /// All byte values, sorted by code.
     const BYTES: &[u8; 256] = b"012aceiost %-./3456789=A_bdfghlmnpru:BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz&*,;XZ\
@@ -170,7 +172,7 @@ mod huffman {
         loop {
             match next(&mut bits) {
                 Ok(byte) => text.push(byte),
-                // The last byte must be padded with one bits.
+                // The padding in the last byte must consist of 1 bits only.
                 Err((rest, length)) => return (length < 8 && rest + 1 == 1 << length).then_some(text),
             }
         }

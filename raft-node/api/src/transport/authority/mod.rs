@@ -72,7 +72,8 @@ enum Step {
     Pass(usize),
     /// The input is incomplete; wait for more.
     Wait,
-    /// Replace this many bytes, a header block that `h2` would reject, with the repaired frame.
+    /// Replace the given number of input bytes, which hold a header block that `h2` would reject, with the given
+    /// repaired frame.
     Replace(usize, Vec<u8>),
 }
 
@@ -103,7 +104,7 @@ impl AuthorityFilter {
             match self.step(&buffered[self.ready..]) {
                 Step::Pass(bytes) => self.ready += bytes,
                 Step::Wait => break,
-                // The next iteration inspects the repaired frame and passes it.
+                // The next iteration inspects the repaired frame and passes it on to `h2`.
                 Step::Replace(bytes, request) => drop(buffered.splice(self.ready..self.ready + bytes, request)),
             }
         }
@@ -125,7 +126,8 @@ impl AuthorityFilter {
         true
     }
 
-    /// Decides how to handle the start of `bytes`. The parser state advances past the bytes that it passes.
+    /// Decides how to handle the start of `bytes`. On `Step::Pass`, also advances the parser state past the passed
+    /// bytes.
     fn step(&mut self, bytes: &[u8]) -> Step {
         match self.next {
             Next::Preface => self.preface(bytes),

@@ -108,7 +108,8 @@ impl Client {
 
     fn encode(&mut self, name: &str, value: Vec<u8>, flags: u8, block: &mut Vec<u8>) {
         let before = block.len();
-        // Reference the name of the oldest matching entry that is still in the table, or let the encoder choose.
+        // Encode the field name as a reference to the oldest table entry with that name. If there is no such entry, let
+        // the encoder choose.
         let oldest = (0..self.entries.len()).find_map(|entry| {
             let number = (61 + self.entries.len() - entry) as u32;
             let is_named = flags & Encoder::BEST_FORMAT == 0 && flags & 1 == 0 && self.entries[entry] == name;
@@ -200,7 +201,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn every_encoding_of_every_authority_is_served() {
+fn any_authority_header_is_accepted_in_any_hpack_encoding() {
     let seeded = Config {
         cases: 2000,
         rng_seed: RngSeed::Fixed(7541),
@@ -256,7 +257,7 @@ fn connection(fields: &[&[u8]]) -> Vec<u8> {
 }
 
 #[test]
-fn an_empty_authority_is_served() {
+fn empty_authority_header_is_accepted() {
     // Four encodings: static table entry, literal without indexing, literal with indexing, and the new entry.
     let bytes = connection(&[b"\x81", b"\x01\0", b"\x41\0", b"\xbe"]);
     let served = runtime().block_on(served(passed(&bytes, &[4096]))).unwrap();

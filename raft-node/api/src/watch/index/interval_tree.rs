@@ -1,6 +1,8 @@
-//! An interval tree that maps key ranges to values and finds all ranges containing a key in O(log n + matches). It is a
-//! treap ordered by (from, to) in which each node stores the largest end in its subtree. With 10,000 watches on nested
-//! ranges, a list would be scanned in full for each event, and a segment map would copy each watch into many segments.
+//! An interval tree that maps key ranges to values and finds all ranges containing a key in O(log n + matches). The
+//! tree is a treap ordered by (from, to), in which each node stores the largest range end in its subtree.
+//!
+//! Simpler structures do not scale to 10,000 watches on nested ranges. A list would be scanned in full for each event,
+//! and a map of disjoint segments would copy each watch into many segments.
 //!
 //! Equal ranges share one entry, because many watches use the same prefix. Empty ranges must not be inserted.
 
@@ -14,7 +16,8 @@ use std::cmp::Ordering;
 /// A map from key ranges to values.
 pub struct IntervalTree<T> {
     root: Subtree<T>,
-    /// Hashed to produce node priorities, which balances the tree for any insertion order without randomness.
+    /// Number of inserts so far. Its hash is the priority of a new node, which balances the tree for any insertion
+    /// order without a random number generator.
     counter: u64,
 }
 

@@ -1,7 +1,7 @@
 //! The index of all watches. The driver calls [`Watchers::published`] after each apply, before any response is sent. It
 //! finds the watches that match the new events, marks them, and wakes only their streams.
 //!
-//! A watch is a cursor, not a queue. A mark carries no event, only the first revision with a matching event, and the
+//! Watches do not buffer events. A *mark* on a watch records only the first revision with a matching event, and the
 //! stream reads the events from the `View` itself. The index guarantees:
 //!
 //! ```text
@@ -72,7 +72,8 @@ type Group = BTreeMap<u64, Arc<Registration>>;
 #[derive(Default)]
 struct Index {
     notified: i64,
-    /// The auth state that all streams were last notified of.
+    /// The users and roles in the last published view. A change wakes all streams, so that they recheck their
+    /// permissions.
     auth: Arc<Auth>,
     numbers: u64,
     keys: HashMap<Bytes, Group>,
@@ -121,7 +122,8 @@ impl Watchers {
         self.notified.load(Ordering::Acquire)
     }
 
-    /// Adds a watch. Also returns the revision up to which the watch gets no marks (N in the module documentation).
+    /// Adds a watch to the index. Returns its registration and the index's current revision. The watch is marked only
+    /// for events after that revision.
     pub fn register(
         &self,
         stream: &Arc<Stream>,
@@ -184,7 +186,8 @@ impl Watchers {
         self.watches.load(Ordering::Relaxed)
     }
 
-    /// Returns up to `rows` watches with undelivered events, and their lag in revisions, largest lag first.
+    /// Returns the client address, range and lag in revisions of up to `rows` watches with undelivered events, largest
+    /// lag first.
     pub fn lagging(&self, rows: usize) -> Vec<(Option<SocketAddr>, KeyRange, i64)> {
         let index = self.lock();
         let mut lagging = Vec::new();
@@ -256,7 +259,8 @@ impl Registration {
         &self.range
     }
 
-    /// Marks the watch unless it is already marked. Adds the stream to `woken` if it had no marked watch yet.
+    /// Marks the watch with `revision`, unless it is already marked. If this is the stream's first marked watch, adds
+    /// the stream to `woken`.
     fn set_mark(&self, revision: i64, woken: &mut Vec<Arc<Stream>>) {
         if self
             .mark

@@ -58,8 +58,8 @@ fn to_json(output: &MessageDescriptor, message: &[u8]) -> Result<Bytes, Status> 
     Ok(json.into())
 }
 
-/// Appends a message as JSON. The messages nested in a large one are translated one at a time, because a
-/// `DynamicMessage` of many small pairs takes dozens of times their size.
+/// Appends `message` to `json` as a JSON object. In a large message, nested messages are translated one at a time,
+/// because a `DynamicMessage` with many small key-value pairs takes dozens of times its encoded size.
 fn write_json(descriptor: &MessageDescriptor, message: &[u8], json: &mut Vec<u8>) -> Result<(), Box<dyn Error>> {
     let (mut rest, mut nested) = (Vec::new(), BTreeMap::new());
     let is_large = message.len() > GATEWAY_INLINE_BYTES;
@@ -88,7 +88,8 @@ fn write_json(descriptor: &MessageDescriptor, message: &[u8], json: &mut Vec<u8>
     Ok(())
 }
 
-/// Finds the nested messages by field number, and copies all other fields to `rest`.
+/// Splits the fields of an encoded `message`. Records the byte ranges of nested messages in `nested`, by field number,
+/// and copies all other fields to `rest`.
 fn split(
     descriptor: &MessageDescriptor,
     message: &[u8],

@@ -42,7 +42,7 @@ use tonic::{
     metadata::MetadataMap,
 };
 
-/// Path prefixes of the gateway: the current one, and that of etcd 3.3.
+/// Path prefixes of the gateway. `/v3beta/` is for clients written for etcd 3.3.
 const ROOTS: [&str; 2] = ["/v3/", "/v3beta/"];
 
 /// Prefix of HTTP headers that are forwarded to the RPC as metadata.
@@ -118,7 +118,7 @@ async fn call_rpc<M: Member>(
     }
 }
 
-/// Builds the RPC metadata from the authorization, timeout and tracing headers, and those with the metadata prefix.
+/// Builds the RPC metadata from the authorization, timeout and tracing headers, and from all `grpc-metadata-*` headers.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut forwarded = HeaderMap::new();
     for (name, value) in headers {

@@ -1,5 +1,5 @@
-//! Splits a request body into JSON objects as it arrives, because a client may keep a watch request open and append to
-//! it. Whitespace between objects is skipped. For a unary request, an empty body counts as `{}`.
+//! Splits a request body into JSON objects incrementally, because a client may keep a watch request open and send more
+//! objects later. Whitespace between objects is skipped. For a unary request, an empty body counts as `{}`.
 
 use super::json::{from_json, offload_if_large};
 use crate::{

@@ -156,7 +156,7 @@ impl Session {
                     Message::Close(_) => return Err(Error::ConnectionClosed),
                     message if message.is_text() || message.is_binary() => {
                         has_request = true;
-                        // No channel slot means that the RPC has stopped reading requests.
+                        // If `slot` is `None`, the RPC has stopped reading requests, so the message is dropped.
                         if let Some(slot) = slot {
                             slot.send(message.into_data());
                         }
@@ -164,14 +164,16 @@ impl Session {
                     // tungstenite responds to pings itself.
                     _ => {}
                 },
-                // Once the client has sent a request, the RPC's response reports the shutdown.
+                // Handle shutdown here only before the first request. After that, the RPC reports the shutdown in its
+                // response.
                 _ = self.shutdown.wait(), if !has_request => return Ok(()),
             }
         }
     }
 }
 
-/// Reads the next message once the RPC has consumed the previous one, which applies backpressure to the client.
+/// Waits for capacity in `objects`, then reads the next WebSocket message. Waiting first applies backpressure to the
+/// client.
 async fn next<'a>(
     client: &mut WebSocketStream<Connection>,
     objects: &'a mpsc::Sender<Bytes>,

@@ -67,7 +67,7 @@ pub(super) struct CheckCount {
     pub(super) last_was_success: bool,
 }
 
-/// Counters of the health checks served. They belong to the HTTP server, so they are not part of `Status`.
+/// Counts of health check results. The HTTP server records them, so they are not part of the driver's `Status`.
 #[derive(Default)]
 pub(super) struct Checks {
     healthy: AtomicU64,

@@ -1,5 +1,5 @@
 //! A listener that limits its open connections, because they compete with the store for file descriptors. Excess
-//! connections are closed immediately, and connections that send no first byte time out.
+//! connections are closed immediately, and connections that never send anything are closed after a timeout.
 
 use std::{
     future::Future as _,
@@ -35,7 +35,7 @@ pub struct BoundedListener {
 /// An accepted connection and its permit.
 pub struct Connection {
     stream: Stream,
-    /// Fires if the client sends no first byte in time.
+    /// Timer that closes the connection if the client sends nothing in time.
     first_bytes_timer: Option<Pin<Box<Sleep>>>,
     _permit: OwnedSemaphorePermit,
 }

@@ -41,8 +41,8 @@ pub trait HealthSource: Send + Sync + 'static {
     /// Returns the status that the driver published last.
     fn status(&self) -> Arc<Status>;
 
-    /// Returns the active alarms that affect this member, by etcd's names (`NOSPACE`, `CORRUPT`). `CORRUPT` is included
-    /// only if it stops the whole cluster.
+    /// Returns the active alarms that affect this member, by etcd's names (`NOSPACE`, `CORRUPT`). A `CORRUPT` alarm is
+    /// included only if the alarm stops the whole cluster.
     fn alarms(&self) -> Vec<&'static str>;
 
     /// Reads one key from local state, with the same errors as a serializable range.
@@ -113,7 +113,7 @@ pub async fn serve_metrics(
 }
 
 /// Rejects every method but GET, including HEAD, with 405. etcd does the same, except on `/metrics` and `/debug/vars`,
-/// which it serves through Go libraries.
+/// where Go libraries handle the request.
 async fn only_get(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;

@@ -173,7 +173,7 @@ fn health_endpoint_checks_alarms_then_leader_then_read() {
 }
 
 #[test]
-fn hanging_read_times_out() {
+fn health_check_fails_when_read_times_out() {
     let server = Server::start();
     server.set(|fields| fields.linearizable = ReadResult::Never);
     server.assert("/health", 503, &unhealthy("RANGE ERROR:etcdserver: request timed out"));
@@ -195,7 +195,7 @@ fn livez_and_readyz_list_their_checks() {
 }
 
 #[test]
-fn failed_checks_are_detailed_and_can_be_excluded() {
+fn failed_health_checks_report_reasons_and_can_be_excluded() {
     let server = Server::start();
     server.set(|fields| {
         fields.alarms = vec!["CORRUPT"];
@@ -222,7 +222,7 @@ fn failed_checks_are_detailed_and_can_be_excluded() {
 }
 
 #[test]
-fn cluster_version_is_undecided_until_serving() {
+fn version_endpoint_reports_not_decided_until_member_is_serving() {
     let server = Server::start();
     server.assert(
         "/version",
@@ -306,7 +306,8 @@ fn shut_down_with_stalled_client() -> Duration {
         drop(server);
         sender.send(before.elapsed())
     });
-    // The deadline only detects a hang. It is below the 30 s after which a server may drop a silent client anyway.
+    // This timeout only detects a hang. It is shorter than the 30 s after which the server may drop a silent client,
+    // which would hide the hang.
     stopped
         .recv_timeout(Duration::from_secs(25))
         .expect("the server stops while the client is still connected")
