@@ -174,7 +174,7 @@ mod tests {
             hosts: vec!["good.example".to_owned(), "::1".to_owned()],
             ..Web::default()
         };
-        for (host, is_supported_suite) in [
+        for (host, is_served) in [
             ("good.example", true),
             ("GOOD.example:2379", true),
             ("[::1]:2379", true),
@@ -185,7 +185,7 @@ mod tests {
         ] {
             assert_eq!(
                 web.reject_unlisted_host(&request_with(header::HOST, host)).is_none(),
-                is_supported_suite,
+                is_served,
                 "{host}"
             );
         }
@@ -203,7 +203,7 @@ mod tests {
             ..Web::default()
         };
         let urls = ["http://a.example:2379", "https://b.example"];
-        for (host, is_supported_suite) in [
+        for (host, is_served) in [
             ("127.0.0.1:2379", true),
             ("[::1]:2379", true),
             ("localhost:1", true),
@@ -215,7 +215,7 @@ mod tests {
             ("", false),
         ] {
             let refusal = web.reject_unknown_host(&request_with(header::HOST, host), urls.into_iter());
-            assert_eq!(refusal.is_none(), is_supported_suite, "{host}");
+            assert_eq!(refusal.is_none(), is_served, "{host}");
         }
     }
 

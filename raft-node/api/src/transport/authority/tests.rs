@@ -213,7 +213,7 @@ fn any_authority_header_is_accepted_in_any_hpack_encoding() {
         prop::collection::vec(1..2000usize, 1..9),
     );
     let runtime = runtime();
-    let is_supported_suite = |(requests, parts): (Vec<Request>, Vec<usize>)| {
+    let is_served = |(requests, parts): (Vec<Request>, Vec<usize>)| {
         let mut client = Client::new();
         for request in &requests {
             client.send(request);
@@ -235,9 +235,7 @@ fn any_authority_header_is_accepted_in_any_hpack_encoding() {
         prop_assert_eq!(runtime.block_on(served(passed)).unwrap(), wanted);
         Ok(())
     };
-    TestRunner::new(seeded)
-        .run(&(requests, parts), is_supported_suite)
-        .unwrap();
+    TestRunner::new(seeded).run(&(requests, parts), is_served).unwrap();
 }
 
 /// Builds a connection with one request per element of `fields`. Each header block is that element followed by
