@@ -46,7 +46,7 @@ fn main() -> io::Result<()> {
     let mut prost = tonic_prost_build::Config::new();
     // Decode keys and values as `Bytes` slices of the request buffer, without copying.
     prost.bytes(["."]);
-    // src/secrets.rs implements a redacted `Debug` for these.
+    // `src/secrets.rs` implements a redacted `Debug` for the messages in `SECRET`.
     prost.skip_debug(SECRET);
     prost.extern_path(".dipper.node.ReplicatedTxn", "crate::ReplicatedTxn");
     let out = PathBuf::from(env::var("OUT_DIR").map_err(io::Error::other)?);

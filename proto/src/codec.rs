@@ -13,7 +13,7 @@ use tonic_prost::ProstCodec;
 
 /// Initial buffer size per stream, enough for a watch request or a typical put.
 const BUFFER_BYTES: usize = 512;
-/// Bytes to encode before yielding to HTTP/2. This is tonic's default.
+/// Number of bytes to encode before yielding to the HTTP/2 layer. The value is tonic's default.
 const YIELD_BYTES: usize = 32 << 10;
 
 /// The codec used by all generated services.

@@ -2,7 +2,8 @@
 //!
 //! A new command needs a row here, an operation in `node/command.proto` and a match arm in `kv/src/store/apply`. The
 //! properties that apply reads (`subject`, `growth`, `askers`) and the fields of existing commands are part of the data
-//! format. All members must compute the same result, so these change only with a new cluster version.
+//! format. All members must compute the same result, so these properties and fields may change only with a new cluster
+//! version.
 
 use crate::node::{Command, command::Op};
 
@@ -39,18 +40,18 @@ pub enum Askers {
 /// The part of the state that a command affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// Keys and leases. Rejected while the state may be corrupt.
+    /// Keys and leases. These commands are rejected while the state may be corrupt.
     Keys,
     /// Members, users and alarms. These commands are accepted even while the state may be corrupt.
     Cluster,
 }
 
-/// The data that a command adds to the state. A full store rejects commands that add any.
+/// The data that a command adds to the state. A full store rejects every command that adds data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Growth {
     /// Nothing, or a negligible amount.
     Nothing,
-    /// The keys and values that it puts.
+    /// The keys and values that the command writes.
     Puts,
     /// A lease.
     Lease,
@@ -162,8 +163,8 @@ pub fn batch_version(commands: &[Command]) -> u32 {
     commands.iter().map(needed).max().unwrap_or(1)
 }
 
-/// Returns whether all members at `cluster_version` support `command`. `RaiseVersion` always qualifies, because the
-/// leader checks every member before proposing it.
+/// Returns whether every member of a cluster at `cluster_version` supports `command`. Always true for `RaiseVersion`,
+/// because the leader checks each member's version before proposing that command.
 pub fn is_known_to_all(command: &Command, cluster_version: u32) -> bool {
     match &command.op {
         Some(Op::RaiseVersion(_)) => true,
@@ -178,7 +179,7 @@ mod tests {
     use crate::{AUTH_FROM, COMMAND_VERSION, MEMBERS_CHANGE_FROM};
 
     #[test]
-    fn batch_version_is_that_of_the_newest_command() {
+    fn batch_version_is_highest_version_of_its_commands() {
         let all = Op::one_of_each().into_iter().map(Command::from);
         let all: Vec<Command> = all.collect();
         let of = |wanted: &[&str]| -> Vec<Command> {

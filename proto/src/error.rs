@@ -1,5 +1,6 @@
-//! Every error that a client can receive, with its gRPC code and exact text. Clients match on both, so never reword
-//! one. The same value travels from the state machine to the wire, and no other layer creates error texts.
+//! Every error that a client can receive, with its gRPC code and exact text. Clients match on both, so never change an
+//! error's code or text. An `Error` is passed unchanged from the state machine to the client, and no other layer
+//! creates error texts.
 
 use std::fmt;
 
@@ -31,7 +32,7 @@ macro_rules! error_table {
             Unimplemented(&'static str),
             /// The request exceeds a limit that etcd does not have. The text names the limit.
             InvalidArgument(&'static str),
-            /// The cluster is not in the state that the request needs, and nothing was done.
+            /// The cluster's current state does not allow the request. The request had no effect.
             FailedPrecondition(&'static str),
             /// An etcd error message that is not in etcd's error table.
             Unknown(&'static str),
@@ -105,7 +106,7 @@ error_table! {
     WatchCanceled Canceled "etcdserver: watch canceled",
     MemberExist FailedPrecondition "etcdserver: member ID already exist",
     PeerURLExist FailedPrecondition "etcdserver: Peer URLs already exists",
-    // etcd maps this one to its client-side type by mistake: on the wire the code is Unknown.
+    // etcd's server returns the client-side type of this error by mistake, so the code on the wire is `Unknown`.
     MemberNotEnoughStarted Unknown "etcdserver: re-configuration failed due to not enough started members",
     MemberBadURLs InvalidArgument "etcdserver: given member URLs are invalid",
     MemberNotFound NotFound "etcdserver: member not found",
@@ -114,7 +115,7 @@ error_table! {
     TooManyLearners FailedPrecondition "etcdserver: too many learner members in cluster",
     ClusterIDMismatch FailedPrecondition "etcdserver: cluster ID mismatch",
     RequestTooLarge InvalidArgument "etcdserver: request is too large",
-    // etcd maps this one to its client-side type by mistake: on the wire the code is Unknown.
+    // etcd's server returns the client-side type of this error by mistake, so the code on the wire is `Unknown`.
     RequestTooManyRequests Unknown "etcdserver: too many requests",
     RootUserNotExist FailedPrecondition "etcdserver: root user does not exist",
     RootRoleNotExist FailedPrecondition "etcdserver: root user does not have root role",

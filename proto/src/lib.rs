@@ -1,6 +1,6 @@
 //! Protobuf messages for the client API, the peer protocol and the Raft log.
 //!
-//! The crate also holds definitions that all others must share: key ranges ([`KeyRange`]), client-visible errors
+//! The crate also holds definitions that all other crates share: key ranges ([`KeyRange`]), client-visible errors
 //! ([`Error`]), and socket and TLS code. The state machine is in `kv`.
 
 #[cfg(any(feature = "server", feature = "client"))]

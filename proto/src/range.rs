@@ -1,6 +1,6 @@
 //! Interprets etcd's `(key, range_end)` pairs.
 //!
-//! An empty `range_end` selects the single key, `"\0"` selects every key from `key` on, and anything else is an
+//! An empty `range_end` selects the single key, `"\0"` selects every key at or after `key`, and anything else is an
 //! exclusive end. Setting both to `"\0"` therefore selects the whole keyspace.
 
 use bytes::Bytes;
@@ -10,14 +10,14 @@ use bytes::Bytes;
 pub enum KeyRange {
     /// One key.
     Key(Bytes),
-    /// `from <= key < to`; selects nothing when `to <= from`.
+    /// The keys for which `from <= key < to`. The range is empty if `to <= from`.
     Between(Bytes, Bytes),
-    /// `from <= key`.
+    /// All keys at or after the given key.
     From(Bytes),
 }
 
 impl KeyRange {
-    /// Interprets the pair as etcd does. An inverted range is empty rather than an error.
+    /// Creates a range from etcd's `key` and `range_end`. An inverted range is empty rather than an error.
     pub fn new(key: Bytes, range_end: Bytes) -> Self {
         match range_end.as_ref() {
             [] => Self::Key(key),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn range_end_selects_key_interval_or_open_range() {
+    fn range_end_selects_single_key_or_bounded_or_unbounded_range() {
         assert_eq!(range("a", ""), KeyRange::Key("a".into()));
         assert_eq!(range("a", "\0"), KeyRange::From("a".into()));
         assert_eq!(range("a", "c"), KeyRange::Between("a".into(), "c".into()));

@@ -1,7 +1,8 @@
 //! A socket that coalesces all writes from one poll of an HTTP/2 connection into one system call.
 //!
 //! `h2` writes each frame larger than a few hundred bytes separately. Under load, a connection has about ten messages
-//! ready at once, and a system call, packet and wakeup for each would cost as much as HTTP/2 itself.
+//! ready at once, and a separate system call, packet and wakeup per message would cost as much CPU as all HTTP/2
+//! processing.
 //!
 //! ```text
 //!   small frames:   frame, frame, frame -> buffer; one write after the poll
@@ -48,7 +49,7 @@ impl Buffered {
                 sent => self.sent += sent,
             }
         }
-        // The TLS layer may still hold some of the data.
+        // Flush the stream too, because the TLS layer may still buffer some of the data.
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         // Free the buffer, because thousands of connections may be open while few are writing.
         (self.bytes, self.sent, self.is_blocked) = (Vec::new(), 0, false);
@@ -139,7 +140,7 @@ impl<F: Future> Future for Driven<F> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let end = self.connection.as_mut().poll(cx);
         if end.is_pending() {
-            // A write error will surface on the next read.
+            // Ignore a write error here. The connection's next read reports the failure.
             let _ = self.socket.buffered().send(cx);
         }
         end

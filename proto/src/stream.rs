@@ -1,6 +1,6 @@
-//! A TCP connection with optional TLS behind one type.
+//! A single stream type for plaintext and TLS connections over TCP.
 //!
-//! A connection can move between tokio runtimes, because TLS handshakes run on a dedicated thread.
+//! TLS handshakes run on a dedicated thread, so a connection must be able to move between tokio runtimes.
 
 use std::{
     io::{self, IoSlice, Read, Write},

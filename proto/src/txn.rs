@@ -8,8 +8,9 @@
 //!   log entry                CommandBatch > Command > TxnRequest ...                          49
 //!   forwarded   PeerFrame > PeerRequest > Forward > Command > TxnRequest ...                  48
 //! ```
-//! [`ReplicatedTxn`] restarts the count at the transaction, so any accepted depth decodes in every context. Releases up
-//! to 0.1 count from the outermost message, and [`TXN_DEPTH_MAX`] is low enough for them too.
+//! [`ReplicatedTxn`] resets prost's depth counter at the transaction, so an accepted transaction decodes inside any
+//! enclosing message. Releases up to 0.1 count from the outermost message, and [`TXN_DEPTH_MAX`] is low enough for
+//! those releases too.
 
 use std::{ops::Deref, sync::OnceLock};
 
@@ -29,11 +30,11 @@ pub const TXN_DEPTH_MAX: usize = 48;
 
 const TOO_DEEP: Error = Error::InvalidArgument("etcdserver: transactions are nested more than 48 deep in txn request");
 
-/// A transaction in a replicated command; on the wire an `etcdserverpb.TxnRequest`.
+/// A transaction in a replicated command. It is encoded like an `etcdserverpb.TxnRequest`.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedTxn {
     request: TxnRequest,
-    /// The cached encoded length, which every queue and enclosing message needs.
+    /// The encoded length. It is cached because every queue and enclosing message asks for it.
     bytes: OnceLock<usize>,
 }
 
@@ -80,7 +81,7 @@ impl Message for ReplicatedTxn {
         _: DecodeContext,
     ) -> Result<(), DecodeError> {
         self.bytes.take();
-        // Reserve space for exactly 1 element: most transactions have one per list, and `Vec` would allocate 4.
+        // Reserve exactly 1 element. Most transactions have 1 element in each list, and `Vec` would allocate 4.
         let request = &mut self.request;
         match tag {
             1 if request.compare.is_empty() => request.compare.reserve_exact(1),
@@ -164,13 +165,13 @@ mod tests {
         }
     }
 
-    /// Returns the total number of nested messages.
+    /// Returns the protobuf nesting level reached by `depth` nested transactions inside `txn_at` messages.
     fn levels(txn_at: usize, depth: usize) -> usize {
         txn_at + 2 * depth
     }
 
     #[test]
-    fn every_decodable_depth_round_trips_through_log_and_peers() {
+    fn nested_txns_round_trip_in_log_entries_and_peer_frames() {
         for depth in 1..=50 {
             let txn = nested(depth);
             assert_eq!(decode_txn(txn.encode_to_vec().into()), Ok(Ok(txn.clone())), "{depth}");
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn accepted_depths_are_decodable_by_the_first_release() {
+    fn txn_depth_limit_fits_first_release_decoder() {
         for depth in 1..=TXN_DEPTH_MAX {
             assert!(ReplicatedTxn::new(nested(depth)).is_ok(), "{depth}");
         }

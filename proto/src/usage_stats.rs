@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::usage::{Asked, Order, TopResponse};
 
 impl AddAssign<&Self> for Asked {
-    /// Adds the counters and keeps this row's name.
+    /// Adds the counters of `other` to this row. The name does not change.
     fn add_assign(&mut self, other: &Self) {
         self.operations += other.operations;
         self.failures += other.failures;
@@ -18,7 +18,7 @@ impl AddAssign<&Self> for Asked {
 }
 
 impl Order {
-    /// Returns the value that rows are sorted by, in descending order.
+    /// Returns the counter of `asked` that this order sorts by.
     pub fn of(self, asked: &Asked) -> u64 {
         match self {
             Self::Operations => asked.operations,
@@ -39,7 +39,7 @@ impl TopResponse {
                 list.append(more);
             }
             sum.watches += response.watches;
-            // Leases are replicated, so every member reports the same ones.
+            // Take the maximum instead of the sum, because every member reports the same replicated leases.
             sum.leases = sum.leases.max(response.leases);
             sum.behind.append(&mut response.behind);
         }

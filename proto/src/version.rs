@@ -1,6 +1,6 @@
 //! Cluster versions. A command, record or snapshot format that an earlier release cannot read is used only once the
-//! cluster version allows it. This permits rolling upgrades, and a rollback as long as at least one member still runs
-//! the earlier release.
+//! cluster version allows it. This permits rolling upgrades. A rollback stays possible until the last member has been
+//! upgraded.
 //!
 //! | version | what it allows |
 //! |---|---|

@@ -148,7 +148,7 @@ fn main() -> io::Result<()> {
                 tonic::transport::Server::builder()
                     .add_service(KvServer::new(Null))
                     .add_service(OperationsServer::new(Null))
-                    // A socket belongs to the runtime that first polls it.
+                    // Convert to a tokio socket here, so that the socket is registered with the runtime that serves it.
                     .serve_with_incoming(ReceiverStream::new(waiting).map(TcpStream::from_std)),
             );
             served.expect("the listener is not this runtime's");

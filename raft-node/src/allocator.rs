@@ -24,20 +24,22 @@ use std::{
 /// How long mimalloc keeps freed pages: longer than the pause between two batches, but short enough to release memory
 /// soon after a burst of large requests.
 const PURGE_DELAY_MS: c_long = 1_000;
-/// Free memory that the C library keeps at the end of a heap: two full memtables, which is what a flush frees.
+/// Maximum free memory that the C library keeps at the end of a heap. The value is the size of two full memtables,
+/// which is the amount that a flush frees.
 const KEPT_BYTES: c_int = 64 << 20;
-/// The mmap threshold. It exceeds a memtable's 1 MiB blocks, so that they are allocated from the heap and return to it.
+/// The C library's mmap threshold. It exceeds a memtable's 1 MiB blocks, so those blocks come from the heap and can be
+/// reused after they are freed.
 const MAPPED_BYTES: c_int = 32 << 20;
 /// Heap growth step, so that one system call serves several blocks.
 const GROWTH_BYTES: c_int = 4 << 20;
-/// Smallest block whose `free` makes the C library trim the end of a heap.
+/// Size of an `Anchor`. This is the smallest block for which `free` makes the C library trim the end of a heap.
 const ANCHOR_BYTES: usize = 64 << 10;
 
-/// mimalloc's `mi_option_purge_delay`, which its crate does not name.
+/// mimalloc's `mi_option_purge_delay`. `libmimalloc_sys` has no constant for this option.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 /// One `Anchor` for each thread that has written to a memtable since memory was last released. Only the Raft, log and
-/// apply threads do so.
+/// apply threads write to memtables.
 static ANCHORS: Mutex<Vec<Anchor>> = Mutex::new(Vec::new());
 
 /// Configures both allocators. Must be called before any thread is spawned.
@@ -57,7 +59,8 @@ pub fn keep_freed_memory() {
     }
 }
 
-/// Resumes keeping freed memory and anchors the calling thread's heap. Call it before writing to a memtable.
+/// Makes the C library keep freed memory again, and allocates an `Anchor` in the calling thread's heap if it has none.
+/// Call this function before writing to a memtable.
 pub fn keep_for_writes() {
     let thread = thread::current().id();
     let mut anchors = ANCHORS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -89,7 +92,8 @@ pub fn release_freed_memory() {
 }
 
 /// A block that is allocated in a thread's heap only so that freeing it later trims that heap. `malloc_trim` does not
-/// release the free end of a per-thread heap. The C library releases it only when a large block of that heap is freed.
+/// release the free end of a per-thread heap. The C library releases that memory only when a large block of that heap
+/// is freed.
 struct Anchor {
     thread: ThreadId,
     block: AtomicPtr<c_void>,
@@ -119,7 +123,8 @@ mod tests {
 
     use super::*;
 
-    /// The allocator is global, so the test runs in its own process.
+    /// Environment variable that marks the test's child process. The test needs its own process because allocator
+    /// settings are global.
     const IS_ALONE: &str = "DIPPER_TEST_IS_ALONE";
 
     fn is_resident(address: usize) -> bool {
@@ -131,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_memory_freed_earlier_by_another_thread() {
+    fn release_returns_memory_that_another_thread_freed_earlier() {
         if env::var_os(IS_ALONE).is_none() {
             let name = thread::current().name().unwrap().to_owned();
             let mut alone = Command::new(env::current_exe().unwrap());
@@ -143,7 +148,8 @@ mod tests {
         for burst in 0..2 {
             let fill_and_free = || {
                 keep_for_writes();
-                // Only the binary uses mimalloc. Here the C library allocates this, as it does a memtable.
+                // Tests do not use mimalloc, so the C library allocates this vector, just as it allocates a real
+                // memtable.
                 let memtable = vec![1_u8; 24 << 20];
                 std::hint::black_box(&memtable)[20 << 20..].as_ptr().addr()
             };

@@ -1,12 +1,12 @@
 //! A bounded queue between threads that the consumer drains in batches.
 //!
 //! The consumer takes everything that was queued while it was busy. Producers never block. Waking a thread costs about
-//! as much as the work itself, so the consumer can say which items need not wake it, and a producer may do a sleeping
-//! consumer's work ([`InlineRunner`]). A full queue returns the item to the caller, which rejects the client's request
-//! or drops the peer's message.
+//! as much as the work itself, so there are two ways to avoid it. The consumer can specify items that do not wake it
+//! ([`WakePolicy`]), and a producer can do a sleeping consumer's work ([`InlineRunner`]). A full queue returns the item
+//! to the caller, which rejects the client's request or drops the peer's message.
 //!
-//! [`Inbox::push`] takes two decisions from the producer: whether the capacity applies ([`Bounded`] or [`Unbounded`]),
-//! and when to wake the consumer ([`Wake`]).
+//! The producer tells [`Inbox::push`] whether the capacity applies ([`Bounded`] or [`Unbounded`]), and when to wake the
+//! consumer ([`Wake`]).
 
 use std::{
     sync::{
@@ -21,7 +21,7 @@ pub struct Inbox<T> {
     capacity: usize,
     items: Mutex<Items<T>>,
     arrived: Condvar,
-    /// Held by the sleeping consumer, because two threads may alternate as the consumer.
+    /// Ensures that only one thread sleeps on this queue at a time. Two threads may take turns as the consumer.
     sleep_lock: Mutex<()>,
     inline_runner: OnceLock<Weak<dyn InlineRunner>>,
     refused: AtomicU64,
@@ -33,7 +33,8 @@ pub trait InlineRunner: Send + Sync {
     fn run_inline(&self) -> bool;
 }
 
-/// Whether the capacity applies to a push. This is a trait so that only a push that can fail returns a `Result`.
+/// Selects whether the capacity limit applies to a push. This is a trait so that `push` returns a `Result` only when it
+/// can fail.
 pub trait Bound {
     /// Whether a full queue rejects the item.
     const APPLIES: bool;
@@ -44,11 +45,11 @@ pub trait Bound {
     fn output<T>(pushed: Result<(), T>) -> Self::Output<T>;
 }
 
-/// A full queue returns the item to the producer.
+/// Marks a push that respects the capacity. A full queue returns the item to the producer.
 pub struct Bounded;
 
-/// The item is added even to a full queue. For items that must not be lost and are bounded by their producer:
-/// completions of the consumer's own requests, or a fixed set of signals.
+/// Marks a push that succeeds even on a full queue. Use it for items that must not be lost and whose number the
+/// producer limits, such as completions of the consumer's own requests or a fixed set of signals.
 pub struct Unbounded;
 
 impl Bound for Bounded {
@@ -75,23 +76,24 @@ pub enum Wake {
     Now(Priority),
     /// Calls [`Inbox::announce`] immediately, so the producer's thread may do the consumer's work.
     Inline(Priority),
-    /// Leaves it to the producer to call [`Inbox::announce`], once after a series of items.
+    /// Does not wake the consumer. The producer must call [`Inbox::announce`] after pushing a batch of items.
     Batched(Priority),
 }
 
-/// The condition under which an item is due, given the consumer's [`WakePolicy`].
+/// Determines when a queued item is due, which means that it wakes the consumer. See also [`WakePolicy`].
 #[derive(Clone, Copy, Debug)]
 pub enum Priority {
-    /// Always due.
+    /// The item is always due.
     Urgent,
-    /// Due once the total queued weight reaches [`WakePolicy::weight_min`]. Use this for items that the consumer cannot
-    /// process until some other event wakes it anyway.
+    /// The item is due once the total queued weight reaches [`WakePolicy::weight_min`]. Use this for items that the
+    /// consumer cannot process until some other event wakes it anyway.
     Weight(usize),
-    /// Due unless [`WakePolicy::ignores_quiet`] is set.
+    /// The item is due unless [`WakePolicy::ignores_quiet`] is set.
     Quiet,
 }
 
-/// Specifies the items that do not wake the consumer, because it could not act on them yet.
+/// The consumer's rules for which items wake it. The consumer uses them to sleep through items that it cannot process
+/// yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WakePolicy {
     /// Total weight of [`Priority::Weight`] items that wakes the consumer.
@@ -117,9 +119,10 @@ struct Items<T> {
     /// Whether an urgent item is queued, or [`Inbox::wake`] was called.
     has_urgent: bool,
     policy: WakePolicy,
-    /// Deadline of the consumer's sleep, unless an item wakes it earlier.
+    /// Deadline for the consumer's current or next sleep, as set by [`Inbox::plan_sleep`].
     until: Option<Instant>,
-    /// Deadline of the current sleep. `None` if the consumer is awake or has been notified.
+    /// Deadline that the sleeping consumer is actually waiting for. `None` if the consumer is awake or has been
+    /// notified.
     asleep: Option<Instant>,
 }
 
@@ -172,7 +175,7 @@ impl<T> Inbox<T> {
         self.len() == 0
     }
 
-    /// Adds an item. A [`Bounded`] push returns the item if the queue is full, and then wakes nothing.
+    /// Adds an item. If the queue is full, a [`Bounded`] push returns the item and does not wake the consumer.
     pub fn push<B: Bound>(&self, item: T, _bound: B, wake: Wake) -> B::Output<T> {
         let mut items = self.lock();
         if B::APPLIES && items.waiting.len() >= self.capacity {
@@ -197,7 +200,8 @@ impl<T> Inbox<T> {
         B::output(Ok(()))
     }
 
-    /// Runs the sleeping consumer's work inline, or wakes it, if any queued item is due.
+    /// If the consumer is asleep and an item is due, runs the consumer's work on this thread or else wakes the
+    /// consumer.
     pub fn announce(&self) {
         let needs_wake = {
             let items = self.lock();
@@ -208,7 +212,8 @@ impl<T> Inbox<T> {
         }
         let runner = self.inline_runner.get().and_then(Weak::upgrade);
         if !runner.is_some_and(|runner| runner.run_inline()) {
-            // The thread that is running may have drained the queue before this item arrived.
+            // The work could not run inline. Wake the consumer, because another thread that is already running it may
+            // have drained the queue before this item arrived.
             self.notify_if_due(self.lock());
         }
     }
@@ -241,7 +246,7 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Sleeps as [`Self::plan_sleep`] allows.
+    /// Sleeps until an item is due or the deadline set by [`Self::plan_sleep`] has passed.
     pub fn sleep(&self) {
         let _sleep_lock = self.sleep_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut items = self.lock();
@@ -271,7 +276,8 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Wakes the consumer if an item is due. Once per sleep is enough, because it takes all items.
+    /// Wakes the consumer if an item is due. One notification per sleep is enough, because the consumer takes all
+    /// items.
     fn notify_if_due(&self, mut items: MutexGuard<'_, Items<T>>) {
         let wakes = items.asleep.is_some() && items.are_due();
         if wakes {
@@ -300,7 +306,7 @@ mod tests {
     };
 
     #[test]
-    fn full_queue_rejects_and_drain_takes_all() {
+    fn full_queue_rejects_bounded_push_but_accepts_unbounded_push() {
         let inbox = Inbox::new(2);
         assert_eq!(inbox.push(1, Bounded, Wake::Inline(Urgent)), Ok(()));
         assert_eq!(inbox.push(2, Bounded, Wake::Inline(Urgent)), Ok(()));
@@ -316,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn wake_policy_defers_only_matching_items() {
+    fn wake_policy_defers_quiet_and_low_weight_items_but_not_urgent_items() {
         let policy = WakePolicy {
             weight_min: 3,
             ignores_quiet: true,
@@ -391,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn push_runs_inline_without_waking_consumer() {
+    fn inline_push_processes_items_without_waking_consumer() {
         let (inbox, runner, sleeper) = sleeping_consumer(true);
         inbox
             .push(1, Bounded, Wake::Inline(Urgent))
@@ -440,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_item_wakes_consumer_with_deferred_items() {
+    fn urgent_item_wakes_consumer_and_delivers_deferred_items() {
         let inbox = Arc::new(Inbox::new(9));
         let sleeper = std::thread::spawn({
             let inbox = inbox.clone();

@@ -5,9 +5,9 @@
 //! ```
 //! With `--log-format=console`, the same values are separated by tabs and followed by the fields as JSON.
 //!
-//! The logging thread formats a line and a dedicated thread writes it, because a blocked stderr (a full pipe, a stopped
-//! terminal) must never delay a vote. The queue is bounded. Lines that do not fit are dropped, and their count is
-//! logged before the next line that is written.
+//! The calling thread formats a line and a dedicated thread writes it, so that a blocked stderr (a full pipe, a stopped
+//! terminal) never delays Raft. The queue is bounded. Lines that do not fit are dropped, and their count is logged
+//! before the next line that is written.
 
 mod file;
 
@@ -31,7 +31,7 @@ use crate::{
     limits::LOG_LINES_QUEUED_MAX,
 };
 
-/// A handle to the log output: its level, its count of dropped lines, and flushing before exit.
+/// A handle for changing the log level, counting dropped lines, and flushing the log before exit.
 #[derive(Clone)]
 pub struct LogLines {
     to_writer: SyncSender<ToWriter>,
@@ -61,7 +61,7 @@ pub fn start_log(to: &LogConfig) -> Result<(Logger, LogLines), StartError> {
     start_log_to(All(outputs), to.level, to.format)
 }
 
-/// Writes each line to all outputs. An error in one does not affect the rest.
+/// Writes each line to all outputs. An error in one output does not affect the other outputs.
 struct All(Vec<Box<dyn Write + Send>>);
 
 impl Write for All {
@@ -111,7 +111,8 @@ impl LogLines {
         self.level.store(level_number(level), Ordering::Relaxed);
     }
 
-    /// Waits up to `wait_max` for all earlier lines to be written, and returns whether they were. Used before exit.
+    /// Waits up to `wait_max` until all lines logged so far are written. Returns false if they were not written in
+    /// time. Call it before the process exits.
     pub fn flush(&self, wait_max: Duration) -> bool {
         let (done, written) = mpsc::sync_channel(1);
         // A full queue means that the output is stuck, so do not wait.
@@ -147,7 +148,7 @@ fn level_number(level: Level) -> u8 {
 fn write_lines(mut writer: impl Write, lines: &Receiver<ToWriter>, dropped: &AtomicU64, format: LogFormat) {
     let mut dropped_reported = 0;
     for message in lines {
-        // Write errors (a closed pipe) are ignored: they are no reason to stop a member.
+        // Ignore write errors such as a closed pipe. A logging failure must not stop the member.
         match message {
             ToWriter::Line(line) => {
                 let dropped_now = dropped.load(Ordering::Relaxed);

@@ -26,8 +26,8 @@ use crate::{
 pub fn main() -> ExitCode {
     signals::exit_on_signal();
     allocator::keep_freed_memory();
-    // Abort on panic, so that no thread keeps serving after another broke an invariant. Cargo.toml explains why the
-    // profile does not set this.
+    // Abort on panic, so that no thread keeps serving after another thread has broken an invariant. Cargo.toml explains
+    // why the build profile does not use `panic = "abort"`.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
@@ -109,7 +109,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         }
     }
     let mut config = config.clone();
-    // As in etcd, these run only at the first start, because addresses may change later.
+    // As in etcd, run discovery and the URL check only at the first start, because addresses may change later.
     if !holds_member(&config.data_dir) {
         config.discover(|name| NameServers::of_system().srv(name), |host| look_up(host, logger))?;
         config.check_advertised_urls(|host| look_up(host, logger))?;
@@ -173,7 +173,8 @@ async fn serve_until_stopped(
         }
     };
     eprintln!("dipper: {reason}");
-    // After any other failure the directory keeps its incarnation, because peers may have accepted it.
+    // Reset the data directory only if the cluster rejected this member. After any other failure, keep the directory's
+    // incarnation ID, because peers may have recorded it.
     match unused.filter(|_| is_rejected) {
         Some(unused) => undo_first_start(running, unused, stops, logger).await,
         // `running` owns a runtime, which must not be dropped inside this one. Process exit cleans it up.
@@ -182,7 +183,8 @@ async fn serve_until_stopped(
     code
 }
 
-/// Cleans up after a rejected first start. Interrupting this is as safe as a crash.
+/// Removes the files of a first start that the cluster rejected. A signal may interrupt the cleanup, which is no worse
+/// than a crash.
 async fn undo_first_start(running: node::Running, unused: UnusedDir, mut stops: StopSignals, logger: Logger) {
     let undone = tokio::task::spawn_blocking(move || running.undo_first_start(unused, &logger));
     tokio::select! {
@@ -216,7 +218,7 @@ async fn stop(running: node::Running, mut stops: StopSignals, logger: Logger) ->
             ExitCode::SUCCESS
         }
         () = tokio::time::sleep(crate::limits::STOP_MAX) => {
-            // Exiting is safe whatever hangs, because acknowledged writes are already on disk.
+            // Exiting is safe even if a thread is hung, because acknowledged writes are already on disk.
             error!(logger, "graceful shutdown timed out: exiting immediately");
             ExitCode::FAILURE
         }

@@ -7,7 +7,7 @@
 //! given to webpki   version 3      | serial number ... key | without CA:TRUE       | signature
 //! ```
 //! The signature covers the presented form, so [`Leaf::signed`] keeps those bytes for the verifier. This module
-//! verifies nothing. A certificate that it cannot parse is passed on unchanged for webpki to reject.
+//! verifies nothing. A certificate that cannot be parsed is passed on unchanged for webpki to reject.
 
 use std::borrow::Cow;
 
@@ -24,8 +24,8 @@ const KEY_USAGE: &[u8] = &[0x55, 0x1d, 15];
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 19];
 /// The keyCertSign bit in the first byte of the key usage extension.
 const KEY_CERT_SIGN: u8 = 0x80 >> 5;
-/// Placeholder signature algorithm for a directly trusted leaf. Its OID is in the example arc 2.999, which is never
-/// assigned.
+/// Placeholder signature algorithm for a leaf that is itself in the trust store. The OID is under 2.999, which is
+/// reserved for examples, so it never identifies a real algorithm.
 pub(super) const NO_SIGNATURE: AlgorithmIdentifier = AlgorithmIdentifier::from_slice(&[6, 2, 0x88, 0x37]);
 
 const fn context(number: u32) -> Tag {
@@ -69,7 +69,8 @@ impl<'a> Leaf<'a> {
         CertificateDer::from(&*self.der)
     }
 
-    /// Prepares a directly trusted certificate, regardless of its issuer. Also returns a synthetic trust anchor for it.
+    /// Prepares a certificate that is itself in the trust store, so that its issuer does not matter. Also returns a
+    /// synthetic trust anchor against which webpki verifies the certificate.
     pub fn trusted(der: &'a [u8]) -> der::Result<(Self, TrustAnchor<'a>)> {
         let parts = Parts::read(der)?;
         let algorithm = encoded(Tag::Sequence, &[&NO_SIGNATURE])?;
@@ -83,8 +84,8 @@ impl<'a> Leaf<'a> {
     }
 }
 
-/// Returns whether a trusted certificate may issue others. As in Go, a v3 certificate needs CA:TRUE, and a key usage
-/// extension, if present, must include keyCertSign.
+/// Returns whether a trusted certificate may issue other certificates. As in Go, a v3 certificate needs CA:TRUE, and a
+/// key usage extension, if present, must include keyCertSign.
 pub(super) fn may_sign(der: &[u8]) -> der::Result<bool> {
     let parts = Parts::read(der)?;
     let usage = match parts.extension(KEY_USAGE)? {

@@ -24,7 +24,7 @@ pub const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13, &r
 pub enum Trust {
     /// The system's root CAs.
     System,
-    /// These certificates, and any issued by the CAs among them.
+    /// The listed certificates, and any certificate issued by a listed CA.
     Signed(Vec<CertificateDer<'static>>),
     /// Any certificate. A man in the middle can read and modify all traffic.
     Anyone,
@@ -66,7 +66,8 @@ pub fn verifier(trust: &Trust, provider: &CryptoProvider) -> Result<Arc<Verifier
     Ok(Arc::new(verifier))
 }
 
-/// Prepares an identity for presenting to peers. The key must match the first certificate.
+/// Builds the rustls resolver that presents a certificate chain to peers. Fails if the private key does not match the
+/// first certificate.
 pub fn shown((certificates, key): Identity, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, String> {
     let key = provider
         .key_provider
@@ -113,7 +114,8 @@ pub fn provider() -> CryptoProvider {
     aws_lc_rs::default_provider()
 }
 
-/// Loads the system's root CAs. Invalid ones are skipped, because the operator did not choose them.
+/// Loads the system's root CAs. Invalid certificates are skipped without an error, because the operator did not supply
+/// them.
 fn system_roots() -> Result<Trusted, String> {
     let mut trusted = Trusted::default();
     for certificate in rustls_native_certs::load_native_certs().certs {

@@ -12,8 +12,8 @@
 //! | any other | the certificate, unchanged |
 //!
 //! Issuers must meet webpki's normal rules, and a trusted certificate can issue others only if it is a CA. Otherwise,
-//! trusting one client would mean trusting every certificate that it signs. A separate verifier alongside webpki would
-//! have needed its own rules for names and constraints.
+//! trusting one client would mean trusting every certificate that it signs. Rewriting the input avoids a second
+//! verifier, which would need its own rules for names and constraints.
 //!
 //! Revocation lists and allowed peer names are checked in the member's `tls` module.
 
@@ -39,7 +39,7 @@ use super::leaf::{Leaf, NO_SIGNATURE, may_sign};
 /// Verifies certificates as Go's `crypto/x509` does.
 #[derive(Debug)]
 pub struct Verifier {
-    /// If `None`, any certificate is accepted, provided that the peer holds its private key.
+    /// The trust store. If `None`, any certificate is accepted, provided that the peer holds its private key.
     trusted: Option<Trusted>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -48,7 +48,7 @@ pub struct Verifier {
 #[derive(Debug, Default)]
 pub(super) struct Trusted {
     certificates: Vec<CertificateDer<'static>>,
-    /// The trusted certificates that may issue others.
+    /// The trusted certificates that may issue other certificates.
     authorities: Vec<TrustAnchor<'static>>,
     /// Subject names sent to clients as acceptable issuers.
     names: Vec<DistinguishedName>,
@@ -73,7 +73,7 @@ impl Trusted {
 }
 
 impl Verifier {
-    /// Creates a verifier for the given trust store, or one that accepts any certificate if it is `None`.
+    /// Creates a verifier for the trust store `trusted`. If `trusted` is `None`, the verifier accepts any certificate.
     pub(super) fn new(trusted: Option<Trusted>, algorithms: WebPkiSupportedAlgorithms) -> Self {
         Self { trusted, algorithms }
     }
@@ -160,7 +160,8 @@ impl SignatureVerificationAlgorithm for DirectTrust<'_> {
     }
 }
 
-/// The required extended key usage. As in Go, a certificate also passes with anyExtendedKeyUsage or with none listed.
+/// The required extended key usage. As in Go, a certificate also passes if it lists anyExtendedKeyUsage or lists no
+/// extended key usage at all.
 struct Usage(KeyUsage);
 
 /// OID 2.5.29.37.0, anyExtendedKeyUsage.
@@ -186,7 +187,8 @@ impl ExtendedKeyUsageValidator for Usage {
     }
 }
 
-/// Converts a webpki error as rustls does. rustls chooses the TLS alert from the result.
+/// Converts a webpki error to the rustls error that the built-in verifier would return. The result determines the TLS
+/// alert that the peer receives.
 fn to_rustls_error(error: webpki::Error) -> Error {
     use webpki::Error as Why;
     let error = match error {

@@ -1,6 +1,7 @@
 //! Diagnoses a cluster from its members' status and metrics.
 //!
-//! The callers collect the data: `dipperctl doctor` as a client, and the console through the peer ports.
+//! This crate does no I/O. `dipperctl doctor` collects the data through the client API, and the console collects it
+//! through the peer ports.
 
 mod findings;
 mod metrics;
@@ -54,7 +55,7 @@ pub struct MemberReport {
 /// A member's Raft progress and storage usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The leader's ID, or 0 if the member knows none.
+    /// The leader's ID, or 0 if the member knows of no leader.
     pub leader: u64,
     pub term: u64,
     pub applied_index: u64,
@@ -63,7 +64,7 @@ pub struct Status {
     pub quota_bytes: u64,
 }
 
-/// A member's version, flags and clock offset, which should agree across members. etcd does not report them.
+/// A member's version, flags and clock offset, which should agree across members. etcd members do not report this data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberConfig {
     /// The member's Dipper version. Empty for releases that do not report it.

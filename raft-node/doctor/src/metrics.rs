@@ -44,8 +44,9 @@ impl Metrics {
         from.map_while(move |(name, number)| Some((name.strip_prefix(prefix)?, *number)))
     }
 
-    /// Returns the p99 of the observations that a histogram gained since the sample `before`. If there are too few of
-    /// those, uses all observations. `labels` has the form `a="b",`.
+    /// Returns the p99 of the observations added to `histogram` since the sample `before`. If there are fewer than
+    /// `RECENT_OBSERVATIONS_MIN` new observations, returns the p99 of all observations. `labels` has the form `a="b",`,
+    /// with a trailing comma.
     pub fn p99(&self, before: &Self, histogram: &str, labels: &str) -> Option<P99Bounds> {
         let prefix = format!("{histogram}_bucket{{{labels}le=\"");
         let earlier: BTreeMap<_, _> = before.with_prefix(&prefix).collect();

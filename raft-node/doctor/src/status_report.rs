@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::{MemberConfig, MemberReport, Metrics, Status};
 
-/// Prefix of the per-method gRPC series. Those with value 0 are omitted from the report.
+/// Prefix of the per-method gRPC series. The report omits such a series if its value is 0.
 const PER_METHOD_PREFIX: &str = "grpc_server_";
 
 /// A status report before serialization.
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_round_trips() {
+    fn status_report_round_trips_through_json() {
         let status = Status {
             leader: u64::MAX,
             term: 2,

@@ -15,7 +15,7 @@ pub fn bytes(count: u64) -> String {
         value /= 1000.0;
         unit = larger;
     }
-    // go-humanize rounds half up to one decimal before it chooses how many to print.
+    // Like go-humanize, round half up to one decimal place first, and then choose how many decimals to print.
     let rounded = (value * 10.0 + 0.5).floor() / 10.0;
     if rounded < 10.0 {
         format!("{rounded:.1} {unit}")
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_sizes_and_durations() {
+    fn sizes_and_durations_are_formatted_with_units() {
         assert_eq!(bytes(24_576), "25 kB");
         assert_eq!(bytes(1_234_567), "1.2 MB");
         assert_eq!(bytes(7), "7 B");

@@ -1,7 +1,8 @@
 //! Checks that `--initial-cluster` and `--initial-advertise-peer-urls` give this member the same addresses.
 //!
-//! One address has several spellings, such as a host name and its IP, or two forms of an IPv6 address. Names are
-//! resolved only if the texts differ. Member ids are computed elsewhere, from the texts as given.
+//! One address has several spellings, such as a host name and its IP, or two forms of an IPv6 address. Host names are
+//! resolved only if the URLs differ as strings. Member IDs are not affected: they are computed from the URLs as
+//! written.
 
 use std::{
     io,
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
     use host::url::parse_advertised;
 
-    /// Resolves two hosts, one of which has two addresses, and fails for any other name.
+    /// A fake resolver that knows two hosts and fails for any other name. One of the hosts has two addresses.
     fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
         let texts: &[&str] = match host {
             "node-a" => &["10.0.0.1"],
@@ -145,7 +146,7 @@ mod tests {
             ("http://localhost:1", "http://127.0.0.1:1"),
             ("http://localhost:1", "http://[::1]:1"),
             ("http://node-a:1,http://node-a:2", "http://10.0.0.1:2,http://10.0.0.1:1"),
-            // Equal texts need no resolver.
+            // URLs that differ only in case match without a DNS lookup.
             ("http://unknown:1", "http://UNKNOWN:1"),
         ] {
             assert_eq!(check(listed, own), Ok(()), "{listed} and {own}");

@@ -1,6 +1,6 @@
 //! Validates flag values and their combinations, after they have been parsed.
 //!
-//! Each error names its flags, and uses etcd's text where there is one.
+//! Each error names the flags involved. If etcd has the same error, the message uses etcd's wording.
 
 use host::{Cause, StartError};
 use replica::limits::TICK;
@@ -47,7 +47,7 @@ pub fn two_clusters() -> StartError {
     StartError::new(Cause::TwoClusters, text)
 }
 
-/// Rejects a heartbeat interval and election timeout with which leadership would not be stable.
+/// Rejects heartbeat intervals and election timeouts that would make leadership unstable.
 pub fn intervals(heartbeat_ms: u64, election_ms: u64) -> Result<(), StartError> {
     let tick_ms = TICK.as_millis() as u64;
     let max_ms = ELECTION_TIMEOUT_MAX.as_millis() as u64;

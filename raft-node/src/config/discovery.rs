@@ -5,7 +5,8 @@
 //!   _etcd-server._tcp.example.com      SRV 0 0 2380 b.example.com   http://b.example.com:2380
 //! ```
 //! SRV records carry no member names, and member ids do not depend on names. The record that matches this member's
-//! advertised address gets its name, and the others are numbered. DNS queries are in `dns`.
+//! advertised address is given this member's name. The other records get numbers as placeholder names. `host::dns`
+//! sends the DNS queries.
 
 use std::{
     io,
@@ -20,8 +21,8 @@ impl Config {
     /// Discovers the initial members if `--discovery-srv` is set. `query_srv` returns the SRV records of a name, and
     /// `resolve` the addresses of a host.
     ///
-    /// etcd skips a member whose host does not resolve. That would bootstrap a different cluster than intended, so it
-    /// is an error here.
+    /// etcd skips a member whose host does not resolve. Dipper fails instead, because skipping a member would bootstrap
+    /// a different cluster than intended.
     pub fn discover(
         &mut self,
         query_srv: impl Fn(&str) -> io::Result<Vec<Srv>>,
@@ -64,7 +65,7 @@ impl Config {
                     Some((_, urls)) => urls.push(url),
                     None => members.push((self.name.clone(), vec![url])),
                 },
-                // Member names contain no comma, so this placeholder cannot collide with one.
+                // Real member names contain no comma, so this placeholder cannot collide with a real name.
                 None => members.push((format!("{},", members.len()), vec![url])),
             }
         }
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn own_record_is_found_by_address() {
+    fn discovery_finds_own_srv_record_by_address() {
         for (flags, wanted) in [
             (
                 "--discovery-srv=example.com --initial-advertise-peer-urls=http://10.0.0.1:1",
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_discovery_is_rejected() {
+    fn discovery_fails_on_dns_error_or_without_own_record() {
         for (flags, why) in [
             (
                 "--discovery-srv=nowhere --initial-advertise-peer-urls=http://10.0.0.1:1",

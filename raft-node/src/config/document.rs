@@ -1,7 +1,7 @@
 //! Parses YAML, and thus JSON, into a tree whose nodes carry line numbers.
 //!
 //! An alias shares its anchor's node instead of copying it, so a document takes at most a few times the memory of its
-//! text. The keys are interpreted in `file`.
+//! text. The `file` module interprets the keys.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -146,7 +146,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Rewrites a syntax error to name its likely cause, such as whitespace that editors do not show.
+/// Rewrites a syntax error to name its likely cause, such as an invisible whitespace character.
 fn explained(text: &str, broken: SyntaxError) -> SyntaxError {
     // The parser reports the error at the faulty line or next to it.
     let lines = text.lines().enumerate().take(broken.line + 1);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_and_json_are_read_alike() {
+    fn yaml_and_json_parse_to_the_same_tree() {
         for (text, wanted) in [
             ("", "{}"),
             ("# nothing\n", "{}"),

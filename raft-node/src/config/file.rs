@@ -6,8 +6,9 @@
 //!     cert-file: /tls/a.crt        --cert-file=/tls/a.crt
 //!   grpc-keepalive-interval: 10s   as 10000000000, the form that etcd requires
 //! ```
-//! Every flag is a key, except that some TLS and socket flags are nested in sections. A file replaces all other flags
-//! and variables. Decoding and parsing are in `text` and `document`; values are interpreted in `config`.
+//! Every flag is a key, except that some TLS and socket flags are nested in sections. When a file is given, all other
+//! flags and environment variables are ignored. The `text` module decodes the file, `document` parses it, and `config`
+//! interprets the values.
 
 use std::path::Path;
 
@@ -179,8 +180,8 @@ impl Reader<'_> {
         });
     }
 
-    /// Supplies the default for `advertise-client-urls`. On the command line, `--listen-client-urls` requires that
-    /// flag. etcd's configuration files may omit it, and Dipper must accept those files.
+    /// Supplies the default for `advertise-client-urls`. On the command line, `--listen-client-urls` requires
+    /// `--advertise-client-urls`. etcd's configuration files may omit that setting, and Dipper must accept those files.
     fn advertise_as_etcd(&mut self) {
         let (listen, advertise) = ("listen-client-urls", "advertise-client-urls");
         let values = &mut self.given.values;

@@ -36,7 +36,7 @@ impl Values {
         read(&value.text).map_err(|why| checks::bad_value(value, &why))
     }
 
-    /// Parses one of `choices`. The error lists them all.
+    /// Returns the entry of `choices` that the flag `name` selects. The error lists all valid choices.
     pub fn choose<T: Copy>(&self, name: &str, choices: &[(&'static str, T)]) -> Result<T, StartError> {
         let value = self.get(name);
         let chosen = choices.iter().find(|(word, _)| *word == value.text);

@@ -1,6 +1,7 @@
 //! Merges the command line and environment, or reads a configuration file instead, to get one value per flag.
 //!
-//! Flags without an effect become a log note or an error here. The other values are interpreted in `config`.
+//! Setting an etcd flag that Dipper ignores produces a log message, and setting an unsupported flag is an error. The
+//! `config` module interprets the remaining values.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +44,7 @@ pub enum ParsedArgs {
     Version,
 }
 
-/// Reads command line and environment together.
+/// Parses the command line and the environment into the requested action and its flag values.
 pub fn read(
     args: impl Iterator<Item = OsString>,
     env: impl Iterator<Item = (String, String)>,

@@ -1,7 +1,7 @@
 //! `--feature-gates`: etcd's switches for optional behaviour.
 //!
-//! Only `InitialCorruptCheck` has an effect. The others are listed so that a name that etcd rejects is also rejected
-//! here.
+//! Only `InitialCorruptCheck` has an effect. The other gates are listed so that Dipper accepts and rejects the same
+//! names as etcd.
 
 use super::{LogNote, nearest::suggestion, values::switch};
 
@@ -18,7 +18,7 @@ struct Gate {
     why: &'static str,
 }
 
-// A macro keeps the table in columns.
+// A macro, so that rustfmt does not break the table's column alignment.
 macro_rules! gates {
     ($($name:literal $stage:ident $why:expr;)*) => {
         &[$(Gate { name: $name, stage: Stage::$stage, why: $why }),*]
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gate_setting_overrides_its_stage() {
+    fn explicit_gate_setting_overrides_all_alpha_and_all_beta() {
         for (text, is_on) in [
             ("", false),
             ("LeaseCheckpoint=true", false),

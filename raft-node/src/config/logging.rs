@@ -1,6 +1,6 @@
 //! The logging flags: level, format and outputs.
 //!
-//! The log is written in `log_output`.
+//! The `log_output` module writes the log.
 
 use std::{path::PathBuf, time::Duration};
 

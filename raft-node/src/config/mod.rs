@@ -61,7 +61,7 @@ use crate::{
     },
 };
 
-/// The version of etcd whose API is served; clients read it to decide what they may use.
+/// The etcd API version that Dipper serves. Clients read it to decide which features they can use.
 pub const ETCD_API_VERSION: &str = "3.7.1";
 
 /// Whether the first start bootstraps a new cluster or joins one.
@@ -131,7 +131,7 @@ pub struct Config {
     /// How much history automatic compaction keeps. `None` disables automatic compaction.
     pub auto_compaction: Option<Retention>,
     pub watch_progress_notify_interval: Duration,
-    /// Interval between integrity checks. With `None`, it adapts to keep their CPU cost low.
+    /// Interval between integrity checks. If `None`, the interval is chosen automatically to keep CPU usage low.
     pub corrupt_check_time: Option<Duration>,
     pub initial_corrupt_check: bool,
     /// The schedule of automatic backups. `None` disables them.
@@ -220,8 +220,8 @@ impl Config {
         own.expect("parse refuses an initial cluster without this member")
     }
 
-    /// Fails if `--initial-cluster` lists this member at other addresses than it advertises. `resolve` looks up a host
-    /// name, and is called only if the URLs differ as text.
+    /// Fails if this member's addresses in `--initial-cluster` differ from `--initial-advertise-peer-urls`. `resolve`
+    /// looks up a host name, and is called only if the URLs differ as strings.
     pub fn check_advertised_urls(&self, resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<(), StartError> {
         advertised::check_advertised(
             &self.name,
@@ -331,7 +331,8 @@ fn initial_cluster(
         alone()
     };
     match initial_cluster::with_ids(members, name, token) {
-        // `--initial-cluster` matters only on the first start.
+        // Ignore the error if the member has started before, because `--initial-cluster` matters only on the first
+        // start.
         Err(_) if holds_member(data_dir) => initial_cluster::with_ids(alone(), name, token),
         checked => checked,
     }
@@ -379,7 +380,7 @@ fn quota(bytes: i64) -> Option<u64> {
     }
 }
 
-/// Minimum of `--auto-compaction-interval`: every compaction is a Raft entry and causes a flush.
+/// Minimum value of `--auto-compaction-interval`. Every compaction costs a Raft entry and a flush.
 const COMPACTION_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 fn auto_compaction(values: &Values) -> Result<Option<Retention>, StartError> {

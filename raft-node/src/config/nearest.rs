@@ -1,6 +1,6 @@
 //! Suggests a correction for a misspelled word.
 
-/// Minimum similarity, from 0 to 1. Below it, a suggestion would mislead.
+/// Minimum similarity for a suggestion, from 0 to 1. A less similar word would mislead the user.
 const LIKENESS_MIN: f64 = 0.6;
 
 /// Returns the known word that is most similar to `word`, if any is similar enough.

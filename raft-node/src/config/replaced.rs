@@ -1,7 +1,7 @@
-//! Replaces the out-of-range values that etcd also replaces, and logs the value used. A configuration that starts etcd
-//! thus also starts Dipper.
+//! Replaces out-of-range flag values wherever etcd does so, and logs each replacement. Dipper therefore accepts the
+//! same out-of-range values as etcd.
 //!
-//! Bounds whose violation is an error are in `checks`.
+//! The `checks` module has the bounds that cause an error instead.
 
 use super::{
     LogNote,
@@ -13,7 +13,7 @@ use crate::limits::WATCH_PROGRESS_INTERVAL_MIN;
 
 const PROGRESS: &str = "watch-progress-notify-interval";
 
-/// Flag, minimum and maximum. A value outside the range is replaced with the default.
+/// The valid range of each flag, as (name, minimum, maximum). A value outside the range is replaced with the default.
 const BOUNDS: &[(&str, u64, u64)] = &[
     ("snapshot-count", 1, u64::MAX),
     ("snapshot-catchup-entries", 1, u64::MAX),
@@ -30,7 +30,7 @@ pub fn replace(values: &mut FlagMap) -> Vec<LogNote> {
         let Some(value) = values.get_mut(name) else { continue };
         if values::whole(&value.text).is_ok_and(|number| !(*least..=*most).contains(&number)) {
             notes.push(put(value, default(name)));
-            // Treat it as unset, so that a default derived from other flags applies.
+            // Treat the flag as unset, so that a default derived from other flags applies.
             value.given = false;
         }
     }

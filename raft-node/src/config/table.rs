@@ -1,7 +1,7 @@
 //! The flag table: every flag of etcd 3.4 to 3.7, with its default, description and effect.
 //!
-//! The parser, the help text, the `ETCD_*` variables and the configuration reference are generated from it. Values are
-//! read in `flags` and interpreted in `config`.
+//! The parser, the help text, the `ETCD_*` variables and the configuration reference are generated from this table. The
+//! `flags` module reads the values, and `config` interprets them.
 
 use super::values::duration;
 
@@ -30,7 +30,7 @@ const LISTS: &[&str] = &[
 pub enum Effect {
     /// The value is used.
     Read,
-    /// The flag is only logged, because every value gives the same result.
+    /// The flag is accepted and ignored, with a log message. Dipper behaves the same for every value.
     Nothing,
     /// The feature is unsupported. Setting the flag to its default or to an empty value is only logged; any other value
     /// is an error.
@@ -77,7 +77,8 @@ impl Flag {
         }
     }
 
-    /// Returns whether the flag is a boolean. It takes a value only after `=`, never from the next argument.
+    /// Returns whether the flag is a boolean. A boolean flag takes a value only after `=`, never from the next
+    /// argument.
     pub fn is_switch(&self) -> bool {
         ["true", "false"].contains(&self.default)
     }
@@ -94,7 +95,7 @@ impl Flag {
     }
 }
 
-// A macro keeps the table in columns.
+// A macro, so that rustfmt does not break the table's column alignment.
 macro_rules! flags {
     ($($effect:ident $name:literal $(older $older:literal)? $default:literal $about:expr;)*) => {
         &[$(Flag {

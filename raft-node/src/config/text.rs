@@ -1,6 +1,6 @@
 //! Decodes a configuration file: UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings.
 //!
-//! The text is parsed in `document`.
+//! The `document` module parses the decoded text.
 
 use std::{
     fs::File,
@@ -30,7 +30,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // UTF-16 without a byte-order mark: a configuration starts with an ASCII character.
+        // Detect UTF-16 without a byte-order mark by its zero byte. A configuration starts with an ASCII character.
         [_, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0, _, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes))?,

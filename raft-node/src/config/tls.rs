@@ -1,4 +1,4 @@
-//! The TLS flags. Those for clients and those for peers differ only in their names.
+//! Parses the TLS flags. The client flags and the peer flags differ only in their names.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use super::{
     values::{list, switch},
 };
 
-/// Returns the TLS settings of one side, or `None` if it has no certificate.
+/// Returns the TLS settings for clients or for peers, or `None` if no certificate is configured for `side`.
 pub fn settings(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartError> {
     let flag = |client: &'static str, peer: &'static str| match side {
         Side::Clients => client,
@@ -88,7 +88,7 @@ fn bad(why: &str) -> StartError {
     StartError::new(Cause::Certificate, format!("TLS: {why}"))
 }
 
-/// Handles a side without a certificate: fails if any of its listeners needs TLS.
+/// Returns `Ok(None)` for a `side` that has no certificate, or an error if one of its listeners needs TLS.
 fn no_certificate(values: &Values, side: Side) -> Result<Option<TlsSettings>, StartError> {
     let (flags, what, wanted): (&[&str], _, _) = match side {
         Side::Clients => (
@@ -158,12 +158,12 @@ fn versions(values: &Values) -> Result<Vec<&'static SupportedProtocolVersion>, S
     Ok(VERSIONS[newest..=oldest].to_vec())
 }
 
-/// Parses cipher suites by their names in etcd. The result includes unsupported suites, so that `Tls` can report them:
-/// etcd also supports Go's insecure ones.
+/// Parses `--cipher-suites`, using etcd's suite names. etcd also accepts Go's insecure suites, which Dipper does not
+/// support. Those suites stay in the result, so that `Tls` can report them.
 fn suites(values: &Values) -> Result<Vec<String>, StartError> {
     let read = |text: &str| {
         let of_etcd = |name: String| match name.as_str() {
-            // Go has two names for these.
+            // Go accepts these two suites with or without the `_SHA256` suffix.
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => name + "_SHA256",
             _ => name,
         };

@@ -4,7 +4,7 @@
 
 use std::{fmt, time::Duration};
 
-/// Reads a whole number.
+/// Parses a non-negative integer.
 pub fn whole(text: &str) -> Result<u64, String> {
     match text.parse::<u64>() {
         Ok(number) => Ok(number),
@@ -15,7 +15,7 @@ pub fn whole(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Reads a number of bytes that may be negative.
+/// Parses a signed integer, such as a byte count that may be negative.
 pub fn signed(text: &str) -> Result<i64, String> {
     text.parse()
         .map_err(|_| "a positive or negative integer is needed".to_owned())
@@ -65,7 +65,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     Time(Duration),
-    /// The latest `count` revisions, enforced once per `interval`.
+    /// Keeps the latest `count` revisions, and compacts once per `interval`.
     Revisions {
         count: i64,
         interval: Duration,
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retention_without_unit_counts_hours() {
+    fn retention_without_unit_is_parsed_as_hours() {
         assert_eq!(retention("2"), Ok(Some(Retention::Time(Duration::from_hours(2)))));
         assert_eq!(retention("5m"), Ok(Some(Retention::Time(Duration::from_mins(5)))));
         assert_eq!(retention("0"), Ok(None));

@@ -1,15 +1,15 @@
 //! Log messages about flags, variables and the configuration file, deferred until the logger exists.
 //!
-//! Errors are in `checks`.
+//! The `checks` module reports configuration errors.
 
 /// A deferred log message about the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogNote {
-    /// A variable that set a flag.
+    /// An environment variable that set a flag.
     UsedVariable { name: String, value: String },
     /// An `ETCD_*` variable that matches no flag.
     UnknownVariable { name: String, value: String },
-    /// An etcd flag that has no effect here, and the reason.
+    /// An etcd flag that has no effect in Dipper, and the reason.
     NoEffect { origin: String, why: &'static str },
     /// An out-of-range value and its replacement.
     Replaced {
@@ -32,7 +32,7 @@ pub enum LogNote {
 }
 
 impl LogNote {
-    /// Logs the note, with etcd's text where there is one.
+    /// Logs the note. If etcd logs the same event, the message uses etcd's wording.
     pub fn log(&self, logger: &slog::Logger) {
         match self {
             LogNote::UsedVariable { name, value } => slog::info!(

@@ -1,7 +1,7 @@
 //! The apply thread: the only writer of the state machine.
 //!
-//! A batch is everything that was committed while the previous batch was applied. After writing it and before
-//! responding, the thread publishes the `View` and wakes the watches, so that clients can read their own writes.
+//! A batch is everything that was committed while the previous batch was applied. The thread writes the batch,
+//! publishes the `View`, wakes the watches, and only then responds. This order lets clients read their own writes.
 //!
 //! This thread schedules the file work of the flush thread (`flusher.rs`), one job at a time:
 //!
@@ -51,7 +51,7 @@ use crate::{
     limits,
 };
 
-/// The parts of an installed state that the Raft thread needs.
+/// The parts of a newly installed snapshot that the Raft thread needs.
 pub struct Installed {
     /// The id and TTL of each lease.
     pub leases: Vec<(i64, i64)>,
@@ -90,7 +90,7 @@ pub struct ApplyThread {
     /// Highest index known to be durable.
     flushed: u64,
     unflushed_bytes: usize,
-    /// Time and revision at which the last flush was noticed.
+    /// When the durable index was last seen to advance. `flushed_revision` is the store's revision at that time.
     flushed_at: Instant,
     flushed_revision: i64,
     /// Bytes covered by the flush in progress.
@@ -328,7 +328,7 @@ impl ApplyThread {
         }
     }
 
-    /// Publishes the disk space that the state needs even without new writes.
+    /// Publishes an estimate of the extra disk space that the state will need even if no more writes arrive.
     fn update_owed_bytes(&self) {
         let view = self.store.view();
         let unflushed = (self.unflushed_bytes + self.flushing_bytes) as u64;
@@ -336,7 +336,7 @@ impl ApplyThread {
         self.published.owed_bytes.store(owed, Ordering::Relaxed);
     }
 
-    /// Deletes compacted records until another task arrives.
+    /// Deletes compacted records until none are left or another task arrives.
     fn sweep(&mut self) {
         let before = self.store.view();
         while self.inbox.is_empty() && self.store.sweep() {
@@ -473,7 +473,7 @@ impl ApplyThread {
         self.published.view.store(Arc::clone(&view));
         self.published.watchers.published(&view);
         self.published.flushed.store(at.index, Ordering::Relaxed);
-        // The old engine is no longer published. It closes when its last reference is dropped.
+        // The old engine is no longer published to readers. It closes when its last reference is dropped.
         self.flusher
             .supersede(before, self.state_directory.place_of(&superseded));
         info!(self.logger, "installed a snapshot"; "index" => at.index, "revision" => view.revision());

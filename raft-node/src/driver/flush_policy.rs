@@ -1,4 +1,5 @@
-//! Decides when the state is flushed. The decision is a pure function; `apply` supplies its inputs and executes it.
+//! Decides when to flush the state machine. The decision is a pure function. The `apply` module supplies the inputs and
+//! starts the chosen job.
 
 use std::time::Duration;
 
@@ -13,23 +14,23 @@ pub enum Job {
     PollDurable,
 }
 
-/// The apply thread's measurements.
+/// The apply thread's measurements of unflushed work, from which [`next_job`] decides.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backlog {
     /// Entries applied after the durable index.
     pub entries: u64,
     /// Bytes applied since the last flush started.
     pub bytes: usize,
-    /// Revisions and time since the durable index was last seen to advance.
+    /// Revisions created since the durable index was last seen to advance. `since_flush` is the time since then.
     pub revisions: i64,
     pub since_flush: Duration,
-    /// Whether a compaction has left files that a flush would make deletable.
+    /// Whether a compaction has left obsolete files, which can be deleted only after the next flush.
     pub has_obsolete_files: bool,
     pub is_short_of_space: bool,
     /// Bytes applied since memory was last released.
     pub burst_bytes: usize,
     pub since_apply: Duration,
-    /// Bytes applied and time since the last [`Job::PollDurable`].
+    /// Bytes applied since the last [`Job::PollDurable`]. `since_poll` is the time since that poll.
     pub unpolled_bytes: usize,
     pub since_poll: Duration,
 }
@@ -40,7 +41,7 @@ pub struct Thresholds {
     pub entries: u64,
     pub bytes: usize,
     pub revisions: i64,
-    /// Minimum time since the last flush before revisions or obsolete files trigger another.
+    /// Minimum time after a flush before the revision count or obsolete files can trigger the next flush.
     pub pause: Duration,
 }
 
@@ -51,9 +52,11 @@ pub fn next_job(backlog: &Backlog, thresholds: &Thresholds) -> Option<Job> {
         return Some(Job::Flush(ExpectedLoad::Idle));
     }
     let is_log_long = backlog.entries >= thresholds.entries || backlog.bytes >= thresholds.bytes;
-    // Deletes free space only when flushed, and are too small to trigger a flush by size.
+    // When space is low, flush any pending change. Deletions free disk space only once they are flushed, and they are
+    // too small to reach the size threshold.
     let frees_space = backlog.is_short_of_space && (backlog.entries > 0 || backlog.has_obsolete_files);
-    // All members apply a compaction at the same time. If they all flushed then, every quorum would be slow.
+    // All members apply a compaction at the same time. If they all flushed immediately, every possible quorum would be
+    // slow, so wait for `thresholds.pause`.
     let has_paused = backlog.since_flush >= thresholds.pause;
     let has_many_revisions = backlog.revisions >= thresholds.revisions;
     if is_log_long || frees_space || (has_paused && (has_many_revisions || backlog.has_obsolete_files)) {
@@ -92,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn each_trigger_fires_at_its_threshold() {
+    fn flush_or_poll_starts_when_its_threshold_is_reached() {
         let cases = cases! {
             { since_flush: PAUSE, since_apply: SETTLE_AFTER, since_poll: FLUSHED_POLL_EVERY } => None,
 
@@ -123,7 +126,8 @@ mod tests {
             { entries: 1, unpolled_bytes: FLUSHED_POLL_BYTES } => POLL,
             { entries: 0, unpolled_bytes: FLUSHED_POLL_BYTES } => None,
 
-            // The end of a burst takes precedence over other flushes, and a flush over a poll.
+            // The flush at the end of a burst takes precedence over other flushes. Any flush takes precedence over a
+            // poll.
             { entries: 100, burst_bytes: SETTLE_BYTES, since_apply: SETTLE_AFTER } => RELEASE,
             { entries: 100, since_poll: FLUSHED_POLL_EVERY } => FLUSH,
         };

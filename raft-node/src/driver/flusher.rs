@@ -2,10 +2,10 @@
 //! makes checkpoints for lagging members and deletes obsolete files.
 //!
 //! It also releases memory after a burst of writes. Files are deleted in small steps, because a large deletion stalls
-//! the log's fsyncs. Only when space is low are they deleted immediately, before anything else is written.
+//! the log's fsyncs. When disk space is low, files are instead deleted at full speed before anything else is written.
 //!
-//! A flush writes megabytes and needs several fsyncs. Committed writes must not wait for it: on a stalled disk that
-//! would take seconds, even after the cluster has elected another leader.
+//! A flush writes megabytes and needs several fsyncs. Committed writes must not wait for a flush. On a stalled disk
+//! they would wait for seconds, even after the cluster has elected another leader.
 //!
 //! `flush_policy.rs` decides when to flush.
 
@@ -40,29 +40,32 @@ use crate::{
 /// The load expected after a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpectedLoad {
-    /// More writes, which will reuse the freed memory.
+    /// More writes are expected. They will reuse the freed memory.
     Writes,
-    /// No writes, so the freed memory is released.
+    /// No writes are expected, so the freed memory is returned to the kernel.
     Idle,
 }
 
-/// Pause between deletion steps of 1 MiB. Deletion still outpaces event writes, and a step takes 10% of the pause.
+/// Pause after each 1 MiB of file deletion. Deleting 1 MiB takes about 10% of this time. Even with the pauses, files
+/// are deleted faster than new events are written.
 const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 /// Interval between checks whether a superseded state can be deleted.
 const SUPERSEDED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before memory is released. RocksDB reports a flush as done before its own thread frees the memtables.
+/// Delay between a flush and the release of its memory. RocksDB reports a flush as done before its background thread
+/// has freed the memtables.
 const RELEASE_MEMORY_AFTER: Duration = Duration::from_secs(1);
 /// Sleep time when idle. A new task ends the sleep.
 const IDLE: Duration = Duration::from_hours(1);
 
 enum Task<E> {
-    /// Read the durable index. RocksDB also flushes automatically.
+    /// Read the durable index, which RocksDB's automatic flushes may have advanced.
     ReadDurable(E),
     Flush(Flush<E>, E, ExpectedLoad),
     /// Flush, and make a checkpoint in this directory.
     Checkpoint(Flush<E>, E, PathBuf),
     Remove(PathBuf),
-    /// Close the engine of a replaced state, unless a reader still holds it. Closing takes as long as a flush.
+    /// Close the engine that a snapshot has replaced, unless a reader still holds it. Closing an engine takes as long
+    /// as a flush, so it runs on this thread.
     Supersede(E, PathBuf),
     Stop,
 }
@@ -181,9 +184,9 @@ struct Worker<E> {
     apply: Arc<Inbox<ApplyTask>>,
     is_short_of_space: Box<dyn Fn() -> bool + Send>,
     obsolete_files: Vec<ObsoleteFiles>,
-    /// Replaced states, each with the time of its replacement.
+    /// Directories of the states that snapshots have replaced, each with the time of its replacement.
     superseded: Vec<(Instant, PathBuf)>,
-    /// When to return the memory of a burst to the kernel.
+    /// When to return the memory freed after a burst of writes to the kernel.
     release_memory_at: Option<Instant>,
     logger: Logger,
 }
@@ -294,8 +297,8 @@ mod tests {
 
     use super::*;
 
-    /// An engine that blocks while the test holds a mutex: during each flush, and during each checkpoint after the
-    /// records are copied.
+    /// An engine that the test can block by holding a mutex. A flush blocks, and a checkpoint blocks after it has
+    /// copied the records.
     #[derive(Clone, Default)]
     struct Gated {
         inner: MemoryEngine,
@@ -440,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn obsolete_files_are_deleted_despite_further_flushes() {
+    fn repeated_flushes_do_not_starve_obsolete_file_deletion() {
         let directory = tempfile::tempdir().unwrap();
         let files: Vec<_> = (0..3).map(|number| directory.path().join(number.to_string())).collect();
         for file in &files {

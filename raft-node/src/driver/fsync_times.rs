@@ -19,7 +19,7 @@ struct Fsync {
 }
 
 impl FsyncTimes {
-    /// Records a write that has just completed, with entries up to `last_index`.
+    /// Records a log write that started at `began`, has just completed, and contained the entries up to `last_index`.
     pub fn add(&self, last_index: u64, began: Instant) {
         let mut fsyncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if fsyncs.len() == KEPT_MAX {
@@ -33,7 +33,7 @@ impl FsyncTimes {
         });
     }
 
-    /// Returns the start and end of the write that contained an entry.
+    /// Returns the start and end times of the log write that contained entry `index`, if that write is still recorded.
     pub fn of(&self, index: u64) -> Option<(Instant, Instant)> {
         let fsyncs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // If older writes were evicted, the entry may belong to one of them rather than to the oldest write kept.

@@ -29,7 +29,7 @@ use crate::{
     limits,
 };
 
-/// Maximum time by which MARK lags the fsynced log under load.
+/// Maximum time by which the durable-index file (MARK) lags the fsynced log under load.
 const MARK_EVERY: Duration = Duration::from_millis(100);
 
 /// A task for the log writer. The queue stays short because the replica bounds unpersisted entries.
@@ -85,7 +85,8 @@ impl<L: Log> Writer for LogWriter<L> {
             self.marked_at = Instant::now();
             self.is_marked = true;
         }
-        // Until the log is flushed, its WAL holds on to the space of truncated entries.
+        // Flush early when space is low. The WAL keeps the space of truncated entries until the log's memtables are
+        // flushed.
         let is_short = self.written_bytes > 0 && self.published.is_short_of_space.load(Ordering::Relaxed);
         let is_over =
             self.written_bytes >= limits::SETTLE_BYTES && self.written_at.elapsed() >= limits::SETTLE_LOG_AFTER;
@@ -148,7 +149,7 @@ impl<L: Log> LogWriter<L> {
             self.log.write(&[write]);
         }
         // These counters live outside `Status` because only the Raft thread writes `Status`. Update them before
-        // notifying the Raft thread, which publishes them immediately and then not again for 1 s.
+        // notifying the Raft thread. It publishes the counters when notified, and may not publish again for 1 s.
         self.published.installing.store(0, Ordering::Relaxed);
         self.published.installed.fetch_add(1, Ordering::Relaxed);
         let installed = Input::Installed {

@@ -7,9 +7,9 @@
 //!                            +--frames--> peers     +--View, wake-ups, outcomes--> grpc
 //! ```
 //! Consensus never waits for a slow fsync or for apply. The Raft thread does fast log writes itself, and the log thread
-//! takes over its event loop if one stalls (`scheduler.rs`). Apply never waits for a flush (`flusher.rs`). Everything
-//! queued while a thread was busy forms its next batch. The replica makes all decisions, including batching delays, and
-//! the driver only executes them.
+//! takes over the event loop if such a write stalls (`scheduler.rs`). Apply never waits for a flush (`flusher.rs`).
+//! Everything queued while a thread was busy forms its next batch. The replica makes all decisions, including batching
+//! delays, and the driver only executes them.
 
 mod apply;
 mod flush_policy;
@@ -81,13 +81,13 @@ pub struct Published {
     pub leader: watch::Sender<u64>,
     pub serving: watch::Sender<bool>,
     pub watchers: Watchers,
-    /// Whether a disk is low on space, so that work which frees space should run now.
+    /// Whether a disk is low on space. While set, flushes and deletions that free space run without delay.
     pub is_short_of_space: AtomicBool,
     /// Disk space that the state will need even without new writes. See [`host::disks::owed_bytes`].
     pub owed_bytes: AtomicU64,
     /// The reason why this member must stop, if any.
     pub fatal: watch::Sender<Option<host::FatalError>>,
-    /// Set when this member learns that it has been removed. The text names the source of that information.
+    /// Set when this member learns that it has been removed. The string describes how the member found out.
     pub removed: watch::Sender<Option<String>>,
     /// The member table that Raft currently uses.
     pub members: watch::Sender<Arc<Membership>>,
@@ -269,7 +269,7 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHand
     thread::Builder::new().name(name.to_owned()).spawn(run)
 }
 
-/// Forwards peer events to the Raft thread's inbox. If that is full, frames are dropped and Raft retries.
+/// Forwards peer events to the Raft thread's inbox. If the inbox is full, frames are dropped and Raft retries.
 pub struct Sink {
     pub inbox: Arc<RaftInbox>,
     pub published: Arc<Published>,

@@ -23,14 +23,14 @@ pub enum Outcome {
     Answered(Answer),
 }
 
-/// The recipient of an input's outcome.
+/// A request that waits for an [`Outcome`].
 pub struct Waiter {
     to: Address,
     /// When the request was submitted.
     pub since: Instant,
 }
 
-/// Where an outcome goes.
+/// The destination to which an outcome is delivered.
 enum Address {
     Request(oneshot::Sender<Outcome>, Arc<RuntimeQueue>),
     /// An operation on a stream, with its ID.
@@ -40,7 +40,8 @@ enum Address {
 /// An outcome and the request that waits for it.
 type Delivery = (oneshot::Sender<Outcome>, Outcome);
 
-/// Outcomes queued for one runtime. Bounded by the number of waiting requests: each gets one outcome.
+/// Outcomes queued for one runtime. Each waiting request gets exactly one outcome, so the number of waiting requests
+/// bounds the queue.
 type RuntimeQueue = WakeQueue<Delivery>;
 
 thread_local! {
@@ -95,7 +96,7 @@ impl Outcomes {
         }
     }
 
-    /// Wakes each runtime and stream that has outcomes, once.
+    /// Delivers the queued outcomes, with one wake-up for each runtime and stream that receives any.
     pub fn send(&mut self) {
         self.runtimes.announce();
         self.streams.announce();

@@ -61,7 +61,8 @@ impl<R: LogReader> EventLoop for RaftLoop<R> {
         let output = self.replica.step(self.clock.elapsed(), self.inputs.drain(..));
         self.execute(output);
         self.publish();
-        // Send after publishing: a rejection names the leader, which this iteration may have changed.
+        // Send the outcomes after publishing the status. An error response names the current leader, and this iteration
+        // may have changed the leader.
         self.outcomes.send();
         let idle = self.replica.idle();
         let policy = WakePolicy {
@@ -179,8 +180,8 @@ impl<R: LogReader> RaftLoop<R> {
         }
         let leadership = (raft.leader, raft.term, raft.role, raft.serving);
         let previous = (self.last.leader, self.last.term, self.last.role, self.last.serving);
-        // Published counters of other threads may be up to 1 s stale, and Raft's own fields up to one tick. Role
-        // changes are published immediately.
+        // Publish role changes immediately. Otherwise, Raft's own fields may be up to one tick stale, and the other
+        // threads' counters up to 1 s.
         let now = self.clock.elapsed();
         let age = now.saturating_sub(self.published_at);
         if leadership == previous && (age < replica::limits::TICK || (*raft == self.last && age < PUBLISH_EVERY)) {
@@ -259,8 +260,8 @@ impl<R: LogReader> RaftLoop<R> {
 }
 
 /// Returns whether waking the apply thread can be deferred to the next iteration. That is the case if a log write is in
-/// progress and no client waits for these entries. The woken thread could preempt this thread, and so delay
-/// acknowledging the write to the leader.
+/// progress and no client waits for these entries. Waking the apply thread now could preempt this thread and delay the
+/// acknowledgement of the write to the leader.
 fn can_wait<W>(committed: &[Committed<W>], is_writing: bool) -> bool {
     is_writing && committed.iter().all(|entry| entry.waiters.is_empty())
 }

@@ -1,23 +1,24 @@
 //! Decides which thread runs the event loop and which writes the log. The Raft and log threads can each do both.
 //!
-//! Waking a thread costs as much as one event-loop iteration, so the Raft thread writes its own entries. The
-//! log thread does slow work that must run between writes: truncation, snapshot installation and MARK. When an fsync
-//! takes longer than [`STUCK_AFTER`], the log thread runs the event loop until it completes, so that consensus never
-//! waits for a disk. Log tasks from those iterations stay queued for the next writer.
+//! Waking a thread costs as much as one event-loop iteration, so the Raft thread writes its own entries. The log thread
+//! does slow work that must run between writes: truncation, snapshot installation and updating the durable-index file
+//! (MARK). When an fsync takes longer than [`STUCK_AFTER`], the log thread runs the event loop until the fsync
+//! completes, so that consensus never waits for a disk. Log tasks from those iterations stay queued for the next
+//! writer.
 //!
 //! ```text
 //!   raft thread   iterate -> write, fsync -> iterate -> write, fsync (stalls) ....... -> iterate
 //!   log thread    MARK ....... truncate ..................... iterate -> iterate -> iterate -> MARK
 //! ```
 //!
-//! For the same reason, a thread that has input for the sleeping Raft thread runs the iteration itself
-//! ([`InlineRunner`]): a request's gRPC thread sends it to the peers, and the peer thread processes their responses.
-//! Such a thread never writes the log. It wakes the Raft thread for that.
+//! Also to avoid a wake-up, a thread that has input for the sleeping Raft thread runs the iteration itself
+//! ([`InlineRunner`]). For example, a gRPC thread sends its own request to the peers, and the peer thread processes the
+//! responses. These threads never write the log. They wake the Raft thread when there is something to write.
 //!
 //! On a slow disk the log thread does all writes while the Raft thread runs the event loop. Writes are infrequent
 //! there, so the extra wake-ups cost little.
 //!
-//! Only the holder of the writer lock takes tasks from the queue, so they run in order.
+//! Only the holder of the writer lock takes tasks from the queue, so the tasks run in order.
 
 use std::{
     sync::{
@@ -35,9 +36,10 @@ use host::priority;
 use super::log::LogTask;
 use crate::inbox::InlineRunner;
 
-/// Write duration after which the log thread takes over the event loop: one tick, far below an election timeout.
+/// How long a log write may take before the log thread takes over the event loop. The value is one Raft tick, far below
+/// an election timeout.
 const STUCK_AFTER: Duration = Duration::from_millis(10);
-/// Write duration above which the log thread does the next write.
+/// Threshold for a slow log write. After a slow write, the log thread does the next write instead of the Raft thread.
 const SLOW: Duration = Duration::from_millis(2);
 /// How long the log thread sleeps when nothing is written.
 const IDLE_SLEEP: Duration = Duration::from_secs(1);
@@ -62,7 +64,7 @@ pub trait Writer {
     /// Executes all tasks. Returns false after [`LogTask::Stop`].
     fn execute(&mut self, tasks: Vec<LogTask>) -> bool;
 
-    /// Writes MARK if it is due. Returns whether MARK is up to date.
+    /// Updates the durable-index file (MARK) if an update is due. Returns whether the file is up to date.
     fn mark_if_due(&mut self) -> bool;
 }
 
@@ -138,7 +140,8 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
         self.queue.wake_log_thread();
     }
 
-    /// Writes the queued entries on this thread, or wakes the log thread if the tasks are meant for it.
+    /// Writes the queued entries on this thread. Wakes the log thread instead if a task is not a write, if the last
+    /// write was slow, or if the writer is in use.
     fn write_queued(&self) {
         loop {
             let mut writer = {
@@ -157,7 +160,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
             if !self.is_watched.load(Ordering::SeqCst) {
                 self.queue.wake_log_thread();
             }
-            // The log thread may queue more tasks during this write. The next pass takes them.
+            // The log thread may queue more tasks during this write. The next iteration of this loop executes them.
             self.execute(&mut writer);
             self.writing_since.store(0, Ordering::Relaxed);
         }
@@ -177,7 +180,7 @@ impl<W: Writer, T: EventLoop> Scheduler<W, T> {
             }
             is_watching = true;
             let Ok(mut writer) = self.writer.try_lock() else {
-                // The Raft thread is writing. It wakes this thread if it leaves any tasks.
+                // The Raft thread is writing. It will wake this thread if any tasks remain afterwards.
                 continue;
             };
             if !self.execute(&mut writer) {
@@ -365,7 +368,8 @@ mod tests {
         assert_eq!(harness.run_once(vec![write(1)]), "raft");
         let (first, numbers) = harness.written();
         assert_eq!(numbers, [1]);
-        // The log thread may have held the writer for MARK. In that case it did the stalled write itself.
+        // If the log thread held the writer lock to update the durable-index file, it did the stalled write itself, and
+        // the two threads swap roles.
         let other = if first == "raft" { "log" } else { "raft" };
         assert_eq!(harness.run_once(vec![]), other);
         assert_eq!(harness.run_once(vec![write(2)]), other);
@@ -383,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn log_thread_writes_after_slow_write() {
+    fn log_thread_does_next_write_after_a_slow_write() {
         let harness = Harness::new();
         harness.run_once(vec![write(1)]);
         harness.written();

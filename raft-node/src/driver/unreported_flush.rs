@@ -1,4 +1,5 @@
-//! Delays the report of a flush while a new checkpoint needs the log entries that follow it.
+//! Delays reporting a flush to the Raft thread just after a checkpoint was made. The report would truncate log entries
+//! that a follower needs after installing the checkpoint.
 
 use std::time::Instant;
 
@@ -6,7 +7,7 @@ use replica::log::EntryId;
 
 use crate::limits;
 
-/// A flush not yet reported to the Raft thread, which will truncate the log up to it.
+/// A flush that has not been reported to the Raft thread yet. The report lets Raft truncate the log up to `flushed`.
 #[derive(Default)]
 pub struct UnreportedFlush {
     pub flushed: Option<EntryId>,

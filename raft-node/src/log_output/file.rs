@@ -77,8 +77,8 @@ impl LogFile {
         let mut files = self.rotated_files()?;
         // The names contain the time, so this sorts by age.
         files.sort();
-        // Files whose names sort after the newest file were rotated before the clock was set back, so treat them as the
-        // oldest.
+        // A name that sorts after `newest` belongs to a file that was rotated before the clock was set back. Treat such
+        // files as the oldest.
         let up_to_newest = files.partition_point(|file| file <= newest || file.with_extension("") == newest);
         files.rotate_left(up_to_newest);
         let too_many = files.len().saturating_sub(rotation.files_max.unwrap_or(usize::MAX));
@@ -127,7 +127,7 @@ impl Write for LogFile {
             && self.bytes + line.len() as u64 > rotation.file_bytes_max
             && let Err(error) = self.rotate(&rotation)
         {
-            // Keep writing to the current file, and retry with the next line.
+            // Keep writing to the current file, and retry the rotation when the next line is written.
             eprintln!("dipper: cannot rotate the log file {}: {error}", self.path.display());
         }
         let written = self.file.write(line)?;
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn rotates_full_file_and_keeps_newest() {
+    fn full_log_file_is_rotated_and_oldest_files_are_deleted() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("dipper-old.log"), "not ours").unwrap();
         let rotation = Rotation {

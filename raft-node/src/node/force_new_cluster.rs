@@ -1,8 +1,8 @@
 //! `--force-new-cluster`: after a permanent loss of quorum, one member continues alone with its data.
 //!
-//! Its whole log is treated as committed, because other members may have acknowledged any entry. Writes acknowledged
-//! after its last entry are lost, and their number is unknown. The other members' ids are removed, so that one that
-//! returns is told to exit instead of serving a divergent history.
+//! The surviving member's whole log is treated as committed, because any entry may have been acknowledged to a client.
+//! An unknown number of acknowledged writes after its last entry are lost. The other members are marked as removed. If
+//! one of them returns, it is told to exit instead of serving a divergent history.
 
 use std::sync::Arc;
 
@@ -16,8 +16,9 @@ use slog::{Logger, warn};
 use super::joining::request_members;
 use crate::config::Config;
 
-/// Returns whether this start must force a new cluster. A flag that is left over from an earlier forced start is
-/// ignored, because it would remove the members added since. Fails, before any change, if a quorum is reachable.
+/// Returns whether this start must force a new cluster. If an earlier start already applied `--force-new-cluster`, the
+/// flag is ignored, because it would remove the members added since then. Fails without changing anything if a quorum
+/// is still reachable.
 pub fn is_due(
     config: &Config,
     data_dir: &DataDir,
@@ -46,7 +47,7 @@ pub fn all_committed(found: &Recovered) -> Recovered {
     found
 }
 
-/// Makes this member the only one, and reports what may be lost.
+/// Removes all other members from the cluster, and logs which data may be lost.
 pub fn force(data_dir: &DataDir, store: &mut Store<RocksEngine>, logger: &Logger) -> Result<(), StartError> {
     let known = Arc::clone(store.membership());
     let others = known.members.iter().map(|member| MemberId(member.id));

@@ -1,5 +1,6 @@
-//! Joins a running cluster (`--initial-cluster-state existing`). The member has already been added, so it finds its id
-//! and its peers by looking up its peer URLs in a peer's member list. Everything else arrives with the first snapshot.
+//! Joins a running cluster (`--initial-cluster-state existing`). The member must already have been added. It fetches
+//! the member list from a peer, and finds its own ID there by its peer URLs. The rest of the cluster's state arrives
+//! with the first snapshot.
 //!
 //! Members are added with `member add` or `member replace`.
 
@@ -31,7 +32,7 @@ use crate::{
 #[derive(Debug)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// The id of the listed member whose peer URLs match this process's.
+    /// This member's ID, found by matching its peer URLs against the member list.
     pub own: MemberId,
     /// Whether the member `own` has published its client URLs, which a member does the first time it serves.
     pub is_started: bool,
@@ -46,9 +47,9 @@ impl Cluster {
         }
     }
 
-    /// Returns whether the identity that the cluster reports should replace the identity in an unused data directory.
-    /// Within the same cluster, that requires a different member id that has never started, because a lagging peer may
-    /// still list the old member that is being replaced.
+    /// Returns whether the identity that the cluster reports should replace the identity stored in `unused`, a data
+    /// directory that has never taken part in a cluster. If the cluster ID is the same, the reported member must have a
+    /// different ID and must never have started. A lagging peer may still report the old member that is being replaced.
     pub(super) fn supersedes(&self, unused: &DataDir) -> bool {
         self.id != unused.cluster || (self.own != unused.member && !self.is_started)
     }
@@ -58,7 +59,7 @@ impl Cluster {
 #[derive(Debug)]
 pub struct NotFound {
     why: String,
-    /// Whether a peer responded, with a member list that lacks this member.
+    /// Whether a peer responded but its member list did not include this member.
     is_unlisted: bool,
 }
 
@@ -104,7 +105,8 @@ impl JoinUrls {
         Err(NotFound { why, is_unlisted })
     }
 
-    /// Retries [`Self::query_peers`] for [`limits::JOIN_TIMEOUT`]. A request in flight is never cut short.
+    /// Retries [`Self::query_peers`] until [`limits::JOIN_TIMEOUT`] has passed. An attempt in progress may run past
+    /// that timeout.
     fn query_with_retries(&self, logger: &Logger) -> Result<Cluster, NotFound> {
         let began = Instant::now();
         loop {
@@ -134,8 +136,8 @@ impl NotFound {
     }
 }
 
-/// Requests the member list from all `urls` concurrently and yields the results as they arrive. Requests that the
-/// caller does not wait for run until their timeout.
+/// Requests the member list from all `urls` concurrently and yields the results as they arrive. If the caller stops
+/// iterating, the remaining requests continue until they complete or time out.
 pub(super) fn request_members(
     urls: &[String],
     tls: Option<&Arc<Tls>>,
@@ -177,7 +179,7 @@ pub(super) fn find_if_reachable(
 fn read(page: &Page, own: &[Url], resolve: impl Fn(&str) -> io::Result<Vec<IpAddr>>) -> Result<Cluster, String> {
     let mut members = listed(&page.body).ok_or("its member list is malformed")?;
     // Try learners that have not started first. Such a learner may be a replacement that reuses the URLs of the member
-    // it replaces. This order also avoids resolving the other members' host names.
+    // it replaces. Checking learners first also avoids resolving the other members' host names.
     members.sort_by_key(|member| (member.is_started, !member.is_learner));
     let mut unknown = String::new();
     let is_own = |member: &&Listed| {
@@ -228,14 +230,14 @@ fn listed(body: &str) -> Option<Vec<Listed>> {
     members.as_array()?.iter().map(read).collect()
 }
 
-/// Polls the peers for the member list and connects to its members, until the first snapshot arrives. Membership may
-/// change in the meantime.
+/// Until the first snapshot arrives, polls the peers for the member list and connects to the listed members. Polling is
+/// needed because the membership may change while this member waits.
 pub async fn follow(node: Arc<Node>, urls: JoinUrls) {
     while node.published.members.borrow().members.is_empty() {
         tokio::time::sleep(limits::JOIN_RETRY_EVERY).await;
         let urls_copy = urls.clone();
         let answer = tokio::task::spawn_blocking(move || urls_copy.query_peers()).await;
-        // The first snapshot may have come meanwhile.
+        // Check again, because the first snapshot may have arrived during the request.
         if let Ok(Ok(cluster)) = answer
             && node.published.members.borrow().members.is_empty()
         {
@@ -273,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_member_is_found_by_reused_urls() {
+    fn joining_member_with_reused_urls_gets_the_unstarted_member_id() {
         let body = r#"[{"id":18446744073709551615,"peerURLs":["http://a:1"],"name":"a","clientURLs":["http://a:2"]},
             {"id":2,"peerURLs":["http://b:1","http://b:3"],"name":"b","clientURLs":["http://b:2"]},
             {"id":3,"peerURLs":["http://b:3","http://b:1"],"name":"","clientURLs":[]}]"#;
@@ -289,7 +291,7 @@ mod tests {
                 [u64::MAX, 2]
             );
         }
-        // All URLs of a member must match.
+        // A subset of a member's URLs does not match that member.
         assert_eq!(
             read(&page, &urls(&["http://b:1"]), resolve).unwrap_err(),
             "no member is known at http://b:1 (cannot resolve a: no such host)"

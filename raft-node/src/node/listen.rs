@@ -1,4 +1,5 @@
-//! Binds a member's listeners. This happens first, so that a port in use fails the start before anything is changed.
+//! Binds a member's listeners. Startup binds them first, so that a port conflict is reported before anything on disk is
+//! changed.
 
 use std::{
     fs, io,
@@ -23,7 +24,8 @@ use crate::config::Ports;
 /// The listen backlog. The kernel has its own limit, usually 4096.
 const BACKLOG: i32 = 1024;
 
-/// Binds every URL of a flag. An address listed with both `http://` and `https://` gets one listener for both.
+/// Binds every URL of a flag. An address listed with both `http://` and `https://` gets a single listener that serves
+/// both schemes.
 pub fn bind(
     flag: &'static str,
     urls: &[ListenUrl],
@@ -94,8 +96,8 @@ pub fn sockets(sockets: &[ListenSocket], tls: Option<&Arc<Tls>>) -> Result<Vec<L
     Ok(bound.into_iter().map(|(_, listener)| listener).collect())
 }
 
-/// Returns whether `path` is a socket without a listener. Connecting to a regular file is refused too, so the file type
-/// must be checked.
+/// Returns whether `path` is a socket without a listener. The file type is checked because connecting to a regular file
+/// also fails with "connection refused".
 fn is_stale_socket(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
         && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
@@ -118,7 +120,8 @@ fn is_same_port(known: &ListenUrl, listen: &ListenUrl) -> bool {
     listen.addr.port() != 0 && known.addr == listen.addr && known.url.is_tls() != listen.url.is_tls()
 }
 
-/// Returns a bound socket. `SO_REUSEADDR` allows an address in `TIME_WAIT`.
+/// Returns a socket bound to `address`. It sets `SO_REUSEADDR`, so that connections in `TIME_WAIT` do not block the
+/// bind.
 fn socket(address: SocketAddr, ports: Ports) -> io::Result<OwnedFd> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::INET,

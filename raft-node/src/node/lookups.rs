@@ -1,9 +1,9 @@
-//! Runs point reads that missed the cache. One thread drains the queue.
+//! Runs point reads that missed the cache. Usually a single thread drains the queue of reads.
 //!
 //! A thread per read costs wakeups and contention: with 10 million keys, that was 50% of a read's cost. More threads
 //! start when the queue grows, for example on a slow disk.
 //!
-//! Reads that may take long would block the queue, so they use `Member::blocking`.
+//! Potentially slow reads would hold up this queue, so they use `Member::blocking` instead.
 
 use std::{
     collections::VecDeque,
@@ -22,7 +22,7 @@ struct Waiting {
     threads: usize,
 }
 
-/// Threads for reads of single keys that need the disk. Clones share them.
+/// A queue of single-key reads that need the disk, and the threads that run them. Clones share the queue and threads.
 #[derive(Clone)]
 pub struct Lookups {
     waiting: Arc<Mutex<Waiting>>,
@@ -57,7 +57,8 @@ impl Lookups {
     }
 }
 
-/// Takes the next read. After `None` the calling thread is no longer counted, and must exit.
+/// Takes the next read from the queue. If the queue is empty, decrements the thread count and returns `None`. The
+/// calling thread must then exit.
 fn next(waiting: &Mutex<Waiting>) -> Option<Lookup> {
     let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
     let lookup = waiting.lookups.pop_front();
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_runs_after_the_thread_has_exited() {
+    fn lookup_added_while_worker_exits_is_not_lost() {
         let (_runtime, lookups) = lookups();
         let (answer, answered) = channel();
         for number in 0..1000 {

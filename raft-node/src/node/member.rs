@@ -185,7 +185,7 @@ impl Member for Node {
     }
 
     fn is_learner(&self) -> bool {
-        // Raft learns of a promotion slightly later than the state machine.
+        // Confirm the flag against the state machine, because Raft learns of a promotion slightly later.
         self.published.has_no_vote.load(Ordering::Relaxed)
             && has_no_vote(self.latest().membership(), self.identity.member_id)
     }

@@ -1,4 +1,4 @@
-//! A member's own removal: it leaves the cluster after draining, and detects that it has been removed.
+//! Handles this member's own removal: leaving the cluster after draining clients, and detecting that it was removed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,16 +18,16 @@ const LEAVE_EVERY: Duration = Duration::from_millis(200);
 /// Interval between checks whether the other clients have disconnected.
 const DRAIN_POLL_EVERY: Duration = Duration::from_millis(5);
 
-/// The reason why a member exits without being signaled.
+/// The reason why a member must exit, other than a stop signal.
 #[derive(Debug)]
 pub enum ExitReason {
     /// A fatal error occurred.
     Fatal(FatalError),
-    /// The member was removed. The text names the source of that information.
+    /// The member was removed from the cluster. The string describes how the member found out.
     Removed(String),
     /// The member must drain and leave the cluster.
     Dismissed,
-    /// The member's state is corrupt, and the others continue without it.
+    /// The member's state is corrupt. The other members continue without it.
     Corrupt(String),
 }
 
@@ -36,8 +36,8 @@ impl Node {
         members.member(self.identity.member_id)
     }
 
-    /// Resolves a grace period after this member applied its own removal. Until a peer confirms the removal, this
-    /// member's vote may be needed by a peer that crashed and forgot that the removal is committed.
+    /// Resolves `REMOVAL_CONFIRM_TIMEOUT` after this member has applied its own removal. The delay keeps the member
+    /// voting: a peer that crashed may have forgotten that the removal is committed, and may need this member's vote.
     pub async fn removal_grace_elapsed(&self) {
         let mut members = self.published.members.subscribe();
         let is_removed = |members: &Arc<Membership>| members.removed.contains(&self.identity.member_id);
@@ -56,7 +56,8 @@ impl Node {
         }
     }
 
-    /// Proposes this member's removal until it is committed. The member votes until a peer confirms that it may exit.
+    /// Proposes this member's removal until it is committed. Then waits up to `REMOVAL_CONFIRM_TIMEOUT` for a peer to
+    /// confirm the removal, so that this member can still vote in the meantime.
     pub async fn remove_itself(&self) {
         while let Err(error) = self.propose_own_removal().await {
             warn!(self.logger, "cannot leave the cluster yet"; "error" => %error);
@@ -69,11 +70,12 @@ impl Node {
 
     /// Removes this draining member on behalf of a client that is connected to it.
     ///
-    /// The server cannot finish draining while that request is open, so [`Self::remove_itself`] would run too late.
+    /// The server cannot finish draining while the client's request is open, so [`Self::remove_itself`] would run too
+    /// late.
     pub(super) async fn leave_on_request(&self) -> Result<(), Error> {
-        // Leadership has been handed over by the time the member is stopping.
+        // Wait until shutdown begins. By then, this member has transferred leadership.
         drop(self.stopping.subscribe().wait_for(|stopping| *stopping).await);
-        // Requests of other clients would fail once the member is removed.
+        // Let the other clients disconnect first, because their requests would fail once this member is removed.
         let has_other_clients = || {
             self.traffic
                 .load()
@@ -87,7 +89,7 @@ impl Node {
         self.propose_own_removal().await
     }
 
-    /// Proposes this member's removal once. `Ok` means that it is committed.
+    /// Makes one attempt to remove this member. `Ok` means that the removal is committed.
     async fn propose_own_removal(&self) -> Result<(), Error> {
         let own = self.identity.member_id;
         if self.latest().membership().removed.contains(&own) {

@@ -1,4 +1,4 @@
-//! A member's status for health checks, Prometheus, its own process and the peer port.
+//! Provides a member's status to health checks, Prometheus, the `process` module and the peer port's HTTP endpoints.
 
 use std::{
     collections::BTreeMap,
@@ -25,13 +25,13 @@ use super::{
 };
 use crate::driver::{Published, View};
 
-/// etcd's name of the alarm.
+/// etcd's name for the data corruption alarm.
 const CORRUPT: &str = "CORRUPT";
 
-/// The node, as the data source of the HTTP endpoints.
+/// Adapter through which the HTTP endpoints read the node's status.
 pub struct Source(pub Arc<Node>);
 
-/// Counters that advance while a member that is not serving yet catches up.
+/// Counters that show a starting member's progress while it catches up with the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     pub applied_index: u64,
@@ -50,7 +50,7 @@ impl HealthSource for Source {
         let view = self.0.latest();
         let alarms = view.alarms();
         let names = alarms.iter().filter_map(|alarm| alarm_name(alarm.alarm));
-        // One corrupt member must not fail the health checks of the members that continue without it.
+        // Report CORRUPT only if it stops this member. Another member's corruption must not fail this health check.
         names.filter(|name| *name != CORRUPT || view.is_stopped()).collect()
     }
 

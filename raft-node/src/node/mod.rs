@@ -5,7 +5,8 @@
 //!   stop    hand leadership over -> no new connections, streams end -> drain requests -> driver (sync, flush) -> close
 //! ```
 //! The log is replayed into the state *before* the replica is created, or raft-rs would load all unapplied entries at
-//! its first election. Listeners are bound first, so that a port in use fails the start before anything is changed.
+//! its first election. Listeners are bound first, so that a port conflict is reported before anything on disk is
+//! changed.
 
 pub mod check;
 mod force_new_cluster;
@@ -79,7 +80,8 @@ pub struct Node {
     clock: Instant,
     published: Arc<Published>,
     stopping: watch::Sender<bool>,
-    /// Set once the member list has this member's name and client URLs. As in etcd, reads wait for that.
+    /// Set once this member's name and client URLs are in the replicated member list. As in etcd, reads wait until
+    /// then.
     introduced: SetOnce<()>,
     /// Whether free space is so low that writes that add data must be rejected.
     disk_full: watch::Sender<bool>,
@@ -93,7 +95,7 @@ pub struct Node {
     peers: Arc<PeerNet>,
     status_samples: StatusSamples,
     lookers: UsageSubscribers,
-    /// Set once the server is running.
+    /// The gRPC server's traffic counters. `None` until the server is running.
     traffic: ArcSwapOption<Traffic>,
     counters: Arc<RpcCounters>,
     tokens: Tokens,
@@ -129,11 +131,13 @@ impl Node {
         input: impl FnOnce(Waiter, Time) -> Input<Waiter>,
     ) -> Result<Outcome, Error> {
         // Accept requests even while stopping. The client may have sent this request before it saw the connection
-        // close, and could not know the outcome of a rejected write. Shutdown still completes: streams and new
-        // connections are closed, and the remaining requests are limited by the drain timeout.
+        // close, and an error would leave it unsure whether the write was applied. This cannot delay shutdown
+        // indefinitely: streams are closed, new connections are refused, and the drain timeout limits the remaining
+        // requests.
         let (reply, outcome) = Waiter::new();
         let input = input(reply, self.time(deadline));
-        // The runtime wakes the Raft thread when it parks, so a batch of requests costs one wakeup.
+        // Do not wake the Raft thread yet. This runtime wakes it before parking, so a batch of requests costs one
+        // wakeup.
         let wake = match input {
             Input::Propose { .. } => Wake::Batched(Weight(1)),
             Input::Read { .. } | Input::LeaseRenew { .. } => Wake::Batched(Urgent),
@@ -201,7 +205,8 @@ impl Running {
         }
     }
 
-    /// Stops within [`limits::STOP_MAX`]. Acknowledged writes are on disk, and leadership is transferred.
+    /// Transfers leadership and stops the member within [`limits::STOP_MAX`]. All acknowledged writes are on disk when
+    /// this returns.
     pub async fn stop(self, logger: &Logger) {
         self.end(logger, false).await;
     }
@@ -252,13 +257,14 @@ async fn wait_for_reason<T: Clone>(reason: &watch::Sender<Option<T>>) -> T {
     let mut reason = reason.subscribe();
     match reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
         Ok(Some(reason)) => reason,
-        // Happens only during shutdown.
+        // The sender is dropped only during shutdown, when no reason is needed.
         Ok(None) | Err(_) => std::future::pending().await,
     }
 }
 
 impl Node {
-    /// Transfers leadership, and returns whether this member was the leader. Requests are served meanwhile.
+    /// Transfers leadership to another voter, and returns whether this member was the leader. The member keeps serving
+    /// requests during the transfer.
     async fn transfer_leadership(&self, logger: &Logger) -> bool {
         let status = self.published.status.load_full();
         if !status.is_leader() || status.raft.voters.len() < 2 {
@@ -335,7 +341,8 @@ fn request_limits(config: &Config) -> Limits {
         progress_interval: config.watch_progress_notify_interval,
         election_timeout: election,
         request_timeout: replica::request_timeout(election),
-        // etcd's formula. Clients rely on the 3 s that etcd's default flags give, so that is the minimum.
+        // etcd uses 3 election timeouts, which is 3 s with its default flags. Clients rely on those 3 s, so never use
+        // less.
         require_leader_after: (3 * election).max(Duration::from_secs(3)),
     }
 }

@@ -73,9 +73,9 @@ impl Storage {
         self.data_dir.if_unused(self.log.recovered(), &self.store)
     }
 
-    /// Queries the cluster for this member's identity again if an earlier start ended before the member took part in
-    /// the cluster. The member may have been removed and added again since. In that case an unused data directory takes
-    /// the new identity.
+    /// Fetches this member's identity from the cluster again, if an earlier start ended before the member took part in
+    /// the cluster. The member may have been removed and re-added under a new ID since then. In that case, the unused
+    /// data directory is reassigned to the new ID.
     pub(super) fn rejoin(
         self,
         config: &mut Config,
@@ -91,8 +91,8 @@ impl Storage {
         let cluster = if self.store.is_empty() {
             Some(joining::find(config, tls, logger)?)
         } else {
-            // Do not require a response. The peers may be initial members that are all still starting, and would wait
-            // for each other.
+            // Continue even if no peer responds. All initial members may still be starting, and they would otherwise
+            // wait for each other forever.
             joining::find_if_reachable(config, tls, logger)?
         };
         match (unused, cluster) {
@@ -241,7 +241,7 @@ fn others(known: &Membership, own: MemberId) -> Vec<PeerUrls> {
     others.map(|member| (member.id, member.peer_urls.clone())).collect()
 }
 
-/// Removes obsolete files before the databases are opened, which may need the space.
+/// Removes obsolete files before the databases are opened, because opening them may need free disk space.
 fn free_space(data_dir: &DataDir) -> Result<Disks, StartError> {
     let refused =
         |error: io::Error| StartError::refused(&FileError::refused(&data_dir.kv, "freeing space in it", &error));

@@ -35,7 +35,7 @@ impl Peer<'_> {
 }
 
 impl Node {
-    /// Runs `request` for all peers concurrently, so that one that hangs does not delay the other requests.
+    /// Runs `request` for all peers concurrently, so that a hung peer does not delay the requests to the other peers.
     pub async fn request_from_peers<T: Send + 'static>(
         &self,
         request: impl Fn(&Peer<'_>) -> Result<T, String> + Send + Sync + 'static,
@@ -60,13 +60,13 @@ impl Node {
     }
 }
 
-/// Runs `request` for each target on its own thread, and yields the results as they arrive. Requests that the caller
-/// does not wait for keep running until they return.
+/// Runs `request` for each target on its own thread, and yields the results as they arrive. If the caller stops
+/// iterating, the remaining requests still run to completion.
 pub(super) fn fan_out<Target: Clone + Send + 'static, T: Send + 'static>(
     targets: Vec<Target>,
     request: impl Fn(&Target) -> T + Send + Sync + 'static,
 ) -> mpsc::IntoIter<(Target, T)> {
-    // One slot per request, so no send blocks.
+    // The channel has room for every result, so sending never blocks.
     let (results, received) = mpsc::sync_channel(targets.len());
     let request = Arc::new(request);
     for target in targets {

@@ -56,7 +56,7 @@ use crate::{
 struct Listeners {
     peer: Vec<Listener>,
     client: Vec<Listener>,
-    /// Listeners for the HTTP endpoints. They are served in the same way as `client`.
+    /// Listeners for `--listen-client-http-urls`. They are served in the same way as the `client` listeners.
     client_http: Vec<Listener>,
     client_sockets: Vec<Listener<UnixListener>>,
     pages: Vec<Listener>,
@@ -69,11 +69,12 @@ pub struct Prepared {
     certificates: Certificates,
     opened: Opened,
     lock: DataDirLock,
-    /// Set if the member has never taken part in a cluster. Needed for [`Running::undo_first_start`].
+    /// The data directory, if it has never been used in a cluster. [`Running::undo_first_start`] needs it.
     pub unused: Option<UnusedDir>,
 }
 
-/// Prepares the member that `config` describes. This may take long, and the process may be killed at any point.
+/// Binds the listeners and opens the storage of the member that `config` describes. This can take a long time, and it
+/// is safe to kill the process at any point.
 pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartError> {
     let certificates = Certificates::read(config, logger)?;
     let (clients, peers) = (certificates.clients.as_ref(), certificates.peers.as_ref());
@@ -121,7 +122,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
 }
 
 impl Prepared {
-    /// Starts the member. From here on it may become leader.
+    /// Starts the member. Once started, it takes part in elections and may become the leader.
     pub fn start(self, config: &Config, logger: &Logger) -> Result<Running, StartError> {
         let Self {
             identity,
@@ -174,7 +175,8 @@ impl Prepared {
 }
 
 impl Running {
-    /// Stops a member that the cluster has rejected and removes its files if they are still unused. Blocks.
+    /// Stops a member that the cluster has rejected, and removes its data directory's files if it never took part in
+    /// the cluster. Blocks the calling thread.
     pub fn undo_first_start(self, unused: UnusedDir, logger: &Logger) {
         let Self {
             node,
@@ -184,13 +186,14 @@ impl Running {
             background,
             _lock: lock,
         } = self;
-        // Raft stops first and without draining requests: a rejected member must not vote any longer.
+        // Stop Raft first, without draining requests, because a rejected member must not vote any longer.
         driver.stop();
         node.stopping.send_replace(true);
         server.stop(Instant::now());
         background.shutdown_timeout(limits::STOP_DRAIN);
         drop(node);
-        // If the peer thread cannot be stopped, it may still write. The next start recognizes the unused directory.
+        // If the peer thread cannot be stopped, it may still write files, so leave the directory in place. The next
+        // start recognizes the directory as unused.
         let Ok(peers) = Arc::try_unwrap(peers) else {
             return warn!(
                 logger,
@@ -319,7 +322,8 @@ impl Core {
             disk_full: watch::Sender::new(false),
             quota_is_reached: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
-            // Unique across restarts and members: time in the high bits, member id in the middle bits.
+            // Lease IDs must be unique across restarts and members, so the first ID has the time in its high bits and
+            // part of the member ID in its middle bits.
             lease_ids: AtomicU64::new((seconds_since_epoch() << 31) ^ ((identity.member_id & 0xffff) << 15)),
             blocking: background.handle().clone(),
             blocking_permits: Arc::new(Semaphore::new(limits::BLOCKING_WAITING_MAX)),

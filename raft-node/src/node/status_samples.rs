@@ -1,6 +1,6 @@
 //! Samples the status of all members over their peer ports, so that a client needs to reach only one member.
 //!
-//! The samples are diagnosed in `doctor`.
+//! The `doctor` crate runs its health checks on these samples.
 
 use std::{
     collections::VecDeque,
@@ -21,7 +21,7 @@ use crate::limits;
 
 /// Path of the status page on the peer port.
 pub const PAGE: &str = "/looks";
-/// A path that every release serves.
+/// A path on the peer port that every release serves, including releases that lack the status page.
 const VERSION: &str = "/version";
 
 /// The latest status samples, oldest first.
@@ -34,7 +34,7 @@ struct Sample {
 }
 
 impl StatusSamples {
-    /// Returns a member's metrics in the oldest sample, which is the baseline for the current ones.
+    /// Returns the metrics of `member` from the oldest sample. They are the baseline for computing rates.
     fn before(samples: &VecDeque<Sample>, member: u64) -> Metrics {
         let first = samples.front().and_then(|look| {
             let known = look.cluster.members.iter().find(|known| known.id == member)?;

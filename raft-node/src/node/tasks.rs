@@ -52,7 +52,7 @@ pub struct StartupResults {
     pub log: RocksReader,
     /// Whether this start bootstrapped the cluster.
     pub has_founded: bool,
-    /// The bound client addresses. They differ from the flags if those specify port 0.
+    /// The addresses that the client listeners are bound to. They differ from the configured URLs if a URL has port 0.
     pub client_addresses: Vec<SocketAddr>,
 }
 
@@ -158,7 +158,8 @@ async fn keep_alarm(node: Arc<Node>) {
     let mut refused: Option<(Instant, u64)> = None;
     let mut was_raised = false;
     loop {
-        // The leader checks only its own disk, so a follower's disk could fill up before the next tick.
+        // Raise the alarm as soon as the disk is full. The leader checks only its own disk, so without the alarm it
+        // keeps accepting writes that could fill a follower's disk before the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
             () = wait_until_full(&mut disk_full) => {}
@@ -170,7 +171,7 @@ async fn keep_alarm(node: Arc<Node>) {
             .iter()
             .any(|row| row.member_id == member_id && row.alarm == AlarmType::Nospace as i32);
         if was_raised && !is_raised {
-            // An operator disarmed the alarm. Only a new rejection counts from now on.
+            // An operator disarmed the alarm. Forget earlier quota rejections, so that they do not raise it again.
             refused = None;
         }
         was_raised = is_raised;
@@ -179,7 +180,7 @@ async fn keep_alarm(node: Arc<Node>) {
         }
         let is_refusing = refused
             .is_some_and(|(at, bytes)| at.elapsed() < limits::QUOTA_ALARM_MIN && view.live_bytes() > bytes / 100 * 95);
-        // Hysteresis: at the limit, the alarm would otherwise flip with every write.
+        // Clear the alarm only below 95% of the quota. Otherwise, it would flip with every write near the limit.
         let quota_max = node
             .limits
             .quota_bytes
@@ -207,7 +208,8 @@ async fn keep_alarm(node: Arc<Node>) {
     }
 }
 
-/// Resolves when the disk becomes full. Freed space can wait for the next tick.
+/// Resolves when the disk becomes full. It does not resolve when space is freed, because clearing the alarm can wait
+/// for the next tick.
 async fn wait_until_full(disk_full: &mut watch::Receiver<bool>) {
     while disk_full.changed().await.is_ok() {
         if *disk_full.borrow_and_update() {
@@ -233,7 +235,7 @@ async fn make_spare_wal(node: Arc<Node>, log: RocksReader) {
             if step < limits::SPARE_WAL_STEPS {
                 log.lengthen_wal(log.memtable_bytes() / limits::SPARE_WAL_STEPS);
             } else {
-                // The last two steps switch away from the file and back to it.
+                // The last two steps switch to another WAL file and then back to the preallocated one.
                 log.change_wal();
             }
         })
@@ -268,7 +270,8 @@ async fn scrub_files(node: Arc<Node>, log: RocksReader) {
     }
 }
 
-/// Verifies all files once. The state may be large, so it is read in small steps with long pauses to protect latency.
+/// Verifies the checksums of all files once. The state may be large, so it is read in small steps with long pauses to
+/// keep request latency low.
 async fn scrub(node: &Node, log: RocksReader) -> Result<(), FileError> {
     blocking(move || log.verify_checksums()).await?;
     let mut next = Some(VerifyProgress::default());

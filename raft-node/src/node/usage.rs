@@ -1,5 +1,6 @@
-//! Collects usage statistics from the other members. A member counts per subscriber and reports the counts since the
-//! previous request, so the first response is empty. It stops counting after a few seconds without a request.
+//! Collects request statistics from the other members. A member keeps separate counters for each subscriber, and each
+//! response has the counts since that subscriber's previous request. The first response is therefore empty. A
+//! subscription expires after a few seconds without a request.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +29,7 @@ pub const PAGE: &str = "/usage/";
 #[derive(Debug, Default)]
 pub struct UsageSubscribers(Mutex<BTreeMap<SubscriberId, (Subscription, Instant)>>);
 
-/// A subscriber's member id, and its number on that member.
+/// The ID of the member that a subscriber is connected to, and the subscriber's number on that member.
 type SubscriberId = (u64, u64);
 
 impl UsageSubscribers {
@@ -42,8 +43,8 @@ impl UsageSubscribers {
     }
 }
 
-/// Returns the usage report for the subscriber that `path` names. Returns `None` if there are too many subscribers;
-/// such a subscriber sees only its own member's usage.
+/// Returns the usage report for the subscriber that `path` names. Returns `None` if there are too many subscribers. The
+/// rejected subscriber's statistics then omit this member.
 pub fn page(node: &Node, view: &View, path: &str) -> Option<String> {
     let (member, rest) = path.strip_prefix(PAGE)?.split_once('/')?;
     let (subscriber, order) = rest.split_once('/')?;
@@ -77,8 +78,8 @@ fn read(page: &str) -> Result<TopResponse, String> {
 }
 
 impl Node {
-    /// Returns the usage that the peers have counted for `subscriber` since the last request. Skips unreachable peers,
-    /// because the overview reports those.
+    /// Returns the usage that the peers have counted for `subscriber` since the last request. Unreachable peers are
+    /// skipped without an error, because the cluster overview already reports them.
     pub async fn request_peer_usage(&self, subscriber: u64, order: Order) -> Vec<TopResponse> {
         let path = format!("{PAGE}{:x}/{subscriber}/{}", self.identity.member_id, order as i32);
         let peer_reports = self.request_from_peers(move |other| read(&other.page(&path)?)).await;

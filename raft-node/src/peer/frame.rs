@@ -93,7 +93,7 @@ pub fn take<M: Message + Default>(buffer: &mut BytesMut, bytes_max: usize) -> Re
         return Ok(None);
     }
     buffer.advance(HEADER_BYTES);
-    // Fields of the message are slices of this body: nothing is copied.
+    // The message's `Bytes` fields point into the frame body, so nothing is copied.
     decode(buffer.split_to(length).freeze(), checksum).map(Some)
 }
 
@@ -113,15 +113,15 @@ pub async fn read<M: Message + Default>(
 
 /// Reads more bytes into `buffer` and returns their number.
 pub async fn fill(stream: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut) -> Result<usize, FrameError> {
-    // Retained entries are slices of this buffer and keep all of it alive, so fill the buffer before allocating
-    // another.
+    // Decoded entries point into this buffer and keep the whole allocation alive. Use up its spare capacity before
+    // allocating a new buffer.
     if buffer.capacity() - buffer.len() < READ_SPARE_BYTES {
-        // Grow by doubling, so that an announced length alone allocates nothing.
+        // Grow by doubling the bytes received, so that a large length in a header cannot force a large allocation.
         buffer.reserve(READ_BYTES.max(buffer.len()));
     }
     match stream.read_buf(buffer).await {
         Ok(0) if buffer.is_empty() => Err(FrameError::Closed),
-        // A process that exits sends no TLS `close_notify`.
+        // Treat this as a clean close, because a peer whose process exits sends no TLS `close_notify`.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && buffer.is_empty() => Err(FrameError::Closed),
         Ok(0) => Err(FrameError::Io(io::ErrorKind::UnexpectedEof.into())),
         Ok(bytes) => Ok(bytes),
@@ -129,7 +129,8 @@ pub async fn fill(stream: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut) 
     }
 }
 
-/// Reads exactly one frame without reading ahead. Used in handshakes, after which the stream changes owner.
+/// Reads exactly one frame without reading ahead. Handshakes need this, because they pass the stream to another reader
+/// that must see all later bytes.
 pub async fn read_one<M: Message + Default>(
     stream: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn undecodable_body_is_malformed() {
+    fn undecodable_frame_body_returns_malformed_error() {
         let mut buffer = BytesMut::new();
         buffer.put_u32(2);
         buffer.put_u32(crc32fast::hash(&[0xff, 0xff]));

@@ -6,9 +6,9 @@
 //!                                                   incarnation as known, or learnt durably?
 //!          is it `to`? incarnation known/learnt  <- Welcome{accepted | refusal, reason}
 //! ```
-//! An incarnation is a random ID created with a data directory. A peer persists it before accepting that directory's
-//! first vote or acknowledgement. A voter that lost its directory therefore cannot return under the same ID and vote
-//! twice in one term: it is rejected, and it stops.
+//! An incarnation is a random ID created with a data directory. A member persists each peer's incarnation before
+//! accepting the first vote or acknowledgement from that peer. A voter that lost its directory therefore cannot return
+//! under the same ID and vote twice in one term. Its peers reject it, and it exits.
 //!
 //! Authentication is left to TLS. Without TLS, any host that reaches the peer port can claim to be a member.
 
@@ -30,7 +30,7 @@ use crate::limits;
 /// The first bytes of every peer stream.
 pub(super) const MAGIC: [u8; 4] = *b"DIPP";
 
-/// The version of the peer protocol that this build speaks; streams of another one are refused.
+/// The peer protocol version of this build. Connections with any other version are rejected.
 pub const PROTOCOL_VERSION: u32 = 1;
 
 /// Error for a member that is already recorded with a different incarnation.
@@ -42,7 +42,7 @@ pub struct OtherIncarnation {
 
 /// Durable record of each member's incarnation.
 pub trait Incarnations: Send + 'static {
-    /// Durably records `incarnation` for member `id`. Fails if a different one is already recorded.
+    /// Durably records `incarnation` for member `id`. Fails if a different incarnation is already recorded.
     fn learn(&mut self, id: u64, incarnation: [u8; 16]) -> Result<(), OtherIncarnation>;
     /// Forgets members that were removed.
     fn forget(&mut self, removed: &[u64]);
@@ -80,7 +80,7 @@ pub(super) fn hex(incarnation: &[u8; 16]) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Greeting {
     Plain,
-    /// The Hello includes the table. Used for a peer that does not know the sender; see `provisional`.
+    /// The Hello includes the member table. It is sent to a peer that does not know the sender yet. See `provisional`.
     WithTable,
 }
 
@@ -94,7 +94,7 @@ pub(super) async fn dial(local: &Local, link: &Link, lane: Lane, greeting: Greet
                 are_closed = false;
                 failures.push(format!("{url}: {why}"));
             }
-            // Another process has that address now.
+            // A different member or cluster is listening at this URL.
             Err(
                 error @ (DialError::WrongPeer(_) | DialError::Refused(Refusal::OtherMember | Refusal::OtherCluster, _)),
             ) => {
@@ -168,7 +168,7 @@ async fn greet(stream: &mut Stream, hello: &Hello) -> Result<Welcome, frame::Fra
     frame::read_one(stream, limits::PEER_HANDSHAKE_BYTES_MAX).await
 }
 
-/// Validates a Hello. The incarnation of an accepted member is durable when this returns.
+/// Validates a Hello. If the peer is accepted, its incarnation has been persisted by the time this returns.
 pub(super) fn validate(local: &Local, hello: &Hello) -> Result<(Arc<Link>, Lane), (Refusal, String)> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let reason = format!(
@@ -227,7 +227,8 @@ pub(super) fn prepare(stream: &impl AsFd, stall: Duration) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts a stream to blocking I/O with timeouts, for a snapshot thread. The returned handle can shut it down.
+/// Converts a stream to blocking I/O with timeouts, for a snapshot thread. The returned handle can shut the stream down
+/// from another thread.
 pub(super) fn into_blocking(stream: Stream) -> io::Result<(Box<dyn Duplex>, ShutdownHandle)> {
     let (stream, handle) = stream.into_blocking()?;
     handle.set_read_timeout(Some(limits::PEER_STALL_SNAPSHOT))?;

@@ -35,8 +35,8 @@ pub struct Page {
     pub body: String,
 }
 
-/// Sends a `GET` to the member at a peer URL. Blocks, with the timeouts of other peer connections, which grow with
-/// `election_timeout`.
+/// Sends a `GET` for `path` to the peer URL `url` and blocks until the response arrives. It uses the same timeouts as
+/// other peer connections, which grow with `election_timeout`.
 pub fn http_get(url: &str, path: &str, tls: Option<&Arc<Tls>>, election_timeout: Duration) -> Result<Page, String> {
     http_get_within(url, path, tls, request_timeouts(election_timeout))
 }
@@ -105,7 +105,8 @@ pub(super) async fn respond(cluster_id: u64, pages: &Pages, mut stream: Stream) 
         frame::fill(&mut stream, &mut request).await?;
     }
     let page = match path(&request).map(str::to_owned) {
-        // Some responses are slow to build, and this thread must keep sending heartbeats.
+        // Build the response on the blocking pool. Some responses are slow, and this thread must keep sending
+        // heartbeats.
         Some(path) => spawn_blocking({
             let pages = Arc::clone(pages);
             move || pages(&path)

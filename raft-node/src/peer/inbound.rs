@@ -6,9 +6,9 @@
 //!                                                               -> URGENT, BULK: a reader, until the stream ends
 //!                                                               -> SNAPSHOT: snapshot_receiver
 //! ```
-//! A peer has at most one accepted stream per lane (connection class). A newer one replaces it, because a peer that
-//! redials has abandoned the old one. Unidentified connections only occupy a handshake slot. When all slots are taken
-//! the oldest is closed, so that idle connections cannot lock members out.
+//! A peer has at most one accepted stream per lane (connection class). A new stream replaces the old stream, which the
+//! peer abandoned when it redialled. Until a connection has identified itself, it only occupies a handshake slot. When
+//! all slots are taken, the oldest such connection is closed, so that idle connections cannot lock members out.
 //!
 //! Only pongs are sent on these connections.
 
@@ -104,7 +104,7 @@ async fn accept(
                 }
             }
             Err(error) => {
-                // Most likely out of file descriptors. Wait for one to be closed.
+                // The process is most likely out of file descriptors. Wait briefly, so that some can be closed.
                 warn!(local.logger, "cannot accept a peer"; "error" => %error);
                 sleep(limits::PEER_REDIAL_MIN).await;
             }
@@ -139,7 +139,7 @@ impl Inbound {
                 self.streams.spawn(read(local, (link, accepted), stream))
             }
         };
-        // `snapshot_receiver` arbitrates between snapshot connections itself.
+        // Snapshot connections are not replaced here, because `snapshot_receiver` decides which of them may proceed.
         if lane != Lane::Snapshot
             && let Some(older) = self.current.insert((id, lane.into()), stream)
             && !older.is_finished()
@@ -176,7 +176,7 @@ async fn identify(local: &Local, mut stream: Stream) -> Result<Option<Greeted>, 
         }
         Ok(_) if first == handshake::MAGIC => {}
         Ok(_) => return Err(FrameError::Magic),
-        // A port scan, or a check that the port is open.
+        // The client closed the connection without sending data, as port scans and TCP health checks do.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && first == [0; 4] => return Ok(None),
         Err(error) => return Err(error.into()),
     }
@@ -225,7 +225,7 @@ async fn read(local: Arc<Local>, (link, accepted): (Arc<Link>, Accepted), mut st
 async fn pump(local: &Local, link: &Link, stream: &mut Stream) -> Result<(), FrameError> {
     let silent = || FrameError::Io(io::Error::new(io::ErrorKind::TimedOut, "no ping"));
     let mut buffer = BytesMut::new();
-    // Use one timer, because resetting it for each frame would cost more than handling the frame.
+    // Keep a single timer for the silence timeout. Resetting it for each frame would cost more than handling the frame.
     let mut heard = Instant::now();
     let silence_max = local.timeouts.silence(Lane::Bulk);
     let mut silence = pin!(sleep(silence_max));

@@ -1,8 +1,9 @@
-//! State shared between the driver and the peer thread for one peer: a frame queue per lane, and counters.
+//! State shared between the driver and the peer thread for one peer: a frame queue per lane (connection class), and
+//! counters.
 //!
-//! A queue is open only while its lane is connected. A frame for a disconnected peer would be stale by the time it
-//! reconnects, so it is dropped immediately and the sender is told. Queues are bounded in bytes because frames range
-//! from tiny heartbeats to appends of 1 MiB.
+//! A queue is open only while its lane is connected. A frame for a disconnected peer would be stale by the time the
+//! peer reconnects, so the frame is dropped immediately and the caller gets [`Sent::Dropped`]. Queues are bounded in
+//! bytes because frames range from tiny heartbeats to appends of 1 MiB.
 //!
 //! ```text
 //!   push ... push, flush    the raft thread, once per iteration: writes a small batch if the socket is ready
@@ -49,7 +50,7 @@ pub enum Sent {
     Dropped,
 }
 
-/// Round trips of pings, as a histogram.
+/// A histogram of ping round-trip times.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RoundTrips {
     pub last: Option<Duration>,
@@ -73,7 +74,7 @@ pub struct PeerCounts {
     pub round_trips: RoundTrips,
     /// Both lanes to the peer are open.
     pub connected: bool,
-    /// Streams that were open and ended.
+    /// Number of established streams that have since closed.
     pub disconnects: u64,
     pub snapshots_sent: u64,
     pub snapshots_failed: u64,
@@ -88,18 +89,18 @@ pub struct PeerCounts {
     pub snapshot_syncs: SlowHistogram,
 }
 
-/// One peer: its two queues and its counters.
+/// The frame queues, connection state and counters for one peer.
 pub(super) struct Link {
     pub id: u64,
     /// The peer's URLs in the member table.
     urls: ArcSwap<Vec<String>>,
-    /// The URLs in the peer's last Hello. They may have changed while this member was down.
+    /// The URLs in the peer's last Hello. They can be newer than `urls` if the peer moved while this member was down.
     announced_urls: ArcSwap<Vec<String>>,
     frame_bytes_max: usize,
     urgent: Queue,
     bulk: Queue,
     removed: AtomicBool,
-    /// Whether this member is stopping, so that closed lanes are not redialled immediately.
+    /// Whether this member is shutting down. If so, a closed lane is not redialled immediately.
     is_finishing: AtomicBool,
     /// Whether the last dial got "connection refused".
     was_dial_refused: AtomicBool,
@@ -181,13 +182,14 @@ impl Link {
         self.was_dial_refused.store(is_closed, Ordering::Relaxed);
     }
 
-    /// Counts a stream from the peer until the result is dropped.
+    /// Registers an open inbound stream from the peer. The stream is counted until the returned guard is dropped.
     pub fn accept(self: &Arc<Self>) -> Accepted {
         self.accepted.fetch_add(1, Ordering::Relaxed);
         Accepted(Arc::clone(self))
     }
 
-    /// Returns whether the peer's process has exited. A network failure would leave a stream open or time out the dial.
+    /// Returns whether the peer's process has exited: the last dial was refused and no inbound stream is open. A
+    /// network failure would instead leave a stream open or make the dial time out.
     pub fn is_gone(&self) -> bool {
         self.was_dial_refused.load(Ordering::Relaxed) && self.accepted.load(Ordering::Relaxed) == 0
     }
@@ -241,7 +243,7 @@ impl Link {
         self.urgent.gate() == Gate::Open && self.bulk.gate() == Gate::Open
     }
 
-    /// Rejects new frames, and closes the queues once the queued ones are sent.
+    /// Makes the queues reject new frames, and closes each queue once its remaining frames are sent.
     pub fn finish(&self) {
         self.is_finishing.store(true, Ordering::Relaxed);
         self.urgent.finish();
@@ -298,7 +300,7 @@ impl Link {
     }
 }
 
-/// An open stream from a peer.
+/// A guard that represents one open inbound stream from a peer.
 pub(super) struct Accepted(Arc<Link>);
 
 impl Drop for Accepted {
@@ -319,12 +321,12 @@ impl RoundTrips {
     }
 }
 
-/// Frames that wait for one lane of one peer.
+/// The outgoing frames of one lane to one peer.
 pub(super) struct Queue {
     bytes_max: usize,
     waiting: Mutex<Waiting>,
     pushed: Notify,
-    /// Ends the dial backoff early when the peer has shown signs of life.
+    /// Notified to end the dial backoff early, when the peer has connected to this member or its URLs have changed.
     pub heard: Notify,
 }
 
@@ -346,7 +348,7 @@ struct Waiting {
     unsent: BytesMut,
     /// Total size of `frames`, `unsent`, and frames that were taken but not yet written.
     bytes: usize,
-    /// The lane's task is writing.
+    /// Whether the lane's task is writing. While it is, `flush` must not write to the socket.
     is_taken: bool,
 }
 
@@ -380,7 +382,7 @@ impl Queue {
 
     fn push(&self, frame: PeerFrame, bytes: usize) -> bool {
         let mut waiting = self.lock();
-        // An empty queue accepts any frame, so that one larger than the bound can still be sent.
+        // An empty queue accepts any frame, so that a frame larger than `bytes_max` can still be sent.
         let full = waiting.bytes > 0 && waiting.bytes + bytes > self.bytes_max;
         if waiting.gate != Gate::Open || full {
             return false;
@@ -402,7 +404,7 @@ impl Queue {
             while let Some(next) = waiting.frames.pop_front() {
                 frame::put(&mut waiting.unsent, &next);
             }
-            // The lane's task detects and reports socket errors.
+            // Ignore socket errors here. The lane's task detects and reports them.
             sent = socket.try_write(&waiting.unsent).unwrap_or(0);
             waiting.unsent.advance(sent);
             waiting.bytes -= sent;
@@ -429,7 +431,7 @@ impl Queue {
         (waiting.gate, waiting.socket) = (Gate::Open, socket);
     }
 
-    /// Releases the socket once everything is written and no new frames are accepted.
+    /// Drops the queue's reference to the socket. Call it once the queue is closing and all frames are written.
     pub fn hang_up(&self) {
         self.lock().socket = None;
     }
@@ -449,8 +451,9 @@ impl Queue {
         lost
     }
 
-    /// Waits for frames and takes them all. They count as queued until [`Queue::written`], and the caller is the only
-    /// writer until its next call. Returns `None` once the queue is closing and empty.
+    /// Waits for frames and takes them all. The frames count towards the queue's size until [`Queue::written`] is
+    /// called. Only the caller may write to the socket until it calls `next` again. Returns `None` once the queue is
+    /// closing and empty.
     pub async fn next(&self) -> Option<Taken> {
         loop {
             {
@@ -467,7 +470,8 @@ impl Queue {
         }
     }
 
-    /// Like [`Self::next`], but does not wait. Used to become the only writer before sending a ping.
+    /// Like [`Self::next`], but does not wait for frames. The lane's task calls it to get exclusive use of the socket
+    /// before sending a ping.
     pub fn take(&self) -> Taken {
         self.lock().take()
     }
@@ -492,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_bounded_in_bytes_and_only_open_while_connected() {
+    fn queue_drops_frames_when_full_or_disconnected() {
         let link = Link::new((2, Vec::new()), 100, 1000, 2000);
         assert_eq!(link.push(Lane::Bulk, append(10)), Sent::Dropped);
         link.queue(Lane::Bulk).unwrap().lock().gate = Gate::Open;
@@ -518,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_fall_into_etcds_buckets() {
+    fn round_trip_histogram_buckets_match_etcd() {
         let mut trips = RoundTrips::default();
         for micros in [1, 100, 101, 200, 201, 3_276_800, 3_276_801, 99_000_000] {
             trips.observe(Duration::from_micros(micros));

@@ -5,9 +5,9 @@
 //!   driver --send_snapshot(to, ..)--------------------------> file thread ==SNAPSHOT==> file thread --sink.snapshot_received-->
 //! ```
 //! Each member dials every other member and sends only on connections that it dialled. Two members therefore have two
-//! streams per lane (connection class) and never need to agree on one. `handshake` decides who may connect. Raft
-//! messages are opaque here. The transport and the driver never block each other: a full or disconnected queue drops
-//! the frame, and Raft retries.
+//! streams per lane (connection class) and never need to agree on which stream to keep. `handshake` decides who may
+//! connect. Raft messages are opaque here. The transport and the driver never block each other: a full or disconnected
+//! queue drops the frame, and Raft retries.
 //!
 //! The replica chooses each message's lane, handles responses and decides when to send a snapshot.
 
@@ -70,7 +70,7 @@ pub struct PeerConfig {
     pub member_id: u64,
     /// Incarnation of this member's data directory.
     pub incarnation: [u8; 16],
-    /// The peer listeners. They are already bound, so that a port in use is a startup error.
+    /// The peer listeners. The caller binds them, so that a port conflict is reported early in startup.
     pub listeners: Vec<Listener>,
     /// The TLS configuration for dialling members whose URLs are `https://`.
     pub tls: Option<Arc<Tls>>,
@@ -78,10 +78,11 @@ pub struct PeerConfig {
     pub peers: Vec<PeerUrls>,
     /// The member table. It is empty until a joining member has its first snapshot.
     pub table: Arc<Membership>,
-    /// The value of `--election-timeout`, with which the timeouts of connections grow.
+    /// The value of `--election-timeout`. Connection timeouts scale with it.
     pub election_timeout: Duration,
     pub known: Box<dyn Incarnations>,
-    /// Maximum size of a frame that is sent or read. At most one frame in flight exceeds a queue's bound.
+    /// Maximum size of a frame that is sent or received. It may exceed a queue's limit, because an empty queue accepts
+    /// one frame of up to this size.
     pub frame_bytes_max: usize,
     /// Maximum bytes queued for one peer's urgent lane.
     pub urgent_bytes_max: usize,
@@ -122,11 +123,11 @@ pub struct PeerStats {
     pub peers: BTreeMap<u64, PeerCounts>,
     /// Connections closed because they did not send valid frames.
     pub garbage: u64,
-    /// Hellos that were refused: wrong cluster, member, protocol or incarnation.
+    /// Number of handshakes rejected for a wrong cluster ID, member ID, protocol version or incarnation.
     pub refused: u64,
 }
 
-/// The member's streams to and from all other members.
+/// The peer transport, which owns this member's connections to and from all other members.
 pub struct PeerNet {
     pub(in crate::peer) local: Arc<Local>,
     peers: watch::Sender<Vec<PeerUrls>>,
@@ -162,7 +163,8 @@ impl Local {
         self.links.load().get(&peer).cloned()
     }
 
-    /// Durably records a peer's incarnation. If a different incarnation is already recorded, fails and names it.
+    /// Durably records a peer's incarnation. If a different incarnation is already recorded, returns an error that
+    /// includes the recorded incarnation.
     fn learn(&self, peer: u64, incarnation: &[u8]) -> Result<(), String> {
         let incarnation: [u8; 16] = incarnation
             .try_into()
@@ -182,7 +184,7 @@ impl Local {
 }
 
 impl PeerNet {
-    /// Starts the peer thread, which dials and accepts from now on.
+    /// Starts the peer thread, which dials the peers and accepts their connections.
     ///
     /// Startup must first finish or undo any snapshot installation, because everything left in `incoming` is treated as
     /// an interrupted transfer.
@@ -242,8 +244,8 @@ impl PeerNet {
         })
     }
 
-    /// Replaces the set of peers. New peers are dialled, streams to former ones are closed, and removed members are
-    /// told of their removal when they connect.
+    /// Replaces the set of peers. New peers are dialled, and streams to peers that are no longer listed are closed. A
+    /// removed member is told of its removal when it next connects.
     pub fn set_peers(&self, peers: Vec<PeerUrls>, table: Arc<Membership>) {
         self.local.table.store(table);
         self.peers.send_replace(peers);
@@ -267,7 +269,8 @@ impl PeerNet {
         self.local.link(member).map_or(0, |link| link.version())
     }
 
-    /// Like [`Self::version_of`], but also for a disconnected member. Returns 0 if it has not connected since startup.
+    /// Returns the newest cluster version that `member` supported at its last handshake, even if it is disconnected
+    /// now. Returns 0 if it has not connected since startup.
     pub fn last_version_of(&self, member: u64) -> u32 {
         self.local.link(member).map_or(0, |link| link.last_version())
     }
@@ -295,7 +298,7 @@ impl PeerNet {
             transfers,
             thread,
         } = self;
-        // The thread exits when these channels close, which also happens if a `PeerNet` is dropped.
+        // The peer thread exits when these channels close. Dropping the `PeerNet` closes them too.
         drop((peers, transfers));
         thread.join().expect("the peer thread does not panic");
     }

@@ -1,4 +1,4 @@
-//! Outbound peer connections: dials each lane, keeps it open and writes its queued frames.
+//! Outbound peer connections: dials each lane (connection class), keeps it open and writes its queued frames.
 //!
 //! The lane's task encodes the frames that the Raft thread could not write directly (see `link`) into one buffer and
 //! writes it with one system call. A stream that stalls or stops answering pings is closed and redialled. Its queued
@@ -64,8 +64,8 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
                 run_stream(&local, &link, lane, stream).await
             }
             Err(error) => {
-                // An amnesia rejection stops this member, so ignore it from a provisional peer, which is not in the
-                // local member table.
+                // An `Amnesia` refusal (the peer knows this member with another data directory) makes this member exit.
+                // Ignore the refusal if it comes from a provisional peer, which is not in the local member table.
                 if let DialError::Refused(Refusal::Amnesia, reason) = &error
                     && !local.provisional.contains(link.id)
                 {
@@ -107,7 +107,7 @@ pub(super) async fn keep_open(local: Arc<Local>, link: Arc<Link>, lane: Lane) {
     }
 }
 
-/// Dials a peer, and presents the member table if the peer does not know this member.
+/// Dials a peer. If the peer does not know this member yet, dials again with the member table in the Hello.
 async fn dial(local: &Local, link: &Link, lane: Lane) -> Result<Stream, DialError> {
     match handshake::dial(local, link, lane, Greeting::Plain).await {
         Err(DialError::Refused(Refusal::NotAMember, _)) if local.table.load().member(local.member_id).is_some() => {
@@ -137,7 +137,7 @@ type Reader = Box<dyn AsyncRead + Send + Unpin>;
 
 /// The write half of a stream.
 enum Writer {
-    /// Shared with the Raft thread, which writes to it directly.
+    /// A plaintext socket. It is shared with the Raft thread, which writes to it directly.
     Plain(Arc<OwnedWriteHalf>),
     Tls(WriteHalf<Stream>),
 }
@@ -214,7 +214,8 @@ async fn run_stream(local: &Local, link: &Link, lane: Lane, stream: Stream) -> S
     let why = if let Some(why) = why {
         why
     } else {
-        // Closing with an unread pong would reset the connection and discard data that the peer has not read.
+        // Half-close and keep reading. Closing with an unread pong would reset the connection and discard data that the
+        // peer has not read yet.
         queue.hang_up();
         writer.finish(timeouts.stall(lane)).await;
         read_pongs(link, timeouts.silence(lane), &mut reader, epoch).await
@@ -264,7 +265,7 @@ async fn write_frames(
         loop {
             encode(&mut batch, &mut buffer);
             let bytes = buffer.len();
-            // Ping during a long batch too, which may outlast the peer's silence timeout.
+            // Also send pings during a long batch, because writing it may take longer than the peer's silence timeout.
             if bytes == 0 || pinged.elapsed() >= ping_every {
                 pinged = Instant::now();
                 let micros = (pinged - epoch).as_micros() as u64;
@@ -294,7 +295,8 @@ fn encode(batch: &mut VecDeque<PeerFrame>, buffer: &mut BytesMut) {
     }
 }
 
-/// Reads pongs, the only frames that come back. Returns the reason when the stream fails or is silent too long.
+/// Reads pongs, the only frames that a peer sends on an outbound stream. Returns the reason once the stream fails or no
+/// pong arrives for `silence`.
 async fn read_pongs(link: &Link, silence: Duration, stream: &mut Reader, epoch: Instant) -> String {
     let mut buffer = BytesMut::new();
     loop {
@@ -304,7 +306,7 @@ async fn read_pongs(link: &Link, silence: Duration, stream: &mut Reader, epoch: 
                 body: Some(Body::Pong(micros)),
             })) => {
                 let now = epoch.elapsed();
-                // A bogus pong only distorts that peer's histogram.
+                // The timestamp is not validated, because a wrong value only distorts this peer's round-trip histogram.
                 let took = now.saturating_sub(Duration::from_micros(micros));
                 link.count(|counts| counts.round_trips.observe(took));
             }

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentage_includes_resumed_bytes() {
+    fn snapshot_progress_includes_bytes_from_earlier_attempts() {
         let file = |bytes| SnapshotFile {
             bytes,
             ..SnapshotFile::default()

@@ -1,12 +1,14 @@
-//! Peers that joined the cluster after the last membership change that this member has applied.
+//! Tracks provisional peers: members that joined the cluster after the last membership change that this member has
+//! applied, and so are missing from its member table.
 //!
 //! ```text
 //!   peer: Hello                -> NOT_A_MEMBER
 //!   peer: Hello with its table -> NOT_A_MEMBER, but the peer is now provisional and is dialled at its URLs
 //!   peer: Hello                -> accepted
 //! ```
-//! A provisional peer can be the leader or a candidate, so this member can vote and catch up. It stops being
-//! provisional when the local table lists it, removes it, or contradicts it. `replica::joined_later` has the rule.
+//! A provisional peer may be the leader or a candidate, so this member must talk to it in order to catch up or vote. A
+//! peer stops being provisional once the local table lists it as a member, lists it as removed, or conflicts with the
+//! table that the peer presented. `replica::joined_later` implements this rule.
 
 use std::collections::BTreeMap;
 
@@ -34,12 +36,13 @@ impl ProvisionalPeers {
         Self { own_id, peers }
     }
 
-    /// Returns a receiver that is notified of each admission.
+    /// Returns a receiver that is notified whenever a provisional peer is added.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<u64, Claim>> {
         self.peers.subscribe()
     }
 
-    /// Admits the sender of `hello` if it joined after `table`. Returns whether it was admitted.
+    /// Adds the sender of `hello` as a provisional peer if it joined the cluster after the last change in `table`.
+    /// Returns whether the sender was added.
     pub fn admit(&self, table: &Membership, hello: &Hello) -> bool {
         let Some(ids) = &hello.member_ids else { return false };
         if hello.peer_urls.is_empty() || !joined_later(self.own_id, table, hello.from, ids) {
@@ -59,8 +62,8 @@ impl ProvisionalPeers {
         self.peers.borrow().contains_key(&id)
     }
 
-    /// Drops the provisional peers that `table` now lists, removes or contradicts. Returns the ids of the dropped peers
-    /// that are not members.
+    /// Drops each provisional peer that `table` now lists as a member, lists as removed, or conflicts with. Returns the
+    /// IDs of the dropped peers that did not become members.
     pub fn prune(&self, table: &Membership) -> Vec<u64> {
         let mut rejected = Vec::new();
         self.peers.send_if_modified(|peers| {

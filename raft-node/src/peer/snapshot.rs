@@ -11,9 +11,9 @@
 //!      done                                          <- Verdict{RECEIVED}; the sink has snap-<id>
 //! ```
 //! TCP provides flow control, and the separate connection keeps appends from queueing behind the snapshot. A broken
-//! connection is redialled and resumes from the receiver's Have. The transfer fails after several attempts without
-//! progress. Dedicated threads do the file I/O, so heartbeats never wait for a disk. When a transfer's task is aborted
-//! it shuts down the socket, which ends the thread at its next read or write.
+//! connection is redialled and resumes from the offsets that the receiver reports. The transfer fails after several
+//! attempts without progress. Dedicated threads do the file I/O, so heartbeats never wait for a disk. Aborting a
+//! transfer's task shuts down the socket, so the I/O thread exits at its next read or write.
 //!
 //! The driver makes the checkpoint and installs the received snapshot.
 
@@ -47,7 +47,7 @@ use super::{
 };
 use crate::limits;
 
-/// A checkpoint to send. Nothing in its directory may change until `PeerSink::snapshot_sent`.
+/// A checkpoint to send. Nothing in its directory may change until `PeerSink::snapshot_sent` is called.
 #[derive(Clone, Debug)]
 pub struct SnapshotSource {
     /// The snapshot's id. It must be unique per checkpoint, because the receiver uses it to resume a transfer.
@@ -56,11 +56,11 @@ pub struct SnapshotSource {
     pub term: u64,
     /// The checkpoint directory. It must not contain subdirectories.
     pub directory: PathBuf,
-    /// The message that installs the snapshot, opaque here.
+    /// The encoded Raft message that installs the snapshot. The transport does not parse it.
     pub install: Bytes,
 }
 
-/// A checkpoint that has arrived: every file verified and synced.
+/// A checkpoint that has been received completely. Every file has been verified and fsynced.
 #[derive(Clone, Debug)]
 pub struct ReceivedSnapshot {
     pub index: u64,
@@ -69,12 +69,12 @@ pub struct ReceivedSnapshot {
     pub install: Bytes,
 }
 
-/// How one connection of a transfer ended.
+/// The result of one attempt to send a snapshot.
 enum Outcome {
     Received,
     /// The receiver rejected the snapshot.
     Refused(String),
-    /// The connection broke. `had` is the number of bytes that the receiver had when it was opened.
+    /// The connection broke. `had` is the number of bytes that the receiver already had when this attempt began.
     Broken {
         had: u64,
         why: String,
@@ -90,7 +90,7 @@ impl ShutdownHandle {
         ShutdownHandle(Arc::new(handle))
     }
 
-    /// Ends the transfer: its thread's reads and writes fail from now on.
+    /// Shuts down the socket, so that the transfer thread's reads and writes fail.
     pub fn shut_down(&self) {
         // Fails only if the peer has already closed the connection.
         let _closed = self.0.shutdown(Shutdown::Both);

@@ -1,7 +1,7 @@
 //! Receives snapshots. `snapshot.rs` has a diagram of the protocol.
 //!
-//! One snapshot is received at a time. The first holds the slot while its connection makes progress, and other
-//! snapshots are rejected. Recovery after a crash or a broken connection:
+//! Only one snapshot is received at a time. Other snapshots are rejected for as long as the current transfer makes
+//! progress. Recovery after a crash or a broken connection:
 //!
 //! ```text
 //!   interrupted when               on disk                      resumes from
@@ -11,9 +11,9 @@
 //!   sink notified, not installed   snap-<id>/                   as above, unless boot has installed it before
 //!   another snapshot begins        part-<other id>/             removed before a byte of the new one is written
 //! ```
-//! A `.part` file that lost bytes with the page cache fails its checksum and is sent again from the start.
+//! A `.part` file that lost unsynced data in a power failure fails its checksum and is sent again from the start.
 //!
-//! The sink owns `snap-<id>` once it has been notified.
+//! Once `PeerSink::snapshot_received` has been called, the sink owns the directory `snap-<id>`.
 
 use std::{
     collections::BTreeSet,
@@ -57,12 +57,14 @@ pub(super) struct SnapshotReceiver {
 struct TransferSlot {
     /// ID and socket handle of the transfer in progress.
     receiving: Option<(u64, ShutdownHandle)>,
-    /// ID of the last snapshot passed to the sink. Its verdict may not have reached the sender.
+    /// ID of the last snapshot passed to the sink. It is kept because the sender may have missed the verdict and may
+    /// offer the same snapshot again.
     received: Option<u64>,
 }
 
 impl SnapshotReceiver {
-    /// Keeps the newest interrupted transfer for resuming, and removes the rest.
+    /// Opens the directory `incoming`. Keeps the newest interrupted transfer so that it can be resumed, and removes the
+    /// older transfers.
     pub fn open(incoming: PathBuf) -> Result<SnapshotReceiver, String> {
         let named = |error: io::Error| format!("snapshots cannot arrive in {}: {error}", incoming.display());
         let mut partial = Vec::new();
@@ -90,7 +92,8 @@ impl SnapshotReceiver {
         self.transfer_slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the single transfer slot, or returns the verdict for the sender.
+    /// Reserves the single transfer slot for snapshot `id`. If the transfer cannot proceed, returns the verdict to send
+    /// back.
     fn take_slot(&self, id: u64, shutdown: &ShutdownHandle) -> Result<SlotGuard<'_>, (Verdict, String)> {
         let mut transfer_slot = self.transfer_slot();
         if transfer_slot.received == Some(id) {
@@ -99,7 +102,8 @@ impl SnapshotReceiver {
         match &transfer_slot.receiving {
             Some((other, _)) if *other != id => Err((Verdict::Refused, "another snapshot is being received".into())),
             Some((_, older)) => {
-                // The sender redialled, so it has abandoned the older connection, whose thread may not have noticed.
+                // The sender redialled, so it has abandoned the older connection. The thread that serves the older
+                // connection may still be waiting for data, so shut that connection down.
                 older.shut_down();
                 Err((Verdict::Again, "an older connection is not over yet".into()))
             }
@@ -145,8 +149,8 @@ fn has_prefix(path: &Path, prefix: &str) -> bool {
         .is_some_and(|name| name.to_string_lossy().starts_with(prefix))
 }
 
-/// Returns the directory from which a transfer left over at `path` can be resumed, or `None` if `path` is no transfer.
-/// A complete snapshot that was never installed is renamed back to a partial transfer.
+/// Returns the directory from which the leftover transfer at `path` can be resumed, or `None` if `path` does not hold a
+/// transfer. A complete snapshot that was never installed is renamed back to a partial transfer.
 fn as_partial(incoming: &Path, path: PathBuf) -> io::Result<Option<PathBuf>> {
     let name = path
         .file_name()
@@ -204,7 +208,8 @@ fn receive_blocking(
         Ok(_taken) => match receive_files(local, link, &mut *stream, &offer) {
             Ok(directory) => {
                 link.count(|counts| counts.snapshot_receives.observe(began.elapsed()));
-                // Hand over before sending the verdict, after which the sender may remove its checkpoint.
+                // Pass the snapshot to the sink before sending the verdict, because the sender may remove its
+                // checkpoint as soon as it has the verdict.
                 deliver(local, link, offer, directory);
                 (Verdict::Received, String::new())
             }
@@ -241,7 +246,8 @@ fn deliver(local: &Local, link: &Link, offer: SnapshotOffer, directory: PathBuf)
     );
 }
 
-/// Accepts only plain, unique file names, so that nothing is written outside the snapshot's directory.
+/// Validates an offer. File names must be unique and must not be paths, so that nothing is written outside the
+/// snapshot's directory.
 fn check(offer: &SnapshotOffer) -> Result<(), String> {
     if offer.files.is_empty() || offer.files.len() > limits::SNAPSHOT_FILES_MAX {
         return Err(format!("a snapshot of {} files", offer.files.len()));
@@ -303,7 +309,7 @@ fn scan_partial(partial: &Path, files: &[SnapshotFile]) -> io::Result<Vec<FileHa
         Some(bytes) if bytes == file.bytes => FileHave { bytes, verified: true },
         _ => {
             let bytes = length(&format!("{}{UNVERIFIED}", file.name)).unwrap_or(0);
-            // A file longer than offered must be a different file, so start over.
+            // A local file that is longer than the offered size must be a different file, so receive it from the start.
             FileHave {
                 bytes: if bytes > file.bytes { 0 } else { bytes },
                 verified: false,

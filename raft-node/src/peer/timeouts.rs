@@ -6,7 +6,7 @@ use proto::node::Lane;
 
 use crate::limits;
 
-/// The timeouts for one election timeout. The constants in `limits.rs` are their minimums.
+/// Peer connection timeouts, derived from the election timeout. The constants in `limits.rs` are their minimums.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
     pub election: Duration,

@@ -1,7 +1,7 @@
 //! Exits a member's process without running C++ destructors.
 //!
-//! Detached threads may still be using RocksDB. `exit` would destroy its C++ globals under them, which occasionally
-//! crashes the process after a clean stop.
+//! Detached threads may still be using RocksDB. `exit` would destroy RocksDB's C++ globals while those threads use
+//! them, which occasionally crashes the process after a clean stop.
 
 #![allow(unsafe_code, reason = "the standard library always runs C++ destructors on exit")]
 

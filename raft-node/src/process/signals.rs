@@ -1,8 +1,9 @@
-//! SIGTERM and SIGINT, from the first line of `main` on.
+//! Handles SIGTERM and SIGINT for the whole life of the process.
 //!
 //! The kernel discards a signal that PID 1 does not handle, so the default action is not enough in a container. Until
-//! the member takes part in the cluster, a handler exits the process immediately, whatever it is waiting for. That is
-//! as safe as a crash. Afterwards the signals request a graceful stop.
+//! the member takes part in the cluster, a handler exits the process immediately, even if startup is blocked. The next
+//! start recovers as it would after a crash. Once the member takes part in the cluster, the signals request a graceful
+//! stop.
 
 #![allow(unsafe_code, reason = "a signal handler must be installed before there is a runtime")]
 
@@ -10,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Set once the command line is known to start a member. A signal then exits with code 0, because a requested stop is a
-/// success.
+/// Set once the parsed command line asks to run a member. From then on, a signal exits the process with code 0, because
+/// a requested stop is a success.
 static IS_MEMBER: AtomicBool = AtomicBool::new(false);
-/// Set once [`StopSignals`] handles the signals. It disables the immediate exit, whose handler tokio's handler keeps
-/// calling.
+/// Set once [`StopSignals`] handles the signals. Tokio's signal handler still calls the handler installed by
+/// [`exit_on_signal`], so this flag stops that handler from exiting the process.
 static IS_GRACEFUL: AtomicBool = AtomicBool::new(false);
 
 /// Makes both signals exit the process immediately, with code 128 plus the signal's number.
@@ -47,7 +48,8 @@ extern "C" fn on_signal(number: libc::c_int) {
 pub struct StopSignals(Option<(Signal, Signal)>);
 
 impl StopSignals {
-    /// Takes over both signals. If that fails, they keep exiting the process. Must be called within a runtime.
+    /// Starts treating SIGTERM and SIGINT as requests for a graceful stop. If registration fails, the signals still
+    /// exit the process immediately. Must be called within a tokio runtime.
     pub fn listen() -> Self {
         let (terminate, interrupt) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
         let signals = terminate.ok().zip(interrupt.ok());

@@ -8,8 +8,9 @@
 //!                          is no reason to be restarted
 //! STOPPING=1               the process stops
 //! ```
-//! The timeout of a start that makes no progress is not extended, even if the member is only waiting for its peers: an
-//! operator waiting on `systemctl start` or on an upgrade must see the failure. The unit then restarts the member.
+//! The start timeout is extended only while startup makes progress. Waiting for peers does not count as progress,
+//! because an operator who runs `systemctl start` or an upgrade must see the failure. The unit then restarts the
+//! member.
 //!
 //! Without `NOTIFY_SOCKET` nothing is sent. Send failures are logged. The `sd-notify` crate is not used because it does
 //! not support abstract sockets.
@@ -43,11 +44,13 @@ use crate::{
     node::{Progress, Running},
 };
 
-/// Send timeout, for a service manager that is not reading.
+/// Timeout for sending a notification, in case the service manager is not reading its socket.
 const SEND_MAX: Duration = Duration::from_millis(100);
-/// Minimum time without progress before a thread counts as hung. An idle thread wakes every 1 s, later under load.
+/// Minimum time without progress before a thread counts as hung. An idle thread wakes every 1 s, but may be late on a
+/// loaded machine.
 const STALL_MIN: Duration = Duration::from_secs(3);
-/// Interval between progress reports during startup. A faster start sends nothing before READY.
+/// Interval between progress reports during startup. A startup that takes less time than this sends no report before
+/// `READY=1`.
 const START_REPORTED_EVERY: Duration = Duration::from_secs(2);
 /// Extension of the start timeout after each sign of progress. It equals systemd's default timeout for a whole start.
 const START_TIMEOUT_EXTENSION: Duration = Duration::from_secs(90);
@@ -109,7 +112,7 @@ impl Supervisor {
                     before = now;
                 }
             };
-            // If the thread cannot be spawned, `start` will fail with its own error.
+            // Ignore a failure to spawn the thread, because `start` will then fail with its own error.
             let reports = thread::Builder::new().spawn_scoped(scope, report);
             let started = start();
             is_over.store(true, Ordering::Release);
@@ -120,8 +123,8 @@ impl Supervisor {
         })
     }
 
-    /// Reports the member's status and pings the watchdog while polled. `election_timeout` bounds the Raft thread's
-    /// sleep.
+    /// Keeps reporting the member's status and pinging the watchdog until the future is dropped. `election_timeout` is
+    /// the longest that a healthy Raft thread sleeps.
     pub async fn follow(&mut self, running: &Running, election_timeout: Duration) -> Infallible {
         let member = running.published();
         let (mut serving, mut leader) = (member.serving.subscribe(), member.leader.subscribe());
@@ -157,14 +160,14 @@ impl Supervisor {
         self.notify("STOPPING=1\nSTATUS=Stopping");
     }
 
-    /// Reports that the member is leaving permanently and must not be restarted. Like etcd, this sends READY first,
-    /// because systemd treats an exit before READY as a failure whatever the exit code.
+    /// Reports that the member is leaving permanently and must not be restarted. As in etcd, `READY=1` is sent first,
+    /// because systemd treats any exit before that message as a failure.
     pub fn leaving(&mut self) {
         self.notify("READY=1");
         self.notify("STOPPING=1\nSTATUS=Removed from the cluster");
     }
 
-    /// Keeps extending the timeout while polled, to give the member time to leave the cluster.
+    /// Keeps extending systemd's timeout until the future is dropped, to give the member time to leave the cluster.
     pub async fn wait_for_leave(&mut self) -> Infallible {
         let mut reports = interval(START_REPORTED_EVERY);
         loop {
@@ -188,7 +191,7 @@ impl Supervisor {
         ));
     }
 
-    /// Reports the status of a serving member. READY is repeated each time in case it was lost.
+    /// Reports the status of a serving member. Every report repeats `READY=1`, in case an earlier message was lost.
     fn report_status(&mut self, status: &Status) {
         if status.raft.serving {
             self.notify(&format!("READY=1\nSTATUS=Serving clients, {}", status_text(status)));
@@ -254,10 +257,10 @@ async fn next(pings: &mut Option<Interval>) {
 
 /// Indicators of the member's progress, with the time at which each last changed.
 struct Liveness {
-    /// The Raft thread publishes a new status at least every 1 s, unless an iteration is stuck.
+    /// The last status seen. The Raft thread publishes a new status at least once per second, unless it is stuck.
     status: Arc<Status>,
     published_at: Instant,
-    /// Scheduler statistics of each of `THREADS`.
+    /// The last `schedstat` seen for each of `THREADS`, and when it last changed.
     ran: [(String, Instant); THREADS.len()],
 }
 
@@ -295,8 +298,8 @@ impl Liveness {
     }
 }
 
-/// Returns the `schedstat` of the thread `name`: CPU time, run-queue time and number of time slices. Threads set their
-/// own names, so a new one may not be found yet.
+/// Returns the `schedstat` of the thread `name`: CPU time, run-queue time and number of time slices. Returns `None` if
+/// no thread has that name, which can happen before a new thread has named itself.
 fn schedstat_by_name(name: &str) -> Option<String> {
     let mut tasks = fs::read_dir("/proc/self/task").ok()?.flatten().map(|task| task.path());
     let is_it = |task: &PathBuf| fs::read_to_string(task.join("comm")).is_ok_and(|comm| comm.trim_end() == name);

@@ -8,7 +8,7 @@ use super::{Finding, advice, bad, ok, reachable};
 use crate::{Cluster, Member, MemberReport, unix_ms};
 
 const LEADER_CHANGES_MAX_PER_HOUR: f64 = 4.0;
-/// Maximum lag in log entries. A member further behind has been down or is too slow.
+/// Maximum acceptable lag in log entries. A member that lags more has been down or is too slow.
 const LAG_ENTRIES_MAX: u64 = 10_000;
 
 /// Flags that must have the same value on all members.

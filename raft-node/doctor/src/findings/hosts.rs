@@ -12,7 +12,7 @@ const ROUND_TRIP_SECONDS_MAX: f64 = 0.1;
 const QUEUE_WAIT_SECONDS_MAX: f64 = 0.1;
 const CLOCK_SKEW_MS_MAX: i64 = 500;
 const OPEN_FILES_RATIO_MAX: f64 = 0.8;
-/// Series name prefix, up to the gRPC method name.
+/// Start of the name of each per-method request counter. The gRPC method name follows this prefix.
 const STARTED: &str = "grpc_server_started_total{grpc_method=\"";
 
 /// Checks each member's p99 of a latency histogram against a threshold.
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
     use crate::{Member, MemberReport, Metrics, Verdict};
 
-    /// Returns a member for which `slow` of 100 fsyncs took longer than 64 ms.
+    /// Returns a member on which `slow` percent of fsyncs took longer than 64 ms.
     fn member(name: &str, slow: u32) -> Member {
         let buckets = [("0.064", 100 - slow), ("0.128", 100), ("+Inf", 100)];
         let line = |(bound, count)| format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} {count}\n");

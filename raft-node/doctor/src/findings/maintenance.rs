@@ -1,11 +1,11 @@
-//! Checks what needs routine maintenance: storage quota, certificate expiry and backups.
+//! Maintenance checks: storage quota, certificate expiry and backups.
 
 use super::{Finding, advice, bad, ok, reachable, series_values};
 use crate::{Cluster, units::bytes, unix_ms};
 
 const QUOTA_RATIO_MAX: f64 = 0.9;
 const CERTIFICATE_LEFT_MIN_DAYS: f64 = 14.0;
-/// Maximum archive lag, which allows for brief storage slowdowns.
+/// Maximum acceptable archive lag. The value tolerates brief slowdowns of the archive's storage.
 const ARCHIVE_AGE_MAX_SECONDS: f64 = 60.0;
 const BACKUP_AGE_MAX_HOURS: f64 = 26.0;
 

@@ -13,7 +13,7 @@ use crate::{config::Retention, node::Node};
 
 /// Periodically compacts the history that exceeds `retention`.
 pub(super) async fn keep(node: Arc<Node>, retention: Retention) {
-    // As in etcd, take 10 samples per period, with the period capped at 1 hour.
+    // As in etcd, sample the revision 10 times per retention period, and at least every 6 minutes.
     let sample_interval = match retention {
         Retention::Time(time) => (time / 10).clamp(Duration::from_millis(10), Duration::from_mins(6)),
         Retention::Revisions { interval, .. } => interval,

@@ -59,13 +59,13 @@ fn read_page(body: &str) -> Option<Vec<IndexedHash>> {
 enum Verdict {
     /// No mismatch was found.
     Same,
-    /// At this log index, these members differ from the quorum.
+    /// The log index at which the hashes differ, and the members whose hash differs from the quorum's.
     Differ(u64, Vec<u64>),
-    /// At this log index, the hashes differ and none has a quorum.
+    /// The log index at which the hashes differ. No hash has a quorum, so the corrupt member is unknown.
     Unclear(u64),
 }
 
-/// Compares the hashes at the log index that the most voters have reported.
+/// Compares the members' hashes at one log index: the index for which the most voters have reported a hash.
 fn compare_hashes(reports: &BTreeMap<u64, Vec<IndexedHash>>, voters: &BTreeSet<u64>) -> Verdict {
     let mut by_index: BTreeMap<u64, BTreeMap<u64, u64>> = BTreeMap::new();
     for (member, hashes) in reports {
@@ -158,8 +158,8 @@ async fn raise_alarm(node: &Node, member: u64) {
     }
 }
 
-/// Repeatedly verifies the checksums of all keys. Runs at the interval `every`, or, if that is `None`, as often as a
-/// small CPU budget allows.
+/// Repeatedly verifies the checksums of all keys, at the interval `every`. If `every` is `None`, the interval is
+/// `KEY_CHECK_SLEEP_RATIO` times the duration of a check, which keeps CPU usage low.
 pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     if !wait_until_serving(&node).await {
         return;
@@ -193,7 +193,7 @@ pub async fn check_rows(node: Arc<Node>, every: Option<Duration>) {
     }
 }
 
-/// The thread that verifies all keys. It exits when this is dropped.
+/// A handle to the thread that verifies all keys. The thread exits when the handle is dropped.
 ///
 /// One thread runs all checks. The C library assigns its malloc arenas to new threads round-robin, and an arena retains
 /// freed memory. With a thread per check, every arena would retain megabytes of readahead buffers.
@@ -201,12 +201,12 @@ struct RowReader(mpsc::SyncSender<(Arc<View>, oneshot::Sender<bool>)>);
 
 impl RowReader {
     fn start() -> io::Result<Self> {
-        // One check at a time.
+        // Only one check runs at a time, so a capacity of 1 is enough.
         let (checks, wanted) = mpsc::sync_channel(1);
         let reader = Self(checks);
         priority::run_low_priority("integrity", move || {
             for (view, verdict) in wanted {
-                // The member may have stopped meanwhile.
+                // The send fails if the member stopped during the check.
                 let _ = verdict.send(read_rows(&view));
             }
         })?;
@@ -232,7 +232,7 @@ fn read_rows(view: &View) -> bool {
     })
 }
 
-/// Resolves when the CORRUPT alarm names this member, and the others continue without it.
+/// Resolves when a CORRUPT alarm names this member as corrupt. The other members then continue without it.
 pub async fn wait_until_corrupt(node: &Node) {
     while !node.latest().is_marked_corrupt(node.identity.member_id) {
         sleep(limits::ALARM_POLL_EVERY).await;

@@ -1,12 +1,12 @@
-//! Finishes, on the leader, a replacement that `member replace` started:
+//! Runs on the leader and completes the replacements that `member replace` has started:
 //!
 //! ```text
 //! the learner has not served yet, or lags    wait
 //! the learner has caught up                  remove the member that it replaces
 //! that member is removed                     promote the learner
 //! ```
-//! The number of voters therefore never grows, and no absent member becomes a voter. Progress is recorded in the
-//! replicated membership, so a new leader can continue.
+//! The number of voters therefore never grows, and a member that is not running never becomes a voter. Progress is
+//! recorded in the replicated membership, so a new leader can continue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,14 +26,14 @@ use crate::{limits, node::Node};
 
 /// Polling interval while a replacement is pending.
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// Delay after a rejected step.
+/// Delay before a rejected removal or promotion is retried.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Finishes pending replacements until the runtime shuts down.
 pub async fn finish(node: Arc<Node>) {
     let mut table = node.published.members.subscribe();
     let is_wanted = |members: &Arc<Membership>| members.members.iter().any(|member| member.replaces != 0);
-    // Usually no replacement is pending, so wait for one instead of polling.
+    // Usually no replacement is pending, so wait for a membership change instead of polling.
     while table.wait_for(is_wanted).await.is_ok() {
         sleep(POLL_EVERY).await;
         if !node.published.status.load().is_leader() {

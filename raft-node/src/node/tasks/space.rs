@@ -1,6 +1,6 @@
 //! Rejects writes that add data while one of this member's disks is nearly full, and manages the reserve files.
 //!
-//! The thresholds are in `host::disks`. The alarm that informs the other members is in `tasks`.
+//! The thresholds are in `host::disks`. The parent module raises the NOSPACE alarm, which informs the other members.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -29,19 +29,19 @@ pub async fn watch(node: Arc<Node>, mut disks: Disks) {
             })
             .await;
         }
-        // This flag triggers writes that reclaim space. It is delayed because, if another process is filling the disk,
-        // those writes could run out of space before the reserve is released.
+        // `is_short_of_space` triggers writes that reclaim space. Set it only after a delay: if another process is
+        // filling the disk, those writes could run out of space before the reserve files are released.
         full_since = (left == 0).then(|| full_since.unwrap_or_else(Instant::now));
         let is_short = full_since.is_some_and(|since: Instant| since.elapsed() >= limits::RECLAIM_SPACE_AFTER);
         node.published.is_short_of_space.store(is_short, Ordering::Relaxed);
-        // Check again before even the fastest disk could fill up.
+        // Check again before the remaining space could be used up at the highest possible write rate.
         let full_in = Duration::from_millis(left / limits::DISK_BYTES_PER_MS_MAX);
         sleep(full_in.clamp(limits::SPACE_POLL_EVERY_MIN, limits::SPACE_POLL_EVERY)).await;
     }
 }
 
-/// Estimates the bytes not yet written to the state: on a leader, admitted proposals at the average value size; on a
-/// follower, unapplied entries.
+/// Estimates the bytes that are about to be written to the state. On a leader, this is the number of pending proposals
+/// times the average value size. On a follower, it is the size of the unapplied entries.
 fn pending_bytes(node: &Node) -> u64 {
     let (view, status) = (node.latest(), node.published.status.load());
     let value_bytes = view.live_bytes() / view.keys_total().max(1);

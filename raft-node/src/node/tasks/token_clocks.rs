@@ -1,7 +1,7 @@
 //! Exchanges the clocks that measure the age of tokens ([`api::auth::TokenClocks`]) with the other members.
 //!
 //! A request carries the sender's clock, and the response carries all clocks that the receiver knows. One exchange at
-//! startup therefore makes a member's tokens valid on its peers, and theirs on it. Earlier releases respond with 404.
+//! startup therefore lets a member and its peers validate each other's tokens. Earlier releases respond with 404.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,17 +9,18 @@ use tokio::time::timeout;
 
 use crate::node::Node;
 
-/// Path of the page on the peer port, up to the sender's clock.
+/// Path prefix of the exchange endpoint on the peer port. The sender's encoded clock follows the prefix.
 pub const PAGE: &str = "/token-clocks/";
 
-/// Interval between exchanges while authentication is enabled. They correct drift and make up for exchanges that
-/// failed.
+/// Interval between exchanges while authentication is enabled. Repeating the exchange corrects clock drift and recovers
+/// from failed exchanges.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(10);
 
 /// Exchanges clocks at startup, after every membership change, and periodically while authentication is enabled.
 ///
-/// The first two run even while authentication is disabled. A token can be used immediately after it is enabled, and a
-/// member that did not know the issuer's clock yet would check the token against its wall clock, which may be skewed.
+/// The exchanges at startup and after membership changes run even while authentication is disabled, because a token can
+/// be used as soon as authentication is enabled. A member that did not know the issuer's clock by then would check the
+/// token against its wall clock, which may be skewed.
 pub async fn exchange(node: Arc<Node>) {
     let mut members = node.published.members.subscribe();
     loop {

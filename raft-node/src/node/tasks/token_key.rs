@@ -1,5 +1,5 @@
-//! Generates a token signing key for a cluster that was restored from a backup. Logins fail until then. Backups omit
-//! the key, because it would let their readers impersonate any user.
+//! Generates a token signing key for a cluster that was restored from a backup. Logins fail until the key exists.
+//! Backups omit the key, because anyone who could read a backup could otherwise impersonate any user.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +12,8 @@ use crate::node::Node;
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// Proposes a key while this member is the leader. Returns once the cluster has a key or needs none.
+/// Proposes a new token signing key if this member is the leader. Returns once the cluster has a key or does not need
+/// one.
 pub async fn make(node: Arc<Node>) {
     while is_missing(&node) {
         sleep(POLL_EVERY).await;

@@ -1,9 +1,9 @@
 //! Raises the cluster version once all members run a release that supports it. `proto/src/version.rs` lists what each
 //! version enables.
 //!
-//! Unreachable members block this, because they may return with an older release. There are three exceptions: an
-//! initial member that never started, one that ran this release and was lost during bootstrap, and one that is being
-//! removed.
+//! An unreachable member blocks the raise, because it may return with an older release. There are three exceptions: an
+//! initial member that has never started, a member that ran this release and became unreachable during bootstrap, and a
+//! member that is being removed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,12 +16,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::node::Node;
 
-/// Interval at which a member checks whether it leads and knows all peers' versions.
+/// Interval between checks whether this member is the leader and all peers support the new version.
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// How long to wait for the initial members, which rarely start at the same moment.
+/// How long a leader waits for the other initial members to connect before it raises the version without them. Members
+/// rarely start at the same moment.
 const FOUNDERS_AWAITED: Duration = Duration::from_secs(2);
 
-/// Raises the cluster version to that of this release. `has_founded` is whether this process bootstrapped the cluster.
+/// Raises the cluster version to `CLUSTER_VERSION` once all members support it. `has_founded` is true if this process
+/// bootstrapped the cluster.
 pub async fn raise(node: Arc<Node>, has_founded: bool) {
     let mut leads_since = None;
     while node.latest().membership().version < CLUSTER_VERSION {
@@ -46,7 +48,8 @@ pub async fn raise(node: Arc<Node>, has_founded: bool) {
     }
 }
 
-/// Raises the version enough to allow membership changes, if only the unreachable member `gone` blocks that.
+/// Raises the cluster version to `MEMBERS_CHANGE_FROM` so that the unreachable member `gone` can be removed. Does
+/// nothing unless all other members support that version.
 pub async fn raise_without(node: &Node, gone: u64) -> Result<(), Error> {
     let version = MEMBERS_CHANGE_FROM;
     let is_due = node.latest().membership().version < version
