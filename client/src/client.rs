@@ -19,8 +19,8 @@ use crate::{
 /// The routing policy for writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Writes {
-    /// Send writes to the leader, which saves one network hop, or to any endpoint while the leader is unknown. The
-    /// client may connect to a leader that is not among the configured endpoints.
+    /// Send writes directly to the leader, which saves one network hop. While the leader is unknown, use any endpoint.
+    /// The client may connect to a leader that is not among the configured endpoints.
     #[default]
     ToLeader,
     /// Use only the configured endpoints, in order, as etcdctl does.
@@ -46,8 +46,8 @@ pub struct ConnectOptions {
     /// Whether to multiplex puts, gets, deletes and transactions over one long-lived stream per endpoint. Default
     /// false.
     ///
-    /// With many concurrent requests, this costs much less CPU than unary calls. The client falls back to unary calls
-    /// if the server does not support the stream, as is the case with etcd.
+    /// With many concurrent requests, a shared stream uses much less CPU than unary calls. The client falls back to
+    /// unary calls if the server does not support the stream, as is the case with etcd.
     pub streams: bool,
 }
 
@@ -79,7 +79,8 @@ impl ConnectOptions {
 
 /// A builder for a [`Client`], created by [`Client::builder`].
 ///
-/// New options are added here rather than to [`ConnectOptions`], where a new field would break struct literals.
+/// New options are added to this builder, because a new field in [`ConnectOptions`] would break callers that construct
+/// it with a struct literal.
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing is connected before connect() or lazy()"]
 pub struct ClientBuilder {
@@ -112,14 +113,14 @@ impl ClientBuilder {
 
     /// Authenticates with a user name and password.
     ///
-    /// The client logs in on the first call, and again whenever the server rejects its token. This has no effect if
-    /// authentication is disabled on the cluster.
+    /// The client logs in on the first call, and again whenever the server rejects its token. The credentials are
+    /// ignored if authentication is disabled on the cluster.
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.credentials.login = Some(Arc::new(Login::with_password(name.into(), password.into())));
         self
     }
 
-    /// Authenticates with an existing token. The client cannot renew it when it expires.
+    /// Authenticates with an existing token. The client cannot renew the token when it expires.
     pub fn token(mut self, token: impl AsRef<str>) -> Self {
         self.credentials.login = Some(Arc::new(Login::with_token(token.as_ref())));
         self
@@ -221,7 +222,8 @@ impl Client {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempt {
     pub deadline: Instant,
-    /// Whether a member without a leader should fail immediately, so that the client can try another.
+    /// Whether a member that has no leader should reject the request immediately, so that the client can try another
+    /// member.
     pub requires_leader: bool,
 }
 

@@ -29,7 +29,8 @@ pub enum Error {
     },
     /// A watch needs revisions that were compacted. The remaining history starts at `compact_revision`.
     ///
-    /// A read at a compacted revision fails with [`Error::Server`] instead. [`Error::row`] matches both.
+    /// A read at a compacted revision fails with [`Error::Server`] instead. [`Error::row`] returns
+    /// `ServerError::Compacted` in both cases.
     Compacted { compact_revision: i64 },
     /// No endpoint was reachable before the deadline. The request changed nothing.
     Unavailable { cause: String },
@@ -37,7 +38,7 @@ pub enum Error {
     Timeout { cause: String },
     /// A write was sent, but its result is unknown. It may have been applied, or may still be applied later.
     ///
-    /// Retry it only if it is idempotent or guarded by a transaction comparison.
+    /// Retry the write only if it is idempotent or guarded by a transaction comparison.
     UnknownOutcome { cause: String },
     /// An endpoint is invalid, or none was given. See [`ClientBuilder::endpoints`](crate::ClientBuilder::endpoints) for
     /// the accepted forms.
@@ -47,7 +48,8 @@ pub enum Error {
 impl Error {
     /// Returns the specific [`ServerError`](crate::ServerError), if the server sent one of etcd's known errors.
     ///
-    /// Use this instead of matching on error messages. The name refers to a row in the table of etcd's errors.
+    /// Use this instead of matching on error messages. The method is called `row` because each known error is a row in
+    /// the table of etcd's errors.
     ///
     /// ```no_run
     /// # async fn release(client: dipper_client::Client, id: i64) -> Result<(), dipper_client::Error> {
@@ -76,7 +78,7 @@ impl Error {
 
     /// Parses an error message that etcd sends outside a gRPC status, such as a watch's `cancel_reason`.
     pub(crate) fn from_text(code: Code, text: &str) -> Self {
-        // etcd formats some of these as Go statuses: `rpc error: code = ... desc = ...`.
+        // etcd may wrap the message in Go's status format, `rpc error: code = ... desc = ...`. Strip that wrapper.
         let text = text.split_once(" desc = ").map_or(text, |(_, text)| text);
         let row = parse_server_error(text);
         let code = row.as_ref().map_or(code, |row| Code::from_i32(row.code() as i32));
@@ -102,7 +104,8 @@ impl fmt::Display for Error {
             Self::Compacted { .. } => f.write_str(proto::Error::Compacted.text()),
             Self::Unavailable { cause } => write!(f, "no endpoint is available: {cause}"),
             Self::Timeout { cause } => write!(f, "context deadline exceeded: {cause}"),
-            // The write is known to have been applied. Only its response is missing.
+            // Omit "outcome unknown" here, because the server reported that it applied the write. Only the response is
+            // missing.
             Self::UnknownOutcome { cause } if cause.contains("dipper: the request was applied") => f.write_str(cause),
             Self::UnknownOutcome { cause } => write!(f, "the outcome of the write is unknown: {cause}"),
             Self::BadEndpoint { endpoint, cause } => write!(f, "bad endpoint {endpoint:?}: {cause}"),
@@ -112,7 +115,7 @@ impl fmt::Display for Error {
 
 impl error::Error for Error {}
 
-/// An error proving that a request was never sent: there was no connection, or its stream closed first.
+/// An error proving that a request was never sent, because there was no connection or the stream had already closed.
 #[derive(Debug)]
 pub(crate) struct NotSent(String);
 
@@ -156,8 +159,8 @@ pub(crate) fn classify_write(status: &Status) -> Disposition {
             | Code::FailedPrecondition
             | Code::NotFound
             | Code::AlreadyExists => Disposition::Final,
-            // An oversized request is never executed. An oversized response has the same status code, so the message
-            // must tell the two apart.
+            // An oversized request is never executed, but an oversized response follows a write that was. Both have the
+            // same status code, so check the message.
             Code::ResourceExhausted if status.message().contains("received message larger than max") => {
                 Disposition::Final
             }
@@ -175,7 +178,8 @@ pub(crate) fn classify_read(status: &Status) -> Disposition {
         Some(row) => classify_server_error(&row),
         None => match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => Disposition::Indeterminate,
-            // A status with a source was generated locally for a lost connection, not sent by the server.
+            // A status that has an error source did not come from the server. The local transport generated it after
+            // losing the connection.
             Code::Cancelled | Code::Internal | Code::Unknown if error::Error::source(status).is_some() => {
                 Disposition::Indeterminate
             }
@@ -204,7 +208,7 @@ fn classify_server_error(row: &proto::Error) -> Disposition {
     }
 }
 
-/// Converts `status` to the error that the caller sees when no retry follows.
+/// Converts `status` to the public [`Error`] that the caller receives if the request is not retried.
 pub(crate) fn from_status(status: &Status) -> Error {
     let text = status.message();
     match parse_server_error(text) {
@@ -242,7 +246,7 @@ pub(crate) fn with_sources(status: &Status) -> String {
     text
 }
 
-/// Returns whether the request was never written to a connection, because there was none or it was closing.
+/// Returns whether the request was never sent, because no connection existed or the connection was closing.
 fn was_never_sent(status: &Status) -> bool {
     let mut cause = error::Error::source(status);
     while let Some(error) = cause {
@@ -304,14 +308,14 @@ mod tests {
     }
 
     #[test]
-    fn connect_failure_means_not_executed() {
+    fn connect_failure_is_classified_as_not_executed() {
         let status = Status::from_error(Box::new(NotSent::new("refused")));
         assert_eq!(classify_write(&status), Disposition::NotExecuted);
         assert!(matches!(from_status(&status), Error::Unavailable { .. }));
     }
 
     #[test]
-    fn errors_display_like_etcd() {
+    fn error_messages_match_etcd() {
         let error = from_status(&Status::out_of_range(proto::Error::Compacted.text()));
         assert_eq!(error.row(), Some(&proto::Error::Compacted));
         assert_eq!(

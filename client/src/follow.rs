@@ -1,31 +1,31 @@
-//! Replication into a Dipper cluster that follows another cluster, as used for migration.
+//! Replays another cluster's changes into a Dipper cluster. Migrations use this to keep the destination up to date.
 //!
 //! Dipper only: etcd returns `Unimplemented`.
 
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// The request of [`Client::follow`]. Its entries have the same format as in a backup archive.
 pub use proto::follow::FollowRequest;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// The response of [`Client::follow`], with the position of the last entry applied.
 pub use proto::follow::FollowResponse;
 use proto::follow::following_client::FollowingClient;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// The changes made by one log entry of the source cluster.
 pub use proto::node::ArchivedEntry;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// A put or delete within an [`ArchivedEntry`].
 pub use proto::node::ArchivedEvent;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// The user and client that created a revision.
 pub use proto::node::Author;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// A change to users, roles, or whether authentication is enabled.
 pub use proto::node::ChangeAuth;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// A lease that was granted, was revoked or expired.
 pub use proto::node::ChangedLease;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// The metadata of an [`ArchivedEntry`]: its time, authors, lease changes and auth changes.
 pub use proto::node::Journal;
-/// The messages of [`Client::follow`]. Entries have the same format as in a backup archive.
+/// A position in the source cluster's history: a revision and a log index.
 pub use proto::node::Place;
 
 use crate::{Client, Error, client::request_under};
 
 impl Client {
-    /// Replays entries from the source cluster and returns this cluster's position. Dipper only.
+    /// Applies entries from the source cluster, and returns the position of the last entry applied. Dipper only.
     ///
     /// Entries that the cluster already has are skipped, so it is safe to retry after [`Error::UnknownOutcome`].
     pub async fn follow(&self, request: &FollowRequest) -> Result<FollowResponse, Error> {

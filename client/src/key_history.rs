@@ -20,7 +20,7 @@ fn history(endpoint: &Endpoint) -> HistoryClient<Wire> {
 impl Client {
     /// Returns the latest revision created at or before `time_ms`, a Unix time in milliseconds. Dipper only.
     ///
-    /// Pass it to [`Get::revision`](crate::Get::revision) to read keys as they were at that time.
+    /// Pass the revision to [`Get::revision`](crate::Get::revision) to read keys as they were at that time.
     pub async fn revision_at(&self, time_ms: u64) -> Result<RevisionAtResponse, Error> {
         let request = RevisionAtRequest { time_ms };
         self.read(

@@ -16,7 +16,8 @@ use crate::{
 
 /// Returns the exclusive range end that selects all keys starting with `prefix`.
 ///
-/// This is the smallest key greater than all of them. If there is no such key, it is `"\0"`, which means unbounded.
+/// The range end is the smallest key greater than every key with that prefix. If no such key exists, the result is
+/// `"\0"`, which means unbounded.
 ///
 /// ```
 /// assert_eq!(dipper_client::prefix_end(b"ship/"), "ship0");
@@ -102,7 +103,8 @@ impl Client {
 }
 
 pub(crate) fn kv(endpoint: &Endpoint) -> KvClient<Wire> {
-    // The server limits the response size. A client-side limit would only turn valid responses into errors.
+    // Disable the client-side size limit. The server already limits responses, so a second limit could only reject
+    // valid ones.
     KvClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX)
 }
 
@@ -256,7 +258,7 @@ impl<'a> Get<'a> {
 
     /// Fetches the result in chunks with the `RangeStream` RPC and merges them into one response.
     ///
-    /// The server then does not have to buffer the whole result. Requires Dipper, or etcd 3.7 or later.
+    /// Streaming saves the server from buffering the whole result. Requires Dipper, or etcd 3.7 or later.
     pub async fn send_streamed(self) -> Result<RangeResponse, Error> {
         let Self { client, mut request } = self;
         client.add_prefix(&mut request)?;
@@ -300,14 +302,14 @@ impl<'a> Get<'a> {
     }
 }
 
-/// A paginated range read, created by [`Get::pages`]. All pages use the revision of the first.
+/// A paginated range read, created by [`Get::pages`]. All pages are read at the revision of the first page.
 #[derive(Debug)]
 pub struct Pages<'a> {
     get: Option<Get<'a>>,
 }
 
 impl Pages<'_> {
-    /// Returns the next page, or `None` after the last. After an error, calling it again retries the same page.
+    /// Returns the next page, or `None` after the last page. After an error, the next call retries the same page.
     pub async fn next(&mut self) -> Option<Result<RangeResponse, Error>> {
         let get = self.get.as_mut()?;
         let page = match get.clone().send().await {

@@ -1,7 +1,7 @@
 //! Lease requests, and the background task that keeps a lease alive.
 //!
-//! The task renews three times per TTL. It stops when the server reports that the lease is gone, or a full TTL after it
-//! sent the last successful renewal, when the holder must assume that it has expired.
+//! The task renews the lease three times per TTL. It stops when the server reports that the lease no longer exists. It
+//! also stops one full TTL after sending the last successful renewal, because the lease may have expired by then.
 
 use std::{
     sync::{
@@ -35,10 +35,10 @@ use crate::{
     },
 };
 
-/// Time to wait for a renewal response before switching to another member. Responses normally take milliseconds. After
-/// each timeout, the next attempt waits this much longer, so that renewals still succeed on a slow cluster.
+/// Time to wait for a renewal response before switching to another member. Responses normally take milliseconds. Each
+/// consecutive timeout adds this duration to the wait, so that renewals still succeed on a slow cluster.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Renewals per TTL. With three, a lease survives two lost responses.
+/// Number of renewals per TTL. Renewing three times lets a lease survive two lost responses.
 const RENEWALS_PER_TTL: u32 = 3;
 
 /// Minimum interval between renewals, regardless of the TTL.
@@ -92,8 +92,8 @@ impl Client {
         .await
     }
 
-    /// Returns a lease's remaining TTL in seconds, or -1 if it does not exist. Also lists its keys if `request.keys` is
-    /// set, omitting those outside the client's [namespace](Client::namespace).
+    /// Returns a lease's remaining TTL in seconds, or -1 if the lease does not exist. If `request.keys` is set, the
+    /// response also lists the lease's keys that are inside the client's [namespace](Client::namespace).
     pub async fn lease_time_to_live(&self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {
         self.read(|endpoint, attempt| async move {
             lease(&endpoint)
@@ -139,8 +139,8 @@ impl Client {
     /// Spawns a task that renews a lease until the returned handle is closed or dropped. Must be called within a tokio
     /// runtime.
     ///
-    /// Holding a lease does not by itself guarantee mutual exclusion, because it can expire before the holder notices.
-    /// Guard dependent writes with a comparison in a [`Txn`](crate::Txn).
+    /// Holding a lease does not guarantee mutual exclusion, because the lease can expire before the holder notices.
+    /// Protect writes that depend on the lease with a comparison in a [`Txn`](crate::Txn).
     ///
     /// ```no_run
     /// # async fn register(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
@@ -181,9 +181,9 @@ pub(crate) fn lease_not_found() -> Error {
 pub enum KeepAliveState {
     /// No renewal has succeeded yet.
     Starting,
-    /// The latest renewal response. Its `ttl` counts from the time of that renewal.
+    /// The lease is alive. Holds the latest renewal response, whose `ttl` counts from the time of that renewal.
     Alive(LeaseKeepAliveResponse),
-    /// The lease is gone, or no renewal succeeded for a full TTL. The task has stopped.
+    /// The lease expired or was revoked, or no renewal succeeded for a full TTL. The renewal task has stopped.
     Lost(Error),
 }
 
@@ -235,7 +235,7 @@ struct Renewal {
 
 impl Renewal {
     async fn run(self) {
-        // The TTL is unknown until the first response, so the call deadline applies until then.
+        // The TTL is unknown until the first response, so use the call deadline as the limit for the first renewal.
         let mut lost_at = self.client.deadline();
         let mut last_error = Error::timeout(self.client.options.call_deadline);
         let mut response_timeout = RESPONSE_TIMEOUT;
@@ -249,8 +249,8 @@ impl Renewal {
                     break;
                 }
                 StreamEnd::Failed(status) => {
-                    // Reset the timeout after a successful renewal: the next timeout more likely means a failed member
-                    // than a slow cluster.
+                    // If this stream renewed the lease, the cluster is not slow, so reset the timeout to detect a
+                    // failed member quickly. If the stream timed out without a renewal, wait longer next time.
                     if lost_at != was_lost_at {
                         response_timeout = RESPONSE_TIMEOUT;
                     } else if began.elapsed() >= response_timeout {
@@ -268,7 +268,8 @@ impl Renewal {
         self.state.send_replace(KeepAliveState::Lost(last_error));
     }
 
-    /// Renews over one stream until it closes, times out or `lost_at` passes. Every response extends `lost_at`.
+    /// Renews the lease over one stream until the stream closes, a response times out, or `lost_at` passes. Every
+    /// successful renewal moves `lost_at` forward.
     async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant, response_timeout: Duration) -> StreamEnd {
         let mut sent_at = Instant::now();
         let mut stream = match timeout_at(*lost_at, KeepAliveStream::open(endpoint, self.id, response_timeout)).await {
@@ -284,8 +285,8 @@ impl Renewal {
                 Err(_) => return StreamEnd::TtlElapsed,
             };
             let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-            // Count the TTL from when the request was sent, the earliest time at which the leader can have restarted
-            // it.
+            // Count the TTL from when the request was sent. The leader cannot have renewed the lease any earlier, so
+            // `lost_at` is never later than the real expiry.
             *lost_at = sent_at + ttl;
             self.state.send_replace(KeepAliveState::Alive(response));
             sleep_until(sent_at + (ttl / RENEWALS_PER_TTL).max(RENEW_INTERVAL_MIN)).await;

@@ -1,7 +1,8 @@
 //! Key namespaces: a client that adds a prefix to the keys of its requests and strips it from the responses.
 //!
-//! Builders hold unprefixed keys. The prefix is added once, when a request is sent, so `into_request` can be used to
-//! build transactions and pagination works unchanged.
+//! Request builders hold keys without the prefix, which is added only when a request is sent. A request taken from
+//! `into_request` can therefore go into a transaction without being prefixed twice, and pagination needs no special
+//! handling.
 //!
 //! ```text
 //! in the namespace "app/"        sent to the server
@@ -35,8 +36,9 @@ impl Client {
     /// listed by [`Client::lease_time_to_live`], locks and elections. An unbounded range stops at the end of the
     /// namespace. Calling `namespace` on the result appends to the prefix, and an empty prefix changes nothing.
     ///
-    /// End the prefix with a separator: the namespace `app` contains the keys of the namespace `apple`. The key that
-    /// equals the prefix is outside the namespace, because the empty key is invalid.
+    /// End the prefix with a separator such as `/`. Otherwise the namespace `app` would contain the keys of the
+    /// namespace `apple`. A key equal to the prefix is outside the namespace, because it would map to the invalid empty
+    /// key.
     ///
     /// ```no_run
     /// # async fn tenant(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
@@ -70,7 +72,7 @@ impl Client {
         }
     }
 
-    /// Adds the namespace's prefix, if any, to the keys of `request`. Fails if one of them is empty.
+    /// Adds the namespace's prefix, if any, to the keys of `request`. In a namespace, an empty key is an error.
     pub(crate) fn add_prefix(&self, request: &mut impl AddPrefix) -> Result<(), Error> {
         match &self.namespace {
             Some(namespace) => request.add_prefix(namespace),
@@ -92,7 +94,8 @@ impl Client {
 pub(crate) struct Namespace(Arc<[u8]>);
 
 impl Namespace {
-    /// Prefixes a key. Rejects the empty key, which is invalid but which the server would accept once it has a prefix.
+    /// Adds the prefix to `key`. The empty key is rejected here, because the server could not detect it after
+    /// prefixing.
     fn add_to_key(&self, key: &mut Bytes) -> Result<(), Error> {
         if key.is_empty() {
             return Err(Error::from_text(Code::InvalidArgument, ServerError::EmptyKey.text()));
@@ -105,8 +108,8 @@ impl Namespace {
         self.add_to_key(key)?;
         match end[..] {
             [] => Ok(()),
-            // If the prefix is all 0xff, the range stays unbounded. That is correct, because every key after such a
-            // prefix starts with it.
+            // Limit an unbounded range to the end of the namespace. If every byte of the prefix is 0xff, the range
+            // stays unbounded. That is correct, because every larger key starts with such a prefix.
             [0] => {
                 *end = prefix_end(&self.0);
                 Ok(())
@@ -264,7 +267,7 @@ impl StripPrefix for Change {
 
 impl StripPrefix for LeaseTimeToLiveResponse {
     fn strip_prefix(&mut self, namespace: &Namespace) {
-        // A lease may also have keys in other namespaces.
+        // Drop the keys that belong to other namespaces, because a lease can have keys in several.
         self.keys.retain_mut(|key| namespace.strip_from_key(key));
     }
 }
@@ -274,9 +277,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn range_stays_inside_namespace() {
+    fn prefixed_range_stays_inside_namespace() {
         let cases: [[&'static [u8]; 5]; 7] = [
-            // Prefix, key, range end, expected key, expected range end.
+            // Columns: prefix, key, range end, expected key, expected range end.
             [b"app/", b"k", b"", b"app/k", b""],
             [b"app/", b"a", b"c", b"app/a", b"app/c"],
             [b"app/", b"a", b"\0", b"app/a", b"app0"],

@@ -2,7 +2,7 @@
 //! reading, and reconnects to the next endpoint when the stream fails.
 //!
 //! ```text
-//! created  (start 0)      next = header.revision + 1      pins the start of a watch from "now"
+//! created  (start 0)      next = header.revision + 1      fixes the start of a watch with start_revision 0
 //! events ... 7, 8, 9      next = 10                       a revision split across fragments is held until complete
 //! progress at 12          next = 13                       all events up to 12 have been received
 //! stream lost             reopen on another member with start_revision = next
@@ -12,8 +12,8 @@
 //! A watch shares its connection with all other calls. Unread data in one HTTP/2 stream consumes the connection's
 //! flow-control window, and four unread watches would exhaust it. The task therefore never leaves data unread.
 //!
-//! Each watcher has its own stream. It sets `hasleader`, so that a member partitioned from the cluster closes the
-//! stream instead of stalling silently. See `watch` for the public API.
+//! Each watcher has its own stream. The stream carries the `hasleader` metadata, so a member that is partitioned from
+//! the cluster closes the stream instead of stalling silently. See the `watch` module for the public API.
 
 use std::sync::Arc;
 
@@ -45,8 +45,8 @@ use crate::{
 /// Capacity of the request channel, which holds the create request and a few progress requests.
 const REQUEST_CHANNEL_CAPACITY: usize = 8;
 
-/// Size of a watch's buffer. It is twice the stream's flow-control window, so that scheduling delays alone do not fill
-/// it when the application keeps up.
+/// Maximum size of a watch's buffer. It is twice the stream's flow-control window, so that scheduling delays alone do
+/// not fill the buffer of an application that keeps up.
 const READ_AHEAD_BYTES: usize = 8 << 20;
 const READ_AHEAD_EVENTS: usize = 16 << 10;
 /// Minimum number of bytes that an event counts against the buffer, so that the byte limit also bounds the number of
@@ -56,7 +56,8 @@ const EVENT_BYTES_MIN: usize = READ_AHEAD_BYTES / READ_AHEAD_EVENTS;
 /// The application's end of the buffer. Dropping it aborts the task and cancels the watch.
 #[derive(Debug)]
 pub(crate) struct ReadAhead {
-    /// Boxed because a channel allocates 32 slots at a time, and most watches are idle.
+    /// Receives batches from the task. Batches are boxed to keep idle watches small, because the channel allocates 32
+    /// slots at a time.
     batches: mpsc::Receiver<Box<BufferedBatch>>,
     progress: Arc<Notify>,
     task: AbortHandle,
@@ -68,8 +69,8 @@ pub(crate) struct BufferedBatch {
     pub header: ResponseHeader,
     /// The first revision after this batch.
     pub next: i64,
-    /// The events of complete revisions. Empty for a progress notification, which means that everything before `next`
-    /// has been received. An error is always the last item.
+    /// The events of one or more complete revisions. An empty list is a progress notification: all events before
+    /// revision `next` have been received. No batch follows an error.
     pub events: Result<Vec<Event>, Error>,
     /// This batch's share of the buffer, released on drop.
     _permit: OwnedSemaphorePermit,
@@ -107,7 +108,7 @@ pub(crate) struct Reader {
     has_renewed_token: bool,
 }
 
-/// An open stream, and the events received so far of an incomplete revision.
+/// An open watch stream, and any events received so far for a revision that is not yet complete.
 #[derive(Debug)]
 struct WatchStream {
     endpoint: Arc<Endpoint>,
@@ -193,7 +194,7 @@ impl Reader {
 
     async fn step(&mut self, progress: &Notify) -> Result<Option<Vec<Event>>, Stop> {
         let Some(open) = &mut self.open else {
-            // Boxed because this future is larger than everything else that an idle task holds.
+            // Box the reconnect future, because it would otherwise more than double the memory of an idle task.
             return Box::pin(self.reconnect()).await.map(|()| None);
         };
         tokio::select! {
@@ -207,8 +208,9 @@ impl Reader {
         }
     }
 
-    /// Reserves buffer space for a batch. If the buffer is full, closes the stream and waits until half is free,
-    /// because reopening the stream for every batch would cost the server more than sending the events.
+    /// Reserves buffer space for a batch. If the buffer is full, closes the stream and waits until half of the buffer
+    /// is free. Resuming sooner would reopen the stream for every batch, which costs the server more than sending the
+    /// events.
     async fn reserve(&mut self, read: &Result<Vec<Event>, Error>, buffer: &Arc<Semaphore>) -> OwnedSemaphorePermit {
         let bytes = read.as_ref().map_or(0, |events| charged_bytes(events));
         if let Ok(permit) = Arc::clone(buffer).try_acquire_many_owned(bytes as u32) {
@@ -222,7 +224,8 @@ impl Reader {
         permit
     }
 
-    /// Reopens the stream. Moves on to the next member if this one does not confirm within the call deadline.
+    /// Reopens the stream. If the member does not confirm the watch within the call deadline, the next attempt uses
+    /// another member.
     async fn reconnect(&mut self) -> Result<(), Stop> {
         let time_limit = self.client.options.call_deadline;
         let endpoint = self.client.route.first();
@@ -346,7 +349,8 @@ impl WatchStream {
 
     fn request_progress(&self) {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        // Ignore a full channel: it already holds progress requests, and one response satisfies them all.
+        // If the channel is full, drop this request. The channel already holds other progress requests, and one
+        // response satisfies them all.
         let _ = self.requests.try_send(WatchRequest {
             request_union: Some(progress),
         });

@@ -1,6 +1,7 @@
 //! Transactions and their comparisons.
 //!
-//! A transaction without a put or delete is retried like a read. Any other is executed at most once.
+//! A read-only transaction is retried like a read. A transaction that contains a put or delete is executed at most
+//! once.
 
 use std::sync::Arc;
 
@@ -248,7 +249,7 @@ impl Client {
 
 fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
-        // An empty operation writes nothing, because every member rejects it.
+        // An empty operation counts as read-only, because the server rejects it without writing anything.
         Some(Op::RequestRange(_)) | None => true,
         Some(Op::RequestTxn(nested)) => is_read_only(nested),
         Some(Op::RequestPut(_) | Op::RequestDeleteRange(_)) => false,
@@ -260,7 +261,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nested_put_makes_transaction_a_write() {
+    async fn transaction_with_nested_put_is_not_read_only() {
         let client = Client::lazy(["127.0.0.1:1"], crate::ConnectOptions::default()).unwrap();
         let reading = client.txn().then_get("a").or_else_get("b").into_request();
         assert!(is_read_only(&reading));
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison_sets_matching_target_and_value() {
+    fn compare_builder_sets_protobuf_target_and_value() {
         let Compare(message) = Compare::value("k").not_equal("v");
         assert_eq!(message.target(), CompareTarget::Value);
         assert_eq!(message.result(), CompareResult::NotEqual);

@@ -103,8 +103,8 @@ impl Watch<'_> {
 /// An empty batch is a progress notification: all events up to `header.revision` have been delivered.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch {
-    /// The header of the server's response. While the watch catches up, its revision may be ahead of the events: resume
-    /// from [`Watcher::next_revision`].
+    /// The header of the server's response. Do not resume a watch from this header's revision, which can be ahead of
+    /// the events while the watch catches up. Use [`Watcher::next_revision`] instead.
     pub header: ResponseHeader,
     /// The events in revision order. No event is repeated, and a revision is never split across batches.
     pub events: Vec<Event>,
@@ -131,7 +131,7 @@ impl Watcher {
         self.request.start_revision
     }
 
-    /// Returns the header of the last response delivered, which may be the one that cancelled the watch.
+    /// Returns the header of the last response delivered, including a response that cancelled the watch.
     pub fn last_header(&self) -> ResponseHeader {
         self.header
     }
@@ -143,8 +143,8 @@ impl Watcher {
     /// # Errors
     ///
     /// Returns [`Error::Compacted`] if the next revision has been compacted, and [`Error::Server`] if the server
-    /// rejects the watch. The client does not retry either one. Calling `next` again reopens the watch at the same
-    /// revision.
+    /// rejects the watch. The client does not retry these errors automatically. Calling `next` again reopens the watch
+    /// at the same revision.
     pub async fn next(&mut self) -> Option<Result<Batch, Error>> {
         loop {
             if let Some(read) = self.ahead.next().await {

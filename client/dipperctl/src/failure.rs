@@ -75,7 +75,8 @@ impl From<FileError> for Failure {
     }
 }
 
-/// Returns etcdctl's text for an error. For timeouts and unreachable members that is only "context deadline exceeded".
+/// Returns the message that etcdctl prints for `error`. Timeouts and unreachable members are both reported as "context
+/// deadline exceeded".
 pub fn explain(error: &Error) -> String {
     match error {
         // Show certificate errors, because waiting longer would not fix them.

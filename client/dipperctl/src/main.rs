@@ -15,7 +15,8 @@ mod failure;
 mod output;
 mod support;
 
-/// Uses mimalloc, because the C library's allocator takes about 20% of the client's CPU time per request.
+/// The global allocator. mimalloc replaces the C library's allocator, which takes about 20% of the client's CPU time
+/// per request.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -186,7 +187,7 @@ fn warn_about_unknown_variables() {
     }
 }
 
-/// Parses the command line. Usage errors exit with code 1 as in etcdctl, instead of clap's 2.
+/// Parses the command line. A usage error exits with code 1, as in etcdctl, instead of clap's default of 2.
 fn parse() -> Result<Arguments, Failure> {
     let matches = bool_flags::parse(Arguments::command(), std::env::args_os());
     let arguments = matches.and_then(|matches| Arguments::from_arg_matches(&matches));

@@ -16,7 +16,8 @@ use proto::{
 
 use crate::{Client, Error, client::request_under};
 
-/// Defines unary methods. Each is marked `read` or `write` to select its retry policy.
+/// Defines `Client` methods for unary auth RPCs. Each entry starts with `read` or `write`, which selects its retry
+/// policy.
 macro_rules! calls {
     ($($(#[$doc:meta])* $how:ident $name:ident($($argument:ident: $type:ty),*) $method:ident $request:expr => $reply:ty;)*) => {
         impl Client {$(

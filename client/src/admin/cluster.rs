@@ -11,8 +11,8 @@ use proto::{
 
 use crate::{Client, Error, client::request_under};
 
-/// Sends a membership change with the retry policy for writes, so it is never repeated once it may have been executed.
-/// After `Error::UnknownOutcome`, the caller can list the members to see whether it was applied.
+/// Sends a membership change with the write retry policy, so a change that may have been executed is never repeated.
+/// After `Error::UnknownOutcome`, the caller can list the members to see whether the change was applied.
 macro_rules! change {
     ($self:ident, $client:ident, $method:ident, $request:expr) => {{
         let request = $request;
@@ -39,7 +39,8 @@ impl Client {
         self.member_list_with(MemberListRequest { linearizable: true }).await
     }
 
-    /// Like [`Client::member_list`], but returns one member's possibly stale list if `linearizable` is false.
+    /// Like [`Client::member_list`], but takes the full request. If `request.linearizable` is false, the member that
+    /// responds returns its local list, which may be stale.
     pub async fn member_list_with(&self, request: MemberListRequest) -> Result<MemberListResponse, Error> {
         self.read(|endpoint, attempt| async move {
             ClusterClient::new(endpoint.wire.clone())
@@ -67,7 +68,7 @@ impl Client {
         change!(self, ClusterClient, member_remove, MemberRemoveRequest { id })
     }
 
-    /// Promotes a learner that has caught up to a voting member.
+    /// Promotes a learner to a voting member. The learner must have caught up with the leader.
     pub async fn member_promote(&self, id: u64) -> Result<MemberPromoteResponse, Error> {
         change!(self, ClusterClient, member_promote, MemberPromoteRequest { id })
     }
@@ -85,7 +86,8 @@ impl Client {
         change!(self, ClusterClient, member_update, request)
     }
 
-    /// Adds a learner that automatically replaces member `id` once it has caught up. Dipper only.
+    /// Adds a learner to replace member `id`. The replacement happens automatically once the learner has caught up.
+    /// Dipper only.
     ///
     /// If `peer_urls` is empty, the learner takes over the old member's peer URLs.
     pub async fn member_replace<U: AsRef<str>>(

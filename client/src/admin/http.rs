@@ -17,10 +17,11 @@ use crate::{
 impl Client {
     /// Sends an HTTP GET for `path`, such as `/metrics` or `/health`, and returns the response body.
     ///
-    /// The request goes to the first member that responds, over the client's existing HTTP/2 connection. etcd serves it
-    /// only on TLS connections. Any HTTP status other than 200 is an error.
+    /// The request goes to the first member that responds, over the client's existing HTTP/2 connection. etcd serves
+    /// such requests only on TLS connections. Any HTTP status other than 200 is an error.
     ///
-    /// This is unrelated to pagination, for which see [`Get::pages`](crate::Get::pages).
+    /// Despite its name, this method is unrelated to pagination. To paginate a range, use
+    /// [`Get::pages`](crate::Get::pages).
     pub async fn page(&self, path: &str) -> Result<Bytes, Error> {
         self.read(|endpoint, _| async move { http_get(&endpoint.wire, path).await })
             .await

@@ -26,7 +26,7 @@ impl Client {
         self.any_status().await
     }
 
-    /// Returns one member's hash of all keys and their history up to `revision`, or up to the latest revision if 0.
+    /// Returns one member's hash of all keys and their history up to `revision`. Pass 0 for the latest revision.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, Error> {
         let request = HashKvRequest { revision };
         self.read(
@@ -78,8 +78,8 @@ impl Client {
 
     /// Defragments one member's database to release the space of deleted keys.
     ///
-    /// An etcd member serves no requests meanwhile. On Dipper this does nothing, because space is reclaimed
-    /// automatically. To choose the member, create a client with only that endpoint and
+    /// An etcd member serves no requests while it defragments. On Dipper this call does nothing, because space is
+    /// reclaimed automatically. To choose the member, create a client with only that endpoint and
     /// [`Writes::ToEndpoints`](crate::Writes::ToEndpoints).
     pub async fn defragment(&self) -> Result<DefragmentResponse, Error> {
         let request = DefragmentRequest {};

@@ -9,7 +9,8 @@ use tonic::{Request, Status, Streaming};
 
 use crate::{Client, Error, error::from_status};
 
-/// Timeout for each chunk. It is long because a member first scans all its keys, at a few million keys per second.
+/// Timeout for receiving each chunk. The timeout is long because a member scans all its keys before it sends the first
+/// chunk, at a few million keys per second.
 const CHUNK_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A snapshot download, created by [`Client::snapshot`]. Dropping it cancels the download.
@@ -26,8 +27,8 @@ impl Client {
     /// The stream is an etcd database file followed by its SHA-256 checksum. Write the chunks to a file in order, and
     /// restore it with `etcdutl` or `dipperctl`.
     ///
-    /// A snapshot from a Dipper member that has a leader includes every write acknowledged before this call. Any other
-    /// member sends its local state, which may be stale.
+    /// If the member runs Dipper and has a leader, the snapshot includes every write acknowledged before this call.
+    /// Otherwise the snapshot holds the member's local state, which may be stale.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
         let chunks = self
             .read(|endpoint, _| async move {
@@ -64,7 +65,8 @@ impl Snapshot {
         self.bytes_left
     }
 
-    /// Returns the etcd version of the snapshot's format. Empty before the first chunk, and for etcd before 3.6.
+    /// Returns the etcd version of the snapshot's format. The string is empty until the first chunk arrives, and always
+    /// empty if the server is older than etcd 3.6.
     pub fn version(&self) -> &str {
         &self.version
     }

@@ -5,7 +5,7 @@ use tonic::{Request, Streaming};
 
 use crate::{Client, Error, error::from_status};
 
-/// A stream of request statistics, created by [`Client::top`]. Dropping it stops the collection.
+/// A stream of request statistics, created by [`Client::top`]. Dropping it stops the member from collecting them.
 #[derive(Debug)]
 pub struct Top {
     responses: Streaming<TopResponse>,

@@ -7,7 +7,7 @@ use super::holder::{DEFAULT_TTL_SECONDS, Holder};
 use crate::{Client, Compare, Error, Leaders};
 
 impl Client {
-    /// Returns a handle to the election `name`, to campaign in it or to observe it. This sends no request.
+    /// Returns a handle for campaigning in or observing the election `name`. Creating the handle sends no request.
     ///
     /// Candidates become leader in the order in which they arrived. The election uses the keys under `name/` as etcd
     /// does, so `etcdctl elect` and Go's `concurrency.Election` can take part.
@@ -43,7 +43,8 @@ pub struct Election {
 }
 
 impl Election {
-    /// Sets the TTL of each campaign's lease: how long a leader that has crashed stays in office. Default 10 s.
+    /// Sets the TTL of each campaign's lease. If the leader crashes, the next candidate waits up to this long to take
+    /// over. Default 10 s.
     pub fn ttl(mut self, seconds: i64) -> Self {
         self.ttl_seconds = seconds;
         self
@@ -56,7 +57,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Fails if one of its requests fails, or if the lease is lost during the wait. The candidate is then withdrawn.
+    /// Fails if a request to the cluster fails, or if the lease is lost during the wait. The candidate is then
+    /// withdrawn.
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Leadership, Error> {
         let holder = Holder::acquire(&self.client, self.name.clone(), value.into(), self.ttl_seconds).await?;
         Ok(Leadership(holder))
@@ -68,7 +70,7 @@ impl Election {
         Ok(first.kvs.into_iter().next())
     }
 
-    /// Observes the current leader, each value that it proclaims, and its successors.
+    /// Returns an observer that reports the current leader, each value that a leader proclaims, and each new leader.
     ///
     /// A leader that resigns before the observer has read its key is skipped.
     ///
@@ -86,10 +88,11 @@ impl Election {
     }
 }
 
-/// The leadership of an election, returned by [`Election::campaign`]. A background task keeps its lease alive.
+/// A guard held by the winner of an election, returned by [`Election::campaign`]. A background task keeps the leader's
+/// lease alive.
 ///
-/// Dropping it resigns in a background task. If that fails, or the runtime shuts down first, the leadership ends when
-/// its lease expires. Call [`Leadership::resign`] to wait for the resignation.
+/// Dropping the guard resigns in a background task. If that task fails, or the runtime shuts down first, the leadership
+/// ends when its lease expires. Call [`Leadership::resign`] to wait for the resignation.
 #[derive(Debug)]
 #[must_use = "the leader resigns when this is dropped"]
 pub struct Leadership(Holder);
@@ -115,13 +118,13 @@ impl Leadership {
 
     /// Returns a transaction condition that is true only while this candidate is the leader.
     ///
-    /// Use it with a client in the same [namespace](Client::namespace) as the election.
+    /// Use the condition with a client in the same [namespace](Client::namespace) as the election.
     pub fn is_leader(&self) -> Compare {
         self.0.place.key_exists()
     }
 
-    /// Returns a number that increases from leader to leader. A resource outside the cluster should reject a token that
-    /// is smaller than one it has already seen.
+    /// Returns a fencing token, which is larger for each new leader. An external system should reject any request whose
+    /// token is smaller than the largest token it has seen.
     pub fn fencing_token(&self) -> i64 {
         self.0.place.revision()
     }

@@ -1,5 +1,5 @@
-//! The state shared by [`LockGuard`](crate::LockGuard) and [`Leadership`](crate::Leadership): the first position in a
-//! queue, which is released on drop.
+//! Shared implementation of [`LockGuard`](crate::LockGuard) and [`Leadership`](crate::Leadership). Each holds the first
+//! position in a queue of waiters, and releases that position on drop.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{Client, Error, Place};
 /// Default lease TTL of a lock or candidacy, the same as that of `etcdctl lock`.
 pub(super) const DEFAULT_TTL_SECONDS: i64 = 10;
 
-/// A [`Place`] that has reached the front of its queue.
+/// The holder of a lock or leadership: a [`Place`] that has reached the front of its queue.
 #[derive(Debug)]
 pub(super) struct Holder {
     pub place: Place,
@@ -23,8 +23,8 @@ impl Holder {
     /// Joins the queue `name` and waits to reach its front. Leaves the queue on an error or if the future is dropped.
     pub async fn acquire(client: &Client, name: Bytes, value: Bytes, ttl_seconds: i64) -> Result<Self, Error> {
         let granted = grant(client, ttl_seconds).await?;
-        // Create the guard before the key, so that cancellation leaves no key behind. A put that is still in flight
-        // when the lease is revoked fails.
+        // Create the guard before the key, so that cancellation leaves no key behind. If the put is still in flight
+        // when the guard revokes the lease, the server rejects the put.
         let lease = RevokeOnDrop {
             client: Some(client.clone()),
             id: granted.id,
@@ -64,7 +64,7 @@ async fn grant(client: &Client, ttl_seconds: i64) -> Result<LeaseGrantResponse, 
 /// A guard that revokes a lease in a background task when it is dropped.
 #[derive(Debug)]
 struct RevokeOnDrop {
-    /// `None` once the lease has been revoked.
+    /// The client that sends the revocation, or `None` once the lease has been revoked.
     client: Option<Client>,
     id: i64,
     ttl: Duration,
@@ -77,7 +77,8 @@ impl Drop for RevokeOnDrop {
     fn drop(&mut self) {
         let Some(client) = self.client.take() else { return };
         let (id, ttl) = (self.id, self.ttl);
-        // The task is detached: it stops retrying after one TTL. If it fails, the lease expires instead.
+        // Detaching the task is safe, because it stops retrying after one TTL. If the revocation fails, the lease
+        // expires instead.
         self.runtime
             .spawn(async move { client.revoke_with_retries(id, ttl).await });
     }

@@ -6,12 +6,13 @@ use super::holder::{DEFAULT_TTL_SECONDS, Holder};
 use crate::{Client, Compare, Error};
 
 impl Client {
-    /// Builds a request for the distributed lock `name`. Await it to wait for the lock and get a [`LockGuard`].
+    /// Builds a request for the distributed lock `name`. Awaiting the request waits for the lock and returns a
+    /// [`LockGuard`].
     ///
     /// Waiters acquire the lock in the order in which they arrived. The lock is not reentrant. It uses the keys under
     /// `name/` as etcd does, so it also excludes `etcdctl lock` and Go's `concurrency.Mutex`.
     ///
-    /// A holder can lose the lock before it notices, for example during a long pause. Guard writes with
+    /// A holder can lose the lock without noticing, for example during a long pause. Make writes conditional on
     /// [`LockGuard::is_owner`], and pass [`LockGuard::fencing_token`] to other systems.
     ///
     /// ```no_run
@@ -44,7 +45,7 @@ pub struct Lock<'a> {
 }
 
 impl Lock<'_> {
-    /// Sets the TTL of the lock's lease: how long the lock outlives a holder that has crashed. Default 10 s.
+    /// Sets the TTL of the lock's lease. If the holder crashes, the lock is released within this time. Default 10 s.
     pub fn ttl(mut self, seconds: i64) -> Self {
         self.ttl_seconds = seconds;
         self
@@ -57,7 +58,7 @@ impl Lock<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if one of its requests fails, or if the lease is lost during the wait. The lock is then not held.
+    /// Fails if a request to the cluster fails, or if the lease is lost during the wait. The lock is then not held.
     pub async fn acquire(self) -> Result<LockGuard, Error> {
         let holder = Holder::acquire(self.client, self.name, Bytes::new(), self.ttl_seconds).await?;
         Ok(LockGuard(holder))
@@ -81,9 +82,10 @@ impl LockGuard {
     /// Waits until the lock is lost or may have been lost, and returns the cause.
     ///
     /// The cause is [`ServerError::LeaseNotFound`](crate::ServerError::LeaseNotFound) if the lease expired or was
-    /// revoked, or the key was deleted. If no renewal succeeded for a full TTL, it is the last renewal's error.
+    /// revoked, or the key was deleted. If no renewal succeeded for a full TTL, the cause is the last renewal's error.
     ///
-    /// This is cancel safe. Each call opens a watch, so in a loop, create the future once and pin it.
+    /// This method is cancel safe. Each call opens a new watch, so create and pin the future once before polling it in
+    /// a loop.
     ///
     /// ```no_run
     /// # async fn build_report() {}
@@ -102,13 +104,13 @@ impl LockGuard {
 
     /// Returns a transaction condition that is true only while this guard holds the lock.
     ///
-    /// Use it with a client in the same [namespace](Client::namespace) as the lock.
+    /// Use the condition with a client in the same [namespace](Client::namespace) as the lock.
     pub fn is_owner(&self) -> Compare {
         self.0.place.key_exists()
     }
 
-    /// Returns a number that increases from holder to holder. A resource outside the cluster should reject a token that
-    /// is smaller than one it has already seen.
+    /// Returns a fencing token, which is larger for each new lock holder. An external system should reject any request
+    /// whose token is smaller than the largest token it has seen.
     pub fn fencing_token(&self) -> i64 {
         self.0.place.revision()
     }

@@ -1,6 +1,7 @@
 //! Distributed locks and elections, compatible with etcd's `clientv3/concurrency` package.
 //!
-//! `queue` implements the protocol. `lock` and `election` wrap it in guards, which share the code in `holder`.
+//! The `queue` module implements the protocol. The `lock` and `election` modules wrap it in guard types, whose shared
+//! code is in `holder`.
 
 pub(crate) mod election;
 mod holder;

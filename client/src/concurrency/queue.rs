@@ -1,7 +1,8 @@
 //! Locks and elections: a queue of keys under `name/`, in which the oldest key holds the lock.
 //!
-//! etcd's client libraries and the servers' Lock and Election services use the same keys, so all of them exclude each
-//! other. A position in the queue is a key, so it survives the failure of the member that created it.
+//! etcd's client libraries and the server-side Lock and Election services use the same key layout, so their locks and
+//! this crate's locks exclude each other. Each waiter is stored as a key, so it keeps its position if the member that
+//! it contacted fails.
 //!
 //! Every [`Place`] has its own lease and therefore its own key, which is deleted only when that lease ends. A delayed
 //! request from one `Place` cannot affect another.
@@ -23,12 +24,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Client, Compare, Error, Get, KeepAlive, KeepAliveState, ServerError, Watcher, lease::lease_not_found};
 
-/// Delay before a holder watches its own key again after a failure.
+/// Delay before a holder reopens the watch on its own key after that watch fails.
 const WATCH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A position in the queue of a lock or election.
 ///
-/// [`Place::leave`] releases it immediately. If it is dropped instead, it is released when its lease expires.
+/// [`Place::leave`] releases the position immediately. Dropping a `Place` keeps the position until its lease expires.
 #[derive(Debug)]
 pub struct Place {
     client: Client,
@@ -42,10 +43,10 @@ pub struct Place {
 }
 
 impl Client {
-    /// Joins the queue of the lock or election `name`. Observers see `value`. If this program dies, its position is
-    /// released after `ttl_seconds`.
+    /// Joins the queue of the lock or election `name`. Election observers see `value` once this position is first. If
+    /// this program crashes, the position is released after `ttl_seconds`.
     ///
-    /// This is the low-level API behind [`Client::lock`] and [`Client::election`], which most programs should use.
+    /// Most programs should use [`Client::lock`] or [`Client::election`], which are built on this low-level API.
     ///
     /// ```no_run
     /// # async fn nightly(client: dipper_client::Client) -> Result<(), dipper_client::Error> {
@@ -112,7 +113,8 @@ impl Client {
         }
     }
 
-    /// Revokes a lease unless it is already gone. Retries an unknown outcome for up to `ttl`.
+    /// Revokes `lease`, and treats a lease that no longer exists as success. Retries after [`Error::UnknownOutcome`]
+    /// for up to `ttl`.
     pub(super) async fn revoke_with_retries(&self, lease: i64, ttl: Duration) -> Result<(), Error> {
         let expires_at = Instant::now() + ttl;
         loop {
@@ -124,7 +126,7 @@ impl Client {
         }
     }
 
-    /// Returns a request for the oldest key of a queue.
+    /// Returns a request for the oldest key in the queue `name`, which belongs to the current holder.
     pub(super) fn first_in_queue(&self, name: &Bytes) -> Get<'_> {
         let prefix = [&name[..], b"/"].concat();
         self.get(prefix)
@@ -150,7 +152,7 @@ impl Place {
                     Some(Err(error)) => return Err(error),
                 }
             }
-            // The lease may have expired during the wait.
+            // Check that this position's key still exists, because its lease may have expired during the wait.
             self.read_own_key().await?.ok_or_else(lease_not_found)
         };
         let mut state = self.alive.subscribe();
@@ -161,7 +163,8 @@ impl Place {
         Ok(())
     }
 
-    /// Returns the predecessor's key and the revision at which it was read.
+    /// Returns the key just ahead of this position in the queue and the revision of the read, or `None` if this
+    /// position is first.
     async fn predecessor(&self) -> Result<Option<(Bytes, i64)>, Error> {
         let before = self
             .client
@@ -172,7 +175,8 @@ impl Place {
         Ok(before.kvs.into_iter().next().map(|before| (before.key, read_at)))
     }
 
-    /// Waits until the lease has ended or may have ended. From then on another client may hold the lock.
+    /// Waits until the lease has expired, was revoked, or could not be renewed in time. After this returns, another
+    /// client may hold the lock.
     pub async fn lost(&mut self) -> Error {
         lost(&mut self.alive.subscribe()).await
     }
@@ -207,7 +211,7 @@ impl Place {
         Ok(())
     }
 
-    /// Returns the current revision if this position's key still exists.
+    /// Returns the store's current revision if this position's key still exists, and `None` otherwise.
     async fn read_own_key(&self) -> Result<Option<i64>, Error> {
         let own = self.client.get(self.key.clone()).await?;
         let exists = own.kvs.iter().any(|own| own.create_revision == self.create_revision);
@@ -254,8 +258,8 @@ impl Place {
         &self.key
     }
 
-    /// Returns a fencing token, valid once [`Place::wait`] has returned. It increases from holder to holder, so a
-    /// resource should reject a token that is smaller than one it has already seen.
+    /// Returns a fencing token, which is valid once [`Place::wait`] has returned and is larger for each new holder. An
+    /// external system should reject any request whose token is smaller than the largest token it has seen.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -272,7 +276,8 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Returns the current leader's key on the first call, then each proclaimed value and each new leader.
+    /// Waits for the next update and returns the leader's key and value. The first call returns the current leader.
+    /// Later calls return each newly proclaimed value and each new leader.
     pub async fn next(&mut self) -> Result<RangeResponse, Error> {
         loop {
             if let Some(pending) = self.pending.pop_front() {

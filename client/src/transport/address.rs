@@ -46,7 +46,8 @@ impl Address {
         }
     }
 
-    /// Returns the name that the member's certificate must match. As in etcd, that is the file name for a Unix socket.
+    /// Returns the name that the member's certificate must match. For a Unix socket this is the socket's file name, as
+    /// in etcd.
     pub fn host(&self) -> String {
         let file = self.socket.as_deref().and_then(Path::file_name);
         match file {

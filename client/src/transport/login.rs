@@ -40,7 +40,7 @@ pub(crate) struct Token {
     pub text: Option<HeaderValue>,
 }
 
-/// Omits the password and token.
+/// Omits the password and token from debug output.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.user.as_ref().map(|(name, _)| name);
@@ -56,7 +56,8 @@ impl Login {
         }
     }
 
-    /// Uses a fixed token. An invalid header value is replaced by the empty string, which members reject.
+    /// Creates a login that always uses the token `text`. If `text` is not a valid HTTP header value, the client sends
+    /// an empty token, which members reject.
     pub fn with_token(text: &str) -> Self {
         let text = HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static(""));
         let obtained_at = Instant::now();
@@ -74,8 +75,8 @@ impl Login {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Logs in and caches the token. The request that needs the token has not been sent yet, so a failed login never
-    /// makes that request's outcome unknown.
+    /// Logs in and caches the token. A failed login never causes an unknown outcome, because the request that needs the
+    /// token has not been sent yet.
     pub async fn log_in(&self, wire: &Wire) -> Result<Option<HeaderValue>, Status> {
         let text = match self.authenticate(wire).await {
             Ok(response) => {
@@ -99,7 +100,8 @@ impl Login {
         Ok(text)
     }
 
-    /// Sends the `Authenticate` RPC. The future is boxed because it is recursive: every call may wait for a login.
+    /// Sends the `Authenticate` RPC. The future is boxed to break a type cycle: logging in makes a call, and any call
+    /// may log in.
     fn authenticate<'a>(
         &'a self,
         wire: &'a Wire,
@@ -119,8 +121,9 @@ impl Login {
         })
     }
 
-    /// Drops the cached token and returns true if a new token might fix `error`. A token obtained after `began` is
-    /// kept, because a concurrent call has already logged in again.
+    /// Returns whether logging in again might fix `error`, and if so drops the cached token. `began` is the start time
+    /// of the failed call. A token obtained after `began` is kept, because a concurrent call has already replaced the
+    /// rejected token.
     pub fn invalidate(&self, error: &Error, began: Instant) -> bool {
         use proto::Error::{AuthOldRevision, InvalidAuthToken, UserEmpty};
         let is_refused = matches!(error.row(), Some(InvalidAuthToken | AuthOldRevision | UserEmpty));

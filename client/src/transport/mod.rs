@@ -1,6 +1,7 @@
 //! Delivers requests to members: connections, TLS, auth tokens, endpoint selection and retries.
 //!
-//! A call enters at `retry`, which asks `route` for an endpoint and sends each attempt over that endpoint's `wire`.
+//! A call starts in the `retry` module, which picks an endpoint with `route` and sends each attempt over that
+//! endpoint's HTTP/2 connection (`wire`).
 
 mod address;
 pub(crate) mod login;

@@ -59,8 +59,8 @@ operations! {
     PutRequest => Put, PutResponse, |put| put;
     RangeRequest => Range, RangeResponse, |range| range;
     DeleteRangeRequest => DeleteRange, DeleteRangeResponse, |delete| delete;
-    // A transaction is sent as opaque bytes, so that one that is too deeply nested to decode fails alone instead of
-    // failing the whole stream.
+    // Transactions are sent as opaque bytes. If a transaction is too deeply nested for the server to decode, only that
+    // transaction fails and the stream stays open.
     TxnRequest => Txn, TxnResponse, |txn| txn.encode_to_vec().into();
 }
 

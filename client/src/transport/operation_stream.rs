@@ -8,8 +8,9 @@
 //! The first operation opens the stream, or reopens it after a failure. When the stream fails, operations already sent
 //! may have executed, while those still queued have not.
 //!
-//! Callers wait while `WINDOW_BYTES` of operations are pending. If a caller is cancelled, its operation is removed from
-//! the queue, or a cancellation is sent to the member if it was already sent. See `retry` for the retry policy.
+//! New callers wait while the pending operations total `WINDOW_BYTES`. Cancelling a call removes its operation from the
+//! queue. If the operation was already sent, the client sends a cancellation to the member instead. See the `retry`
+//! module for the retry policy.
 
 use std::{
     collections::HashMap,
@@ -31,7 +32,7 @@ use crate::{
     transport::{route::LEADER_HINT, wire::Wire},
 };
 
-/// Maximum size of the operations in one message. A single operation may exceed it.
+/// Maximum total size of the operations in one message. A single larger operation is still sent.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum encoded size of all pending operations.
 const WINDOW_BYTES: usize = 4 << 20;
@@ -43,7 +44,7 @@ const CHANNEL_CAPACITY: usize = 2;
 pub(crate) enum OperationError {
     /// The status that a unary call would have returned.
     Status(Status),
-    /// The server (etcd or an older Dipper) lacks this service. The operation was not executed.
+    /// The server (etcd or an older Dipper) does not support operation streams. The operation was not executed.
     Unsupported,
 }
 
@@ -98,7 +99,7 @@ impl Default for OperationStream {
 }
 
 impl OperationStream {
-    /// Sends an operation and waits for its result. Has no timeout of its own, and may be dropped at any time.
+    /// Sends `op` and waits for its result. The caller must enforce the deadline, and may drop the future at any time.
     pub async fn operate(&self, wire: &Wire, op: Op, attempt: Attempt) -> OperationResult {
         let mut operation = Operation {
             id: 0,
@@ -190,7 +191,7 @@ impl Shared {
     fn deliver(&self, response: OperationsResponse) {
         let mut state = self.state();
         for outcome in response.outcomes {
-            // A cancelled operation is no longer pending.
+            // Ignore the result of a cancelled operation, which has already been removed from `pending`.
             if let Some(reply) = state.pending.remove(&outcome.id) {
                 let result = match outcome.result {
                     Some(outcome::Result::Failure(failure)) => Err(OperationError::Status(status_of(&failure))),
@@ -204,7 +205,8 @@ impl Shared {
         }
     }
 
-    /// Fails all pending operations after the stream has ended, distinguishing sent from unsent ones.
+    /// Fails all pending operations after the stream has ended. Queued operations get a different error from sent
+    /// operations, because only sent operations may have been executed.
     fn end(&self, end: &StreamEnd) {
         let mut state = self.state();
         (state.is_running, state.is_draining) = (false, false);

@@ -1,13 +1,13 @@
 //! The retry policy. Reads are hedged across endpoints. Writes go to one endpoint at a time, and are retried only if
-//! `error` classifies them as not executed.
+//! the `error` module classifies the failure as not executed.
 //!
 //! ```text
 //! read:   a ------150 ms------ no response ......
 //!                             b ---- response        (the first response wins, other attempts are dropped)
 //! write:  leader -- connection refused -- next endpoint -- response, or unknown outcome
 //! ```
-//! A client with several endpoints asks members without a leader to reject its writes immediately, because the next
-//! member may have one.
+//! If the client has several endpoints, its writes set `hasleader`. A member that has no leader then rejects the write
+//! immediately, and the client tries the next member.
 //!
 //! See `route` for endpoint selection. Watches and keep-alives have their own reconnection logic.
 
@@ -27,7 +27,7 @@ use crate::{
 /// Backoff after every endpoint has failed: long enough to avoid spinning, but short compared to an election.
 pub(crate) const ROUND_PAUSE: Duration = Duration::from_millis(25);
 
-/// Maximum backoff for writes, as a multiple of [`ROUND_PAUSE`]. The backoff grows with each round.
+/// Maximum backoff for writes, as a multiple of [`ROUND_PAUSE`]. The backoff grows after each pass over all endpoints.
 const BACKOFF_FACTOR_MAX: usize = 4;
 
 impl Client {
@@ -39,7 +39,7 @@ impl Client {
     {
         let (began, deadline) = (Instant::now(), self.deadline());
         let mut may_renew = true;
-        // Capture the order once, because failures of concurrent calls change it.
+        // Read the endpoint order only once, because failures of concurrent calls can reorder the endpoints.
         let order = self.route.order();
         let endpoints = order.len();
         let mut in_flight = FuturesUnordered::new();
@@ -119,14 +119,16 @@ impl Client {
                 Err(_) => return Err(self.on_write_timeout(&endpoint)),
             }
             attempts += 1;
-            // Back off further each round, so that clients do not flood the cluster during a slow election.
+            // Back off longer after each pass over all endpoints, so that clients do not flood the cluster during a
+            // slow election.
             let rounds = (attempts / endpoints).min(BACKOFF_FACTOR_MAX);
             pause(ROUND_PAUSE * rounds as u32, deadline).await;
         }
         Err(last_error.unwrap_or_else(|| Error::timeout(self.options.call_deadline)))
     }
 
-    /// Records a failed write. Returns `Ok` with the error if it may be retried, and `Err` if the call must fail.
+    /// Records a failed write attempt. Returns `Ok(error)` if the write may be retried, and `Err(error)` if the call
+    /// must fail.
     fn on_write_error(&self, endpoint: &Arc<Endpoint>, status: &Status) -> Result<Error, Error> {
         match classify_write(status) {
             Disposition::Final => Err(from_status(status)),

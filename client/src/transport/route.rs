@@ -6,7 +6,8 @@
 //! unresponsive:  b until 12:00:05           tried last, even if it is the leader
 //! ```
 //!
-//! The lock is held only briefly, and never across an await. See `retry` for the retry policy.
+//! The mutex around this state is held only briefly, and never across an await. See the `retry` module for the retry
+//! policy.
 
 use std::{
     collections::BTreeMap,
@@ -30,14 +31,14 @@ use crate::{
 /// Metadata key under which a Dipper member attaches the leader's client URL to an error.
 pub(crate) const LEADER_HINT: &str = "dipper-leader";
 
-/// Minimum interval between leader lookups, which is about the duration of an election.
+/// Minimum interval between leader lookups. An election takes about this long.
 const LEADER_LOOKUP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for a leader lookup (two RPCs to one member). It bounds how long a hung member can delay a write.
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// How long an unresponsive endpoint is tried last. A paused or partitioned member accepts connections or leaves them
-/// hanging, so every attempt on it costs a timeout.
+/// Duration for which an unresponsive endpoint moves to the end of the endpoint order. A paused or partitioned member
+/// does not refuse connections, so every attempt on it would cost a full timeout.
 const AVOIDED_FOR: Duration = Duration::from_secs(5);
 
 /// The way in which an endpoint failed.
@@ -55,7 +56,7 @@ pub(crate) struct Endpoint {
     /// The URL as configured.
     pub name: String,
     pub wire: Wire,
-    /// Used when [`ConnectOptions::streams`] is set.
+    /// The stream that multiplexes key-value requests when [`ConnectOptions::streams`] is set.
     pub operations: OperationStream,
     /// Set once the member has returned `Unimplemented` for the operation stream.
     pub streams_unsupported: AtomicBool,
@@ -171,8 +172,8 @@ impl Route {
         })
     }
 
-    /// Drops the cached token if `error` says that it was rejected. Returns whether the call, which started at `began`,
-    /// should be retried with a new token.
+    /// Drops the cached token if `error` shows that the server rejected it. Returns whether the failed call should be
+    /// retried with a new token. `began` is the start time of that call.
     pub fn invalidate_token(&self, error: &Error, began: Instant) -> bool {
         self.credentials
             .login
@@ -257,15 +258,16 @@ impl Route {
         self.state().leader = Some(Leader { endpoint, term });
     }
 
-    /// Returns the configured endpoint that matches `url`. Creates an endpoint if none matches, because the leader need
-    /// not be among the configured ones.
+    /// Returns the configured endpoint that matches `url`, or a new endpoint if there is no match. The leader's URL may
+    /// be missing from the configured list.
     fn endpoint_of(&self, url: &str, options: &ConnectOptions) -> Option<Arc<Endpoint>> {
         let found = Endpoint::new(url, options, &self.credentials).ok()?;
         let known = self.endpoints.iter().find(|each| each.address_key == found.address_key);
         Some(known.map_or_else(|| Arc::new(found), Arc::clone))
     }
 
-    /// Returns whether a leader lookup is due, and if so records its start.
+    /// Returns true if the leader is unknown and `LEADER_LOOKUP_INTERVAL` has passed since the last lookup. In that
+    /// case, records the current time as the start of a new lookup.
     fn begin_lookup(&self) -> bool {
         let mut state = self.state();
         let due = state.leader.is_none()
@@ -324,8 +326,8 @@ impl Client {
     }
 }
 
-/// Returns whether the write failed because the leader failed, and the responding member already knows the new leader.
-/// The client stays with such a member, because it is healthy and the next endpoint could be the failed leader.
+/// Returns whether `status` reports a leader failure and also names the new leader. The client keeps using a member
+/// that sends such an error, because that member is healthy and the next endpoint could be the failed leader.
 pub(crate) fn knows_new_leader(status: &Status) -> bool {
     status.message() == proto::Error::TimeoutDueToLeaderFail.text() && status.metadata().contains_key(LEADER_HINT)
 }
@@ -338,7 +340,8 @@ async fn leader_url(wire: &Wire) -> Result<Option<(String, u64)>, Status> {
     if status.leader == 0 {
         return Ok(None);
     }
-    // A serializable list is enough: a stale URL fails to connect, which triggers another lookup.
+    // The member list may be stale. That is acceptable, because connecting to a stale URL fails and triggers another
+    // lookup.
     let request = MemberListRequest { linearizable: false };
     let list = ClusterClient::new(wire.clone())
         .member_list(request)
@@ -362,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failure_advances_endpoint_and_clears_leader() {
+    async fn leader_failure_clears_cached_leader_and_selects_next_endpoint() {
         let route = route(&["127.0.0.1:1", "http://127.0.0.1:2"]);
         let options = ConnectOptions::default();
         route.set_leader("http://127.0.0.1:1", 3, &options);

@@ -1,7 +1,7 @@
 //! A fast path for unary gRPC calls.
 //!
-//! tonic's client adds boxing, tasks and 8 KiB buffers, which doubles the cost of a call over plain HTTP/2. This path
-//! sends one frame each way. Streams and infrequent calls still use tonic.
+//! tonic's client adds boxing, tasks and 8 KiB buffers, which makes a call twice as expensive as plain HTTP/2. This
+//! module sends one frame each way instead. Streams and infrequent calls still use tonic.
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
@@ -25,8 +25,8 @@ const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 const TRUE: HeaderValue = HeaderValue::from_static("true");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
-/// Step to which `grpc-timeout` is rounded up, so that its value repeats. HPACK encodes a repeated header value in one
-/// byte.
+/// Granularity of the `grpc-timeout` header. Rounding the timeout up makes consecutive requests send the same value,
+/// which HPACK encodes in one byte.
 const TIMEOUT_STEP: Duration = Duration::from_millis(100);
 
 /// Calls the RPC at the path `method`.
@@ -70,7 +70,8 @@ fn request<Q: Message>(method: &'static str, message: &Q, attempt: Attempt) -> R
     Ok((request, body.freeze()))
 }
 
-/// Formats a `grpc-timeout` of at least `left`. The format allows at most eight digits and a unit.
+/// Formats the remaining time `left`, rounded up, as a `grpc-timeout` value. The format allows at most eight digits and
+/// a unit.
 fn timeout(left: Duration) -> HeaderValue {
     let step = TIMEOUT_STEP.as_millis();
     let millis = left.as_millis().div_ceil(step) * step;
@@ -81,7 +82,7 @@ fn timeout(left: Duration) -> HeaderValue {
     HeaderValue::try_from(text).expect("digits and a letter are a valid header value")
 }
 
-/// Reads a response and returns its single message, or its status if that is not OK.
+/// Reads a unary response and returns its message. A gRPC status other than OK is returned as the error.
 async fn reply(head: &response::Parts, mut body: Incoming) -> Result<Bytes, Status> {
     let mut status = Status::from_header_map(&head.headers);
     if status.is_none() && head.status != StatusCode::OK {
@@ -94,7 +95,7 @@ async fn reply(head: &response::Parts, mut body: Incoming) -> Result<Bytes, Stat
             Ok(data) if read.is_empty() && more.is_empty() => read = data,
             Ok(data) => {
                 if more.is_empty() {
-                    // Reserve the whole message, whose length is in the prefix.
+                    // Allocate space for the whole message up front, using the length in the gRPC prefix.
                     let length = read
                         .get(1..PREFIX_BYTES)
                         .map_or(0, |mut length| length.get_u32() as usize);

@@ -1,11 +1,11 @@
-//! The HTTP/2 connection to one member, established on first use and again after it is lost.
+//! The HTTP/2 connection to one member. The client connects on first use, and reconnects after the connection is lost.
 //!
 //! tonic's channel passes each request through a queue, a task and a stack of layers, and hyper's client adds two more
 //! tasks. Together they account for half of a call's client-side cost. Here the caller uses `h2` directly, and only a
 //! streaming request gets a task, which forwards its messages.
 //!
-//! A request fails with [`NotSent`] in the only three cases that prove it was not executed: no connection could be
-//! established, the connection rejected it before writing it, or the member's GOAWAY shows that it was not processed.
+//! A request fails with [`NotSent`] only when it provably was not executed. There are three such cases: connecting
+//! failed, `h2` rejected the request before writing it, or the member's GOAWAY frame excludes the request's stream.
 
 use std::{
     future::{Future, poll_fn},
@@ -70,13 +70,13 @@ struct Shared {
     open: Mutex<Option<Connection>>,
     /// Whether a connection was ever established.
     has_connected: AtomicBool,
-    /// Held while dialing. Contains the error of the last dial, if it failed.
+    /// Lock held while connecting. Holds the error of the last connection attempt, if that attempt failed.
     dial: tokio::sync::Mutex<Option<String>>,
-    /// Number of completed dials.
+    /// Number of finished connection attempts, including failed attempts.
     dials: AtomicU64,
     /// The client's credentials, if any.
     login: Option<Arc<Login>>,
-    /// Held while logging in. It is per member, so that a slow login does not block a login at another member.
+    /// Lock held while logging in. Each member has its own, so that a slow member does not block logins elsewhere.
     logging_in: tokio::sync::Mutex<()>,
 }
 
@@ -230,8 +230,8 @@ fn not_sent(error: NotSent) -> Status {
     Status::from_error(Box::new(error))
 }
 
-/// Converts the error of a request that got no response. A graceful GOAWAY names the last stream that the server
-/// processed, and `h2` returns that error only for later streams, so those count as not sent.
+/// Converts the `h2` error of a request that got no response. A graceful GOAWAY counts as not sent, because `h2`
+/// reports it only for streams after the last stream that the server processed.
 fn no_response(error: h2::Error) -> Status {
     if error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR) {
         not_sent(NotSent::new(error))
@@ -240,7 +240,7 @@ fn no_response(error: h2::Error) -> Status {
     }
 }
 
-/// Converts a connection failure or stream reset, after which the request's outcome is unknown.
+/// Converts a connection failure or stream reset to a status. The request's outcome is then unknown.
 fn lost(error: h2::Error) -> Status {
     let mut status = Status::unavailable("the connection was lost before the response arrived");
     status.set_source(Arc::new(error));
@@ -321,7 +321,7 @@ impl Shared {
         open.as_ref().filter(is_open).cloned()
     }
 
-    /// Returns the connection, dialing if there is none. Callers that wait for a dial in progress share its result.
+    /// Returns the open connection, or connects if needed. Concurrent callers share one connection attempt.
     async fn connect(&self) -> Result<Connection, NotSent> {
         let known = self.dials.load(Ordering::Acquire);
         let mut failure = self.dial.lock().await;
@@ -370,9 +370,9 @@ impl Shared {
         let (sender, mut connection, socket) = connecting.await.map_err(timed_out)??;
         let mut pings = connection.ping_pong().expect("ping_pong is called only once");
         let mut connection = socket.drive(connection);
-        // Wait for a ping round trip. The kernel accepts connections for a paused or exiting member, and a TLS 1.3
-        // handshake completes before the server has verified the client's certificate. A write sent on such a
-        // connection would have an unknown outcome.
+        // Wait for a ping round trip, because a completed handshake does not prove that the member will serve requests.
+        // The kernel accepts connections for a paused or exiting member, and TLS 1.3 completes before the server has
+        // verified the client's certificate. A write sent on such a connection would have an unknown outcome.
         let first_ping = async {
             tokio::select! {
                 ended = &mut connection => Err(ended.err().map_or_else(closed, io::Error::other)),
@@ -413,7 +413,7 @@ fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionReset, "the member closed the connection")
 }
 
-/// Pings the member while the connection is quiet. Returns when a ping fails or the connection closes.
+/// Pings the member after each `interval` without data. Returns when a ping fails or the connection closes.
 async fn keep_alive(mut pings: PingPong, state: &State, interval: Duration, ping_timeout: Duration) {
     let mut wait = interval;
     while !state.is_closed.load(Ordering::Acquire) {
@@ -422,7 +422,7 @@ async fn keep_alive(mut pings: PingPong, state: &State, interval: Duration, ping
         let rest = interval.saturating_sub(state.idle_time());
         let is_quiet = rest.is_zero();
         wait = if is_quiet { interval } else { rest };
-        // etcd penalizes any ping on a connection without an active call, regardless of the interval.
+        // Ping only during a call: etcd penalizes every ping on a connection without calls, however infrequent.
         if is_quiet
             && state.calls.load(Ordering::Relaxed) > 0
             && !matches!(timeout(ping_timeout, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_after_goaway_last_stream_id_counts_as_not_executed() {
+    async fn request_excluded_by_goaway_counts_as_not_executed() {
         assert_eq!(classify_after_goaway(0).await, Disposition::NotExecuted);
         assert_eq!(
             classify_after_goaway(1).await,

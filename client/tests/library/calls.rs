@@ -116,7 +116,8 @@ async fn unread_watch_blocks_nothing_and_loses_no_events_on_etcd() {
     check_unread_watch(&Kind::etcd()).await;
 }
 
-/// Sends 48 values of up to 1 MB through a real server's flow control and history.
+/// Checks that an unread watch blocks no other call and loses no events. The 48 values of up to 1 MB exercise a real
+/// server's flow control and history.
 async fn check_unread_watch(kind: &Kind) {
     let cluster = start(kind, 1);
     let client = connect(&cluster).await;
@@ -147,13 +148,13 @@ async fn check_unread_watch(kind: &Kind) {
 }
 
 #[tokio::test]
-async fn streams_carry_concurrent_puts() {
+async fn concurrent_puts_succeed_with_streams_enabled() {
     check_streams_option(&Kind::Dipper).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd"]
-async fn streams_fall_back_to_unary_calls() {
+async fn streams_option_falls_back_to_unary_calls_on_etcd() {
     check_streams_option(&Kind::etcd()).await;
 }
 
@@ -520,7 +521,8 @@ async fn lock_waiter_survives_member_failure() {
     third.abort();
 }
 
-/// Returns the acknowledgement of the client's initial HTTP/2 ping, if `seen` contains that ping.
+/// Returns the HTTP/2 frame that acknowledges the client's initial ping, or `None` if the received bytes in `seen` do
+/// not contain that ping yet.
 fn pong(seen: &[u8]) -> Option<Vec<u8>> {
     let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0];
     let at = seen.windows(ping.len()).position(|window| window == ping)?;
@@ -528,8 +530,8 @@ fn pong(seen: &[u8]) -> Option<Vec<u8>> {
     Some([&[0, 0, 8, 6, 1, 0, 0, 0, 0], payload].concat())
 }
 
-/// Starts a server that reads one request per connection and then disconnects. It reports each connection, which
-/// reveals retries.
+/// Starts a server that reads one request per connection and then disconnects. Returns its address and a channel that
+/// gets one message per connection, so that tests can count retries.
 fn server_that_hangs_up() -> (String, std::sync::mpsc::Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();

@@ -1,14 +1,14 @@
-//! Starts this build's `dipper` for the tests of locks, elections and namespaces, and waits for conditions on it.
+//! Helpers for the lock, election and namespace tests: start this build's `dipper` server and wait for conditions.
 
 use std::time::Duration;
 
 use dipper_client::{Client, ConnectOptions, TestServer};
 use tokio::time::{sleep, timeout};
 
-/// Time limit for anything that should happen promptly. It only detects a hang.
+/// Timeout for operations that should finish promptly. It is long because its only purpose is to detect hangs.
 const HANG_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A lease TTL so long that expiry cannot explain a release within a test.
+/// A lease TTL long enough that no lease expires during a test, so any release must have been explicit.
 pub const LONG_TTL_SECONDS: i64 = 3600;
 
 /// Starts a single member and connects to it.

@@ -28,7 +28,7 @@ async fn spawn_waiter(client: &Client) -> JoinHandle<LockGuard> {
     waiter
 }
 
-/// Returns whether a write that is conditional on `guard` is applied.
+/// Attempts a write that is conditional on `guard` holding the lock, and returns whether the write was applied.
 async fn can_write(client: &Client, guard: &LockGuard) -> bool {
     let write = client.txn().when(guard.is_owner()).then_put("result", "done");
     write.await.unwrap().succeeded
@@ -64,7 +64,7 @@ async fn lock_admits_one_holder_at_a_time() {
 }
 
 #[tokio::test]
-async fn lock_uses_etcd_key_layout_and_excludes_queue() {
+async fn lock_waits_for_queue_api_holder_and_uses_etcd_key_format() {
     let (_server, client) = start().await;
     let mut place = client.queue("job", "", LONG_TTL_SECONDS).await.unwrap();
     finish(place.wait()).await.unwrap();
@@ -98,7 +98,7 @@ async fn cancelled_lock_leaves_no_waiter() {
     spawn_waiter(&client).await.abort();
     await_key_count(&client, "job/", 1).await;
 
-    // Cancel at each await in turn: during the lease grant, the key's creation and the wait.
+    // Cancel the lock future after 1 to 10 polls, to hit each await: the lease grant, the key's creation and the wait.
     for polls in 1..=10 {
         let mut attempt = client.lock("job").ttl(LONG_TTL_SECONDS).into_future();
         let mut polls_left = polls;
@@ -111,7 +111,8 @@ async fn cancelled_lock_leaves_no_waiter() {
                 Poll::Pending
             }
         });
-        // The lock future is never woken once it waits for the holder, so this needs a timeout.
+        // Stop after a timeout, because a future that is waiting for the holder is not woken again and may never reach
+        // `polls` polls.
         let _ = timeout(Duration::from_millis(200), poll).await;
     }
     assert!(can_write(&client, &guard).await);
@@ -121,7 +122,7 @@ async fn cancelled_lock_leaves_no_waiter() {
 }
 
 #[tokio::test]
-async fn revoked_lease_loses_lock_and_fences_writes() {
+async fn revoking_lease_releases_lock_and_rejects_guarded_writes() {
     let (_server, client) = start().await;
     let first = lock(&client).await;
     assert!(can_write(&client, &first).await);
@@ -156,7 +157,7 @@ fn lock_is_lost_when_cluster_is_unreachable() {
     let error = runtime.block_on(finish(guard.lost()));
     assert_ne!(error.row(), Some(&ServerError::LeaseNotFound));
 
-    // Dropping a guard after its runtime must not panic.
+    // Dropping a guard after its runtime has shut down must not panic.
     drop(runtime);
     drop(guard);
 }
@@ -173,7 +174,7 @@ fn lock_survives_leader_failover() {
     cluster.await_leader(Duration::from_mins(1));
 
     runtime.block_on(async {
-        // This is longer than the TTL, so only renewals through the new leader keep the lock.
+        // Wait longer than the TTL, so that the lock survives only if the lease is renewed through the new leader.
         let lost = timeout(Duration::from_secs(15), guard.lost()).await;
         assert!(lost.is_err(), "{lost:?}");
         assert!(!waiter.is_finished());

@@ -12,10 +12,11 @@ use dipper_client::{
 
 use crate::local_server::{LONG_TTL_SECONDS, await_key_count, finish, start};
 
-/// The keys around the namespace `app/`, in order. They include the prefix itself and its range end.
+/// Keys just outside the namespace `app/`, in sorted order. They include the prefix itself and its range end.
 const OUTSIDE: [&str; 5] = ["a", "app", "app/", "app0", "z"];
 
-/// Returns a server that has the keys `OUTSIDE`, a plain client, and a client for `app/` with the keys a, b and c.
+/// Starts a server and writes the `OUTSIDE` keys, plus `a`, `b` and `c` inside the namespace `app/`. Returns the
+/// server, a client without a namespace, and a client for `app/`.
 async fn populated() -> (TestServer, Client, Client) {
     let (server, root) = start().await;
     for key in OUTSIDE {
@@ -37,7 +38,7 @@ async fn keys(get: Get<'_>) -> Vec<Bytes> {
 }
 
 #[tokio::test]
-async fn namespace_confines_reads() {
+async fn namespaced_reads_see_only_keys_under_the_prefix() {
     let (_server, root, app) = populated().await;
     assert_eq!(root.get("app/a").await.unwrap().kvs[0].value, "inside");
     assert_eq!(app.get("a").await.unwrap().kvs[0].value, "inside");
@@ -62,7 +63,7 @@ async fn namespace_confines_reads() {
 }
 
 #[tokio::test]
-async fn namespace_confines_writes() {
+async fn namespaced_writes_change_only_keys_under_the_prefix() {
     let (_server, root, app) = populated().await;
     let put = app.put("a", "changed").prev_kv().await.unwrap();
     assert_eq!(put.prev_kv.unwrap().key, "a");
@@ -75,7 +76,7 @@ async fn namespace_confines_writes() {
 }
 
 #[tokio::test]
-async fn namespace_rejects_empty_key_like_server() {
+async fn namespace_rejects_empty_key_with_same_error_as_server() {
     let (_server, root, app) = populated().await;
     let expected = root.put("", "v").await.unwrap_err();
     assert_eq!(expected.row(), Some(&ServerError::EmptyKey));
@@ -95,7 +96,7 @@ async fn namespace_rejects_empty_key_like_server() {
 }
 
 #[tokio::test]
-async fn namespace_confines_nested_transactions() {
+async fn namespace_prefix_applies_to_nested_transactions() {
     let (_server, root, app) = populated().await;
     let all_inside = || Compare::value("").equal("inside").prefix();
     let inner = app
@@ -136,7 +137,7 @@ async fn namespace_confines_nested_transactions() {
 }
 
 #[tokio::test]
-async fn namespace_confines_watches() {
+async fn namespaced_watch_sees_only_keys_under_the_prefix() {
     let (_server, root, app) = populated().await;
     let mut watcher = app.watch("").prefix().prev_kv().await.unwrap();
     for key in OUTSIDE {
@@ -156,7 +157,7 @@ async fn namespace_confines_watches() {
 }
 
 #[tokio::test]
-async fn namespace_confines_history() {
+async fn namespaced_history_covers_only_keys_under_the_prefix() {
     let (_server, _root, app) = populated().await;
     let request = KeyHistoryRequest {
         key: "a".into(),
@@ -176,7 +177,7 @@ async fn namespace_confines_history() {
 }
 
 #[tokio::test]
-async fn namespace_filters_lease_keys() {
+async fn lease_time_to_live_omits_keys_outside_the_namespace() {
     let (_server, root) = start().await;
     let id = root.lease_grant(LONG_TTL_SECONDS).await.unwrap().id;
     for key in ["app/", "app/k", "other/k"] {
@@ -222,7 +223,7 @@ async fn namespace_prefix_may_end_in_0xff() {
 }
 
 #[tokio::test]
-async fn namespace_separates_locks_and_elections() {
+async fn locks_and_elections_in_different_namespaces_are_independent() {
     let (_server, root) = start().await;
     let (red, blue) = (root.namespace("red/"), root.namespace("blue/"));
     let guard = finish(red.lock("job").ttl(LONG_TTL_SECONDS)).await.unwrap();

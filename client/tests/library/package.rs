@@ -1,4 +1,4 @@
-//! Packages the crate as for publishing, unpacks it, and builds a program against it outside the workspace.
+//! Runs `cargo package` on this crate, unpacks the result, and builds a program against it outside the workspace.
 //!
 //! Nothing is uploaded. Cargo runs offline, so the program uses the workspace's dependency versions.
 
@@ -69,7 +69,7 @@ fn packaged_crate_builds_and_runs() {
         command.current_dir(directory).args(arguments);
         run(command.args(["--offline", "--target-dir"]).arg(target))
     };
-    // Skip cargo's verification, which recompiles everything. Building the program below checks more.
+    // Skip cargo's verification step, which recompiles everything. Building the program below is a stronger check.
     let packages = ["-p", "dipper-proto", "-p", "dipper-client"];
     cargo(
         checkout,
@@ -82,7 +82,7 @@ fn packaged_crate_builds_and_runs() {
     fs::create_dir_all(program.join("src")).unwrap();
     for package in ["dipper-proto", "dipper-client"] {
         let file = format!("{package}-{}.crate", env!("CARGO_PKG_VERSION"));
-        // Extract with fresh mtimes. Packaged files have old ones, so cargo would not rebuild them.
+        // Extract with current mtimes. Packaged files carry old mtimes, which would make cargo reuse a stale build.
         let mut unpack = Command::new("tar");
         run(unpack
             .arg("xzmf")

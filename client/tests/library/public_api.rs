@@ -1,7 +1,7 @@
 //! A program written against version 0.1.0 of this crate. It names every public item with its full type, so a breaking
 //! change fails to compile. Add to this code, but never change what it already uses.
 //!
-//! It checks only the requests that the builders produce. See `calls` for behaviour.
+//! At run time, the test checks only the requests that the builders produce. The `calls` module tests behaviour.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use pb::{
     watch_create_request::FilterType,
 };
 
-/// Names every field, so that adding one fails to compile.
+/// Sets every field of `ConnectOptions`, so that adding a field breaks this test's build.
 fn options() -> ConnectOptions {
     ConnectOptions {
         call_deadline: Duration::from_secs(5),
@@ -30,7 +30,7 @@ fn options() -> ConnectOptions {
     }
 }
 
-/// Matches every variant and field, so that adding one fails to compile.
+/// Matches every variant and field of `Error`, so that adding either breaks this test's build.
 fn kind(error: &Error) -> String {
     match error {
         Error::Server { code, text, row } => {

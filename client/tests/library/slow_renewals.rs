@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming, transport::Server};
 /// The mock server's response delay. It is longer than the client's initial response timeout.
 const DELAY: Duration = Duration::from_secs(2);
 
-/// Responds to each renewal after [`DELAY`], with the lease id as the TTL.
+/// A mock Lease service that responds to each renewal after [`DELAY`], and reports the lease ID as the TTL.
 struct SlowLeases;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -54,7 +54,7 @@ impl Lease for SlowLeases {
     }
 }
 
-/// Returns a client of a new mock server, which stops when the set is dropped.
+/// Starts a mock server and returns a client for it. Dropping the returned `JoinSet` stops the server.
 async fn connect() -> (Client, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -85,7 +85,8 @@ async fn keep_alive_succeeds_when_server_responds_slowly() {
 #[tokio::test]
 async fn keep_alive_counts_ttl_from_when_the_request_was_sent() {
     let (client, _server) = connect().await;
-    // The second response arrives 2 s after the first, but 4 s after the first request.
+    // The TTL is 3 s. The second response arrives 2 s after the first response but 4 s after the first request, so the
+    // client must report the lease as lost.
     let mut keep_alive = client.lease_keep_alive(3);
     let deadline = Instant::now() + Duration::from_secs(20);
     while !matches!(keep_alive.changed().await, Some(KeepAliveState::Lost(_))) {

@@ -1,7 +1,8 @@
 //! Tests unread watches that share a connection with other calls and watches.
 //!
-//! The mock server computes events from their revision, so a large history is free to generate and every byte can be
-//! checked. It counts the bytes that it sends, which bounds what the client can have buffered.
+//! The mock server derives each event from its revision, so it can serve a large history without storing it, and tests
+//! can check every byte. The server also counts the bytes that it sends, which is an upper bound on the client's
+//! buffers.
 
 use std::{
     pin::Pin,
@@ -34,7 +35,7 @@ use tonic::{Request, Response, Status, Streaming, transport::Server};
 /// Timeout for operations that normally take milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The shape of the mock server's history.
+/// Parameters of the mock server's history: event sizes, and how events are grouped into responses.
 #[derive(Clone, Copy)]
 struct Shape {
     value_bytes: usize,
@@ -299,7 +300,7 @@ async fn read_through(watcher: &mut Watcher, shape: Shape, to: i64) -> usize {
 const MIB: usize = 1 << 20;
 
 #[tokio::test]
-async fn unread_watches_are_bounded_and_block_nothing() {
+async fn unread_watches_use_bounded_memory_and_do_not_block_other_calls() {
     let shape = Shape {
         value_bytes: 64 << 10,
         events: 1,
@@ -339,7 +340,7 @@ async fn unread_watches_are_bounded_and_block_nothing() {
 
 /// By default, `h2` closes a connection that has too many small unread frames.
 #[test]
-fn backlog_of_small_events_keeps_connection_open() {
+fn connection_stays_open_despite_backlog_of_small_events() {
     let shape = Shape {
         value_bytes: 8,
         events: 1,
@@ -368,9 +369,10 @@ fn backlog_of_small_events_keeps_connection_open() {
     assert_eq!(history.counts.connections.load(Ordering::Relaxed), 1);
 }
 
-/// The progress request goes out on the first stream, which closes when the buffer fills, so it must be repeated.
+/// The client sends the progress request on the first stream, which closes when the buffer fills. The client must
+/// therefore repeat the request on the next stream.
 #[tokio::test]
-async fn oversized_revisions_arrive_whole_before_progress() {
+async fn revisions_larger_than_buffer_arrive_whole_before_progress_notification() {
     let shape = Shape {
         value_bytes: 64 << 10,
         events: 200,
@@ -398,7 +400,7 @@ async fn oversized_revisions_arrive_whole_before_progress() {
 }
 
 #[test]
-fn watch_survives_shutdown_of_its_runtime() {
+fn watch_resumes_on_new_runtime_after_first_runtime_shuts_down() {
     let shape = Shape {
         value_bytes: 1 << 10,
         events: 1,

@@ -1,4 +1,4 @@
-//! Parses boolean flags like etcdctl, where each may have a value, as in `--prefix=true`.
+//! Parses boolean flags like etcdctl, which allows an explicit value on any of them, as in `--prefix=true`.
 //!
 //! For most flags the value is stripped before clap sees it, so that `--help` shows no value. Flags backed by an
 //! environment variable take a real value, so that `--flag=false` can override the variable.
@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-/// Parses the command line.
+/// Parses `args` with clap, accepting `=true` or `=false` after any boolean flag.
 pub fn parse(program: Command, args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
     let args = strip_values(args, &program);
     program.mut_args(accept_value).try_get_matches_from(args)
@@ -60,8 +60,8 @@ fn strip_values(args: impl IntoIterator<Item = OsString>, program: &Command) -> 
     args.into_iter().filter_map(strip).collect()
 }
 
-/// Returns the name and value if `argument` is `--name=value`, where `name` is a boolean flag of one of `commands` and
-/// has no environment variable.
+/// Parses `argument` as `--name=value` and returns the name and the boolean value. Returns `None` unless `name` is a
+/// boolean flag of one of `commands` and is not backed by an environment variable.
 fn flag_value(argument: &OsStr, commands: &[&Command]) -> Option<(String, bool)> {
     let (name, value) = argument.to_str()?.strip_prefix("--")?.split_once('=')?;
     let is_match = |flag: &Arg| flag.get_long() == Some(name) && is_bool_flag(flag) && flag.get_env().is_none();
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strips_values_only_from_boolean_flags() {
+    fn only_boolean_flags_have_their_values_stripped() {
         let flag = Arg::new("prefix").long("prefix").action(ArgAction::SetTrue);
         let get = Command::new("get").arg(flag).arg(Arg::new("rev").long("rev"));
         let with_value = Arg::new("prefix").long("prefix").action(ArgAction::Set);
@@ -101,8 +101,8 @@ mod tests {
     }
 
     #[test]
-    fn command_line_overrides_environment() {
-        // PATH is always set, and its value is not a boolean.
+    fn boolean_flag_overrides_its_environment_variable() {
+        // Back the flag with `PATH`, because that variable is always set and is never a valid boolean.
         let skip = Arg::new("skip").long("skip").env("PATH").action(ArgAction::SetTrue);
         let program = Command::new("ctl").arg(skip);
         let parse = |args: &[&str]| parse(program.clone(), args.iter().map(OsString::from));

@@ -4,15 +4,15 @@
 //!   _etcd-client-ssl._tcp.example.com  SRV 0 0 2379 a.example.com   https://a.example.com:2379
 //!   _etcd-client._tcp.example.com      SRV 0 0 2379 b.example.com   http://b.example.com:2379
 //! ```
-//! If no usable record remains, etcdctl falls back to its default endpoint. That could be a different cluster, so
-//! dipperctl fails instead.
+//! If DNS yields no usable endpoint, dipperctl fails. etcdctl falls back to its default endpoint instead, which could
+//! belong to a different cluster.
 
 use clap::{ArgAction, Args};
 use host::{Url, dns::NameServers};
 
 use crate::failure::{Exit, Failure};
 
-// The flags for DNS discovery. Their names are derived from the field names.
+// The flags for DNS discovery. The fields repeat the struct's name because clap derives the flag names from them.
 #[allow(clippy::struct_field_names)]
 #[derive(Clone, Debug, Default, Args)]
 pub struct Discovery {
@@ -33,7 +33,8 @@ impl Discovery {
         self.discovery_srv.as_ref().filter(|domain| !domain.is_empty())
     }
 
-    /// Returns the name that server certificates must match, whichever hosts the records point to.
+    /// Returns the domain that server certificates must match instead of the hosts named in the SRV records. Returns
+    /// `None` if discovery is off or `--insecure-discovery` is set.
     pub fn server_name(&self) -> Option<&String> {
         self.domain().filter(|_| !self.insecure_discovery)
     }

@@ -1,4 +1,5 @@
-//! Global flags, with etcdctl's names, defaults and `ETCDCTL_*` variables, and the client built from them.
+//! Defines the global flags and builds a client from them. The flag names, defaults and `ETCDCTL_*` variables match
+//! etcdctl's.
 
 use std::{cell::OnceCell, fs, io::Write, time::Duration};
 
@@ -179,7 +180,7 @@ impl Global {
         check_message_size("trying to send message", request, self.max_request_bytes)
     }
 
-    /// Returns a client for `--endpoints`. It connects on its first request.
+    /// Returns a client for `--endpoints`. The client does not connect until its first request.
     pub fn client(&self) -> Result<Client, Failure> {
         self.client_of(&self.endpoints)
     }
@@ -193,7 +194,8 @@ impl Global {
         builder.lazy().map_err(|error| Failure::arguments(error.to_string()))
     }
 
-    /// Returns a builder with the credentials and TLS settings for `endpoints`. The caller adds the endpoints.
+    /// Returns a client builder with the credentials and TLS settings for `endpoints`. The caller must still add
+    /// `endpoints` to the builder.
     pub fn credentials<E: AsRef<str>>(&self, endpoints: &[E]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder();
         let builder = match (self.user_and_password()?, &self.auth_jwt_token) {

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_supports_single_and_double_quotes() {
+    fn word_splitting_respects_single_and_double_quotes() {
         let words = words(r#"put "a \"b" 'c d' e"#).unwrap();
         assert_eq!(words, ["put", "a \"b", "c d", "e"]);
         assert!(super::words("put \"a").is_none());

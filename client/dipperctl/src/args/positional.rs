@@ -1,5 +1,5 @@
-//! Checks the number of positional arguments. The commands check it instead of leaving it to clap, so that the error
-//! text and the exit code match etcdctl's.
+//! Validates the number of positional arguments. This is not left to clap, because the error text and the exit code
+//! must match etcdctl's.
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ pub fn two<'a>(args: &'a [String], usage: &str) -> Result<&'a [String; 2], Failu
     args.try_into().map_err(|_| Failure::arguments(usage))
 }
 
-/// Returns the only argument of `command`, which is a file name.
+/// Returns the single file name in `args`. Otherwise fails with an error that names `command`.
 pub fn one_file(args: &[PathBuf], command: &str) -> Result<PathBuf, Failure> {
     match args {
         [path] => Ok(path.clone()),

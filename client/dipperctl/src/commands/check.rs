@@ -1,7 +1,7 @@
 //! `check perf` tests whether the cluster sustains a load for 1 minute, and `check datascale` measures a member's
 //! memory use for a data set. Both use etcdctl's workloads and thresholds.
 //!
-//! The `bench` module generates the load. Use `dipperctl bench` for figures to compare systems with.
+//! The `bench` module generates the load. To compare the performance of two systems, use `dipperctl bench` instead.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -24,8 +24,8 @@ const PERF_DURATION: Duration = Duration::from_mins(1);
 const RATE_FRACTION_MIN: f64 = 0.9;
 const LATENCY_MAX_SECONDS: f64 = 0.5;
 const STDDEV_MAX_SECONDS: f64 = 0.1;
-/// Maximum number of connections. Clients share them, because the open-file limit may not allow one for each of 1,000
-/// clients.
+/// Maximum number of connections. Clients share connections, because 1,000 clients with one connection each could
+/// exceed the open-file limit.
 const CONNECTIONS_MAX: usize = 50;
 
 #[derive(Debug, Subcommand)]
@@ -142,7 +142,8 @@ impl Datascale {
     }
 }
 
-/// Runs the put workload under an empty `prefix`, calls `sample` while the keys exist, and then deletes them.
+/// Runs the put workload under `prefix`, calls `sample`, and then deletes the keys that were written. Fails if `prefix`
+/// already contains keys.
 async fn measure<T>(
     settings: bench::Settings,
     prefix: &str,
@@ -209,7 +210,7 @@ fn print_errors(outcome: &Outcome) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints PASS or FAIL for each threshold, and fails if any was missed or any request failed.
+/// Prints PASS or FAIL for each threshold. Returns an error if a threshold was missed or a request failed.
 fn print_verdict(outcome: &Outcome, rate: u64) -> Result<(), Failure> {
     let per_second = outcome.done() as f64 / outcome.elapsed.as_secs_f64();
     let (slowest, deviation) = (outcome.latency.max() as f64 / 1e6, outcome.latency.stdev() / 1e6);

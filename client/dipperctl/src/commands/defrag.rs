@@ -1,4 +1,4 @@
-//! The `defrag` command. Only etcd needs defragmentation, so a Dipper member responds immediately.
+//! The `defrag` command. Dipper needs no defragmentation, so a Dipper member responds immediately.
 
 use std::{path::PathBuf, time::Instant};
 

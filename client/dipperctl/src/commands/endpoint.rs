@@ -134,7 +134,7 @@ fn print_health(checks: &[Health], output: Output) -> Result<(), Failure> {
     output.rows(&["endpoint", "health", "took", "error"], &rows, &json::array(&objects))
 }
 
-/// Prints the status of each endpoint that responds, and reports the rest on standard error.
+/// Prints the status of each endpoint that responds. Errors from the other endpoints go to standard error.
 async fn status(clients: &[(Client, String)], output: Output) -> Result<(), Failure> {
     let responses = futures_util::future::join_all(clients.iter().map(|(client, _)| client.status())).await;
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
@@ -204,7 +204,7 @@ fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     ]
 }
 
-/// Fails with exit code 1 and no message, because each failure has already been printed.
+/// Returns exit code 1 if `failed` is true. The error has no message, because each failure has already been printed.
 fn fail_quietly_if(failed: bool) -> Result<(), Failure> {
     if failed {
         Err(Failure::new(Exit::Error, ""))
@@ -246,7 +246,8 @@ pub struct MoveLeader {
 }
 
 impl MoveLeader {
-    /// Transfers leadership. Only the leader accepts the request, so it must be among `--endpoints`, as with etcdctl.
+    /// Transfers leadership. As with etcdctl, `--endpoints` must include the leader, because only the leader accepts
+    /// the request.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let [target] = self.args.as_slice() else {
             return Err(Failure::arguments("move-leader command needs 1 argument"));

@@ -178,8 +178,8 @@ impl Get {
         }
         let get = get_with(&client, request);
         let response = if is_stream {
-            // Disable the size limit. It applies per message, and the merged response is larger than any message of the
-            // stream.
+            // Do not apply `--max-recv-bytes` to the merged response. The limit is meant for a single message, and this
+            // response combines all messages of the stream.
             output.reply_bytes_max = 0;
             get.send_streamed().await?
         } else {

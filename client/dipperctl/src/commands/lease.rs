@@ -152,7 +152,7 @@ impl TimeToLive {
 
 fn time_to_live_json(response: &LeaseTimeToLiveResponse) -> String {
     let keys: Vec<_> = response.keys.iter().map(|key| json::base64(key)).collect();
-    // Go encodes a nil slice as `null`, and this field is never omitted.
+    // Print `null` for an empty list, as etcdctl does: Go encodes a nil slice as `null` and never omits `keys`.
     let keys = if keys.is_empty() {
         "null".to_owned()
     } else {

@@ -17,7 +17,7 @@ use crate::{
     support::interrupts::Interrupts,
 };
 
-/// Default lease TTL in seconds: how long the key of a dead process blocks the queue.
+/// Default lease TTL in seconds. If the holder crashes, other clients wait up to this long for the lock.
 const LOCK_TTL: i64 = 10;
 const ELECT_TTL: i64 = 60;
 
@@ -104,7 +104,8 @@ async fn wait(mut handle: Place, interrupts: &mut Interrupts) -> Result<Place, F
     }
 }
 
-/// Prints the key and holds it until the user interrupts.
+/// Prints the lock or election key, holds it until the user interrupts, and then releases it. Fails with the message
+/// `expired` if the lease is lost first.
 async fn hold(
     client: &Client,
     mut handle: Place,
@@ -123,8 +124,8 @@ async fn hold(
     }
 }
 
-/// Runs a command under the lock and exits with its status. Interrupts are left to the command, so the lock is held
-/// for as long as it runs.
+/// Runs `program` while holding the lock, and exits with the program's status. dipperctl ignores interrupts meanwhile,
+/// so the lock is not released until `program` exits.
 async fn run_with(mut handle: Place, program: &OsStr, args: impl Iterator<Item = OsString>) -> Result<(), Failure> {
     let mut command = Command::new(program);
     command.args(args).env("ETCD_LOCK_REV", handle.revision().to_string());

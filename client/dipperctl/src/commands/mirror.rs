@@ -62,7 +62,7 @@ pub struct MakeMirror {
 }
 
 impl MakeMirror {
-    /// Mirrors until an error occurs.
+    /// Copies the keys to the destination, then mirrors changes until an error occurs.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let [endpoint] = self.args.as_slice() else {
             return Err(Failure::arguments("make-mirror takes one destination argument"));
@@ -85,7 +85,7 @@ impl MakeMirror {
             pending: PendingTxn::default(),
             mirrored: Arc::default(),
         };
-        // Report a misconfigured destination now, because later writes retry forever.
+        // Probe the destination once, so that a misconfiguration fails now. Later writes would retry forever.
         mirror.destination.get("\0").count_only().send().await?;
         let mirrored = Arc::clone(&mirror.mirrored);
         tokio::spawn(async move {
@@ -106,7 +106,7 @@ impl MakeMirror {
 /// A put or delete of one key at the destination.
 struct Change {
     key: Bytes,
-    /// `None` is a delete.
+    /// The new value, or `None` to delete the key.
     value: Option<Bytes>,
 }
 
@@ -199,8 +199,8 @@ impl Mirror {
         }
     }
 
-    /// Adds the changes of one revision to the pending transaction. If they cannot be added to it, sends that
-    /// transaction first.
+    /// Adds one revision's `changes` to the pending transaction. Sends the pending transaction first if `changes` would
+    /// not fit or would repeat one of its keys. A revision that is too large for one transaction is split.
     async fn add(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
         let bytes = changes.iter().map(Change::size).sum();
         let has_duplicate_key = changes.iter().any(|change| self.pending.keys.contains(&change.key));
@@ -223,7 +223,8 @@ impl Mirror {
         self.pending.changes.len() + changes <= self.ops_max && self.pending.bytes + bytes <= TXN_BYTES_MAX
     }
 
-    /// Sends the pending transaction, retrying on transient errors. It is idempotent.
+    /// Sends the pending transaction. Transient errors are retried, which is safe because the transaction is
+    /// idempotent.
     async fn send(&mut self) -> Result<(), Failure> {
         let PendingTxn { changes, .. } = mem::take(&mut self.pending);
         if changes.is_empty() {

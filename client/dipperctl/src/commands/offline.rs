@@ -99,7 +99,7 @@ pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Re
     print_line(&format!("Snapshot saved at {}", path.display()))
 }
 
-/// Returns the progress bar of a step. Without a terminal, prints the step's name instead.
+/// Returns a progress bar for `step`. If there is no terminal to draw the bar on, prints the step's name instead.
 fn step_bar(step: OfflineStep, total: u64) -> ProgressBar {
     let (name, template) = match step {
         OfflineStep::CopyLog => ("copying the log", None),
@@ -149,7 +149,8 @@ impl Migrate {
     }
 }
 
-/// Succeeds without doing anything, because scripts written for `etcdutl defrag` expect success.
+/// Implements `defrag --data-dir`: validates `data_dir` and changes nothing. The command succeeds because scripts
+/// written for `etcdutl defrag` expect it to.
 pub fn defragment(data_dir: &Path) -> Result<(), Failure> {
     check_data_dir(data_dir, "etcdutl defrag")?;
     print_line("Nothing to defragment: Dipper reclaims the space of deleted keys automatically")

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_comparisons_report_the_error() {
+    fn invalid_comparisons_fail_with_etcdctl_messages() {
         assert_eq!(
             compare("m(\"k\") > \"3\"").unwrap(),
             Compare::mod_revision("k").greater(3)

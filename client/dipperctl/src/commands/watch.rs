@@ -1,7 +1,7 @@
-//! `watch`: prints events until interrupted, optionally running a command for each.
+//! `watch`: prints events until interrupted, optionally running a command for each event.
 //!
-//! In interactive mode, each line `watch [options] <key> [range_end]` starts another watch, and `progress` requests a
-//! progress notification on all of them.
+//! In interactive mode, each input line of the form `watch [options] <key> [range_end]` starts another watch. The line
+//! `progress` requests a progress notification on every watch.
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 

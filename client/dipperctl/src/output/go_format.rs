@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn quoting_round_trips() {
+    fn go_string_literals_round_trip() {
         assert_eq!(unquoted(&quoted(b"a\xff\"\n\x01")).unwrap(), b"a\xff\"\n\x01");
         assert_eq!(unquoted("a"), None);
         assert_eq!(unquoted("\"\\q\""), None);

@@ -1,7 +1,7 @@
 //! Encodes responses the way Go's `encoding/json` encodes the protobuf structs: fields in message order, integers as
 //! JSON numbers, bytes in base64, and zero values omitted.
 //!
-//! The encoding is written out explicitly because scripts compare the output, including field order and omissions.
+//! Each field is encoded explicitly, because scripts may depend on the field order and on which fields are omitted.
 
 use std::fmt::{Display, Write};
 
@@ -171,8 +171,8 @@ pub fn txn(response: &TxnResponse) -> String {
         .end()
 }
 
-/// Encodes the result of one operation in a transaction. Go stores the oneof in a field named `Response`. The names
-/// inside that field are those of etcd 3.5 and later.
+/// Encodes the result of one operation in a transaction. Go wraps the protobuf `oneof` in a field named `Response`. The
+/// variant names, such as `response_put`, match etcd 3.5 and later.
 fn response_op(op: &ResponseOp) -> String {
     let inner = match &op.response {
         Some(Response::ResponseRange(response)) => Object::new().raw("response_range", range(response)).end(),
@@ -194,7 +194,8 @@ pub fn event(event: &Event) -> String {
         .end()
 }
 
-/// Encodes a watch response. The Go client has its own struct for it, with capitalized names and no omitted fields.
+/// Encodes a watch response. etcd's Go client uses its own struct here instead of the protobuf message, so field names
+/// are capitalized and zero values are included.
 pub fn watch(header: &ResponseHeader, events: &[Event], compact_revision: i64, canceled: bool) -> String {
     let events: Vec<_> = events.iter().map(event).collect();
     Object::new()
@@ -232,7 +233,7 @@ pub fn header_only(header: Option<&ResponseHeader>) -> String {
     Object::new().header(header).end()
 }
 
-/// Encodes a list of user or role names.
+/// Encodes a response that lists user or role `names` under the JSON key `name`.
 pub fn names(header: Option<&ResponseHeader>, name: &str, names: &[String]) -> String {
     let names: Vec<_> = names.iter().map(|name| string(name)).collect();
     Object::new().header(header).list(name, &names).end()

@@ -1,5 +1,5 @@
-//! Prints responses. `simple` and `json` match etcdctl exactly, `fields` is supported for the key commands, and `table`
-//! wherever etcdctl supports it.
+//! Prints responses in the format chosen by `--write-out`. The `simple` and `json` formats match etcdctl exactly. The
+//! `fields` format is supported for key-value commands, and `table` wherever etcdctl supports it.
 //!
 //! Each response is rendered to a buffer and written once, so a closed pipe causes one error and no partial line.
 //!
@@ -43,14 +43,15 @@ pub enum Format {
 pub struct Output {
     pub format: Format,
     pub hex: bool,
-    /// Set by `get --print-value-only`.
+    /// Whether to print values without their keys (`get --print-value-only`).
     pub value_only: bool,
-    /// Set by `--max-recv-bytes`.
+    /// Maximum response size in bytes (`--max-recv-bytes`), or 0 for no limit.
     pub reply_bytes_max: usize,
 }
 
 impl Output {
-    /// Enforces `--max-recv-bytes`, then prints the response as protobuf or, for any other format, calls `otherwise`.
+    /// Prints `reply` if the output format is protobuf. For any other format, calls `otherwise` to print it. Fails if
+    /// `reply` is larger than `--max-recv-bytes`.
     pub fn reply(
         self,
         reply: &impl Message,
@@ -149,7 +150,7 @@ impl Output {
         }
     }
 
-    /// Prints `simple` or `json`, depending on the format.
+    /// Prints one line: `simple` in the simple format, or `json` in the JSON format. Fails for any other format.
     pub fn line(self, simple: &str, json: &str) -> Result<(), Failure> {
         match self.format {
             Format::Simple => print_line(simple),
@@ -158,7 +159,7 @@ impl Output {
         }
     }
 
-    /// Prints the `simple` lines, which may be none, or `json`, depending on the format.
+    /// Like [`Self::line`], but prints zero or more lines in the simple format.
     pub fn lines(self, simple: &[String], json: &str) -> Result<(), Failure> {
         match self.format {
             Format::Simple => print(
@@ -172,7 +173,8 @@ impl Output {
         }
     }
 
-    /// Prints `rows` as comma-separated lines or as a table, or prints `json`, depending on the format.
+    /// Prints tabular data: comma-separated `rows` in the simple format, a table in the table format, or `json` in the
+    /// JSON format.
     pub fn rows(self, headers: &[&str], rows: &[Vec<String>], json: &str) -> Result<(), Failure> {
         match self.format {
             Format::Simple => {
@@ -281,7 +283,7 @@ fn fields_kv(prefix: &str, kv: &KeyValue) -> String {
     )
 }
 
-/// Prints a confirmation for a response that has only a header.
+/// Prints the result of a request whose response has only a header. The simple format prints the confirmation `text`.
 pub fn print_done(
     output: Output,
     text: &str,

@@ -1,4 +1,5 @@
-//! Selects the endpoints of a command that contacts each member separately: `--endpoints`, or all with `--cluster`.
+//! Selects the endpoints for commands that contact each member separately. The default is `--endpoints`, and
+//! `--cluster` selects every member.
 
 use clap::Args;
 

@@ -8,7 +8,8 @@ use crate::failure::explain;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Retries `call` until it succeeds or fails permanently. It may be executed more than once, so it must be idempotent.
+/// Retries `call` until it succeeds or fails with a non-transient error. `call` must be idempotent, because it is also
+/// retried after an unknown outcome.
 pub async fn retry<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Result<T, Error>) -> Result<T, Error> {
     let mut has_warned = false;
     loop {

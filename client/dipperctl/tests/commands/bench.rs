@@ -1,4 +1,4 @@
-//! The Kubernetes workloads of `dipperctl bench`: every reported operation must have been applied by the store.
+//! Tests that the store has applied every operation that the Kubernetes workloads of `dipperctl bench` report.
 
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ fn bench(members: &Members, args: &str) -> (u64, String) {
 }
 
 #[tokio::test]
-async fn kubernetes_workloads_match_the_stored_state() {
+async fn kubernetes_workloads_apply_every_reported_operation() {
     let members = Members::start();
     let client = members.client();
     // With more clients than keys, some compare-and-swaps conflict and are retried.

@@ -28,7 +28,7 @@ use super::{
 };
 
 const WRITERS: u64 = 40;
-/// Interval between each writer's puts, for a total of 2,000 writes/s.
+/// Interval between the puts of one writer. All writers together send 2,000 writes/s.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const LOAD_DURATION: Duration = Duration::from_mins(1);
 const DATA_LOSS_MAX_MS: u64 = 5_000;
@@ -38,7 +38,7 @@ fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-/// An S3 server on its own small tmpfs, which survives restarts of the server.
+/// An S3 server that stores its data on a small private tmpfs. The data survives restarts of the server.
 struct Bucket {
     program: PathBuf,
     port: Port,
@@ -115,7 +115,7 @@ impl Bucket {
         kill_process(Pid::from_child(self.server.as_ref().unwrap()), signal).unwrap();
     }
 
-    /// Fills the server's disk, or frees the space again.
+    /// Fills the server's disk if `is_full` is true, and frees that space otherwise.
     fn fill(&self, is_full: bool) {
         let root = PathBuf::from(format!("/proc/{}/root", self.disk.id()));
         let ballast = root.join(self.directory.strip_prefix("/").unwrap()).join("ballast");

@@ -25,7 +25,7 @@ fn bash_completes_commands_and_flags() {
 }
 
 #[test]
-fn man_pages_list_only_their_commands_flags() {
+fn subcommand_man_pages_omit_global_flags() {
     let directory = tempfile::tempdir().unwrap();
     let done = Command::new(DIPPERCTL)
         .arg("man")

@@ -14,7 +14,7 @@ use super::members::{DIPPERCTL, Members};
 const COMMANDS: &str = include_str!("contract/commands");
 const METRICS: &str = include_str!("contract/metrics");
 
-/// Parses a list file into names. Each unsupported name comes with the reason.
+/// Parses lines of the form `name` or `name: reason`. A reason marks the name as unsupported and explains why.
 fn rows(text: &'static str) -> impl Iterator<Item = (&'static str, Option<&'static str>)> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| {
@@ -35,8 +35,8 @@ fn table(page: &mut String, heading: &str, column: &str) {
 fn calls(page: &mut String, members: &Members) {
     table(page, "Calls", "gRPC");
     for rpc in Rpc::ALL.iter().filter(|rpc| !rpc.service().starts_with("dipper.")) {
-        // Probe only unary RPCs. Streams, locks and elections are supported, and calling them would block. An
-        // unsupported RPC returns the reason in its error.
+        // Probe only unary RPCs. The streaming, lock and election RPCs are known to be supported, and calling them
+        // would block. An unsupported RPC explains why in its error message.
         let is_unary = !rpc.has_response_stream() && rpc.service().starts_with("etcdserverpb.");
         let response = rpc
             .paths()
@@ -93,7 +93,7 @@ fn commands(page: &mut String) {
 }
 
 fn metrics(page: &mut String, members: &Members) {
-    // Some metrics appear only after their first observation.
+    // Send a write and a read, because some metrics appear only after their first observation.
     members.post("kv/put", r#"{"key":"YQ=="}"#);
     members.post("kv/range", r#"{"key":"YQ=="}"#);
     members.post(

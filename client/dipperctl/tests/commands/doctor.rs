@@ -1,4 +1,4 @@
-//! `dipperctl doctor` reports real problems with the affected member, and no false positives.
+//! Tests that `dipperctl doctor` reports real problems, names the affected member, and raises no false alarms.
 
 use std::process::{Command, Output};
 
@@ -99,10 +99,10 @@ async fn test_server_with_a_key() -> (TestServer, Client) {
     (server, client)
 }
 
-/// This test checks the directories of every `TestServer` in the process, so no concurrent test may start a
-/// `TestServer`.
+/// No other test may start a `TestServer` while this test runs, because it asserts that the process has no `TestServer`
+/// directory left.
 #[tokio::test]
-async fn test_server_is_healthy_and_cleans_up() {
+async fn test_server_passes_doctor_and_removes_its_directory_on_drop() {
     let (server, client) = test_server_with_a_key().await;
     let (output, findings) = doctor(server.endpoint());
     assert!(!findings.is_empty(), "{output:?}");

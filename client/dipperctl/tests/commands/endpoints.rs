@@ -16,7 +16,7 @@ use simple_dns::{
 use testkit::{Cluster, Kind};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
-/// Set when this test binary re-executes itself in its own network namespace.
+/// Environment variable that is set when this test binary re-executes itself in a private network namespace.
 const INSIDE: &str = "DIPPER_TEST_INSIDE";
 
 /// A single-member cluster.
@@ -61,7 +61,7 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 #[test]
-fn connects_over_unix_sockets() {
+fn dipperctl_connects_over_unix_sockets() {
     let member = Member::start("unix:DIR/s,unixs://DIR/s", &["--auto-tls"]);
     let put = member.run("unix://DIR/s", &["put", "a", "1"]);
     assert_eq!(text(&put.stdout), "OK", "{put:?}");
@@ -82,7 +82,8 @@ fn protobuf_output_is_printed_and_size_limits_are_enforced() {
     member.run("unix://DIR/s", &["put", "key", "value"]);
     for args in [&["get", "key"][..], &["get", "key", "--stream"]] {
         let got = member.run("unix://DIR/s", &[args, &["-w", "protobuf"]].concat());
-        // The encoded response has the key in field 1 and the value in field 5 of a pair, and ends with the count.
+        // In the protobuf encoding, a `KeyValue` has the key in field 1 and the value in field 5. The response ends
+        // with `count`.
         let pair = [&b"\x0a\x03key"[..], &b"\x2a\x05value"[..]];
         assert!(
             pair.iter()
@@ -112,7 +113,7 @@ fn protobuf_output_is_printed_and_size_limits_are_enforced() {
 }
 
 #[test]
-fn warns_about_unknown_variables() {
+fn unknown_etcdctl_variables_cause_a_warning() {
     let output = dipperctl(
         &[
             ("ETCDCTL_PEERS", "x"),
@@ -158,7 +159,8 @@ fn serve_dns(known: &'static str, port: u16) {
     });
 }
 
-/// Re-executes itself in namespaces with a private port 53 and `/etc/resolv.conf`.
+/// The test re-executes its binary in new network and mount namespaces, to get a private port 53 and
+/// `/etc/resolv.conf`.
 #[test]
 #[ignore = "make test-faults: needs mount and network namespaces"]
 fn discovers_endpoints_from_srv_records() {

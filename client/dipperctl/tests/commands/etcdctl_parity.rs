@@ -1,8 +1,8 @@
 //! Differential tests of dipperctl and Debian's etcdctl against etcd. Given the same arguments and state, both must
 //! print the same output and exit with the same code.
 //!
-//! Known differences of etcdctl 3.4 are masked below: the JSON names of a transaction's oneof, and the columns that 3.6
-//! added to `endpoint status` and `hashkv`.
+//! Two known differences from etcdctl 3.4 are masked: the JSON names of a transaction's results, and the columns that
+//! etcdctl 3.6 added to `endpoint status` and `hashkv`.
 
 use std::time::Duration;
 
@@ -374,14 +374,15 @@ fn mask_sizes_and_indexes(json: &str) -> String {
 
 #[test]
 #[ignore = "make test-compat: needs etcd and etcdctl"]
-fn reads_of_one_cluster_match_etcdctl() {
+fn read_commands_match_etcdctl_on_the_same_cluster() {
     let cluster = start(&Kind::etcd(), 1);
     let endpoint = cluster.address(0).to_owned();
     for value in ["1", "2", "three"] {
         assert!(run(DIPPERCTL, &endpoint, &["put", "key", value], "").status.success());
     }
     assert!(run(DIPPERCTL, &endpoint, &["del", "key"], "").status.success());
-    // On a shared cluster, IDs, hashes and revisions must match. Only sizes and indexes change in the background.
+    // Both programs query the same cluster, so IDs, hashes and revisions must match. Only database sizes and Raft
+    // indexes can change between the two queries.
     for args in [
         &["get", "key", "--rev", "4", "-w", "json"][..],
         &["member", "list"],
@@ -406,7 +407,7 @@ fn reads_of_one_cluster_match_etcdctl() {
     }
 }
 
-/// A watch never exits, so each process is killed explicitly. Piping it to `head` would hide the exit code.
+/// The `watch` command never exits, so the test reads the expected number of lines and then kills the process.
 #[test]
 #[ignore = "make test-compat: needs etcd and etcdctl"]
 fn watch_output_matches_etcdctl() {

@@ -1,4 +1,4 @@
-//! `dipperctl lock` and `elect` together with etcdctl: both use the same queue and exclude each other.
+//! Tests `dipperctl lock` and `dipperctl elect`, including mutual exclusion between dipperctl and etcdctl.
 
 use std::{
     io::{BufRead, BufReader, Read},

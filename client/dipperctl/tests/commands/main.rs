@@ -1,4 +1,4 @@
-//! End-to-end tests of `dipperctl`. They share one test binary, because each binary would link the server again.
+//! End-to-end tests of `dipperctl`. They share one test binary, so that the server is linked only once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod archive;

@@ -74,8 +74,8 @@ impl Members {
         Self::launch(&Kind::Dipper, &[], flag, variables)
     }
 
-    /// Starts a cluster of Dipper or etcd. If `restore` is not empty, it is the command that creates each
-    /// data directory.
+    /// Starts a Dipper or etcd cluster. If `restore` is not empty, that command line is run first to create each
+    /// member's data directory.
     pub fn of(kind: &Kind, restore: &[&str]) -> Self {
         Self::launch(kind, restore, |_| "--quota-backend-bytes=8589934592", &[])
     }

@@ -1,4 +1,5 @@
-//! `dipperctl move` from a live etcd and back under write load. Every acknowledged write must keep its revision.
+//! Tests `dipperctl move` from a live etcd cluster to Dipper and back, under write load. Every acknowledged write must
+//! keep its revision.
 
 use std::{
     collections::BTreeMap,
@@ -68,7 +69,8 @@ impl Writers {
         }
     }
 
-    /// Redirects the writers to the destination, which took over at `moved_at`, and checks every acknowledged write.
+    /// Redirects the writers to `destination`, which took over at revision `moved_at`, and checks every acknowledged
+    /// write.
     async fn finish_and_verify(self, destination: &Client, moved_at: i64) {
         self.destination.set(destination.clone()).unwrap();
         wait_until(async || destination.get("any").await.unwrap().header.unwrap().revision > moved_at + 20).await;
@@ -93,7 +95,8 @@ impl Writers {
     }
 }
 
-/// Moves `source` under `rate` writes/s to the cluster that `restored` creates from its snapshot.
+/// Migrates `source` to a new cluster while clients send `rate` writes/s. The `restored` callback creates the new
+/// cluster from a snapshot of `source`.
 async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str) -> Members) -> Members {
     let (client, from) = (
         source.client().with_deadline(Duration::from_secs(30)),
@@ -112,7 +115,8 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
     write_large_revisions(&client).await;
     following.wait_for_catch_up(&client, &destination_client).await;
     drop(following);
-    // While `follow` is stopped: grant and revoke a lease with a key, revoke a lease without keys, and grant another.
+    // Change leases while `follow` is stopped. Grant and revoke a lease that has a key, revoke an older lease that has
+    // no keys, and grant a new lease.
     let brief = client.lease_grant(60).await.unwrap().id;
     client.put("brief", "1").lease(brief).await.unwrap();
     client.lease_revoke(brief).await.unwrap();

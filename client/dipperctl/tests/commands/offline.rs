@@ -39,7 +39,7 @@ async fn hashkv_matches_etcdutl() {
         for key in 0..20 {
             client.put(format!("k{key}"), format!("{round}")).send().await.unwrap();
         }
-        // The next round recreates these keys, except after the last round.
+        // Delete the keys that start with `k1`. The next round, if any, recreates them.
         client.delete("k1").prefix().send().await.unwrap();
     }
     let whole = save("whole");

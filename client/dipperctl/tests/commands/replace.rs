@@ -26,7 +26,7 @@ fn reserve_ports(old_client: u16, old_peer: u16) -> (Port, Port) {
 }
 
 #[test]
-fn printed_command_starts_replacement_on_same_host() {
+fn member_replace_prints_command_that_works_on_the_same_host() {
     let members = Members::start();
     let endpoints = members.urls.join(",");
     let list = Command::new(DIPPERCTL)

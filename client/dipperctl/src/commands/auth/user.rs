@@ -140,7 +140,8 @@ impl User {
     }
 }
 
-/// Returns the new user's name and password. The password comes from the flag, `name:password` or `input`.
+/// Returns the name and password for `user add`. The password is `password` if set, or else the part of `given` after
+/// the colon. If neither is present, the password is read from `input`.
 fn new_user_credentials<'a>(
     given: &'a Secret,
     password: Option<Secret>,

@@ -16,7 +16,7 @@ use crate::{
     failure::{Exit, Failure},
 };
 
-/// Lease TTL in seconds, longer than any run.
+/// Lease TTL in seconds, long enough that no lease expires during a benchmark run.
 const TTL: i64 = 3600;
 
 #[derive(Clone, Debug, Args)]

@@ -1,6 +1,7 @@
-//! Imitates a Kubernetes API server's writes: write if the key is unchanged, otherwise read it and retry.
+//! Workloads that imitate a Kubernetes API server. Each write is a compare-and-swap on the key's mod revision. After a
+//! conflict, the client reads the current revision and retries.
 //!
-//! `load` schedules the operations.
+//! The `load` module schedules the operations.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -15,8 +16,8 @@ use crate::failure::Failure;
 
 /// Maximum number of simulated nodes. Each takes 8 bytes of memory.
 const NODES_MAX: u64 = 100_000_000;
-/// A prime larger than `NODES_MAX`. Stepping by it visits every index once, in a scattered order like that of real node
-/// and pod names.
+/// Stride between the key indexes of consecutive operations. Because the stride is a prime larger than `NODES_MAX`,
+/// every index is visited once per cycle, in a scattered order like that of real node and pod names.
 const STEP: u64 = 2_654_435_761;
 /// Number of keys per page when loading revisions before a run.
 const PAGE_KEYS: i64 = 10_000;
@@ -106,7 +107,8 @@ impl Pod {
     }
 }
 
-/// Puts or deletes the key with compare-and-swap, and returns the new revision. Retries only after a conflicting write.
+/// Puts `value` at `key`, or deletes `key` if `value` is `None`, using compare-and-swap on `mod_revision`. Retries only
+/// after a conflicting write. Returns the revision of the successful write.
 async fn update(client: &Client, key: &Bytes, mut mod_revision: i64, value: Option<&Bytes>) -> Result<i64, Error> {
     loop {
         let txn = client
@@ -124,7 +126,8 @@ async fn update(client: &Client, key: &Bytes, mut mod_revision: i64, value: Opti
     }
 }
 
-/// Returns the key's mod revision after a transaction that either wrote or read it.
+/// Returns a key's mod revision from a compare-and-swap response: the revision of the write on success, or the revision
+/// that the failure branch read.
 pub fn revision_after(reply: &TxnResponse) -> i64 {
     match reply.responses.first().and_then(|first| first.response.as_ref()) {
         Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),

@@ -1,7 +1,7 @@
 //! Mass lease expiry benchmark: measures the delay from the last lease's deadline until the last key is deleted.
 //!
-//! Each lease has one key. Leases are granted as fast as the cluster allows, so their deadlines fall one TTL later, in
-//! a window as long as the granting took.
+//! Each lease has one key. Leases are granted as fast as the cluster allows, so one TTL later they expire at the same
+//! high rate.
 
 use std::{
     sync::{
@@ -111,7 +111,8 @@ async fn grant_all(client: &Client, settings: &Settings) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Waits until all keys are deleted, and returns the time elapsed since `due`.
+/// Waits until all benchmark keys are deleted, and returns the time elapsed since `due`. Fails if keys remain
+/// `patience` seconds after `due`.
 async fn wait_for_expiry(client: &Client, due: Instant, patience: u64) -> Result<Duration, Failure> {
     loop {
         let found = client.get(KEY_PREFIX).prefix().count_only().send().await;

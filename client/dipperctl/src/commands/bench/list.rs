@@ -1,7 +1,7 @@
 //! Lists a prefix once with `RangeStream`.
 //!
-//! Chunks are counted and dropped instead of collected as the client library would, because the list may not fit in
-//! memory. A key's latency is the time from the request until its chunk arrives.
+//! The benchmark counts each chunk and drops it. It avoids the client library, which collects all chunks, because the
+//! full list may not fit in memory. A key's latency is the time from the request until the key's chunk arrives.
 
 use std::time::Instant;
 

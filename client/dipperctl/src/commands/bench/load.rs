@@ -7,9 +7,10 @@
 //!
 //! Timing starts once all connections are open, because opening 10,000 of them takes seconds.
 //!
-//! Operations are numbered from a shared counter. The number determines when to stop, the key in a sequential run, and
-//! the due time in a rate-limited run. With `--rate`, latency is measured from the due time to avoid coordinated
-//! omission: a stall also counts against the requests that it delayed.
+//! Each operation takes a sequence number from a shared counter. That number decides when the run stops, which key a
+//! sequential run uses, and when a rate-limited run is scheduled to send the request. With `--rate`, latency is
+//! measured from the scheduled time, so a stall also counts against the requests that it delayed. This avoids
+//! coordinated omission.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -110,7 +111,8 @@ pub struct Plan {
     endpoints: Vec<String>,
     /// Template for all clients, without endpoints.
     client: ClientBuilder,
-    /// All threads wait here twice: until all connections are open, and until timing has started.
+    /// Synchronizes the start of the run. Every thread waits on it twice: first until all connections are open, then
+    /// until timing has started.
     barrier: Barrier,
     start: OnceLock<Instant>,
     next: AtomicU64,
@@ -192,7 +194,7 @@ impl Plan {
         let (runtime, connections) = opened?;
         runtime.block_on(async {
             let mut clients = tokio::task::JoinSet::new();
-            // The thread's clients share one histogram, because each takes about 250 KB.
+            // All clients on this thread share one histogram, because a histogram takes about 250 KB.
             let outcome = Arc::new(Mutex::new(Outcome::new()));
             for number in self.clients_of(thread) {
                 let client = connections[&(number % self.settings.conns)].clone();
@@ -222,7 +224,7 @@ impl Plan {
             let connection = number % self.settings.conns;
             if let Entry::Vacant(new) = connections.entry(connection) {
                 let client = new.insert(self.connect(connection)?).clone();
-                // Ignore errors here: they recur and are counted during the run.
+                // Ignore a failed warm-up request. The same error will recur during the run and be counted then.
                 opening.spawn(async move { drop(client.get("\0").serializable().count_only().send().await) });
             }
         }
@@ -302,7 +304,8 @@ impl Worker {
             value: Bytes::new(),
             outcome,
         };
-        // Seed with the client number, so that runs use the same keys. The odd multiplier separates adjacent seeds.
+        // Seed with the client number, so that every run uses the same keys. Multiplying by a large odd constant gives
+        // adjacent clients very different seeds.
         worker.random = (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         // Use random bytes, so that the value is incompressible.
         let size = worker.plan.settings.val_size;
@@ -323,8 +326,8 @@ impl Worker {
             };
             if self.plan.settings.slow.is_some_and(|slow| due.elapsed() > slow) {
                 let [due, sent, answered] = [due, sent, Instant::now()].map(unix_ms);
-                // Standard error is unbuffered. Format first, or each fragment would be a system call that delays the
-                // other clients.
+                // Format the line before printing it. Standard error is unbuffered, so `eprintln!` would make one
+                // system call per fragment and delay the other clients.
                 let line = format!("slow: due {due} sent {sent} answered {answered}\n");
                 eprint!("{line}");
             }
@@ -365,7 +368,7 @@ impl Worker {
         self.get(&self.client, key).send().await.map(drop)
     }
 
-    /// Fetches the next page, restarting from the first after the end of the range.
+    /// Fetches the next page of the range. After the last page, starts again from the first page.
     async fn next_page<'a>(
         &mut self,
         number: u64,
@@ -437,7 +440,8 @@ impl Worker {
         self.plan.settings.key(index % self.plan.settings.key_space_size)
     }
 
-    /// Returns the next xorshift64* number, which is random enough to spread keys and identical on every platform.
+    /// Returns the next pseudorandom number from xorshift64*. This generator is random enough to spread keys, and
+    /// produces the same sequence on every platform.
     fn next_random(&mut self) -> u64 {
         self.random ^= self.random >> 12;
         self.random ^= self.random << 25;

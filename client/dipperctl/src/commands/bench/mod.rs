@@ -142,7 +142,8 @@ pub struct Settings {
 impl Settings {
     /// Returns the key prefix followed by `index`, zero-padded to `key_size` bytes.
     fn key(&self, index: u64) -> Bytes {
-        // `format!` pads one zero at a time, which would be about 10% of the client's CPU time per operation.
+        // Avoid padding with `format!`, which writes one zero at a time and would take about 10% of the client's CPU
+        // time per operation.
         let digits = index.to_string();
         let zeros = "0".repeat(self.key_size.saturating_sub(digits.len()));
         [&self.key_prefix[..], &zeros, &digits].concat().into()
@@ -154,8 +155,8 @@ fn seconds(text: &str) -> Result<Duration, String> {
     text.parse().map(Duration::from_secs).or_else(|_| duration(text))
 }
 
-/// Creates a raw gRPC channel, for workloads that the client library would distort. Connections are assigned to
-/// endpoints round-robin.
+/// Creates a raw gRPC channel, for workloads whose results the client library would distort. `connection` is the
+/// connection's index, which selects an endpoint round-robin.
 fn connect(endpoints: &[String], connection: usize) -> Result<Channel, Failure> {
     let endpoint = &endpoints[connection % endpoints.len()];
     let url = if endpoint.contains("://") {

@@ -47,7 +47,8 @@ impl Usage {
         let failed = |error: io::Error| Failure::new(Exit::Io, format!("process {pid}: {error}"));
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(failed)?;
         let cpu_micros = cpu_ticks(&stat).unwrap_or_default() * TICK_MICROS;
-        // The `io` file of another user's process is unreadable. Carry on, because CPU time matters most.
+        // `/proc/PID/io` is unreadable for another user's process. Report zero writes in that case, because the CPU
+        // time is still useful.
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         Ok(Self {
             cpu_micros,
@@ -57,8 +58,8 @@ impl Usage {
     }
 }
 
-/// Returns user plus system time in ticks. The second field is the program name in parentheses, and may contain any
-/// character.
+/// Parses user plus system CPU time, in ticks, from the contents of `/proc/PID/stat`. Fields are counted from the last
+/// `)`, because the parenthesized program name may contain any character.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);

@@ -5,8 +5,8 @@
 //! stream 1, 2, ..  each carries a share of the watches; an event counts once per watch that receives it
 //! ```
 //!
-//! This uses raw gRPC streams, because the client library opens one stream per watch. Measurement starts once every
-//! watch is confirmed. Latency runs from the put's due time to the event's arrival.
+//! The benchmark uses raw gRPC streams, because the client library would open a separate stream for each watch.
+//! Measurement starts once every watch is confirmed. Latency runs from a put's scheduled time to its event's arrival.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ use crate::{
     output::print_line,
 };
 
-/// The run fails if no event arrives for this long, on the assumption that one was lost.
+/// Maximum wait for the next event. After this long, the run assumes that an event was lost and fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity of each stream's request queue.
 const REQUESTS_MAX: usize = 64;
@@ -218,7 +218,7 @@ impl Run {
             let mut responses = client.watch(ReceiverStream::new(outgoing)).await?.into_inner();
             self.record_responses(&mut responses, outcome).await
         };
-        // Keep the sender alive: etcd cancels a client's watches when it closes the request stream.
+        // Keep the sender alive, because etcd cancels a stream's watches when the client closes the request side.
         let (_requests, read) = futures_util::future::join(sending, reading).await;
         read
     }
@@ -334,7 +334,7 @@ impl Run {
     }
 }
 
-/// A guard that sends a stream's results when dropped, because stream tasks are stopped by aborting them.
+/// A guard that sends a stream's results when dropped. Stream tasks are aborted, so they cannot return a value.
 struct OutcomeGuard(Outcome, mpsc::Sender<Outcome>);
 
 impl Drop for OutcomeGuard {

@@ -13,7 +13,7 @@ use crate::{
     support::member_clients::{MemberClient, cause, member_clients},
 };
 
-/// Samples all members twice, `watch` apart.
+/// Reads every member's metrics, sleeps for `watch`, and then collects a full report from each member.
 pub async fn sample_cluster(global: &Global, watch: Duration) -> Result<Cluster, Failure> {
     let members = member_clients(global).await?;
     let before = join_all(members.iter().map(|member| metrics(member.client.as_ref()))).await;

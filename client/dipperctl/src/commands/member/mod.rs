@@ -1,6 +1,6 @@
 //! `member list`, `add`, `remove`, `update` and `promote`, compatible with etcdctl.
 //!
-//! `member replace`, which combines these steps, is in `replace`.
+//! The `replace` module implements `member replace`, which combines adding, promoting and removing a member.
 
 mod initial_cluster;
 mod replace;
@@ -160,7 +160,7 @@ fn cluster(header: Option<&ResponseHeader>) -> u64 {
     header.map_or(0, |header| header.cluster_id)
 }
 
-// etcdctl pads the IDs in this line to 16 characters.
+// Formats the confirmation line of `member add`. The IDs are padded to 16 characters, as in etcdctl.
 fn added_line(added: &MemberAddResponse) -> String {
     let new = added.member.clone().unwrap_or_default();
     let how = if new.is_learner { " as learner " } else { " " };

@@ -1,6 +1,6 @@
 //! `member replace`: starts a replacement, prints the command that starts the new member, and shows progress.
 //!
-//! The new member may be on the same machine as the old one, which keeps its ports for as long as it runs.
+//! The new member may run on the same machine as the old member, so it must avoid the ports that are still in use.
 
 use std::{
     collections::BTreeSet,
@@ -104,7 +104,8 @@ impl<'a> Url<'a> {
         format!("{}://{}:{}", self.scheme, self.host, self.port)
     }
 
-    /// Returns the listen URL for this advertised URL. A host name cannot be bound, so it becomes `0.0.0.0`.
+    /// Returns the listen URL for this advertised URL. A host name is replaced with `0.0.0.0`, because only an IP
+    /// address can be bound.
     fn bindable(&self) -> String {
         let is_address = self.host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let host = if is_address { self.host } else { "0.0.0.0" };
@@ -133,7 +134,7 @@ fn command_line(old: &Member, new: &Member, members: &[Member]) -> String {
     let others = members.iter().filter(|member| member.id != old.id);
     let mut flags = vec![format!("--name {name}")];
     if port(&new.peer_ur_ls) != port(&old.peer_ur_ls) {
-        // On the same host, the old member may be using the default data directory.
+        // Choose a distinct data directory, because the old member on this host may be using the default one.
         flags.push(format!("--data-dir {name}-{:x}.dipper", new.id));
     }
     flags.extend([
@@ -196,7 +197,7 @@ fn client_urls(old: &Member, new: &Member, members: &[Member]) -> Vec<String> {
     moved.collect()
 }
 
-/// Prints progress until the replacement completes. Interrupting this does not cancel the replacement.
+/// Prints progress until the replacement completes. Interrupting dipperctl does not cancel the replacement.
 async fn show_progress(global: &Global, mut client: Client, old: &Member, new: u64) -> Result<(), Failure> {
     let (mut last_line, mut since, mut has_hinted) = (String::new(), Instant::now(), false);
     let mut fallback_endpoints: Vec<String> = Vec::new();
@@ -240,9 +241,9 @@ async fn show_progress(global: &Global, mut client: Client, old: &Member, new: u
     }
 }
 
-/// Describes the status of a new member that has not published its client URLs, which it does once it has received the
-/// cluster's data. A connection to its peer port shows whether it is running, provided that this machine can reach that
-/// port.
+/// Returns a status line for a new member that is still starting. Such a member has no client URLs yet, because it
+/// publishes them only after receiving the cluster's data. This function therefore probes the peer port to see whether
+/// the member is running. The probe works only if this machine can reach that port.
 async fn startup_status(global: &Global, old: &Member, new: &Member) -> String {
     let peer_urls = new.peer_ur_ls.join(",");
     if old.peer_ur_ls == new.peer_ur_ls && is_running(global, old).await {
@@ -313,7 +314,8 @@ mod tests {
         );
     }
 
-    /// Returns the new client URL of member `b`, given its old client URL and its new peer URL `to`.
+    /// Returns the client URL chosen for the replacement of member `b`. `client` is the old member's client URL, and
+    /// `to` is the new member's peer URL.
     fn moved(client: &str, to: &str) -> String {
         let mut old = member(2, "b", "127.0.0.1", 2380, 2379);
         old.client_ur_ls = vec![client.to_owned()];
@@ -329,7 +331,7 @@ mod tests {
     #[test]
     fn client_ports_avoid_conflicts_on_the_same_host() {
         for (client, to, wanted) in [
-            // Same peer URL, as after a lost disk: the client URL stays the same.
+            // The peer URL is unchanged, as when replacing a lost disk, so the client URL is unchanged too.
             (
                 "http://127.0.0.1:2379",
                 "http://127.0.0.1:2380",

@@ -125,7 +125,8 @@ impl Top {
         };
         TopRequest {
             interval_ms: self.interval.as_millis().try_into().unwrap_or(u32::MAX),
-            // Fetch extra rows, because the cluster's top entries need not be at the top on every member.
+            // Request 4 times as many rows as are shown, because a cluster-wide top entry may rank lower on some
+            // members.
             rows: (rows * 4).try_into().unwrap_or(u32::MAX),
             order: order.into(),
             client: self.client.clone(),

@@ -143,7 +143,7 @@ fn heading(title: &str, name_width: usize) -> String {
     )
 }
 
-/// Escapes a name. Keys are arbitrary bytes and may contain terminal control sequences.
+/// Escapes `name` for display. Keys are arbitrary bytes and may contain terminal control sequences.
 fn escape(name: &[u8]) -> String {
     let quoted = go_format::quoted(name);
     quoted[1..quoted.len() - 1].to_owned()
