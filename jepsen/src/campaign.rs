@@ -178,7 +178,8 @@ pub struct Totals {
     pub simulated: Duration,
     /// Number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// Operation counts by workload, then by fault kind. A run counts for every fault kind that it injected.
+    /// Operation counts by workload, then by fault kind. A run's operations are counted under every fault kind that the
+    /// run injected.
     pub met: BTreeMap<String, BTreeMap<String, u64>>,
     pub failures: Vec<(Plan, String)>,
 }
@@ -291,8 +292,9 @@ pub fn history_of(plan: &Plan) -> Option<(Vec<Record>, Vec<Anomaly>)> {
 }
 
 fn run_catching_panics(plan: &Plan) -> Verdict {
-    // A violated invariant panics, as it does in a real member. The caller receives the panic message, so the hook does
-    // not print it. Panics on other threads, such as those of concurrent tests, still reach the previous hook.
+    // A violated invariant panics, as it does in a real member. This function returns the panic message, so the panic
+    // hook stays silent on the simulating thread. Panics on other threads, such as those of concurrent tests, still
+    // reach the previous hook.
     thread_local!(static IS_SIMULATING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
     static INSTALL_HOOK: std::sync::Once = std::sync::Once::new();
     INSTALL_HOOK.call_once(|| {

@@ -5,23 +5,24 @@
 //!                    "promises":[{"Bank":{"prefix":"bank/","total":1000}}]}}
 //! ```
 //!
-//! A backend writes them into the history as one record, so that a history file is self-contained. The general etcd
-//! guarantees need no setting and are always checked.
+//! A backend writes these settings into the history as one record, so that a history file is self-contained. The
+//! general etcd guarantees need no setting and are always checked.
 
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Expectations {
-    /// Number of members. For each of them, the history has a watch of all keys from revision 1.
+    /// Number of members. For each member, the history contains a watch of all keys starting at revision 1.
     pub members: u32,
     /// Whether watches that are still open at the end had time to receive all events.
     pub drained: bool,
     /// Whether the history contains every write that was sent to the cluster.
     pub closed: bool,
-    /// How early a lease may expire, to allow for clock and recording error.
+    /// Maximum time by which a lease may expire early, to allow for clock and recording error.
     pub lease_early_ms: u64,
-    /// How late a lease may expire, to allow for failovers and the expiry loop. `None` means no limit.
+    /// Maximum time by which a lease may expire late, to allow for failovers and the expiry loop. `None` means no
+    /// limit.
     pub lease_late_ms: Option<u64>,
     /// Limits of the linearizability search.
     pub search: SearchLimits,
@@ -43,11 +44,12 @@ impl Default for Expectations {
     }
 }
 
-/// Limits of the linearizability search. Exceeding one gives the verdict `Unknown`, which counts as a failure.
+/// Limits of the linearizability search. If the search exceeds a limit, its verdict is `Unknown`, which counts as a
+/// failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SearchLimits {
-    /// Maximum number of steps. 0 disables the search, while the other checkers still run.
+    /// Maximum number of search steps. A value of 0 disables the search but not the other checkers.
     pub steps_max: u64,
     pub memory_bytes_max: usize,
 }
@@ -67,17 +69,20 @@ pub enum Promise {
     /// Accounts under `prefix` hold decimal balances. Once the balances first sum to `total`, they must do so in every
     /// later state and in every read of the whole prefix.
     Bank { prefix: String, total: i64 },
-    /// An element is a key under `prefix`, put once and never deleted; reads are ranges over the prefix.
+    /// A grow-only set. Each element is a key under `prefix` that is put once and never deleted. Clients read the set
+    /// with a range over the prefix.
     Set { prefix: String },
-    /// A payment `id` is one transaction. It checks that the key `receipts` + id does not exist, puts it with the value
-    /// `from:to:amount`, and puts the balances `accounts` + from and `accounts` + to. After an unknown outcome, the
-    /// client retries with the same `id`. Once all accounts exist, only payments change them.
+    /// Exactly-once payments. The payment with a given `id` is one transaction that checks that the key
+    /// `{receipts}{id}` does not exist, sets that key to `from:to:amount`, and updates the balances at
+    /// `{accounts}{from}` and `{accounts}{to}`. After an unknown outcome, the client retries with the same `id`. Once
+    /// all accounts exist, only payments change their balances.
     Payments { receipts: String, accounts: String },
-    /// While the lock is held, the key `lock` contains its owner's name. `resource` is a comma-separated list of
-    /// `owner:something` elements, and each must be appended while that owner holds the lock.
+    /// A list protected by a lock. While the lock is held, the key `lock` contains the owner's name. The key `resource`
+    /// holds a comma-separated list of `owner:something` elements. Each element must be appended while its owner holds
+    /// the lock.
     Lock { lock: String, resource: String },
-    /// Keys under `prefix` hold comma-separated lists. A transaction appends by putting the list that it read plus one
-    /// element, guarded by a compare of the key's mod revision or value. Elements are unique per key.
+    /// Append-only lists. Each key under `prefix` holds a comma-separated list of unique elements. To append, a client
+    /// reads the list and then puts the extended list in a transaction that compares the key's mod revision or value.
     Lists { prefix: String },
     /// Keys under `prefix` are registers: every value is written at most once.
     Registers { prefix: String },

@@ -29,9 +29,9 @@ pub enum Record {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub process: u32,
-    /// Index of the member that received the request.
+    /// Index of the member to which the request was sent.
     pub member: u32,
-    /// Number of times that member had been started.
+    /// Number of times that `member` had been started when the request was sent.
     pub incarnation: u32,
     pub invoked: u64,
     /// Return time, or [`NEVER`] if the outcome is unknown.
@@ -91,7 +91,7 @@ pub enum Reply {
     LeaseRevoke {
         revision: i64,
     },
-    /// A `ttl_s` of 0 means that the lease does not exist.
+    /// The response to a keep-alive. A `ttl_s` of 0 means that the lease does not exist.
     LeaseKeepAlive {
         revision: i64,
         ttl_s: i64,
@@ -105,7 +105,8 @@ pub enum Reply {
     MoveLeader,
 }
 
-/// A read of `[key, range_end)`. An empty `range_end` selects only `key`, and `"\0"` selects all keys from `key` on.
+/// A read of `[key, range_end)`. An empty `range_end` selects only `key`, and `"\0"` selects all keys at or after
+/// `key`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
     pub key: String,
@@ -186,7 +187,8 @@ pub struct KeyValue {
     pub lease: i64,
 }
 
-/// One step of a watch. A watcher keeps its number when it resumes after a broken stream.
+/// One event in the life of a watch, such as a request or a response. A watcher keeps its number when it resumes after
+/// a broken stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watch {
     pub watcher: u32,
@@ -202,7 +204,8 @@ pub enum WatchStep {
     Created {
         revision: i64,
     },
-    /// One response. A fragmented response is several of these, with `fragment` set on all but the last.
+    /// One watch response. A fragmented response is recorded as several `Events` steps, with `fragment` set on all but
+    /// the last.
     Events {
         revision: i64,
         events: Vec<Event>,
@@ -217,7 +220,7 @@ pub enum WatchStep {
         compact_revision: i64,
         reason: String,
     },
-    /// The stream broke. The next `Asked` of this watcher resumes the watch.
+    /// The stream broke. The watcher's next `Asked` step resumes the watch.
     Lost,
 }
 
@@ -251,8 +254,8 @@ pub struct Fault {
     pub what: String,
 }
 
-/// The state of a member at the end of a run. All members must agree. A member that is allowed to be down, such as a
-/// halted one, has no such record.
+/// The state of one member at the end of a run, which must be the same on all members. The history has no such record
+/// for a member that is allowed to be down, such as a halted member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Final {
     pub member: u32,

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! An item is appended as soon as it finishes, whether it passed or failed. An interrupted run therefore resumes where
-//! it stopped, and a failure cannot be retried until it passes. `report::targets` evaluates the results.
+//! it stopped, and resuming never reruns a failed item in the hope that it passes. `report::targets` evaluates the
+//! results.
 
 use crate::{
     tally::Tally,
@@ -83,7 +84,7 @@ impl Part {
 /// The result of a batch of simulation seeds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Seeds {
-    /// Whether the linearizability search also ran. It is feasible only for short runs.
+    /// Whether the linearizability search also checked these seeds. The search is feasible only for short runs.
     pub searched: bool,
     pub from: u64,
     /// End of the seed range (exclusive).
@@ -97,7 +98,8 @@ pub struct Seeds {
     pub elapsed_s: f64,
     /// Number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// Operation counts by workload, then by fault kind. A seed counts for every fault kind that it injected.
+    /// Operation counts by workload, then by fault kind. A seed's operations are counted under every fault kind that
+    /// the seed injected.
     pub met: BTreeMap<String, BTreeMap<String, u64>>,
     pub failures: Vec<Failure>,
 }
@@ -134,7 +136,8 @@ pub struct Mutant {
     pub number: String,
     pub what: String,
     pub layer: String,
-    /// Number of seeds until detection in each round, or `None` if the round did not detect the bug.
+    /// For each round, the number of seeds that ran until the bug was detected, or `None` if the round did not detect
+    /// the bug.
     pub seeds: Vec<Option<u64>>,
     /// Maximum number of seeds per round.
     pub seeds_max: u64,
@@ -157,7 +160,8 @@ pub struct Real {
     pub faults: u64,
     pub total: Tally,
     pub by_workload: BTreeMap<String, Tally>,
-    /// Whether the scenario tests the checkers, in which case finding no anomaly is a failure.
+    /// Whether the scenario is expected to produce an anomaly. Such a scenario tests the checkers, and fails if they
+    /// find nothing.
     pub must_fail: bool,
     pub anomalies: u64,
     /// Name, checker and text of the first anomaly of each kind.
@@ -182,7 +186,7 @@ pub struct Failover {
     pub not_acknowledged: u64,
     /// Maximum allowed write gap, for the cluster and for every client.
     pub limit_ms: f64,
-    /// Whether an unacknowledged write fails the round.
+    /// Whether the round fails if any write was not acknowledged.
     pub limits_writes: bool,
 }
 
@@ -237,7 +241,8 @@ impl Mutant {
         }
     }
 
-    /// Returns the median number of seeds until detection, or `None` if the median round did not detect the bug.
+    /// Returns the median, over all rounds, of the number of seeds needed to detect the bug. Returns `None` if at least
+    /// half of the rounds did not detect the bug.
     pub fn median(&self) -> Option<u64> {
         let mut sorted: Vec<u64> = self.seeds.iter().map(|seeds| seeds.unwrap_or(u64::MAX)).collect();
         sorted.sort_unstable();
@@ -319,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn failover_round_is_checked_against_its_limits() {
+    fn failover_round_fails_on_long_gap_or_disallowed_unacknowledged_write() {
         let round = |cluster_ms, client_ms, not_acknowledged, limits_writes| Failover {
             cluster_ms,
             client_ms,

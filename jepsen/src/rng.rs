@@ -1,6 +1,7 @@
 //! A seeded random number generator (splitmix64) with the same output on every machine and build profile.
 //!
-//! It is deliberately not a dependency: if an upgrade changed the output, no recorded seed would reproduce.
+//! The generator is implemented here instead of taken from a crate. If a crate upgrade changed the output, recorded
+//! seeds would no longer reproduce their runs.
 
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ impl Rng {
         of[self.below(of.len() as u64) as usize]
     }
 
-    /// Returns an independent generator, so that one component's draws do not affect the others.
+    /// Returns an independent generator, so that the numbers that one component draws do not affect other components.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self::new(self.number())

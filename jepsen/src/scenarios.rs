@@ -45,8 +45,9 @@ pub enum Expected {
     Sound,
     /// Like `Sound`, and no request fails or has an unknown outcome.
     Flawless,
-    /// At least one seed must report the first named anomaly, which proves that the checkers can detect it. The second
-    /// named anomaly is the same flaw without data loss, and is allowed. Any other anomaly fails the scenario.
+    /// At least one seed must report the anomaly named by the first field, which proves that the checkers can detect
+    /// it. The second field names a tolerated anomaly: the same flaw, but without data loss. Any other anomaly fails
+    /// the scenario.
     Anomaly(&'static str, &'static str),
 }
 
@@ -154,8 +155,8 @@ pub const ALL: &[Scenario] = &[
         name: "rot",
         shows: Expected::Sound,
         world: |swarm| {
-            // Add no members during the run, because the number of members that may be corrupted is computed from these
-            // 5.
+            // Keep the cluster at 5 members, because the number of members that may be corrupted is computed from the
+            // initial cluster size.
             (swarm.members, swarm.newcomers) = (5, 0);
             swarm.harms = vec![Harm::Rot, Harm::PowerLoss, Harm::SyncFails];
         },

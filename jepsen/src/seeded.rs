@@ -1,7 +1,7 @@
 //! `jepsen mutants`: verifies that the simulator and the checkers detect deliberately injected ("seeded") bugs.
 //!
-//! For each bug, consecutive seeds run until one detects it. This is repeated from different starting seeds, and the
-//! median number of seeds is reported. The command fails if a bug goes undetected.
+//! For each bug, consecutive seeds run until one detects it. The search is repeated from different starting seeds, and
+//! the command reports the median number of seeds needed. The command fails if a bug goes undetected.
 
 use crate::{
     campaign::run_and_check,
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bug_numbers_are_unique_and_complete() {
+    fn seeded_bug_numbers_are_unique_and_include_m1_to_m24() {
         let mut numbers: Vec<_> = SEEDED.iter().map(|seeded| seeded.number).collect();
         numbers.sort_unstable();
         numbers.dedup();

@@ -1,8 +1,8 @@
 //! Counts the operations of a history, in total and per workload.
 //!
 //! Each workload has its own key prefix, so a key identifies its workload. A request without a key is attributed to the
-//! workload of its process. The exception is the admin workload, which shares `kv/` with another: its processes are
-//! recognized by their compactions.
+//! workload of its process. The exception is the admin workload, which shares the prefix `kv/` with `KvMix`. Admin
+//! processes are recognized by their compaction requests.
 
 use crate::{
     history::{Operation, Outcome, Record, Request},
@@ -162,8 +162,8 @@ mod tests {
             let (all, tallies) = (total(&history), by_workload(&history));
             let own: u64 = tallies.values().map(|tally| tally.operations).sum();
             assert!(own > 50, "{kind:?}: {tallies:?}");
-            // The unattributed operations are the final requests of the run, and lease requests of processes that never
-            // used a key.
+            // More than 60% of the operations must be attributed to a workload. The rest are the final requests of the
+            // run, and lease requests of processes that never used a key.
             assert!(own * 10 > all.operations * 6, "{kind:?}: {all:?}: {tallies:?}");
             // Until its first compaction, an admin process looks like a `KvMix` process.
             let is_own = |name: &String| *name == format!("{kind:?}") || (kind == Kind::Admin && name == "KvMix");

@@ -6,9 +6,9 @@
 //!   member 2   2:put a   3:put X                            -> "members disagree" at 3
 //! ```
 //!
-//! A full watch covers all keys from revision 1, and may resume after a broken stream. If a compaction cancels one, the
-//! other watches fill the gap. Where members disagree, the most frequently reported version is used so that the rest of
-//! the history can still be checked.
+//! A full watch covers all keys from revision 1, and may resume after a broken stream. If a compaction cancels a full
+//! watch, the other members' watches fill the gap. Where members disagree, the most frequently reported version is used
+//! so that the rest of the history can still be checked.
 //!
 //! `watch` checks the guarantees of individual watches, and `revision` checks that a request explains each change.
 
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const CHECKER: &str = "canonical";
 
-/// The events of every revision, and the state after each.
+/// The canonical log: the events of every revision, and the key-value state after each revision.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     /// Events per revision, starting at revision 2.
@@ -113,7 +113,7 @@ impl Log {
     }
 }
 
-/// One version of a revision's events, with the history indexes of the responses that reported it.
+/// The events that one or more watches reported for a revision, with the history indexes of those watch responses.
 struct Reported {
     events: Vec<Event>,
     indexes: Vec<usize>,
@@ -129,8 +129,8 @@ struct FullWatches {
 
 #[derive(Default)]
 struct Session {
-    /// Whether the watcher started at the first revision, and all its requests, including those that resumed it,
-    /// covered all keys without filters.
+    /// Whether this is a full watch: the watcher started at the first revision, and every request that opened or
+    /// resumed the watch covered all keys without filters.
     is_full: bool,
     pending: Vec<Event>,
 }
@@ -204,7 +204,8 @@ fn disagreement(revision: i64, versions: &[Reported]) -> Anomaly {
     Anomaly::new(CHECKER, "members disagree", text, &indexes)
 }
 
-/// Maximum number of events listed in a description. The rest are only counted: a response may hold 1,000.
+/// Maximum number of events listed in a description. Further events are only counted, because a response may hold 1,000
+/// events.
 const DESCRIBED_MAX: usize = 20;
 
 /// Formats events as `put a=1, delete b`.
@@ -227,7 +228,8 @@ pub fn describe(events: &[Event]) -> String {
     }
 }
 
-/// Describes the first event that is not a valid change from the state `before` to `revision`.
+/// Checks that `events` are valid changes to the state `before`, made at `revision`. Returns a description of the first
+/// invalid event, if any.
 fn first_inconsistency(before: Snapshot<'_>, revision: i64, events: &[Event]) -> Option<String> {
     let mut seen = BTreeSet::new();
     for event in events {

@@ -1,4 +1,4 @@
-//! Tracks which revisions may have been compacted, and which certainly were, at any point in time.
+//! Tracks, for any point in time, which revisions may have been compacted and which were certainly compacted.
 //!
 //! ```text
 //!   compact 5   |------|      possibly applied from the call on, certainly applied from the return on
@@ -11,9 +11,9 @@ use crate::history::{Outcome, Record, Request};
 
 pub struct Compactions<'a> {
     all: Vec<(i64, Indexed<'a>)>,
-    /// Acknowledged compactions as (return time, highest revision so far, history index), sorted by time.
+    /// Acknowledged compactions. Each entry is (return time, highest revision so far, history index), sorted by time.
     done: Vec<(u64, i64, usize)>,
-    /// Compactions that may have been applied as (call time, highest revision so far), sorted by time.
+    /// Compactions that may have been applied. Each entry is (call time, highest revision so far), sorted by time.
     begun: Vec<(u64, i64)>,
 }
 
@@ -64,7 +64,7 @@ impl<'a> Compactions<'a> {
         self.begun[..count].last().map_or(0, |(_, revision)| *revision)
     }
 
-    /// Returns whether another compaction at or above `revision` may have been applied before `operation`.
+    /// Returns whether a different compaction at or above `revision` may have been applied before `operation` returned.
     pub fn excuses(&self, revision: i64, (index, operation): Indexed<'_>) -> bool {
         self.all.iter().any(|(other, (other_index, other_operation))| {
             *other >= revision && *other_index != index && other_operation.invoked <= operation.returned

@@ -1,6 +1,7 @@
-//! Checks that all members end a run with the same revision, compact revision and hash, at the end of the log.
+//! Checks that all members end a run with the same revision, compact revision and hash, and that this revision is the
+//! last one in the canonical log.
 //!
-//! `revision` checks that the log matches the responses that clients received.
+//! `revision` checks that the canonical log matches the responses that clients received.
 
 use super::Anomaly;
 use super::canonical::Log;

@@ -9,8 +9,8 @@
 //!
 //! A successful grant or keep-alive restarts the TTL at some point after its call. A lease has ended by the time any
 //! client observes the end. A history that contradicts these two facts is wrong regardless of clocks, within a
-//! tolerance of `lease_early_ms`. If an ID was granted more than once, timing cannot distinguish the grants, so only
-//! the log is checked for it.
+//! tolerance of `lease_early_ms`. If a lease ID was granted more than once, timing cannot distinguish the grants, so
+//! that lease is checked only against the canonical log.
 //!
 //! `revision` checks which keys a revocation deletes, and `promises` checks locks.
 
@@ -37,7 +37,8 @@ struct Lease<'a> {
     has_unknown_renewal: bool,
     /// Revocations that were acknowledged or have an unknown outcome.
     revokes: Vec<Indexed<'a>>,
-    /// Ends of the lease, as (revision, time first observed, history index of the revocation if there is one).
+    /// The revisions at which the lease was revoked or expired. Each entry is (revision, time first observed, history
+    /// index of the revoke request, if any).
     ends: Vec<(i64, u64, Option<usize>)>,
     granted_ttl_s: i64,
 }
@@ -159,8 +160,8 @@ impl Lease<'_> {
         Some(anomaly("dead lease renewed", text, &[shown_by, *index]))
     }
 
-    /// Reports keys that still exist more than `late` after the lease should have expired. `attached` is the lease's
-    /// key count by revision.
+    /// Reports an anomaly if the lease still has keys more than `late` nanoseconds after it should have expired.
+    /// `attached` lists the number of keys attached to the lease, as (revision, count).
     fn outlived(
         &self,
         id: i64,
@@ -192,8 +193,8 @@ impl Lease<'_> {
         Some(anomaly("lease outlived its TTL", text, &[*index]))
     }
 
-    /// Returns the earliest expiry allowed by the last renewal that returned before `time`. Requires that renewals are
-    /// sorted by call time and have the same TTL.
+    /// Returns the earliest time at which the lease may expire, given the last renewal that returned before `time`. The
+    /// renewals must be sorted by call time and must all have the same TTL.
     fn last_renewal_before(&self, time: u64) -> Option<u64> {
         let called = self.renewals.partition_point(|(_, called, ..)| *called < time);
         let mut earlier = self.renewals[..called].iter().rev();
@@ -201,7 +202,8 @@ impl Lease<'_> {
         last.map(|(_, called, _, ttl)| called.saturating_add(*ttl))
     }
 
-    /// Returns whether the lease must be alive throughout `operation`: renewed before it, unexpired and not revoked.
+    /// Returns whether the lease must be alive throughout `operation`. This holds if the lease was renewed before the
+    /// call, and can neither have expired nor have been revoked by the return.
     fn lives_during(&self, operation: &Operation, early: u64) -> bool {
         self.grants.len() == 1
             && !self.may_be_revoked_by(operation.returned)
@@ -214,7 +216,7 @@ impl Lease<'_> {
 /// Linearizable operations sorted by call time, each with the revision that it observed.
 struct Observations<'a> {
     by_call: Vec<(usize, &'a Operation, i64)>,
-    /// For each position in `by_call`, the lowest revision observed at or after it.
+    /// For each position in `by_call`, the lowest revision observed by the operations at or after that position.
     lowest: Vec<i64>,
 }
 
@@ -234,8 +236,8 @@ impl<'a> Observations<'a> {
         Observations { by_call, lowest }
     }
 
-    /// Returns the operations called after `time`. The result is empty if all of them observed `revision` or a later
-    /// revision.
+    /// Returns the operations called after `time`. As a shortcut, returns nothing if `revision` is given and none of
+    /// those operations observed an older revision.
     fn after(&self, time: u64, revision: Option<i64>) -> impl Iterator<Item = &(usize, &'a Operation, i64)> {
         let first = self
             .by_call
@@ -268,7 +270,7 @@ fn attachments(log: &Log) -> BTreeMap<i64, Vec<(i64, usize)>> {
     attachments
 }
 
-/// Checks one lease-related response, and returns the name of the anomaly if it is wrong.
+/// Checks one lease-related response. Returns the name of the anomaly, or `None` if the response is valid.
 fn check_response(operation: &Operation, leases: &BTreeMap<i64, Lease<'_>>, early: u64) -> Option<&'static str> {
     let lives = |id: &i64| leases.get(id).is_some_and(|lease| lease.lives_during(operation, early));
     let ttl_of = |id: &i64| {

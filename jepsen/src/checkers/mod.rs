@@ -37,13 +37,13 @@ use serde::{Deserialize, Serialize};
 /// Behaviour that a correct etcd never shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anomaly {
-    /// Name of the checker that found it.
+    /// Name of the checker that found the anomaly.
     pub checker: String,
-    /// The kind of anomaly. The same kind has the same name in every history.
+    /// The kind of anomaly, such as `lost update`. The name of a kind does not depend on the history.
     pub name: String,
     /// Human-readable description of what was expected and what was found.
     pub text: String,
-    /// History indexes of the records that show it.
+    /// History indexes of the records that demonstrate the anomaly.
     pub operations: Vec<usize>,
 }
 

@@ -102,7 +102,8 @@ impl<'a> Session<'a> {
         let needs_created = matches!(watch.step, WatchStep::Events { .. } | WatchStep::Progress { .. });
         if needs_created && !self.created {
             violations.push(("event before created", String::new()));
-            // Report this once, then continue as if the watch had been created at its start revision.
+            // Report the missing `Created` response only once, then continue as if the watch had been created at its
+            // start revision.
             self.created = true;
         }
         let continues = matches!(watch.step, WatchStep::Events { .. }) || is_loss;
@@ -161,7 +162,7 @@ impl<'a> Session<'a> {
         } else {
             self.request.no_put
         };
-        // The empty key cannot exist, so a watch that starts at it is treated as starting at "\0".
+        // A key cannot be empty, so `key` above is "\0" for a watch whose range starts at the empty key.
         !is_filtered && (contains(key, &self.request.range_end, &event.kv.key))
     }
 
@@ -196,7 +197,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Checks the events of one revision within one response.
+    /// Checks the `events` that one watch response delivered for `revision` against the canonical log.
     fn revision(&mut self, revision: i64, events: &[&Event], log: &Log, violations: &mut Violations) {
         if revision > log.last() {
             violations.push(("event beyond the log", format!("the log ends at {}", log.last())));
@@ -263,7 +264,7 @@ impl<'a> Session<'a> {
                 violations.push(("prev_kv not requested", event.kv.key.clone()));
             }
         } else if reported != before {
-            // The previous value may be missing if it was compacted.
+            // The server may omit `prev_kv` if the previous version of the key may have been compacted.
             let is_excused = reported.is_none() && context.compactions.begun_by(at) >= revision;
             if !is_excused {
                 violations.push(("wrong prev_kv", format!("got {reported:?}, expected {before:?}")));
@@ -298,8 +299,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Checks that a watch that is still open at the end of the run has received all events. Applies only if the run
-    /// gave watches time to catch up.
+    /// Checks that a watch that is still open at the end of the run has received all events. This check applies only to
+    /// runs that gave watches time to catch up.
     fn end(&self, watcher: u32, log: &Log) -> Option<Anomaly> {
         if self.ended {
             return None;

@@ -17,8 +17,8 @@ use std::{
 
 const FOLDER: &str = "counter-examples";
 
-/// Saves a failing seed: its history and a shrunk timeline, or the message of the violated invariant. Returns the path
-/// of the file to open first, relative to `directory`.
+/// Saves the counter-example of a failing seed: the history and a shrunk timeline or, if the run stopped at a violated
+/// invariant, the panic message. Returns the path of the main file, relative to `directory`.
 pub fn seed(directory: &Path, plan: &Plan, why: &str) -> std::io::Result<String> {
     let name = format!("sim-seed-{}", plan.seed);
     let Some((history, anomalies)) = history_of(plan) else {
@@ -35,8 +35,8 @@ pub fn seed(directory: &Path, plan: &Plan, why: &str) -> std::io::Result<String>
     save(directory, &name, &history, &shrunk.history, &shrunk.anomaly)
 }
 
-/// Saves the history of a real-process scenario. Such histories are long, so the timeline shows the records around the
-/// anomaly without shrinking. `jepsen check --html` can shrink it later.
+/// Saves the history and timeline of a real-process scenario. Such histories are long, so the timeline shows the
+/// records around the anomaly without shrinking. `jepsen check --html` can shrink the history later.
 pub fn real(directory: &Path, name: &str, history: &[Record], first: &Anomaly) -> std::io::Result<String> {
     save(directory, name, history, history, first)
 }

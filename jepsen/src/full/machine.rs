@@ -16,8 +16,8 @@ pub fn begin(commit: Option<String>, parts: &[Part]) -> Began {
     }
 }
 
-/// Returns the checked-out commit, marked if tracked files are modified. Changes to the reports are ignored, because a
-/// resumed run has already written one.
+/// Returns the checked-out commit, with a marker if tracked files are modified. Modified report files are ignored,
+/// because a resumed run has already written a report.
 fn current_commit() -> String {
     let commit = output_of("git rev-parse --short=12 HEAD");
     let changed = command::run("git status --porcelain --untracked-files=no -- :/ :(top,exclude)jepsen/reports");

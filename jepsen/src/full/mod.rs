@@ -223,7 +223,8 @@ impl Session<'_> {
         }))
     }
 
-    /// Returns whether the item is recorded as having failed without a result. Such an item is not run again.
+    /// Returns whether the results file records that the item `name` of `part` failed without a result. A resumed run
+    /// skips such an item.
     fn is_broken(&self, part: Part, name: &str) -> bool {
         let is_match =
             |line: &ResultLine| matches!(line, ResultLine::Broken(item) if item.part == part && item.name == name);

@@ -22,12 +22,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Measured times, used only for the estimate: one failover with its recovery, and a scenario's setup and teardown.
+/// Measured durations, used only to estimate the run time. `SECONDS_PER_FAILOVER` covers one failover with its
+/// recovery, and `SECONDS_AROUND` covers a scenario's setup and teardown.
 pub const SECONDS_PER_FAILOVER: f64 = 4.0;
 pub const SECONDS_AROUND: f64 = 4.0;
 /// Maximum number of anomaly kinds described in a result. All anomalies are counted.
 const FIRST_MAX: usize = 5;
-/// Seeds of a scenario's first and second run.
+/// Seed of a scenario's first run. `SEED_AGAIN` is the seed of its second run.
 const SEED: u64 = 1;
 const SEED_AGAIN: u64 = 2;
 
@@ -111,8 +112,8 @@ impl Session<'_> {
         let system = self.system()?;
         let scenarios = chosen(&self.full.sizes);
         let bar = bar(Part::Process, scenarios.len() as u64);
-        // The operation count depends on disk speed. If it is below the target, run the scenarios with faults a second
-        // time until the target is reached.
+        // The number of operations depends on disk speed. If it is below the target, rerun the scenarios that inject
+        // faults, each at most once, until the target is reached.
         let has_faults = |scenario: &&Scenario| scenario.fault != Fault::None && !scenario.must_fail;
         let again = scenarios
             .iter()

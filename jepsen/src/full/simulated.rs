@@ -16,9 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Number of seeds per line of the results.
+/// Number of seeds summarized in one line of the results file.
 const BATCH: u64 = 250;
-/// Measured averages, used only for estimates.
+/// Measured averages per seed, used only to estimate the run time.
 const OPERATIONS_PER_SEED: u64 = 3_600;
 const CPU_SECONDS_PER_SEED: f64 = 0.42;
 
@@ -71,7 +71,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Runs long seeds until the seed and operation counts reach their targets.
+    /// Runs seeds with the long fault phase until the numbers of seeds and operations reach their targets.
     fn long_seeds(&mut self) -> Result<(), String> {
         let sizes = &self.full.sizes;
         let (seeds, operations) = (sizes.seeds, sizes.operations);

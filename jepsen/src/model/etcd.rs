@@ -1,7 +1,7 @@
 //! A sequential model of etcd with revisions, leases and compaction.
 //!
-//! Tests of the checkers use it to generate histories that are known to be correct. It behaves like a single member
-//! that never fails. It has no clock: a lease ends only when the caller applies `LeaseRevoke`.
+//! Tests of the checkers use the model to generate histories that are known to be correct. The model behaves like a
+//! single member that never fails. It has no clock: a lease ends only when the caller applies `LeaseRevoke`.
 
 use super::execute::{Refusal, execute};
 use super::timeline::Timeline;
@@ -67,7 +67,8 @@ impl Etcd {
             }
             Request::Put(put) if put.lease != 0 && !self.leases.contains_key(&put.lease) => Err(Refusal::LeaseNotFound),
             Request::Txn(txn) => {
-                // Only the branch that is taken matters, so do a dry run to find it.
+                // Only the branch that is taken must be valid, so execute the transaction without committing it to find
+                // that branch.
                 let effect = execute(self.timeline.now(), request)?;
                 let Reply::Txn { succeeded, .. } = effect.reply else {
                     return Ok(());

@@ -146,11 +146,11 @@ fn validate_txn(txn: &Txn, ops_max: usize) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Keys put and ranges deleted on any path through `branch`.
+/// The keys that a transaction branch may put, and the ranges that it may delete.
 type Writes = (Vec<String>, Vec<(String, String)>);
 
-/// Collects the writes of a branch. On any one path, a key must not be put twice or be both put and deleted. Deletes
-/// may overlap.
+/// Collects the writes of a transaction branch. Fails if one execution of the branch could put a key twice, or both put
+/// and delete a key. Deletes may overlap each other.
 fn writes_of(branch: &[Request]) -> Result<Writes, Refusal> {
     let (mut puts, mut deletes) = (Vec::<String>::new(), Vec::<(String, String)>::new());
     for request in branch {
@@ -158,7 +158,8 @@ fn writes_of(branch: &[Request]) -> Result<Writes, Refusal> {
             Request::Put(put) => (vec![put.key.clone()], Vec::new()),
             Request::DeleteRange(delete) => (Vec::new(), vec![(delete.key.clone(), delete.range_end.clone())]),
             Request::Txn(txn) => {
-                // Only one branch is taken, so the two may overlap each other but not the surrounding requests.
+                // Only one branch of a nested transaction runs. Its two branches may therefore write the same keys, but
+                // must not conflict with the surrounding requests.
                 let (mut either_puts, mut either_deletes) = writes_of(&txn.success)?;
                 let (failure_puts, failure_deletes) = writes_of(&txn.failure)?;
                 either_puts.extend(failure_puts);
@@ -345,7 +346,8 @@ impl Overlay<'_> {
     }
 }
 
-/// Evaluates a compare for one key. A missing key has version, revisions and lease 0, and fails every value compare.
+/// Evaluates a compare for one key. For a missing key, the version, revisions and lease are 0, and every value compare
+/// fails.
 fn holds_for(compare: &Compare, kv: Option<&KeyValue>) -> bool {
     let number = |field: fn(&KeyValue) -> i64, wanted: &i64| kv.map_or(0, field).cmp(wanted);
     let ordering = match (&compare.target, kv) {

@@ -10,7 +10,7 @@
 use crate::history::{Event, KeyValue};
 use std::{collections::BTreeMap, ops::Bound};
 
-/// A fresh store is at revision 1.
+/// The revision of an empty store, before the first write.
 pub const FIRST_REVISION: i64 = 1;
 
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub struct Timeline {
 #[derive(Clone, Debug)]
 struct Version {
     revision: i64,
-    /// `None` for a deletion.
+    /// The key-value at this revision, or `None` if the revision deleted the key.
     kv: Option<KeyValue>,
 }
 

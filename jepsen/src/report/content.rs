@@ -60,7 +60,7 @@ impl Cell {
         }
     }
 
-    /// Creates a cell for a failure count, highlighted unless it is zero.
+    /// Creates a table cell for a failure count. A nonzero count is highlighted.
     pub fn bad(count: u64) -> Self {
         Self::toned(with_commas(count), if count == 0 { Tone::Plain } else { Tone::Bad })
     }

@@ -28,7 +28,7 @@ pub struct Rendered {
     pub svg: Option<String>,
 }
 
-/// Returns the counter-example timelines to copy next to the report. Their histories are not copied.
+/// Returns the paths of the counter-example timelines to copy next to the report. The history files are not copied.
 fn drawings(lines: &[ResultLine]) -> Vec<&str> {
     let mut kept: Vec<Option<&String>> = Vec::new();
     for line in lines {

@@ -7,8 +7,9 @@
 //!            worst client           ..::.                   |            455    566
 //! ```
 //!
-//! A planned stop has 10% of the other cases' limit, so it gets its own scale. Axes are linear from 0, so the distance
-//! from a dot to the line is the margin. The file is self-contained and supports light and dark themes.
+//! The limit for a planned stop is 10% of the limit for the other cases, so planned stops are plotted on a separate
+//! scale. Axes are linear from 0, so the distance from a dot to the line is the margin. The file is self-contained and
+//! supports light and dark themes.
 
 use super::targets::{Results, as_words, cases};
 use crate::results::Failover;
@@ -96,7 +97,7 @@ impl Panel {
     fn draw(&self, svg: &mut String, top: f64) -> std::fmt::Result {
         let bottom = top + self.height() - GAP;
         let label = top + AXIS - 10.0;
-        // On a long axis, label only multiples of the limit so that labels do not overlap.
+        // On a long axis, label only the multiples of `limit_ms`, so that labels do not overlap.
         let quarters = (self.until_ms / self.limit_ms * 4.0).round() as usize;
         let step = if quarters > 12 { 4 } else { 1 };
         for quarter in (0..=quarters).step_by(step) {

@@ -4,20 +4,20 @@
 //!   all -> without process 7? -> without key "x"? -> without the first half? -> without this one?
 //! ```
 //!
-//! A record is removable only if its absence cannot cause the anomaly. Watches stay because they define the log. Writes
-//! stay if the checker needs them: the linearizability search cannot explain a read whose write is missing, so only
-//! reads are removed for it. Removed writes leave unexplained revisions, so candidates are checked with
-//! `Expectations::closed` off. `timeline` draws the result.
+//! A record may be removed only if the removal cannot itself cause the anomaly. Watch records are kept because they
+//! define the canonical log. For an anomaly from the linearizability search, only reads are removed, because the search
+//! cannot explain a read whose write is missing. Removed writes leave unexplained revisions, so candidates are checked
+//! with `Expectations::closed` off. `timeline` draws the result.
 
 use crate::checkers::{Anomaly, check_all};
 use crate::expectations::Expectations;
 use crate::history::{Operation, Record, Request};
 use std::collections::BTreeSet;
 
-/// Maximum number of candidates to try. Each attempt checks a whole history.
+/// Maximum number of smaller histories to try. Each attempt runs the checkers on a whole history.
 const ATTEMPTS_MAX: usize = 400;
 
-/// A shrunk history, and the anomaly as found in it.
+/// A shrunk history, and the anomaly that the checkers report for that history.
 pub struct Shrunk {
     pub history: Vec<Record>,
     pub anomaly: Anomaly,
@@ -34,7 +34,7 @@ pub fn shrink(history: &[Record], anomaly: &Anomaly, expectations: &Expectations
         expectations,
         attempts: 0,
     };
-    // Remove time windows first: halves, then quarters, then eighths.
+    // First try removing contiguous parts of the history: halves, then quarters, then eighths.
     for parts in [2, 4, 8] {
         search.without_parts(parts);
     }
@@ -77,7 +77,8 @@ impl Shrink<'_> {
         }
     }
 
-    /// Tries removing single operations, last first, because operations after an anomaly rarely cause it.
+    /// Tries removing operations one at a time. Starts from the end, because operations after an anomaly rarely cause
+    /// it.
     fn without_singles(&mut self) {
         for index in self.removable().into_iter().rev() {
             self.attempt(&BTreeSet::from([index]));

@@ -15,12 +15,12 @@ pub const SEEDS: u64 = 10_000;
 pub const LONG_SECONDS: f64 = 60.0;
 pub const SIMULATED_OPERATIONS: u64 = 50_000_000;
 pub const SEARCHED_SEEDS: u64 = 300;
-/// Duration of a run that is also checked by the linearizability search, which is feasible only for short runs.
+/// Duration of a seed that is also checked by the linearizability search. The search is feasible only for short runs.
 pub const SEARCHED_SECONDS: f64 = 20.0;
 /// Required simulation speed, in cluster-hours per CPU-hour.
 pub const SPEED: f64 = 170.0;
 pub const REAL_SCENARIOS: u64 = 40;
-/// Required number of real operations in scenarios with faults.
+/// Required number of operations in real-process scenarios that inject faults.
 pub const REAL_OPERATIONS: u64 = 1_000_000;
 pub const FAILOVER_ROUNDS: u64 = 20;
 pub const STEADY_SECONDS: u64 = 600;
@@ -106,7 +106,8 @@ impl<'a> Results<'a> {
         under_faults.map(|real| real.total.operations).sum()
     }
 
-    /// Returns the number of anomalies in both backends. A failing seed or simulation scenario counts as one.
+    /// Returns the total number of anomalies in both backends. A failing seed or simulation scenario counts as one
+    /// anomaly.
     pub fn anomalies(&self) -> u64 {
         let seeds = self.long.iter().chain(&self.searched);
         let simulated: u64 = seeds.map(|seeds| seeds.failures.len() as u64).sum();

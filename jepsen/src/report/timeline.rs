@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The time axis is ordinal: each distinct start or end time gets one column, so that closely spaced events stay
-//! readable. The output is a self-contained HTML page and a text version. Only records near the marked ones are drawn,
-//! and the page states how many that is.
+//! readable. The output is a self-contained HTML page and a text version. Only the anomaly's records and nearby records
+//! are drawn, and the page states how many records it shows.
 
 use crate::{
     checkers::{Anomaly, describe},
@@ -81,7 +81,7 @@ pub(super) fn escape(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
-/// Returns the indexes of the records nearest to the marked ones.
+/// Returns the history indexes of the records nearest to the `marked` records.
 fn neighbourhood(history: &[Record], marked: &BTreeSet<usize>) -> Vec<usize> {
     let mut indexes: Vec<usize> = (0..history.len())
         .filter(|index| !matches!(history[*index], Record::Expectations(_) | Record::Final(_)))

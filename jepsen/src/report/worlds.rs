@@ -54,7 +54,8 @@ pub fn real(results: &Results) -> Vec<Block> {
     blocks
 }
 
-/// Summarizes the operation counts. Without anomalies, it states that no write was lost and no read was stale.
+/// Returns a sentence with the numbers of acknowledged writes and reads. If there were no anomalies, the sentence says
+/// that no write was lost and no read was stale.
 fn summary(results: &Results, total: &Tally) -> String {
     let anomalies: u64 = results.completed().map(|real| real.anomalies).sum();
     let verdict = if anomalies == 0 {
@@ -227,7 +228,7 @@ fn matrix_of(matrix: &BTreeMap<String, FaultRow>) -> Table {
     Table { head, rows }
 }
 
-/// Abbreviates a number to about three significant digits, so that 14 columns fit.
+/// Abbreviates a number to about three significant digits, so that a table with 14 columns fits the page.
 fn short(number: u64) -> String {
     match number {
         0..10_000 => with_commas(number),

@@ -126,8 +126,9 @@ impl SeenRevision {
         })
     }
 
-    /// Builds a nested transaction that compares the key written by the outer transaction. The compare must not see
-    /// that write. The nested transaction writes a different key, because a request may not write a key twice.
+    /// Builds a nested transaction that compares the key `outer`, which the enclosing transaction writes. The compare
+    /// must not see that write. The nested transaction writes a different key, because a request may not write a key
+    /// twice.
     fn inner(&self, outer: String, values: &mut Values, rng: &mut Rng) -> Request {
         let compares = vec![Compare {
             key: outer,

@@ -7,7 +7,7 @@ use crate::{
 };
 
 const KEYS: u64 = 6;
-/// Maximum leases per client. Small, so that each lease gets many requests.
+/// Maximum number of leases per client. The limit is low so that each lease receives many requests.
 const OWNED_MAX: usize = 3;
 
 /// The leases that a client believes it owns.

@@ -1,4 +1,5 @@
-//! The lock workload: a lease-based lock protects a list of marks that only the holder may write.
+//! The lock workload: a lease-based lock protects a list. Only the lock holder may append elements, called marks, to
+//! the list.
 //!
 //! ```text
 //!   grant -> take the lock if it is free -> read the marks -> append one -> ... -> revoke
@@ -6,9 +7,10 @@
 //! A lease-based lock does not give mutual exclusion: the holder may pause until its lease expires, and write after the
 //! next holder has begun. The guarded variant compares the lock's revision in the writing transaction, so it never
 //! loses a mark. The unguarded variant writes unconditionally, and the checkers must detect lost marks. The holder
-//! sometimes outlasts its lease, as a paused process would.
+//! sometimes waits until its lease has expired, as a paused process would.
 //!
-//! The lock's value is its owner's name, new for every hold; a mark is `owner:number`.
+//! The value of the lock key is the owner's name, which is new for every acquisition. A mark has the form
+//! `owner:number`.
 
 use super::{Step, Values, appended, equal, found, get, put};
 use crate::{
@@ -17,9 +19,9 @@ use crate::{
 };
 
 const TTL_S: i64 = 2;
-/// Number of marks written before the lock is released.
+/// Number of list elements (marks) that a holder appends before it releases the lock.
 const MARKS_PER_HOLD: u32 = 5;
-/// Length at which the holder starts a new list, because every write copies the whole list.
+/// List length at which the holder starts a new list. The length is limited because every write copies the whole list.
 const MARKS_MAX: usize = 150;
 /// Maximum number of lists in one run.
 pub const ROUNDS_MAX: u64 = 40;
@@ -28,14 +30,14 @@ pub const ROUNDS_MAX: u64 = 40;
 enum Phase {
     Idle,
     Granted(i64),
-    /// The lease and the revision at which the lock was taken.
+    /// The client holds the lock. The fields are the lease ID and the revision at which the lock was acquired.
     Held(i64, i64),
-    /// Like `Held`, plus the list as it was read.
+    /// The client holds the lock and has read the list. The fields are those of `Held`, followed by the list.
     Read(i64, i64, String),
     Over(i64),
 }
 
-/// A client's progress through one lock cycle.
+/// A client's progress through one cycle of acquiring the lock, writing and releasing the lock.
 #[derive(Clone, Debug)]
 pub struct Hold {
     guarded: bool,
@@ -94,8 +96,8 @@ impl Hold {
             Phase::Held(..) => get(self.list()),
             Phase::Read(lease, taken, list) => {
                 if rng.permille(100) {
-                    // Pause between reading and writing the list, so that the lease may expire and the list may become
-                    // stale.
+                    // Occasionally rest for a few steps while holding the lock, so that the lease may expire before a
+                    // later write.
                     self.rests = rng.below(8) as u32;
                 }
                 self.phase = Phase::Held(lease, taken);

@@ -69,7 +69,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The workloads that must pass the checkers: all except the unguarded lock.
+    /// The workloads that must pass the checkers: all except `UnguardedLock`.
     pub const SOUND: [Self; 12] = [
         Self::Register,
         Self::Set,
@@ -101,7 +101,7 @@ pub struct Client {
 #[derive(Clone, Debug)]
 enum ClientState {
     Nothing,
-    /// The last register read: its key, value and mod revision.
+    /// The key, value and mod revision of the register that the client read last.
     Register(simple::Seen),
     Txns(txns::Lists),
     KvMix(kv_mix::SeenRevision),

@@ -11,7 +11,7 @@ pub const ACCOUNTS: u64 = 8;
 /// Initial balance of each account.
 pub const BALANCE: i64 = 100;
 
-/// One transfer: read two accounts, then write both if neither changed.
+/// A client of the bank workload. Each transfer reads two accounts, then writes both if neither has changed.
 #[derive(Clone, Debug, Default)]
 pub struct Teller {
     is_open: bool,
@@ -61,7 +61,7 @@ impl Teller {
         let (Request::Txn(txn), Outcome::Ok(Reply::Txn { replies, .. })) = (request, outcome) else {
             return;
         };
-        // The accounts exist now, whether or not this client created them.
+        // After any acknowledged transaction the accounts exist, whether this client or another client created them.
         self.is_open = true;
         let read = |at: usize| -> Option<(String, i64, i64)> {
             let (Some(Request::Range(range)), Some(Reply::Range(reply))) = (txn.success.get(at), replies.get(at))
@@ -84,9 +84,10 @@ const PAYERS: u64 = 3;
 enum Paying {
     #[default]
     Nothing,
-    /// A payment that is not confirmed yet. An earlier attempt may already have applied it.
+    /// A payment that is not confirmed yet. An earlier attempt with an unknown outcome may already have applied the
+    /// payment.
     Owed(Payment),
-    /// A payment, with the balance and mod revision that were read for both accounts.
+    /// A payment that is ready to be sent, with the balance and mod revision that the client read for each account.
     Ready(Payment, [(i64, i64); 2]),
 }
 
@@ -138,7 +139,8 @@ impl Payer {
 
     pub fn done(&mut self, _: &Request, outcome: &Outcome) {
         let Outcome::Ok(Reply::Txn { replies, succeeded, .. }) = outcome else {
-            // The request failed or its outcome is unknown: read again, and retry with the same id.
+            // The request failed or its outcome is unknown. Read the accounts again, and retry with the same payment
+            // ID.
             if let Paying::Ready(payment, _) = std::mem::take(&mut self.paying) {
                 self.paying = Paying::Owed(payment);
             }
@@ -174,7 +176,8 @@ impl Payment {
         })
     }
 
-    /// Builds the payment transaction. The receipt makes it idempotent, and both accounts must be unchanged.
+    /// Builds the payment transaction. It applies only if the receipt does not exist yet, which makes it idempotent,
+    /// and if both accounts are unchanged since they were read.
     fn pay_once(&self, [from, to]: &[(i64, i64); 2]) -> Request {
         let Self {
             from: a, to: b, amount, ..

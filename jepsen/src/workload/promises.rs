@@ -3,8 +3,8 @@
 use super::{Kind, lock, money};
 use crate::expectations::Promise;
 
-/// Returns the invariants of a workload. The unguarded lock workload also declares an invariant, which it is expected
-/// to violate.
+/// Returns the invariants of a workload. The unguarded lock workload is expected to violate the invariant returned for
+/// it.
 pub fn of(kind: Kind) -> Vec<Promise> {
     let lists = |prefix: &str| Promise::Lists {
         prefix: prefix.to_owned(),

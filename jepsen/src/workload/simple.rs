@@ -9,7 +9,8 @@ use crate::{
 const REGISTERS: u64 = 5;
 const OBJECTS: u64 = 6;
 const WATCHED: u64 = 6;
-/// Size at which a client starts a new set, because every addition copies the whole set.
+/// Number of elements at which a client starts a new set. The size is limited because every addition copies the whole
+/// set.
 const SET_ELEMENTS_MAX: usize = 100;
 
 /// The result of a client's last read of one key.
@@ -84,7 +85,7 @@ impl Seen {
     }
 }
 
-/// A controller's cache of its objects.
+/// The objects that a simulated Kubernetes controller has cached.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
     listed: Vec<(String, i64)>,
@@ -138,7 +139,8 @@ impl Objects {
         let Outcome::Ok(reply) = outcome else { return };
         match reply {
             Reply::Range(reply) => {
-                // A watch starts only from a complete list, not from a page or a single object.
+                // Start a watch only after a complete list response, not after one page of a list or a read of a single
+                // object.
                 if !reply.more && reply.kvs.len() as i64 == reply.count && reply.count > 1 && self.listed.is_empty() {
                     self.watch_from = Some(reply.revision + 1);
                 }

@@ -11,10 +11,12 @@ use crate::{
 use std::collections::BTreeMap;
 
 const KEYS: u64 = 4;
-/// Length at which a client moves on to new lists, because every append copies the whole list.
+/// List length at which a client switches to new lists. The length is limited because every append copies the whole
+/// list.
 const ELEMENTS_MAX: usize = 60;
 
-/// The value and mod revision of each key that the first of the two transactions read.
+/// A client of the list-append workload. Remembers the value and mod revision of each key that it read, for use in the
+/// transaction that appends.
 #[derive(Clone, Debug, Default)]
 pub struct Lists {
     seen: BTreeMap<String, (String, i64)>,

@@ -16,7 +16,7 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Decodes UTF-8. Workloads write only text, so other bytes are corruption and are kept visible as hex.
+/// Decodes `bytes` as UTF-8. Workloads write only text, so invalid bytes indicate corruption and are shown as hex.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap_or_else(|_| format!("not text: {bytes:02x?}"))
 }

@@ -17,7 +17,7 @@ fn words() -> impl Iterator<Item = &'static str> {
 }
 
 #[test]
-fn catalogue_and_scenarios_match() {
+fn catalogue_lists_every_fault_scenario_and_no_unknown_scenario() {
     let mut named: Vec<&str> = words()
         .zip(words().skip(1))
         .filter(|(before, _)| *before == "scenario")
@@ -37,7 +37,7 @@ fn catalogue_and_scenarios_match() {
 }
 
 #[test]
-fn catalogue_runs_match_the_feature_set() {
+fn catalogue_lists_exactly_the_feature_set_scenarios() {
     let named: BTreeSet<&str> = words()
         .zip(words().skip(1))
         .filter(|(before, name)| *before == "run" && name.contains('-') && !name.starts_with('-'))

@@ -155,7 +155,8 @@ fn passing_run_meets_every_target() {
             "{text}"
         );
         assert!(text.contains("b4ccc5d") && text.contains("2 cores, 23 GiB"), "{text}");
-        // Cluster-hours per CPU-hour, over both long and searched seeds.
+        // The simulation speed in cluster-hours per CPU-hour includes both the long seeds and the short, searched
+        // seeds.
         assert!(text.contains("346 cluster-hours"), "{text}");
         assert!(!text.contains("not run") && !text.contains("missed"), "{text}");
     }
@@ -302,7 +303,7 @@ fn item_without_a_result_misses_its_target() {
 }
 
 #[test]
-fn fault_free_operations_do_not_count_toward_the_target() {
+fn fault_free_operations_do_not_count_toward_the_operations_target() {
     let calm = changed(|line| match line {
         ResultLine::Real(real) if real.name.as_str() > "kill-2" => real.faults = 0,
         _ => {}
@@ -404,7 +405,8 @@ fn full_and_report_commands_write_their_files() {
     let report = ["report", "--from", &path("results"), "--to", &path("report")];
     let (code, stderr) = jepsen(&report);
     assert!(code == Some(2) && stderr.contains("results.jsonl"), "{stderr}");
-    // These sizes are below the targets, so the run fails but keeps its results. A second run then requires `--resume`.
+    // These seed and operation counts are below the targets, so the run fails but keeps its results. A second run then
+    // requires `--resume`.
     let full = [
         "full",
         "--dir",

@@ -72,7 +72,7 @@ fn scripts_print_help_and_reject_unknown_flags() {
 }
 
 #[test]
-fn pause_stops_and_resumes_a_process() {
+fn pause_script_stops_and_resumes_a_process() {
     let sleeper = Sleeper::start();
     let mut pausing = script("pause")
         .args(["--pids", &sleeper.0.id().to_string(), "--seconds", "1"])
@@ -89,7 +89,7 @@ fn pause_stops_and_resumes_a_process() {
 }
 
 #[test]
-fn rot_flips_one_bit_and_restores_it() {
+fn rot_script_flips_one_bit_and_restores_the_file() {
     let directory = directory("rot");
     let file = directory.join("log");
     let original: Vec<u8> = (0..=255).cycle().take(10_000).collect();
@@ -115,7 +115,7 @@ fn rot_flips_one_bit_and_restores_it() {
 
 #[test]
 #[ignore = "make test-faults: needs root"]
-fn partition_drops_packets_and_heals() {
+fn partition_script_drops_packets_until_healed() {
     let name = format!("jepsen-scripts-{}", std::process::id());
     let made = Command::new("ip").args(["netns", "add", &name]).status();
     assert!(
@@ -156,7 +156,7 @@ fn partition_drops_packets_and_heals() {
 
 #[test]
 #[ignore = "make test-faults: needs libfaketime"]
-fn clock_shifts_only_processes_that_opt_in() {
+fn clock_script_shifts_only_processes_that_use_its_environment() {
     let directory = directory("clock");
     let file = directory.join("clock");
     let variables = script("clock").arg("--file").arg(&file).arg("--env").output().unwrap();
@@ -183,7 +183,7 @@ fn clock_shifts_only_processes_that_opt_in() {
 
 #[test]
 #[ignore = "make test-faults: needs root"]
-fn disk_fills_up_and_is_freed() {
+fn disk_script_fills_the_disk_and_then_frees_the_space() {
     let directory = directory("disk");
     let disk = directory.join("small");
     let made = script("disk")

@@ -17,7 +17,7 @@ const QUICK_SEEDS: u64 = 40;
 const SEEDS: u64 = 1_000;
 const SEARCHED_SEEDS: u64 = 300;
 const FAULTY: Duration = Duration::from_mins(1);
-/// Seeds per scenario. The unguarded lock's anomaly needs several to appear.
+/// Number of seeds per scenario. The unguarded lock scenario needs several seeds to produce its anomaly.
 const SCENARIO_SEEDS: u64 = 20;
 
 #[test]
@@ -69,7 +69,7 @@ fn check_seeds(seeds: u64) {
     );
 }
 
-/// Runs the same seeds with a shorter fault phase, so that healing interrupts different activity.
+/// Runs the first seeds again with a shorter fault phase, so that the faults end at a different point in each run.
 #[test]
 #[ignore = "make test-faults: runs 300 seeds"]
 fn short_runs_pass_all_checkers() {

@@ -20,7 +20,7 @@ pub async fn status_and_hashes(mut client: Client) -> Outcome {
     let latest = revision(client.put("hashed", "value", None).await?.header());
     let (mut leaders, mut hashes) = (BTreeSet::new(), BTreeSet::new());
     for mut member in each().await? {
-        // After a linearizable read, the member has applied this revision.
+        // The linearizable read ensures that the member has applied revision `latest` before it is asked for a hash.
         member.get("hashed", None).await?;
         let status = member.status().await?;
         assert!(status.version().starts_with("3.") && status.db_size() > 0, "{status:?}");
@@ -125,7 +125,8 @@ pub async fn members(mut client: Client) -> Outcome {
     Ok(())
 }
 
-/// Adds a learner. Retries because a cluster rejects new members until all members have been connected for 5 s.
+/// Adds a learner, retrying on failure: a cluster rejects new members until all its members have been connected for 5
+/// s.
 async fn add_learner(client: &mut Client, peer: &str) -> Result<MemberAddResponse, Error> {
     loop {
         let options = MemberAddOptions::new().with_is_learner();

@@ -142,7 +142,7 @@ pub async fn locks(mut client: Client) -> Outcome {
     let mut watch = client.watch("lock/", Some(after)).await?;
     assert!(next(&mut watch).await?.created());
     let second = tokio::spawn(async move { other.lock("lock", Some(LockOptions::new().with_lease(theirs))).await });
-    // The second client is waiting for the lock once its key exists.
+    // The put of the second client's key shows that the second client is now waiting for the lock.
     assert_eq!(next(&mut watch).await?.events()[0].event_type(), EventType::Put);
     assert!(!second.is_finished());
     client.unlock(first.key()).await?;

@@ -6,8 +6,8 @@
 //!   Get l/1 -> "1,4"                                        read l/1 [1,4]
 //! ```
 //!
-//! The compare makes the client's earlier read part of the transaction: if it succeeded, the list had not changed since
-//! that read. An unguarded put implies no read. Serializable and partial reads are ignored.
+//! The compare makes the client's earlier read part of the transaction: if the compare succeeded, the list had not
+//! changed since that read. A put without a compare implies no read. Serializable and partial reads are ignored.
 
 use super::{ListOperation, RegisterOperation, Status, Transaction};
 use crate::checkers::revision::{is_linearizable, operations};
@@ -31,7 +31,8 @@ trait Semantics {
 
     fn read(&self, key: &str, value: Option<&str>) -> Self::Operation;
 
-    /// Converts a put. `guard` is the compare target, if the transaction compares this key for equality.
+    /// Converts a put to list or register operations. If the enclosing transaction compares `key` for equality, `guard`
+    /// is the target of that compare.
     fn write(&self, key: &str, value: &str, guard: Option<&CompareTarget>) -> Vec<Self::Operation>;
 }
 
@@ -120,8 +121,8 @@ fn transactions<M: Semantics>(history: &[Record], prefix: &str, semantics: &M) -
     all
 }
 
-/// Returns every key under `prefix` that any request puts. If a range response lacks one of these keys, the key counts
-/// as read and found absent.
+/// Returns every key under `prefix` that any request puts. A range response that omits such a key is treated as a read
+/// that found the key absent.
 fn keys_under(history: &[Record], prefix: &str) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     for (_, operation) in operations(history) {
@@ -169,7 +170,7 @@ impl<M: Semantics> Convert<'_, M> {
         }
     }
 
-    /// Appends the operations that the request performed, according to its reply.
+    /// Appends to `done` the operations that `request` performed, according to `reply`.
     fn done(&self, request: &Request, reply: &Reply, txn: Option<&Txn>, done: &mut Vec<M::Operation>) {
         match (request, reply) {
             (Request::Range(range), Reply::Range(reply)) if range.revision <= 0 => {
@@ -207,7 +208,8 @@ impl<M: Semantics> Convert<'_, M> {
         }
     }
 
-    /// Returns the writes of the success branch, for a request that was aborted or whose outcome is unknown.
+    /// Returns the writes that `request` would perform if it succeeded. Used for requests that were aborted or whose
+    /// outcome is unknown.
     fn would_write(&self, request: &Request) -> Vec<M::Operation> {
         match request {
             Request::Put(put) if put.key.starts_with(self.prefix) => self.semantics.write(&put.key, &put.value, None),

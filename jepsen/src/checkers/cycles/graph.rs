@@ -34,10 +34,11 @@ impl Edge {
 
 /// Maximum number of cycles reported per anomaly kind.
 const CYCLES_MAX: usize = 8;
-/// Maximum number of start nodes or rw edges tried per component.
+/// Maximum number of start nodes or rw edges from which a cycle search begins, per strongly connected component.
 const TRIES_MAX: usize = 2000;
 
-/// A dependency graph. The first nodes are the transactions, and the remaining ones are points in time.
+/// A dependency graph. The lowest-numbered nodes represent transactions, and the remaining nodes represent points in
+/// time.
 pub struct Graph {
     indexes: Vec<usize>,
     edges: Vec<BTreeSet<(usize, Edge)>>,
@@ -149,7 +150,8 @@ impl Graph {
         })
     }
 
-    /// Returns the shortest path as a list of nodes, each with its outgoing edge.
+    /// Returns the shortest path from `from` to `to` within `component`, as a list of nodes, each with its outgoing
+    /// edge.
     fn path(&self, from: usize, to: usize, component: &BTreeSet<usize>, edges: &[Edge]) -> Option<Vec<(usize, Edge)>> {
         let mut reached: BTreeMap<usize, (usize, Edge)> = BTreeMap::new();
         let mut queue = VecDeque::from([from]);
@@ -177,7 +179,7 @@ impl Graph {
     }
 
     fn describe(&self, name: &str, cycle: &[(usize, Edge)]) -> Anomaly {
-        // Skip the time nodes, so that a path through them is shown as one edge.
+        // Skip the nodes that represent points in time, so that a path through such nodes is shown as a single edge.
         let mut text = String::new();
         let mut indexes = Vec::new();
         for (node, edge) in cycle {
@@ -255,7 +257,8 @@ impl Tarjan {
         self.on_stack[node] = true;
     }
 
-    /// Finishes `node` after all its successors were visited. If it is the root of a component, pops that component.
+    /// Finishes `node` after all its successors have been visited. If `node` is the root of a component, pops that
+    /// component from the stack.
     fn leave(&mut self, node: usize) {
         if self.low[node] != self.index[node] {
             return;

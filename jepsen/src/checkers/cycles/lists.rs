@@ -5,8 +5,8 @@
 //!   T4 read x [1]                                             T4 --rw--> T2
 //! ```
 //!
-//! The longest read of a key gives its version order, and every other read must be a prefix of it. Committed appends
-//! that were never read are ordered after all appends that were.
+//! The longest read of a key gives its version order, and every other read must be a prefix of the longest read. A
+//! committed append that no transaction read is ordered after all appends that some transaction read.
 
 use super::graph::{Edge, Graph};
 use super::{ListOperation, Status, Transaction, anomaly};
@@ -65,7 +65,7 @@ fn reads(transaction: &Lists) -> impl Iterator<Item = (&str, &[String])> {
     })
 }
 
-/// Returns the reads that precede the transaction's own appends to the same key.
+/// Returns the transaction's reads of keys to which the transaction had not yet appended.
 fn external_reads(transaction: &Lists) -> Vec<(&str, &[String])> {
     let mut own: BTreeSet<&str> = BTreeSet::new();
     let mut external = Vec::new();
@@ -123,7 +123,7 @@ fn internal(transaction: &Lists) -> Option<Anomaly> {
 /// The longest read of a key, and the history index of the transaction that read it.
 type Longest<'a> = (&'a [String], usize);
 
-/// Returns the longest read of each key, and reports reads that are not a prefix of it.
+/// Returns the longest read of each key. Adds an anomaly for every other read that is not a prefix of the longest read.
 fn version_orders<'a>(transactions: &'a [Lists], anomalies: &mut Vec<Anomaly>) -> BTreeMap<&'a str, Longest<'a>> {
     let mut longest: BTreeMap<&str, Longest<'_>> = BTreeMap::new();
     for (_, transaction) in committed(transactions) {
@@ -146,7 +146,7 @@ fn version_orders<'a>(transactions: &'a [Lists], anomalies: &mut Vec<Anomaly>) -
     longest
 }
 
-/// Checks that the appends of each transaction appear in the order in which it made them.
+/// Checks that `order` lists each transaction's appends to `key` in the order in which that transaction made them.
 fn own_order(transactions: &[Lists], key: &str, order: &[String], writers: &Writers<'_>) -> Option<Anomaly> {
     let mut last: BTreeMap<usize, usize> = BTreeMap::new();
     for element in order {

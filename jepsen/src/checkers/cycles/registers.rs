@@ -1,4 +1,5 @@
-//! Checks transactions on registers with unique values, where a read identifies its writer but not earlier versions.
+//! Checks transactions on registers with unique values. A read identifies the transaction that wrote the value, but
+//! reveals nothing about earlier versions of the key.
 //!
 //! ```text
 //!   absent < every value             a key is absent initially
@@ -49,7 +50,7 @@ pub fn check(transactions: &[Registers]) -> Vec<Anomaly> {
 struct Access<'a> {
     transaction: usize,
     value: Value<'a>,
-    /// For a write, the value that the transaction read before it.
+    /// If this access is a write, the value that the transaction read from the key before writing.
     after: Option<Value<'a>>,
     is_write: bool,
     invoked: u64,
@@ -57,7 +58,8 @@ struct Access<'a> {
 }
 
 struct Keys<'a> {
-    /// For each (key, value): the writing transaction, and whether this was its last write to the key.
+    /// Maps each (key, value) to the transaction that wrote it, and whether this was that transaction's last write to
+    /// the key.
     writers: BTreeMap<(&'a str, &'a str), (usize, bool)>,
     accesses: BTreeMap<&'a str, Vec<Access<'a>>>,
 }
@@ -153,7 +155,7 @@ fn writes(transaction: &Registers) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Returns the transaction's first read of each key, omitting keys that it wrote before reading them.
+/// Returns the transaction's first read of each key. Omits keys that the transaction wrote before reading them.
 fn external_reads(transaction: &Registers) -> Vec<(&str, Value<'_>)> {
     let mut known: BTreeSet<&str> = BTreeSet::new();
     let mut external = Vec::new();
@@ -231,7 +233,7 @@ fn lost_updates(transactions: &[Registers]) -> Vec<Anomaly> {
     anomalies
 }
 
-/// The known direct successors of each value.
+/// A partial version order of one key. Maps each value to the values that are known to follow it directly.
 type Order<'a> = BTreeMap<Value<'a>, BTreeSet<Value<'a>>>;
 
 fn version_order<'a>(accesses: &[Access<'a>]) -> Order<'a> {
@@ -261,7 +263,7 @@ fn version_order<'a>(accesses: &[Access<'a>]) -> Order<'a> {
             .is_some_and(|earlier| earlier.returned < access.invoked)
         {
             let newest = by_return[ended];
-            // Accesses that returned before `newest` was called are already ordered before it.
+            // Drop the accesses that returned before `newest` was called. They are already ordered before `newest`.
             recent.retain(|earlier| earlier.returned >= newest.invoked);
             recent.push(newest);
             ended += 1;
@@ -273,7 +275,7 @@ fn version_order<'a>(accesses: &[Access<'a>]) -> Order<'a> {
     order
 }
 
-/// Returns two values on a cycle, if the order has one.
+/// Returns two values that lie on a cycle in `order`, or `None` if `order` is acyclic.
 fn find_cycle<'a>(order: &Order<'a>) -> Option<(Value<'a>, Value<'a>)> {
     // Depth-first search. Colour 1 means on the current path, and 2 means finished.
     let mut colours: BTreeMap<Value<'a>, u8> = BTreeMap::new();

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! This checker is an independent cross-check that does not trust revision headers. Intervals are tried in the given
-//! order, so callers should pass a likely order. That affects only speed: "linearizable" means that the model accepted
-//! every step of some order, and "illegal" means that no order is left to try.
+//! order, so callers should pass a likely order. The given order affects only speed: "linearizable" means that the
+//! model accepted every step of some order, and "illegal" means that no order is left to try.
 //!
 //! Independent partitions are searched round-robin with a step budget that grows 8x per round, so that one intractable
 //! partition cannot hide a violation in another. When a limit is exceeded the verdict is `Unknown`, which counts as a
@@ -37,7 +37,7 @@ pub trait Model {
     /// Returns the state after `operation`, or `None` if its response is impossible in `state`.
     fn step(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 
-    /// Returns the heap memory that `state` does not share with other states.
+    /// Returns the number of heap bytes that the given state does not share with other states.
     fn heap_bytes(&self, _state: &Self::State) -> usize {
         0
     }
@@ -47,8 +47,8 @@ pub trait Model {
 #[derive(Clone, Debug)]
 pub struct Interval<O> {
     pub call: u64,
-    /// Return time. [`NEVER`](crate::history::NEVER) means that it may take effect at any time after the call, or not
-    /// at all.
+    /// Return time. [`NEVER`](crate::history::NEVER) means that the operation may take effect at any time after the
+    /// call, or not at all.
     pub end: u64,
     /// The caller's identifier for the operation, usually its history index.
     pub index: usize,
@@ -76,9 +76,10 @@ pub struct DeadEnd {
 const FIRST_BUDGET: u64 = 1000;
 const BUDGET_GROWTH: u64 = 8;
 
-/// Checks independent partitions, and returns `Illegal` as soon as one of them is.
+/// Checks independent partitions for linearizability. Returns `Illegal` as soon as any partition is found to be
+/// illegal.
 ///
-/// The order of the intervals is a hint. It affects the number of steps but not correctness.
+/// The order of the intervals is a hint. It affects the number of search steps but not correctness.
 pub fn check_partitions<M: Model>(partitions: Vec<(M, Vec<Interval<M::Operation>>)>, limits: SearchLimits) -> Verdict {
     let mut open: Vec<_> = partitions
         .into_iter()

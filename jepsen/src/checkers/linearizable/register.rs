@@ -8,7 +8,8 @@ pub enum RegisterOperation {
     /// A read and the value that it returned.
     Read(Option<u32>),
     Write(u32),
-    /// Expected value, new value, and whether it succeeded. If that is unknown (`None`), either outcome is accepted.
+    /// A compare-and-set: expected value, new value, and whether the compare succeeded. If the last field is `None`,
+    /// the outcome is unknown and the model accepts both outcomes.
     CompareAndSet(u32, u32, Option<bool>),
 }
 

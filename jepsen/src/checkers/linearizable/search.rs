@@ -7,14 +7,14 @@
 //!   no candidate left: put the last operation back and try the one given after it
 //! ```
 //!
-//! The given order only determines the order of attempts. A good hint is confirmed in one pass and a bad one costs
-//! time, but neither changes the verdict.
+//! The given order only determines the order of attempts. If the given order is valid, the search confirms it in one
+//! pass. An invalid order costs time but does not change the verdict.
 //!
 //! A configuration is a set of linearized operations plus a state, and each is explored only once. The set is stored as
 //! the XOR of a random 128-bit number per operation and the state as an ID, so a configuration takes 20 bytes for any
 //! history length. A wrong verdict would require a 128-bit collision.
 //!
-//! An operation without an end never sets the deadline, and is tried after all operations that have one.
+//! An operation without an end time never sets the deadline, and is tried after all operations that have an end time.
 //! `check_partitions` sets the step budget.
 
 use super::{DeadEnd, Interval, Model, Verdict};
@@ -30,7 +30,7 @@ pub struct Search<M: Model> {
     open: Pending,
     state: u32,
     set: u128,
-    /// The node last tried in the current configuration.
+    /// The list node of the operation that was last tried in the current configuration.
     at: usize,
     stack: Vec<Frame>,
     states: States<M::State>,
@@ -40,7 +40,7 @@ pub struct Search<M: Model> {
     dead_depth: Option<usize>,
 }
 
-/// A linearized operation and the configuration before it, for backtracking.
+/// A linearized operation and the configuration that preceded the operation, saved for backtracking.
 struct Frame {
     node: usize,
     state: u32,
@@ -156,23 +156,23 @@ fn operation_of(node: usize) -> usize {
 
 /// The operations that are not linearized yet.
 struct Pending {
-    /// Call time of each node.
+    /// Call time of each operation, indexed by list node.
     calls: Vec<u64>,
-    /// For each node, the earliest call time of that node and all later nodes in the same list.
+    /// For each node, the minimum call time over that node and all later nodes in the same list.
     earliest: Vec<u64>,
     ends: Vec<u64>,
-    /// Operations with an end, in the order to try them.
+    /// Operations that have an end time, in the order in which they are tried.
     ending: List,
-    /// Operations with an end, sorted by end time.
+    /// Operations that have an end time, sorted by that time.
     by_end: List,
-    /// Operations without an end, in the order to try them.
+    /// Operations that have no end time, in the order in which they are tried.
     endless: List,
-    /// The first node without an end.
+    /// The first node whose operation has no end time.
     first_endless: usize,
 }
 
 impl Pending {
-    /// Builds the lists. Intervals without an end must come last.
+    /// Builds the lists of pending operations. In `intervals`, those without an end time must come last.
     fn of<O>(intervals: &[Interval<O>]) -> Pending {
         let count = intervals.len();
         let mut calls = vec![NEVER];
@@ -197,7 +197,8 @@ impl Pending {
         }
     }
 
-    /// Returns the pending node that ends first and its end time, or `None` if no pending node has an end.
+    /// Returns the pending node with the earliest end time, and that time. Returns `None` if no pending node has an end
+    /// time.
     fn deadline(&self) -> Option<(usize, u64)> {
         let first = self.by_end.next(HEAD);
         (first != HEAD).then(|| (first, self.ends[first]))
@@ -240,7 +241,7 @@ struct List {
 }
 
 impl List {
-    /// Links `nodes` in order. No node may be greater than `count`.
+    /// Creates a list of `nodes` in the given order. Every node number must be at most `count`.
     fn of(count: usize, nodes: impl IntoIterator<Item = usize>) -> List {
         let mut list = List {
             next: vec![HEAD; count + 1],

@@ -26,7 +26,8 @@ fn balance(kv: &KeyValue) -> Option<i64> {
     kv.value.parse().ok()
 }
 
-/// Reports the first revision with a wrong total. Later revisions are not reported, because they inherit the error.
+/// Reports the first revision at which the balances do not sum to `total`. Later revisions are not reported, because
+/// they inherit the error.
 fn states(log: &Log, prefix: &str, total: i64) -> Option<Anomaly> {
     let mut balances: BTreeMap<&str, i64> = BTreeMap::new();
     let mut sum = 0;

@@ -25,7 +25,7 @@ pub fn check(history: &[Record], log: &Log, claims: &Claims, expectations: &Expe
         Promise::Set { prefix } => set::check(history, log, prefix),
         Promise::Payments { receipts, accounts } => payments::check(history, log, claims, receipts, accounts),
         Promise::Lock { lock, resource } => lock::check(log, claims, lock, resource),
-        // Checked in `cycles`.
+        // The `cycles` checker handles these workloads.
         Promise::Lists { .. } | Promise::Registers { .. } => Vec::new(),
     });
     judged.flatten().collect()

@@ -11,22 +11,23 @@ use super::anomaly;
 use crate::checkers::{Anomaly, describe::time};
 use std::collections::BTreeMap;
 
-/// A period in which a client was entitled to believe that it held a lock or led an election.
+/// A period during which a client held a lock or led an election, according to the responses that it received.
 #[derive(Clone, Debug)]
 pub struct Hold {
     pub name: String,
     pub key: String,
     /// The fencing token in the response.
     pub token: i64,
-    /// When the successful call returned, in nanoseconds.
+    /// Time at which the successful Lock or Campaign call returned, in nanoseconds.
     pub acquired: u64,
-    /// When the client began to release, in nanoseconds.
+    /// Time at which the client began to unlock or resign, in nanoseconds.
     pub releasing: u64,
-    /// Whether a linearizable read just before the release found the key.
+    /// Whether the holder's key still existed in a linearizable read just before the release.
     pub key_existed: bool,
 }
 
-/// Returns every overlap of two holds, every key lost during its hold, and every fencing token out of order.
+/// Returns an anomaly for each pair of overlapping holds, each holder's key that disappeared during the hold, and each
+/// fencing token that is out of order.
 pub fn check(holds: &[Hold]) -> Vec<Anomaly> {
     let mut holds: Vec<&Hold> = holds.iter().collect();
     holds.sort_by_key(|hold| hold.acquired);

@@ -18,8 +18,8 @@ pub fn check(history: &[Record], log: &Log, prefix: &str) -> Vec<Anomaly> {
             anomalies.push(anomaly("lost element", text, &[]));
         }
     }
-    // For each element: the time from which every read must contain it, and the index of the record that established
-    // that time.
+    // Maps each element to (time, history index). Every read called after that time must contain the element, because
+    // the record at that index acknowledged or returned the element.
     let mut known: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
     let mut attempted: BTreeSet<&str> = BTreeSet::new();
     for (index, operation) in operations(history) {

@@ -57,8 +57,8 @@ pub fn claims(history: &[Record], log: &Log, floors: &Floors, expectations: &Exp
             anomalies.extend(acknowledged(indexed, reply, log, &mut claims));
         }
     }
-    // Process revocations last. Revoking a lease without keys creates no revision, so its response carries the revision
-    // of another operation.
+    // Process lease revocations last. Revoking a lease that has no keys creates no revision, so the response header
+    // then carries a revision that another operation created.
     for indexed in operations(history) {
         if let (Request::LeaseRevoke { id }, Outcome::Ok(Reply::LeaseRevoke { revision })) =
             (&indexed.1.request, &indexed.1.outcome)
@@ -137,7 +137,7 @@ fn kv_key(key: &str) -> String {
     format!("the key {key}")
 }
 
-/// Returns the lease that these events end, if they delete exactly the keys attached to it.
+/// Returns the ID of the lease whose attached keys are exactly the keys that `events` delete, if there is such a lease.
 pub fn lease_of_end(before: Snapshot<'_>, events: &[Event]) -> Option<i64> {
     let lease = before.get(&events.first()?.kv.key)?.lease;
     if lease == 0 || events.iter().any(|event| !event.is_delete) {
@@ -166,7 +166,8 @@ fn would_make(operation: &Operation, log: &Log, revision: i64) -> bool {
     }
 }
 
-/// Explains the revisions that no acknowledged write has claimed.
+/// Attributes the revisions that no acknowledged write created to lease expiries or to writes with an unknown outcome.
+/// Returns anomalies for the revisions that remain unexplained.
 fn unclaimed(
     history: &[Record],
     log: &Log,
@@ -177,8 +178,8 @@ fn unclaimed(
     let mut anomalies = Vec::new();
     let unknown = Candidates::of(history, |outcome| matches!(outcome, Outcome::Unknown(_)));
     let failed = Candidates::of(history, |outcome| matches!(outcome, Outcome::Failed(_)));
-    // A revision that deletes exactly the keys of one lease may be an expiry, which needs no request. It may also be a
-    // delete with an unknown outcome.
+    // A revision that deletes exactly the keys of one lease may be a lease expiry, which needs no matching request.
+    // Such a revision may also come from a delete with an unknown outcome.
     let (ends, open): (Vec<i64>, Vec<i64>) = log
         .from(2)
         .filter(|(revision, events)| claims.index_of(*revision).is_none() && !events.is_empty())
@@ -276,7 +277,8 @@ impl<'a> Candidates<'a> {
     }
 }
 
-/// Collects the keys that a request may write. Returns false if they cannot be listed, as for a range delete.
+/// Appends to `keys` the keys that `request` may write. Returns false if the keys cannot be enumerated, as for a range
+/// delete.
 fn keys_of<'a>(request: &'a Request, keys: &mut Vec<&'a String>) -> bool {
     match request {
         Request::Put(put) => keys.push(&put.key),
@@ -299,7 +301,8 @@ fn match_up(wanted: &[Vec<usize>]) -> Vec<Option<usize>> {
     let mut owners: BTreeMap<usize, usize> = BTreeMap::new();
     let mut matched = vec![None; wanted.len()];
     for start in 0..wanted.len() {
-        // Breadth-first search over revisions. `reached` maps each operation to the revision that reached it.
+        // Breadth-first search over revisions. `reached` maps each visited operation to the revision from which the
+        // search first visited it.
         let mut reached: BTreeMap<usize, usize> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
         let mut free = None;
@@ -316,7 +319,8 @@ fn match_up(wanted: &[Vec<usize>]) -> Vec<Option<usize>> {
                 queue.push_back(*owner);
             }
         }
-        // Walk the path backwards. Each revision takes the operation that it reached and releases its previous one.
+        // Walk the augmenting path backwards. Each revision on the path is matched to the operation that it reached,
+        // which frees the operation that it was matched to before.
         while let Some(operation) = free {
             let revision = reached[&operation];
             owners.insert(operation, revision);

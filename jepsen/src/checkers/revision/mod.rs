@@ -1,4 +1,5 @@
-//! The revision checker. Checks every operation against the canonical log. It is complete and runs in O(n log n).
+//! The revision checker. Checks every operation against the canonical log. No operation is skipped, and the check runs
+//! in O(n log n).
 //!
 //! ```text
 //!   canonical log      2      3      4      5           the only possible order

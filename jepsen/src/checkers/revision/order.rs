@@ -1,4 +1,4 @@
-//! Checks real-time order: an operation must not return a revision older than one observed before its call.
+//! Checks real-time order: an operation must not return a revision older than any revision observed before its call.
 //!
 //! ```text
 //!   A  |----- put x -> 7 -----|
@@ -42,8 +42,8 @@ impl Floors {
         Floors { seen }
     }
 
-    /// Returns the highest revision observed strictly before `time`, and the index of the record that shows it. Equal
-    /// times are excluded because the two operations may have overlapped.
+    /// Returns the highest revision observed strictly before `time`, and the history index of the record that reported
+    /// it. Observations at exactly `time` are excluded, because they may overlap an operation called at `time`.
     pub fn before(&self, time: u64) -> (i64, usize) {
         let earlier = self.seen.partition_point(|(at, ..)| *at < time);
         let last = self.seen[..earlier].last();
@@ -80,8 +80,8 @@ pub fn is_linearizable(request: &Request) -> bool {
         Request::Range(range) => !range.serializable,
         Request::Txn(txn) => {
             let mut requests = txn.success.iter().chain(&txn.failure);
-            // A transaction that is empty or has only serializable ranges is served from local state. A transaction
-            // that contains a nested transaction is always linearizable.
+            // A transaction that is empty or has only serializable ranges is served from local state. Any other request
+            // in a branch, including a nested transaction, makes the transaction linearizable.
             requests.any(|request| !matches!(request, Request::Range(range) if range.serializable))
         }
         Request::Put(_)
@@ -89,7 +89,8 @@ pub fn is_linearizable(request: &Request) -> bool {
         | Request::Compact { .. }
         | Request::LeaseGrant { .. }
         | Request::LeaseRevoke { .. } => true,
-        // The headers of these responses are filled in independently of the operation itself.
+        // The server fills in the headers of these responses separately from executing the request, so their revisions
+        // may be stale.
         Request::LeaseKeepAlive { .. } | Request::LeaseTimeToLive { .. } | Request::MoveLeader { .. } => false,
     }
 }

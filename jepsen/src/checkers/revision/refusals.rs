@@ -6,8 +6,9 @@
 //!   get a at 9 -> future        |----|   correct only if no client had observed revision 9
 //! ```
 //!
-//! An error must be justified at some point during the operation. A request must not succeed if a reason to reject it
-//! existed before its call. `lease` checks lease errors. Timeouts and "no leader" errors are not checked.
+//! An error is valid only if its cause existed at some point between the call and the return. Conversely, a request
+//! must fail if a reason to reject it existed before its call. `lease` checks lease errors. Timeouts and "no leader"
+//! errors are not checked.
 
 use super::claims::Claims;
 use super::order::{Floors, is_linearizable};
@@ -44,7 +45,8 @@ fn success((index, operation): Indexed<'_>, reply: &Reply, compactions: &Compact
     }
     let oldest = old_revisions(&operation.request).into_iter().min()?;
     let (compacted, earlier) = before.filter(|(compacted, _)| oldest < *compacted)?;
-    // A range inside a transaction may be in the branch that was not taken, so only plain ranges are checked.
+    // Check only top-level range requests, because a range inside a transaction may be in the branch that was not
+    // taken.
     let is_read = matches!(operation.request, Request::Range(_));
     if !is_read || !is_linearizable(&operation.request) {
         return None;
@@ -123,10 +125,11 @@ fn was_missing(log: &Log, key: &str, floor: i64, ceiling: i64) -> bool {
     log.at(floor).get(key).is_none() || (floor + 1..=ceiling).any(|revision| is_its_end(log.events(revision)))
 }
 
-/// An upper bound on the revision at any given time. A revision can exist only after all writes up to it have been
-/// called.
+/// An upper bound on the store's revision as a function of time. A revision can exist only after the writes that
+/// created it and all earlier revisions have been called.
 struct Ceilings {
-    /// For each revision from 2 on, the latest call time of the writes up to it.
+    /// For each revision starting at 2, the latest call time among the writes that created that revision or an earlier
+    /// revision.
     begun: Vec<u64>,
 }
 

@@ -1,8 +1,9 @@
 //! Executes a history request through the client library, and converts the response to an outcome.
 //!
-//! A client is pinned to one member, so that the history shows which member served each request. It uses Dipper's own
-//! library, so the library's retries are checked too. An unknown outcome is recorded as unknown. The request loop is in
-//! `load`. Watches are in `watcher`, because the library's resumption would hide what the server sent.
+//! A client is pinned to one member, so that the history shows which member served each request. Clients use Dipper's
+//! own client library, so the library's retries are checked too. If the library cannot tell whether a request was
+//! applied, the outcome is recorded as unknown. The request loop is in `load`. Watches are in `watcher`, because the
+//! library's resumption would hide what the server sent.
 
 use std::time::Duration;
 
@@ -18,11 +19,11 @@ use crate::{
     world::messages::{self, revision, text},
 };
 
-/// How clients talk to a cluster.
+/// The settings that clients need to connect to a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     pub is_etcd: bool,
-    /// Sent with every request if authentication is enabled.
+    /// The auth token, which is sent with every request if authentication is enabled.
     pub token: Option<String>,
 }
 
@@ -33,7 +34,7 @@ pub fn endpoint(member: usize) -> Endpoint {
     endpoint.tcp_nodelay(true)
 }
 
-/// Creates a client that is pinned to one member. Must be called inside a runtime.
+/// Creates a client that sends all requests to `member`. Must be called inside a Tokio runtime.
 pub fn pinned(member: usize, access: &Access, call_deadline: Duration) -> Result<Client> {
     connect(&[member], Writes::ToEndpoints, Transport::Calls, access, call_deadline)
 }
@@ -42,7 +43,7 @@ pub fn pinned(member: usize, access: &Access, call_deadline: Duration) -> Result
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     Calls,
-    /// One stream per member. etcd does not support this.
+    /// Operations share one gRPC stream per member. etcd does not support this transport.
     Streams,
 }
 
@@ -90,8 +91,8 @@ pub async fn perform(client: &Client, request: &Request, ids: &[u64]) -> (Outcom
     }
 }
 
-/// Whether the cluster processed a request. A request for a compacted revision fails even on a healthy cluster, and
-/// counts as served.
+/// Whether the cluster was available to process a request. An error that a healthy cluster would also return, such as
+/// for a compacted revision, counts as `Served`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     Served,

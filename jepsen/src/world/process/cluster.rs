@@ -1,6 +1,6 @@
 //! A cluster as clients see it: which members run, which one leads, and their revisions.
 //!
-//! It must live on a thread inside the clients' namespace. See also `load` and `fault`.
+//! A `Cluster` must be used from a thread inside the clients' network namespace. See also `load` and `fault`.
 
 use std::{
     collections::BTreeSet,
@@ -34,8 +34,8 @@ pub struct Status {
     pub revision: i64,
 }
 
-// The members of a test cluster and their resources. Fields are dropped in declaration order, and the footprint is last
-// because dropping it removes all other resources.
+// The members of a test cluster and their resources. Fields are dropped in declaration order. `footprint` must be last,
+// because dropping it removes the system resources that the other fields use.
 pub struct Cluster {
     pub network: Network,
     pub members: Vec<Member>,
@@ -43,7 +43,7 @@ pub struct Cluster {
     pub access: Access,
     pub clock: Clock,
     pub faults: Vec<Fault>,
-    /// Fault file systems, by member; empty unless a fault needs them.
+    /// The fault-injecting file system of each member. Empty if the scenario's fault does not need such file systems.
     pub disks: Vec<FaultFs>,
     /// Members that are allowed to exit during the current fault.
     pub may_exit: BTreeSet<usize>,
@@ -76,7 +76,7 @@ impl Cluster {
         })
     }
 
-    /// Starts all stopped members except damaged ones, and waits until they serve.
+    /// Starts every stopped member that is not in `damaged`, and waits until the members serve requests.
     pub fn start(&mut self) -> Result<()> {
         for i in 0..self.members.len() {
             if !self.members[i].is_running() && !self.damaged.contains(&i) {
@@ -94,8 +94,8 @@ impl Cluster {
     /// Runs client code on the calling thread.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let output = self.runtime.block_on(future);
-        // Let the connections of dropped clients close. Otherwise a member would wait for them during a graceful
-        // shutdown.
+        // Run the runtime briefly so that dropped clients close their connections. Otherwise a member would wait for
+        // those connections during a graceful shutdown.
         self.runtime
             .block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
         output
@@ -182,8 +182,8 @@ impl Cluster {
                 return failed(format!("member {member} failed a read: {error}; {}", self.log_tail()));
             }
         }
-        // Let the connections of dropped clients close. Otherwise a member would wait for them during a graceful
-        // shutdown.
+        // Run the runtime briefly so that dropped clients close their connections. Otherwise a member would wait for
+        // those connections during a graceful shutdown.
         self.runtime
             .block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
         Ok(())
@@ -282,7 +282,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for member in self.members.iter_mut().filter(|member| member.is_running()) {
-            // Fails only if the member has already exited.
+            // Ignore errors: `kill` fails only if the member has already exited.
             let _ = member.kill();
         }
     }

@@ -51,7 +51,7 @@ pub fn run(line: &str) -> Result<String> {
     run_with(line, "")
 }
 
-/// As [`run`], with `input` on its standard input.
+/// Runs a command line like [`run`], and writes `input` to the command's standard input.
 pub fn run_with(line: &str, input: &str) -> Result<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (ok, output) = spawn(&words, input)?;
@@ -76,7 +76,7 @@ fn spawn(words: &[&str], input: &str) -> Result<(bool, String)> {
         .spawn()
         .map_err(|error| Error::Failed(format!("{}: {error}", words[0])))?;
     let mut stdin = child.stdin.take().expect("the stream is piped");
-    // A tool that exits without reading its input reports the reason on standard error.
+    // Ignore write errors. If the tool exits without reading its input, its standard error gives the reason.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let began = Instant::now();

@@ -5,8 +5,9 @@
 //!                      ^          |
 //!                      +----------+  timeout or error: retry with the same lease on a random member
 //! ```
-//! Deadlines start short, so most calls are abandoned and their cleanups race with the retries. Each hold has a new
-//! lease, so a delayed Unlock cannot end a later hold. `checkers::promises::mutex` checks the holds.
+//! Deadlines start short, so most calls time out, and the server's cleanup of those calls races with the retries. Each
+//! acquisition uses a new lease, so a delayed Unlock cannot release a later acquisition. `checkers::promises::mutex`
+//! checks the holds.
 
 use std::{
     sync::{
@@ -36,20 +37,22 @@ use super::{
 };
 use crate::{checkers::promises::mutex::Hold, rng::Rng, world::messages::text};
 
-/// Number of queues. Even ones use the Lock service, odd ones the Election service.
+/// Number of locks and elections that the clients compete for. Even-numbered queues use the Lock service, and
+/// odd-numbered queues use the Election service.
 const QUEUES: usize = 12;
 const CLIENTS_PER_QUEUE: usize = 3;
 /// Lease TTL. It is longer than any run, so that no lease expires.
 const LEASE_TTL_S: i64 = 3600;
-/// Range of the first attempt's deadline. It doubles with each retry, so that a slow machine makes progress too.
+/// Minimum and maximum deadline of the first attempt. The deadline doubles with each retry, so that clients make
+/// progress even on a slow machine.
 const FIRST_DEADLINE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(150));
 const DEADLINE_MAX: Duration = Duration::from_secs(1);
 const HOLD_TIME: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// Time without progress after which a client fails the run.
+/// Maximum time that a client may go without progress before the run fails.
 const STUCK_AFTER: Duration = Duration::from_mins(1);
 
-/// The running clients. Dropping this stops them.
+/// A handle to the running clients. Dropping the handle stops the clients.
 pub struct Contenders {
     shared: Arc<Shared>,
     thread: Option<thread::JoinHandle<Result<Vec<Hold>>>>,
@@ -59,7 +62,7 @@ pub struct Contenders {
 struct Shared {
     is_faulty: AtomicBool,
     is_stopping: AtomicBool,
-    /// Number of holds that were acquired by a retry.
+    /// Number of locks and leaderships that were acquired on a retry instead of the first attempt.
     retried: AtomicU64,
 }
 
@@ -83,7 +86,8 @@ impl Contenders {
         self.shared.is_faulty.store(is_faulty, Ordering::Relaxed);
     }
 
-    /// Lets every client complete its current round, and returns all holds and how many of them took a retry.
+    /// Stops the clients after each has completed its current round. Returns all holds, and the number of holds that
+    /// were acquired on a retry.
     pub fn finish(mut self) -> Result<(Vec<Hold>, u64)> {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("only this method takes the thread");
@@ -161,7 +165,8 @@ impl Contender {
         Ok(holds)
     }
 
-    /// Retries until a call succeeds. Occasionally gives up instead, and returns `None`.
+    /// Acquires the lock or leadership, retrying until a call succeeds. Occasionally gives up at random and returns
+    /// `None`.
     async fn acquire(&mut self, lease: i64) -> Result<Option<LeaderKey>> {
         let began = Instant::now();
         let mut deadline = self.rng.between(FIRST_DEADLINE.0, FIRST_DEADLINE.1);
@@ -183,7 +188,8 @@ impl Contender {
     /// Makes one Lock or Campaign call. For a lock, the result's `rev` is the revision in the response header.
     async fn attempt(&mut self, lease: i64, deadline: Duration) -> Option<LeaderKey> {
         let (channel, name) = (self.any_member(), self.name().into());
-        // Half of the calls send their deadline to the server. The others are cancelled by the client without warning.
+        // Half of the calls send their deadline to the server. For the other half, the server does not know the
+        // deadline and the client cancels the call.
         let deadline = self.rng.permille(500).then_some(deadline);
         if self.is_lock() {
             let request = with_deadline(LockRequest { name, lease }, deadline);
@@ -203,9 +209,9 @@ impl Contender {
 
     async fn hold(&mut self, held: &LeaderKey) -> Result<Hold> {
         let acquired = self.clock.now();
-        // A paused or isolated member cleans up its abandoned calls only when the fault ends. Hold the lock until then,
-        // so that a wrong cleanup would break this hold. Every third queue skips the wait, so that some locks still
-        // change owners during faults.
+        // A paused or isolated member cleans up its abandoned calls only when the fault ends. Keep the lock until then,
+        // so that the checker notices if the cleanup wrongly deletes this holder's key. Every third queue skips the
+        // wait, so that some locks still change owners during faults.
         while !self.queue.is_multiple_of(3) && self.shared.is_faulty.load(Ordering::Relaxed) {
             sleep(HOLD_TIME.0).await;
         }

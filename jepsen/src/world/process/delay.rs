@@ -23,13 +23,14 @@ use super::{
 };
 use crate::rng::Rng;
 
-/// Polling interval, and thus the maximum extra delay. The NFQUEUE crate cannot wait with a timeout.
+/// Interval at which the queue is polled, which is also the maximum unintended delay. Polling is needed because the
+/// NFQUEUE crate cannot wait with a timeout.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// Capacity of the kernel's queue. Further packets are dropped, as on a saturated link.
 const PACKETS_MAX: u32 = 8192;
 const RULE: &str = "INPUT -s 10.99.0.0/24 -j NFQUEUE --queue-num 0";
 
-/// A delay that lasts until it is dropped.
+/// An active network delay. Dropping this value ends the delay.
 #[derive(Debug)]
 pub struct Delay {
     namespace: String,
@@ -52,7 +53,7 @@ impl Delay {
         let thread = inside(namespace, move || {
             match open() {
                 Ok(queue) => {
-                    // Cannot fail: the receiver is waiting below.
+                    // The send cannot fail, because the calling thread waits on the receiver below.
                     let _ = ready.send(Ok(()));
                     hold_back(queue, time, jitter, &stopped);
                 }
@@ -64,7 +65,7 @@ impl Delay {
             Ok(Err(error)) => return Err(Error::Skipped(format!("no NFQUEUE here: {error}"))),
             Err(_) => return failed("the thread that delays packets is gone"),
         }
-        // Add the rule only now, because a queue without a reader blocks all traffic.
+        // Add the iptables rule only after the queue is open, because a queue without a reader blocks all traffic.
         run(&format!("ip netns exec {namespace} iptables-legacy -A {RULE}"))?;
         Ok(Self {
             namespace: namespace.to_owned(),
@@ -76,11 +77,11 @@ impl Delay {
 
 impl Drop for Delay {
     fn drop(&mut self) {
-        // The namespace may be gone already, with its rules.
+        // Ignore errors, because the namespace and its rules may already have been removed.
         let _ = run(&format!("ip netns exec {} iptables-legacy -D {RULE}", self.namespace));
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // Ignore a panic in the thread: it has already blocked the network, which the run notices.
+            // Ignore a panic in the thread. Such a panic blocks the member's traffic, so the run detects it anyway.
             let _ = thread.join();
         }
     }

@@ -1,4 +1,4 @@
-//! An active fault: the evidence that it took effect, and the steps that undo it. `fault` injects it.
+//! An active fault: the evidence that it took effect, and the steps that undo it. The `fault` module injects faults.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub enum Undo {
     Start(usize),
     Resume(usize),
     HealNetwork,
-    /// Packets are delayed until these are dropped.
+    /// Ends the packet delays by dropping the `Delay` values.
     EndDelays(Vec<Delay>),
     SetClock(usize),
     FastSyncs(usize),

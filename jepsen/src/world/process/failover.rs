@@ -6,9 +6,9 @@
 //!                      ^  |<-gap ->|                       cluster: no client gets an ack
 //!                    fault|<----- client 0's gap --->|     worst client: this client gets no ack
 //! ```
-//! Clients are configured as in applications: each has all endpoints, starts with a different one, and prefers the
-//! leader once it is known. The gap includes detecting an unresponsive member and reconnecting. Correctness of the data
-//! is checked in `scenario`.
+//! Clients are configured as in applications: each client knows all endpoints, starts with a different endpoint, and
+//! prefers the leader once the leader is known. The gap includes detecting an unresponsive member and reconnecting.
+//! Correctness of the data is checked in `scenario`.
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
@@ -25,10 +25,10 @@ use crate::rng::Rng;
 
 const CLIENTS: usize = 12;
 const PAUSE: Duration = Duration::from_millis(2);
-/// Measurement window after a fault. Longer than any allowed gap.
+/// Duration of the measurement after a fault. It is longer than any allowed write gap.
 const HOLD: Duration = Duration::from_millis(2500);
 const BETWEEN: Duration = Duration::from_millis(700);
-/// Maximum allowed gap for unplanned and for planned failovers.
+/// Maximum allowed write gap for an unplanned failover. `PLANNED_MAX` is the limit for a planned failover.
 const UNPLANNED_MAX: Duration = Duration::from_secs(1);
 const PLANNED_MAX: Duration = Duration::from_millis(100);
 
@@ -65,12 +65,12 @@ impl Case {
     }
 }
 
-/// The measurements of one case, in milliseconds, one per round.
+/// The write gaps of one failover case in milliseconds, with one entry per round.
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Gaps {
     pub cluster_ms: Vec<f64>,
     pub worst_client_ms: Vec<f64>,
-    /// Writes that were not acknowledged, between each fault and its healing.
+    /// For each round, the number of writes that were not acknowledged between the fault and its healing.
     pub not_acknowledged: Vec<usize>,
     /// Number of failed writes by error message.
     pub errors: BTreeMap<String, usize>,
@@ -81,8 +81,8 @@ pub fn measure(case: Case, system: &System, rounds: usize) -> Result<Gaps> {
     let network = Network::new(&footprint, MEMBERS)?;
     let hub = network.namespace(Node::Clients).to_owned();
     let mut system = system.clone();
-    // Use the production setting. The value that the other scenarios use would flush the state several times per
-    // second.
+    // Use the production value of `--snapshot-count`. The low value of the other scenarios would flush the key-value
+    // store several times per second.
     system.flags.push("--snapshot-count=10000".to_owned());
     let thread = inside(&hub, move || {
         let cluster = Cluster::prepare(footprint, network, system, MEMBERS)?;
@@ -182,8 +182,8 @@ pub fn gaps(writes: &[Write], clients: usize, windows: &[(u64, u64)]) -> Gaps {
     gaps
 }
 
-/// Returns the longest gap between acknowledgements in the window. It measures from the last acknowledgement before the
-/// window, so that a gap that starts with the fault counts in full.
+/// Returns the longest gap between acknowledgements in the window `from..=until`. The first gap is measured from the
+/// last acknowledgement before the window, so that a gap that starts with the fault counts in full.
 fn longest_gap_ms(mut acks: Vec<u64>, from: u64, until: u64) -> f64 {
     acks.sort_unstable();
     let mut last = acks.iter().copied().rev().find(|at| *at <= from).unwrap_or(from);

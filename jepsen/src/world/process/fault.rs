@@ -5,9 +5,9 @@
 //!   prove   checks for evidence of its effect              state T, packets dropped, a ping that is lost
 //!   heal    undoes the fault
 //! ```
-//! A fault without evidence of its effect fails the scenario, because an ineffective nemesis would pass any system. The
-//! mechanisms are in `faultfs`, `small_disk`, `rot`, `wall_clock`, `memory`, `network` and `delay`. The schedule is in
-//! `scenario`.
+//! A fault without evidence of its effect fails the scenario, because any system would pass a test whose faults do
+//! nothing. The mechanisms are in `faultfs`, `small_disk`, `rot`, `wall_clock`, `memory`, `network` and `delay`. The
+//! schedule is in `scenario`.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub enum Victims {
     Leader,
     Follower,
     Any,
-    /// The largest number of members whose loss leaves a quorum.
+    /// The largest number of members that can fail while a quorum remains.
     Minority,
     Majority,
     All,
@@ -61,12 +61,12 @@ pub enum Fault {
     ClockJump(Victims, i64),
     /// Makes every fsync take this many milliseconds.
     SlowDisk(Victims, u64),
-    /// Fails the next fsync. The writes that it covered never become durable.
+    /// Makes the next fsync fail. The writes that this fsync covers never become durable.
     SyncError(Victims),
     /// `kill -9`, followed by the loss of unsynced data.
     PowerLoss(Victims, Loss),
     DiskFull(Victims),
-    /// Flips one bit while the member is down. The member may correctly refuse to start again.
+    /// Flips one bit in a data file while the member is down. The member is then allowed to refuse to start.
     Rot(Victims),
     /// Limits the member's memory to its current usage.
     NoMemory(Victims),
@@ -215,7 +215,7 @@ fn kill(cluster: &mut Cluster, victims: Vec<usize>) -> Result<ActiveFault> {
     }
     Ok(ActiveFault {
         what: format!("kill -9 of {}", named(&victims)),
-        // `Member::kill` has verified the exit status.
+        // No further proof is needed, because `Member::kill` has verified the exit status.
         proofs: Vec::new(),
         undo: victims.into_iter().map(Undo::Start).collect(),
     })
@@ -227,7 +227,7 @@ fn pause(cluster: &mut Cluster, victims: Vec<usize>) -> Result<ActiveFault> {
     }
     Ok(ActiveFault {
         what: format!("SIGSTOP of {}", named(&victims)),
-        // `Member::pause` has verified the process state.
+        // No further proof is needed, because `Member::pause` has verified the process state.
         proofs: Vec::new(),
         undo: victims.into_iter().map(Undo::Resume).collect(),
     })
@@ -256,7 +256,7 @@ fn cut(cluster: &mut Cluster, what: String, cuts: &[Cut]) -> Result<ActiveFault>
     });
     Ok(ActiveFault {
         what,
-        // Ping only one link, because that is enough evidence and each lost ping takes 1 s.
+        // Ping across only one of the cut links. One lost ping is enough evidence, and each lost ping takes 1 s.
         proofs: to_members.take(1).chain([Proof::PacketsDropped]).collect(),
         undo: vec![Undo::HealNetwork],
     })
@@ -316,8 +316,8 @@ fn lose_power(cluster: &mut Cluster, victims: Vec<usize>, loss: Loss, rng: &mut 
     for member in &victims {
         bytes += cluster.disks[*member].lose_unsynced(loss, rng)?.bytes;
     }
-    // Dipper always has unsynced state. etcd may have synced everything at that moment; the fault is then a plain kill,
-    // and its description says so.
+    // Dipper always has unsynced data, so losing nothing means that the fault had no effect. etcd may have synced
+    // everything. The fault is then a plain kill, and its description reports 0 bytes.
     if bytes == 0 && !cluster.system.is_etcd {
         return failed("no effect: a power loss that lost nothing");
     }

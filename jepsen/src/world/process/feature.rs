@@ -30,7 +30,8 @@ pub enum Feature {
     Locks,
     /// Authentication is enabled, and permissions change during faults. See `permissions`.
     Auth,
-    /// The previous release creates the cluster, and both releases run in it from then on.
+    /// The previous release creates the cluster. Afterwards, some members run the previous release and some run the
+    /// current release.
     MixedVersions,
 }
 
@@ -76,7 +77,7 @@ impl Feature {
         }
     }
 
-    /// Returns whether the history contains every write. Lock calls and permission probes are not recorded in it.
+    /// Returns whether the history contains every write. The history omits lock calls and permission probes.
     pub fn records_all_writes(self) -> bool {
         matches!(self, Self::None | Self::MixedVersions)
     }
@@ -115,7 +116,7 @@ impl Exercise {
             Self::None => true,
             Self::Locks(_) => cluster.faults.len() >= 2,
             Self::Auth(permissions) => permissions.is_conclusive(cluster),
-            // One upgrade and one downgrade under load.
+            // Require at least one upgrade and one downgrade under load.
             Self::MixedVersions { switches } => *switches >= 2,
         }
     }
@@ -143,7 +144,7 @@ fn previous_release(cluster: &Cluster) -> Result<PathBuf> {
     cluster.system.previous.clone().ok_or_else(missing)
 }
 
-/// Restarts a member with the release that it is not running.
+/// Restarts a member with the other release: the previous release if it runs the current release, and vice versa.
 fn switch_release(cluster: &mut Cluster, index: usize) -> Result<()> {
     let previous = previous_release(cluster)?;
     let member = &mut cluster.members[index];

@@ -5,8 +5,9 @@
 //!   15 s for the all-keys watches to catch up      a watch that still lags is checked as it is
 //!   HashKV on every member                         at the last revision, or the member's own if it lags
 //! ```
-//! An open but silent watch does not abort the run. The checkers report it as `missed event at the end` or `members and
-//! watches differ`. A watch that the server has closed cannot be checked, and fails the run.
+//! A watch that stays open but delivers no events does not abort the run. The checkers report such a watch as
+//! `missed event at the end` or `members and watches differ`. A watch that the server has closed cannot be checked, and
+//! fails the run.
 
 use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
@@ -37,7 +38,8 @@ impl Finale<'_> {
         let revision = self.last_requests(members).await?;
         self.await_watchers(members, seen, revision).await?;
         self.hashes(members, revision).await?;
-        // A lease may have expired meanwhile, so all watchers must reach the newest revision that any has seen.
+        // A lease expiry may have created a revision in the meantime, so wait until all watchers reach the newest
+        // revision that any watcher has seen.
         let newest = seen.iter().map(|seen| seen.get()).max().unwrap_or_default();
         self.await_watchers(members, seen, newest).await
     }
@@ -69,8 +71,8 @@ impl Finale<'_> {
         Ok(newest)
     }
 
-    /// Waits for the watchers to reach `revision`. All share one deadline, so that each has had the full time to catch
-    /// up, as `Expectations::drained` requires.
+    /// Waits for the watchers of `members` to reach `revision`. Gives up only at a common deadline, so that every
+    /// watcher has had the full time to catch up, as `Expectations::drained` requires.
     async fn await_watchers(&self, members: &[usize], seen: &[Rc<Cell<i64>>], revision: i64) -> Result<()> {
         let deadline = Instant::now() + TIME_MAX;
         for member in members {
@@ -89,7 +91,8 @@ impl Finale<'_> {
         Ok(())
     }
 
-    /// Returns whether the member's watch is closed, in which case the checkers would not report missing events.
+    /// Returns whether the member's all-keys watch is closed. The checkers do not report missing events for a closed
+    /// watch.
     fn has_ended(&self, member: usize) -> bool {
         let last = self.last_of(member);
         !matches!(last, Some(Record::Watch(watch)) if !matches!(watch.step, WatchStep::Canceled { .. } | WatchStep::Lost))
@@ -114,7 +117,8 @@ impl Finale<'_> {
     }
 }
 
-/// Returns the member's hash at `revision`, or at its current revision if it has not reached that one.
+/// Returns the member's hash at `revision`. If the member has not reached `revision`, returns the hash at its current
+/// revision.
 async fn hash_of(client: &Client, member: usize, revision: i64) -> std::result::Result<Final, Error> {
     let (answer, revision) = match client.hash_kv(revision).await {
         Err(error) if error.row() == Some(&ServerError::FutureRev) => {

@@ -1,5 +1,5 @@
-//! Tracks every system resource that a run creates, so that it is removed after success, failure, panic or signal, or
-//! by the next run if this one was killed. Each resource is recorded before it is created.
+//! Tracks every system resource that a run creates, so that the resource is removed after success, failure, a panic or
+//! a signal. If a run is killed, the next run removes its resources. Each resource is recorded before it is created.
 //!
 //! ```text
 //!   $TMPDIR/jepsen-4711-0/footprint
@@ -41,7 +41,8 @@ pub enum Resource {
     Cgroup(PathBuf),
 }
 
-/// The directory of a test cluster. Dropping it removes all recorded resources.
+/// The directory of a test cluster, with a record of the system resources that the cluster uses. Dropping this value
+/// removes all recorded resources.
 #[derive(Debug)]
 pub struct Footprint {
     directory: PathBuf,
@@ -49,7 +50,7 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Cleans up after dead runs, then creates a new directory.
+    /// Removes the resources of dead runs, then creates a new directory for this cluster.
     pub fn begin() -> Result<Self> {
         sweep();
         let number = WORLDS.fetch_add(1, Ordering::Relaxed);
@@ -78,8 +79,8 @@ impl Footprint {
         format!("{own}-{role}")
     }
 
-    /// Records a resource for cleanup. Call this before creating the resource. A process is recorded right after it
-    /// starts, because it has no pid before.
+    /// Records a resource for cleanup. Call this before creating the resource. The exception is a process, which must
+    /// be recorded right after it starts because its pid is not known earlier.
     pub fn note(&self, resource: &Resource) -> Result<()> {
         match resource {
             Resource::Namespace(name) => writeln!(&self.file, "namespace {name}"),
@@ -160,7 +161,8 @@ fn remove(directory: &Path) {
     let _ = fs::remove_dir_all(directory);
 }
 
-/// Kills the recorded process, unless its pid was reused, and waits for it to exit.
+/// Kills the process that `line` records, and waits for it to exit. Does nothing if the pid now belongs to another
+/// process.
 fn end(line: &str) {
     let Some(pid) = line.split(' ').next().and_then(|pid| pid.parse::<i32>().ok()) else {
         return;
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn sweep_keeps_a_live_footprint() {
+    fn sweep_keeps_the_directory_of_a_running_cluster() {
         let world = Footprint::begin().unwrap();
         let directory = world.directory().to_owned();
         sweep();

@@ -1,5 +1,5 @@
-//! The clients and watchers of a run. They are closed loops on one thread in the clients' namespace, so the history has
-//! one owner and no lock serializes concurrent operations.
+//! The clients and watchers of a run. All run as closed loops on one thread in the clients' network namespace. Only
+//! that thread writes the history, so no lock is needed that would serialize concurrent operations.
 //!
 //! ```text
 //!   Running        each client sends one request at a time
@@ -62,7 +62,7 @@ pub struct Plan {
     pub call_deadline: Duration,
 }
 
-/// The phase of a run. `Finishing` holds the members that must respond.
+/// The phase of a run. `Finishing` lists the members that must respond to the final requests.
 #[derive(Clone, Debug)]
 enum Phase {
     Running,
@@ -129,7 +129,7 @@ impl Load {
     }
 
     pub fn drain(&self) {
-        // If the thread has exited, joining it returns the reason.
+        // Ignore errors. If the clients' thread has exited, `finish` reports the reason when it joins the thread.
         let _ = self.phase.send(Phase::Draining);
     }
 
@@ -157,7 +157,8 @@ async fn run(
     let mut asking = Vec::new();
     for number in 0..plan.clients {
         let member = number % plan.members;
-        // Every member gets both transports, even if the member and client counts have a common divisor.
+        // Alternate the transport among each member's clients. Alternating by `number` alone could give all clients of
+        // a member the same transport.
         let way = if (number / plan.members).is_multiple_of(2) {
             Transport::Calls
         } else {
@@ -195,7 +196,7 @@ async fn run(
         next_process: &next_process,
     };
     finale.play(&members, &seen).await?;
-    // Take the history before aborting the watchers, so that it shows them as open.
+    // Take the history before aborting the watchers, so that the history shows the watches as still open.
     let history = records.take();
     for task in watching {
         task.abort();
@@ -203,8 +204,8 @@ async fn run(
     Ok(history)
 }
 
-/// Returns a client's workload. Workloads are assigned round-robin, member by member, so that each one has a client if
-/// there are at least as many clients as workloads.
+/// Returns a client's workload. Workloads are assigned round-robin, member by member, so that every workload has a
+/// client if there are at least as many clients as workloads.
 ///
 /// ```text
 ///   12 clients, 3 members, 6 workloads       member 0: a b c d    1: e f a b    2: c d e f
@@ -312,7 +313,8 @@ struct OpenWatches {
 }
 
 impl OpenWatches {
-    /// Opens a watch. At the limit, closes the oldest first, so that one client cannot overload a member.
+    /// Opens a watch. If the client already has `WATCHES_MAX` watches, closes the oldest first, so that one client
+    /// cannot overload a member.
     fn watch(&mut self, asker: &Requester, request: WatchRequest) {
         if self.watches.len() == WATCHES_MAX {
             self.watches.remove(0).abort();
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scenario_workload_runs_on_two_members() {
+    fn every_scenario_workload_has_clients_on_at_least_two_members() {
         for scenario in [Set::Full, Set::Features, Set::Unguarded]
             .into_iter()
             .flat_map(Set::scenarios)

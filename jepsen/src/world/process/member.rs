@@ -34,7 +34,7 @@ pub struct System {
     /// The binary of the previous release, for scenarios with mixed versions.
     pub previous: Option<PathBuf>,
     pub is_etcd: bool,
-    /// Flags in addition to the mandatory ones. Later flags override earlier ones.
+    /// Additional command-line flags. If a flag is repeated, the last occurrence wins.
     pub flags: Vec<String>,
 }
 
@@ -88,7 +88,7 @@ pub struct Member {
     pub cgroup: Option<PathBuf>,
     /// Whether the member joins an existing cluster.
     pub joins: bool,
-    /// Replaces the system's binary for this member.
+    /// The binary that this member runs instead of `System::binary`, if any.
     pub binary: Option<PathBuf>,
     log: PathBuf,
     child: Option<Child>,
@@ -113,7 +113,8 @@ impl Member {
         })
     }
 
-    /// Returns the start counter, which clients record as an operation's incarnation.
+    /// Returns a shared counter of how often the member has been started. Clients record its value as an operation's
+    /// `incarnation`.
     pub fn starts(&self) -> Arc<AtomicU32> {
         Arc::clone(&self.starts)
     }
@@ -129,7 +130,8 @@ impl Member {
         Ok(())
     }
 
-    /// Builds the command. `sh` joins the cgroup and then execs, so the member keeps the pid and starts in the cgroup.
+    /// Builds the command that starts the member. A shell joins the cgroup and then execs the binary, so the member
+    /// starts inside the cgroup and keeps the shell's pid.
     fn command(&self, system: &System, cluster: &[usize], log: File) -> Result<Command> {
         let cluster: Vec<String> = cluster
             .iter()

@@ -1,4 +1,5 @@
-//! Memory pressure: puts a member in its own cgroup (v1 or v2) and lowers the limit to its current usage.
+//! Memory pressure: puts a member in its own cgroup (v1 or v2) and lowers the cgroup's memory limit to the member's
+//! current usage.
 
 use std::{fs, path::PathBuf};
 
@@ -49,7 +50,8 @@ pub fn squeeze(member: &Member) -> Result<()> {
         "memory.current"
     }))?;
     let mut limit: u64 = used.trim().parse().unwrap_or(u64::MAX >> 1);
-    // Lower the limit, in large steps first, until the kernel rejects it (cgroup v1) or kills the process (cgroup v2).
+    // Lower the limit in progressively smaller steps, until the kernel rejects the new limit (cgroup v1) or kills the
+    // process (cgroup v2).
     for step in [10, 50, 400] {
         while limit > 1 << 20 && fs::write(group.join(limit_file(is_v1)), (limit - limit / step).to_string()).is_ok() {
             limit -= limit / step;

@@ -22,7 +22,7 @@ use super::{
 pub const PEER_PORT: u16 = 2380;
 pub const CLIENT_PORT: u16 = 2379;
 
-/// One direction of a link. Clients count as one node.
+/// One direction of a network link to cut. All clients together count as one network node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cut {
     pub from: Node,
@@ -105,7 +105,7 @@ impl Network {
         }
     }
 
-    /// Adds these cuts to the existing ones.
+    /// Blocks the links in `cuts`. Links that are already cut stay cut.
     pub fn cut(&self, cuts: &[Cut]) -> Result<()> {
         self.add_rules(cuts, "counter drop")
     }
@@ -157,8 +157,8 @@ impl Network {
         self.round_trip_ms(from, to).is_some()
     }
 
-    /// Returns the fastest of 3 round trips, measured in user space (-U), because the kernel's arrival timestamp
-    /// excludes the NFQUEUE delay.
+    /// Returns the fastest of 3 ping round trips. The time is measured in user space (`ping -U`), because the kernel's
+    /// arrival timestamp excludes the NFQUEUE delay.
     pub fn round_trip_ms(&self, from: Node, to: usize) -> Option<f64> {
         let (name, address) = (self.namespace(from), peer_address(to));
         let output = run(&format!("ip netns exec {name} ping -U -q -c 3 -i 0.05 -w 1 {address}")).ok()?;
@@ -182,7 +182,7 @@ pub fn inside<T: Send + 'static>(
     let thread = thread::spawn(move || {
         let moved = setns(&file, CloneFlags::CLONE_NEWNET);
         let is_in = moved.is_ok();
-        // Cannot fail: the receiver is waiting below.
+        // The send cannot fail, because the calling thread waits on the receiver below.
         let _ = entered.send(moved);
         assert!(is_in, "the thread must not run outside its namespace");
         work()

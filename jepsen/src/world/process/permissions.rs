@@ -1,8 +1,8 @@
 //! Authentication under faults: permissions change while a member is down, and every member must then enforce them.
 //!
-//! The regular load runs as root. During each fault a guest is granted two keys and loses one that it was granted
-//! earlier. After recovery the guest reads and writes every such key through every member. This finds a member that
-//! restores its permissions incorrectly from its log or from a snapshot, as in etcd #14571.
+//! The regular load runs as root. During each fault, a guest user is granted access to two keys and loses access to one
+//! key that was granted earlier. After recovery the guest reads and writes every such key through every member. This
+//! finds a member that restores its permissions incorrectly from its log or from a snapshot, as in etcd #14571.
 
 use std::{collections::BTreeMap, fs, time::Duration};
 
@@ -26,13 +26,14 @@ const CALL_DEADLINE: Duration = Duration::from_secs(20);
 /// Number of sequential writes after which a stopped member needs a snapshot to catch up. It exceeds `--snapshot-count`
 /// plus the entries that are kept for lagging members.
 const WRITES_FOR_SNAPSHOT: usize = 200;
-/// Makes snapshots frequent, and password hashing cheap.
+/// Member flags that make snapshots frequent and password hashing cheap.
 pub const FLAGS: [&str; 2] = ["--snapshot-count=50", "--bcrypt-cost=4"];
 
 /// The guest's permissions according to acknowledged changes, and the violations found so far.
 pub struct Permissions {
     guest: Access,
-    /// Whether the guest may use each key. A key is absent if the outcome of its last change is unknown.
+    /// Whether the guest may use each key. A key is omitted if the last change to its permission has an unknown
+    /// outcome.
     allowed: BTreeMap<String, bool>,
     round: usize,
     probes: usize,
@@ -40,7 +41,7 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Creates the users and enables authentication. From then on the cluster's own clients are root.
+    /// Creates the users and enables authentication. Afterwards, the clients of `cluster` authenticate as root.
     pub fn enable(cluster: &mut Cluster) -> Result<Self> {
         let (root, guest) = cluster.block_on(async {
             let client = pinned(0, &cluster.access, CALL_DEADLINE)?;
@@ -102,8 +103,8 @@ impl Permissions {
             {
                 self.allowed.insert(revoked, false);
             }
-            // In every second round, write enough that the member must catch up from a snapshot. In the other rounds,
-            // that depends on the regular load.
+            // In every second round, write enough that the member that is down must catch up from a snapshot. In the
+            // other rounds, the regular load determines whether a snapshot is needed.
             if self.round.is_multiple_of(2) {
                 for _ in 0..WRITES_FOR_SNAPSHOT {
                     // Ignore errors. `is_conclusive` checks that a snapshot was installed.
@@ -147,8 +148,8 @@ impl Permissions {
             && cluster.members.iter().any(|member| installed(member.log()))
     }
 
-    /// Probes all keys a last time, now requiring each request to be either allowed or denied. Returns the anomalies
-    /// and the number of probes.
+    /// Probes all keys one last time, and fails if any request is neither allowed nor denied. Returns the anomalies and
+    /// the total number of probes.
     pub fn finish(mut self, cluster: &Cluster) -> Result<(Vec<Anomaly>, usize)> {
         let expected = self.probes + 2 * self.allowed.len() * cluster.size();
         self.probe(cluster)?;
@@ -179,7 +180,8 @@ async fn try_key(guest: &Client, key: &str) -> [(&'static str, Option<bool>); 2]
     ]
 }
 
-/// Returns a token. Dipper's tokens are valid on every member and across restarts.
+/// Authenticates as the user `name` and returns the token. Dipper's tokens are valid on every member and across
+/// restarts.
 async fn log_in(name: &str) -> Result<String> {
     let request = AuthenticateRequest {
         name: name.to_owned(),

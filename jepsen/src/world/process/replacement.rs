@@ -178,7 +178,7 @@ impl ClientImpact {
         format!("{}   {puts:.0} puts a second   each took {took} s", self.gaps.line(how))
     }
 
-    /// Fails if a gap exceeded its limit, or a write failed during a planned replacement.
+    /// Fails if a write gap exceeded its limit, or if a write failed during a planned replacement.
     pub fn check(&self) -> Result<()> {
         let max = if self.is_killed {
             UNPLANNED_MS_MAX

@@ -1,6 +1,7 @@
 //! Bit rot: flips bits in the files of a stopped member.
 //!
-//! The caller must choose a minority of the members, because data that is corrupted everywhere is lost.
+//! The caller must corrupt only a minority of the members, because data that is corrupted on every member cannot be
+//! recovered.
 
 use std::{
     fs,
@@ -10,7 +11,8 @@ use std::{
 use super::command::{Result, failed};
 use crate::rng::Rng;
 
-/// Returns whether corrupting the file matters. Other files are text logs, locks, or rewritten at startup.
+/// Returns whether `path` is a non-empty data file, and thus worth corrupting. The other files are text logs, lock
+/// files, or files that are rewritten at startup.
 fn holds_data(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let ends = [".sst", ".log", ".wal", ".snap", "MARK"];
@@ -31,7 +33,7 @@ fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Flips one bit in one file below `directory`, and returns its location.
+/// Flips one bit in one file below `directory`, and returns a description of where the flipped bit is.
 pub fn flip(directory: &Path, rng: &mut Rng) -> Result<String> {
     let files = files_below(directory)?;
     if files.is_empty() {

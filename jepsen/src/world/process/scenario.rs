@@ -30,7 +30,7 @@ use crate::{
     workload::{Kind, promises_of},
 };
 
-/// Minimum throughput. etcd's robustness tests consider a run unreliable below this.
+/// Minimum throughput of a run. etcd's robustness tests consider a run with lower throughput unreliable.
 const OPERATIONS_PER_SECOND_MIN: u64 = 100;
 /// Clients per member, limited by what a small machine can run. With 3 members, there are 12 clients for at most 6
 /// workloads.
@@ -42,7 +42,7 @@ const FAULT_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from
 const FAULT_TIME_ETCD: (Duration, Duration) = (Duration::from_millis(2500), Duration::from_millis(4500));
 const CALM_TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1500));
 const SERVING_WITHIN: Duration = Duration::from_secs(20);
-/// Maximum number of faults for a run that is extended because its feature was not exercised enough.
+/// Maximum number of faults in an extended run. A run is extended while its feature has not been exercised enough.
 const EXTENDED_FAULTS_MAX: usize = 10;
 
 #[derive(Clone, Debug)]
@@ -175,7 +175,7 @@ impl Scenario {
         cluster.await_ready(SERVING_WITHIN)?;
         let began = Instant::now();
         loop {
-            // Let requests from during the fault finish first.
+            // Let the requests that were sent during the fault finish before measuring the success rate.
             thread::sleep(Duration::from_millis(200));
             let before = load.tally.counts();
             thread::sleep(Duration::from_millis(500));

@@ -42,7 +42,7 @@ const ALL: &[Kind] = &[
     Kind::Lease,
 ];
 
-/// Name, workloads, fault, members.
+/// A scenario definition: name, workloads, fault and number of members.
 type Row = (&'static str, &'static [Kind], Fault, usize);
 
 /// The full set. The first 8 rows are the short set.

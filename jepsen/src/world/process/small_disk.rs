@@ -12,7 +12,8 @@ use super::{
     member::Member,
 };
 
-/// Disk size. Members refuse writes below 256 MiB of free space. The image is sparse, so only written data uses space.
+/// Size of the disk image. Members refuse writes when less than 256 MiB is free. The image is sparse, so only written
+/// data uses space on the host.
 const SIZE: &str = "768M";
 
 /// Mounts a small disk for the member's data. Must be called before the member starts.

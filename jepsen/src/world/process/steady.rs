@@ -14,7 +14,7 @@ use super::{
     writers::{MEMBERS, Writers},
 };
 
-/// Enough clients to saturate the machine.
+/// Number of clients, chosen to saturate the machine.
 const CLIENTS: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -26,7 +26,7 @@ pub struct Steady {
     pub refused: usize,
 }
 
-/// Fails if the term changes within `time`.
+/// Runs a cluster at full load for `time`, and fails if the Raft term changes.
 pub fn watch(system: &System, time: Duration) -> Result<Steady> {
     let footprint = Footprint::begin()?;
     let network = Network::new(&footprint, MEMBERS)?;

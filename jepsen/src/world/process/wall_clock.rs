@@ -47,7 +47,8 @@ pub fn arrange(member: &mut Member) -> Result<()> {
 
 /// Sets the offset of the member's wall clock.
 pub fn jump(member: &Member, seconds: i64) -> Result<()> {
-    // Replace the file atomically: it is read constantly, and a partly written number would parse.
+    // Replace the file atomically. libfaketime reads the file constantly, and would accept a partly written number as
+    // the offset.
     let file = file_of(member);
     let new = file.with_extension("new");
     fs::write(&new, format!("{seconds:+}\n"))?;

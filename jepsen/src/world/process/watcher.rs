@@ -29,7 +29,7 @@ use crate::{
 };
 
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
-/// Time without any response, even to progress requests, after which a stream counts as lost.
+/// Maximum time without any response, even to progress requests, before a stream is considered lost.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
@@ -43,11 +43,11 @@ pub struct Watcher {
     pub token: Option<String>,
     pub clock: Clock,
     pub records: Records,
-    /// The revision up to which all events were received. The final phase waits on it.
+    /// The revision up to which all events were received. The final phase of a run waits for this value to catch up.
     pub seen: Rc<Cell<i64>>,
     /// Whether the watch was requested and is neither lost nor cancelled.
     pub is_open: bool,
-    /// Whether to resume after being cancelled by a compaction. The other watchers cover the gap.
+    /// Whether the watch resumes after a compaction cancels it. Other members' watchers supply the skipped revisions.
     pub survives_compactions: bool,
 }
 
@@ -56,7 +56,7 @@ enum Ending {
     /// The connection failed, so no request was sent.
     NotConnected,
     Lost,
-    /// The start revision was compacted while disconnected. The watch resumes at the compact revision.
+    /// The start revision was compacted while the watcher was disconnected. The watch resumes at the compact revision.
     Compacted,
     /// The server cancelled the watch permanently.
     Final,
@@ -135,7 +135,7 @@ impl Watcher {
                 Err(_) if silent >= SILENCE_MAX => return Ending::Lost,
                 Err(_) => {
                     silent += PROGRESS_INTERVAL;
-                    // A full queue already holds a progress request.
+                    // Ignore a send error: if the queue is full, it already holds a progress request.
                     let _ = requests.try_send(message(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})));
                 }
             }
@@ -159,7 +159,7 @@ impl Watcher {
         if response.created {
             self.note(WatchStep::Created { revision });
             if self.request.start_revision == 0 {
-                // Pin the start revision, so that a resumed stream does not skip events.
+                // Replace `start_revision` 0 with an explicit revision, so that a resumed stream does not skip events.
                 self.request.start_revision = revision + 1;
             }
             return None;

@@ -1,7 +1,8 @@
 //! Lightweight writers that record only the time of each response, so that they barely affect the measurement.
 //!
-//! Each has all endpoints and starts with a different one. Half of them send writes to the leader, and half of each
-//! kind use streams. `failover` and `steady` evaluate the results.
+//! Each writer knows all endpoints and starts with a different endpoint. Half of the writers send writes to the leader,
+//! and the rest use round-robin. In each group, half use the streaming transport. `failover` and `steady` evaluate the
+//! results.
 
 use std::{
     sync::{
@@ -80,7 +81,8 @@ async fn write_all(
     let mut tasks = Vec::new();
     for client in 0..clients {
         let order: Vec<usize> = (0..member_count).map(|i| (client + i) % member_count).collect();
-        // Half of the clients find the leader, like Dipper's library. The rest use round-robin, like etcd's.
+        // Half of the clients send writes to the leader, as Dipper's client library does. The rest use round-robin, as
+        // etcd's client does.
         let writes = if client % 2 == 0 {
             Writes::ToLeader
         } else {

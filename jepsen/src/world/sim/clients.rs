@@ -35,9 +35,9 @@ use std::{collections::BTreeMap, sync::Arc};
 pub enum RequestKind {
     Write(Command),
     Read,
-    /// A lease id, and the revision for the response header.
+    /// A keep-alive request, with the lease ID and the revision for the response header.
     Renew(i64, i64),
-    /// A `LeaseTimeToLive` request that waits for its read index, before it queries the leader.
+    /// A `LeaseTimeToLive` request that is waiting for its read index. Afterwards, the member queries the leader.
     Lease(i64),
     Remaining(i64, Arc<View<SimEngine>>),
     Move,
@@ -72,7 +72,7 @@ pub struct Clients {
     loops: Vec<Loop>,
     pub open: BTreeMap<OpId, PendingOp>,
     pub next: OpId,
-    /// The first operation of the liveness phase.
+    /// The number of the first operation in the liveness phase, once that phase's probes have begun.
     pub probes_from: Option<OpId>,
     /// Descriptions of the probes that failed.
     pub failed_probes: Vec<String>,
@@ -82,7 +82,7 @@ pub struct Clients {
 const WATCHERS_MAX: usize = 6;
 /// Maximum duration of a `Step::Rest`.
 const REST: Time = Time::from_millis(400);
-/// First process number for probes, far above those of clients.
+/// First process number for the liveness phase's probe requests, far above the numbers of workload clients.
 pub const PROBES: u32 = 1_000_000_000;
 
 impl Clients {
@@ -121,8 +121,8 @@ impl World {
         let own = &mut self.clients.loops[number as usize];
         own.pinned = own.pinned.filter(|at| self.nodes[*at].role != MachineRole::Removed);
         let at = own.pinned.filter(|_| own.rng.permille(900)).unwrap_or(random);
-        // A scenario that sets `has_long_timeouts` may require that no request fails. Its clients therefore use only
-        // members that are serving, as if behind a load balancer.
+        // A scenario that sets `has_long_timeouts` may require that no request fails. In such a scenario, clients use
+        // only members that are serving, as if behind a load balancer.
         let serves = |process: &Process| !self.swarm.has_long_timeouts || process.replica.status().serving;
         if !self.nodes[at].process.as_ref().is_some_and(serves) {
             self.client_rests(number, 50 * MS);
@@ -382,7 +382,7 @@ impl World {
                 return;
             }
             (RequestKind::Renew(id, _), Answer::Leases(seconds)) if seconds[0] == LEASE_UNDECIDED => {
-                // Retry, as the keep-alive stream does.
+                // The lease's state is still undecided, so resubmit the renewal, as the real keep-alive stream does.
                 let (ids, deadline) = (vec![*id], self.local(index) + self.scaled_timeout(7 * S));
                 return self.push(
                     index,

@@ -1,5 +1,5 @@
-//! A member's simulated disk: a log file of checksummed records, the durable-index file MARK, and the state. Models
-//! what survives a crash, a power loss or corruption.
+//! A member's simulated disk: a log file of checksummed records, the durable-index file MARK, and the key-value store.
+//! Models what survives a crash, a power loss or corruption.
 //!
 //! ```text
 //!   bytes    [record][record][record][rec|ord][reco..          a record: length, checksum, number, payload
@@ -7,9 +7,10 @@
 //!            <------- synced -------> <-- pending -->          a power loss keeps or loses each pending sector
 //!            <--- up to MARK --->                              must be recovered, or the member refuses to start
 //! ```
-//! This models what `replica::log::rocks` promises, not its code: a group is one record and survives whole or
-//! not at all; MARK is synced before a vote leaves, lowered before a suffix is overwritten, and otherwise follows
-//! within 100 ms. While a member runs, its log is `MemoryLog`; after a fault it is read back from the bytes.
+//! This module models the guarantees of `replica::log::rocks`, not its code. Writes that share an fsync form one
+//! record, which survives completely or not at all. MARK is synced before a vote is sent, and lowered before a log
+//! suffix is overwritten. Otherwise MARK trails the synced log by at most 100 ms. A running member reads its log from a
+//! `MemoryLog`. After a fault, the log is rebuilt from the file's bytes.
 //!
 //! RocksDB's own files are not modelled. `raft-node/tests/parts/log_damage.rs` corrupts real ones.
 
@@ -25,7 +26,7 @@ use std::collections::BTreeMap;
 /// Size at which the log file is rewritten, like a memtable flush.
 const LOG_FILE_BYTES_MAX: usize = 32 << 10;
 
-/// The contents of MARK: the log position and vote that are known to be durable.
+/// The contents of the durable-index file (MARK): the log position and vote that are known to be durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     pub entry: EntryId,
@@ -38,7 +39,7 @@ pub struct Mark {
 /// The result of recovering the log.
 pub enum Recovery {
     Log(Box<Recovered>),
-    /// The member must refuse to start.
+    /// The log is damaged for the given reason, so the member must refuse to start.
     Damaged(String),
 }
 
@@ -47,11 +48,12 @@ pub struct Disk {
     /// The log that the running process reads.
     pub log: MemoryLog,
     pub engine: SimEngine,
-    /// Received snapshots, by their last entry.
+    /// Snapshots received from a leader, keyed by the last log entry that each snapshot includes.
     pub staged: BTreeMap<EntryId, SimEngine>,
     pub mark: Mark,
     file: Sectors,
-    /// The old log file, which a power loss restores if the directory was not synced after a rewrite.
+    /// The log file as it was before the last rewrite. A power loss restores this file if the directory was not synced
+    /// after the rewrite.
     before: Option<(Sectors, u64)>,
     number: u64,
     hard_state: HardState,
@@ -68,7 +70,7 @@ pub enum CrashKind {
     Killed,
     /// Each unsynced sector independently survives or is lost.
     PowerLost,
-    /// A failed sync: pending pages are dropped and marked clean.
+    /// An fsync failed. The unsynced pages are dropped and marked clean.
     SyncFailed,
 }
 
@@ -95,18 +97,18 @@ impl Disk {
         }
     }
 
-    /// Writes everything that was queued during the last fsync as one record.
+    /// Appends `group`, the writes that were queued during the previous fsync, to the log file as one record.
     pub fn write(&mut self, group: &[LogWrite]) {
         let entries: Vec<&Entry> = group.iter().flat_map(|write| &write.entries).collect();
         if let Some(first) = entries.iter().map(|entry| entry.index).min()
             && first <= self.mark.entry.index
         {
-            // Lower MARK before overwriting a suffix that it covers.
+            // These entries overwrite a log suffix that MARK covers, so lower MARK first.
             let index = first - 1;
             let term = self.log.reader().term(index).unwrap_or(self.truncated.term);
             self.mark.entry = EntryId { index, term };
-            // MARK must not cover the bytes of the old suffix either, in case the new suffix is lost. Losing the old
-            // suffix is safe: a leader of a later term overwrote it, so it was never committed.
+            // MARK must also stop covering the bytes of the old suffix, because a crash may lose the new suffix. Losing
+            // the old suffix is safe: a leader of a later term overwrote it, so it was never committed.
             self.mark.bytes = 0;
         }
         self.log.write_unsynced(group);
@@ -246,10 +248,12 @@ impl Disk {
         self.engine = self.engine.crash();
     }
 
-    /// Flips a bit or misdirects a sector in the range that MARK covers. Returns whether anything was damaged.
+    /// Corrupts the part of the log file that MARK covers, by flipping a bit or overwriting one sector with another.
+    /// Returns whether anything was damaged.
     pub fn rot(&mut self, random: u64, is_misdirected: bool) -> bool {
         if self.mark.bytes != self.file.synced_bytes() {
-            // MARK lags by up to 100 ms, and data beyond it can be lost undetected. See docs/failures.md.
+            // Skip the corruption while MARK trails the synced log (by up to 100 ms), because the loss of data beyond
+            // MARK can go undetected. See docs/failures.md.
             return false;
         }
         if is_misdirected {
@@ -320,14 +324,16 @@ fn validate_against_mark(mark: Mark, found: &Recovered, reader: &MemoryReader) -
     Ok(())
 }
 
-/// Returns the record at `at` and the offset of the next one, or `None` if it is missing or corrupt.
+/// Returns the record at offset `at` and the offset of the next record. Returns `None` if the record is missing,
+/// corrupt or out of sequence.
 fn next_record(bytes: &[u8], at: usize, before: Option<u64>) -> Option<(&[u8], usize)> {
     let header = bytes.get(at..at + 8)?;
     let length = u32::from_le_bytes(header[..4].try_into().ok()?) as usize;
     let checksum = u32::from_le_bytes(header[4..].try_into().ok()?);
     let body = bytes.get(at + 8..at.checked_add(8)?.checked_add(length)?)?;
     let is_whole = body.len() >= 9 && crc32fast::hash(body) == checksum;
-    // Check the first record's position too, because a misdirected sector may hold a valid record.
+    // Check the sequence number even for the first record, because a misdirected sector may hold a valid record from
+    // elsewhere in the file.
     let follows = is_whole
         && match before {
             Some(before) => number_of(body) == before + 1,
@@ -349,7 +355,8 @@ fn replay(body: &[u8], log: &mut MemoryLog, hard_state: &mut HardState, intent: 
             let mut groups = Vec::new();
             while !rest.is_empty() {
                 let entry = Entry::parse_from_bytes(take_bytes(&mut rest)).expect("the checksum matched");
-                // A record can hold several groups, and a later group may overwrite earlier indexes.
+                // A record can hold several log writes, and a later write may overwrite earlier indexes. Start a new
+                // write wherever the indexes are not consecutive.
                 if entries.last().is_some_and(|last: &Entry| entry.index != last.index + 1) {
                     groups.push(LogWrite {
                         entries: std::mem::take(&mut entries),

@@ -49,7 +49,8 @@ impl Durable {
         index <= self.floor || self.terms.get(&index) == Some(&term)
     }
 
-    /// Checks that a restarted member recovered the synced state, with or without the pending writes.
+    /// Checks that a restarted member recovered exactly its synced log, term and vote, with either all or none of the
+    /// `pending` writes applied.
     pub fn check_found(&mut self, index: Index, found: &Recovered, reader: &MemoryReader) {
         let mut with = self.clone();
         with.sync();

@@ -18,7 +18,7 @@ use std::{
 #[derive(Clone, Debug, Default)]
 pub struct SimEngine {
     rows: MemoryEngine,
-    /// On average, one in this many writes triggers a flush. 0 disables this.
+    /// Average number of writes per spontaneous flush. A value of 0 disables spontaneous flushes.
     flush_every: u64,
     /// Number of writes. Atomic only because `Engine` must be shareable between threads.
     writes: Arc<AtomicU64>,
@@ -33,7 +33,7 @@ impl SimEngine {
         }
     }
 
-    /// Returns the state that a restart would find: that of the last flush.
+    /// Returns the engine as a restart after a crash would find it, with only the data that was flushed.
     #[must_use]
     pub fn crash(&self) -> Self {
         Self {

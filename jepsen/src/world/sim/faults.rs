@@ -1,5 +1,5 @@
-//! The nemesis: chooses faults, their timing and their duration. It stays within the cluster's fault tolerance: a
-//! quorum keeps an intact copy of each entry, so any data loss is a bug.
+//! The nemesis: chooses faults, their timing and their duration. The faults stay within the cluster's fault tolerance:
+//! a quorum keeps an intact copy of each entry, so any data loss is a bug.
 
 use replica::{Role, Time};
 
@@ -25,7 +25,8 @@ impl World {
         let index = led.filter(|_| self.rng.permille(400)).unwrap_or(index);
         let long = self.rng.between(50 * MS, 2 * S);
         let harm = self.swarm.harms[self.rng.below(self.swarm.harms.len() as u64) as usize];
-        // With a long election timeout, short faults alone would never cause an election.
+        // Sometimes scale the fault's duration to the election timeout. With a long timeout, short faults alone would
+        // never cause an election.
         let is_stretched = self.swarm.stretched(long) > long && self.rng.permille(300);
         let long = match harm {
             Harm::Sleep => 5 * S + long * 15,
@@ -106,8 +107,8 @@ impl World {
         self.after(long, Event::Start(index));
     }
 
-    /// Keeps a member down for a long time, provided that a quorum of voters remains. Meanwhile, adds a voter or
-    /// transfers leadership to a newly added member.
+    /// Kills a member and keeps it down for `long`, provided that a quorum of voters remains. If a member is already
+    /// being kept down, takes the next step in changing the membership instead.
     fn sleep(&mut self, index: Index, long: Time) {
         let voters = voters(self.judge.tables.last());
         if self.nodes.iter().any(|node| node.asleep_until > self.now) {
@@ -156,7 +157,7 @@ impl World {
         }
     }
 
-    /// Corrupts a member's synced log while it is down, as long as a quorum stays undamaged.
+    /// Corrupts a member's synced log while the member is down. Does nothing if that would leave no undamaged quorum.
     fn rot(&mut self, index: Index, long: Time) {
         let damaged = self.nodes.iter().filter(|node| node.is_damaged).count();
         if self.nodes[index].is_damaged || damaged >= (self.members() - 1) / 2 {
@@ -199,8 +200,8 @@ impl World {
         let quorum = voters.len() / 2 + 1;
         let sound = core.iter().filter(|index| voters.contains(&id_of(**index))).count();
         assert!(sound >= quorum, "only {core:?} are left of {voters:x?}");
-        // Leave no member down if clients must see no failures, or if membership can change. A change in progress may
-        // depend on the members that were available when it was proposed.
+        // Keep all members running if clients must see no failures, or if the membership can change. A membership
+        // change in progress may depend on the members that were available when it was proposed.
         let spare = if self.swarm.has_long_timeouts || self.swarm.newcomers > 0 {
             0
         } else {

@@ -45,7 +45,7 @@ use raft::eraftpb::{Message, MessageType};
 use replica::{Committed, Role, Time, limits};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The reference result of an entry, from the first member that applied it.
+/// The reference result of a log entry, taken from the first member that applied the entry.
 pub struct CanonicalEntry {
     term: u64,
     chain: u64,
@@ -64,14 +64,14 @@ pub struct Judge {
     /// The newest revision that any client has seen.
     pub floor: i64,
     changes_at: BTreeSet<i64>,
-    /// Number of occurrences of each unique value in the log, by hash.
+    /// Number of times that each unique workload value occurs in the log, keyed by the hash of the value.
     in_log: BTreeMap<u64, u32>,
     /// The earliest time at which each lease may expire.
     leases: BTreeMap<i64, Time>,
     pub arrivals: Arrivals,
     /// The time at which each lease's revocation or expiry was applied.
     ended: BTreeMap<i64, Time>,
-    /// Writes that were reported as definitely failed.
+    /// Writes that clients were told had definitely failed. These writes must not appear in the log.
     denied: Vec<(u64, String)>,
     acknowledged: Vec<u64>,
     /// One hash of the events of each revision, starting at revision 2.
@@ -162,7 +162,7 @@ impl Judge {
         }
     }
 
-    /// Checks that the log contains every acknowledged write and no rejected one.
+    /// Checks that the log contains every acknowledged write and no rejected write.
     pub fn check_log(&self) {
         for value in &self.acknowledged {
             assert!(
@@ -229,7 +229,7 @@ impl World {
         let process = self.nodes[index].process.as_ref().expect("the member has just stepped");
         let status = process.replica.status();
         let used = process.contexts.len() as u64;
-        // A single voter confirms reads without sending heartbeats.
+        // Skip the check if the cluster ever had a single voter, which confirms reads without sending heartbeats.
         let was_alone = self.judge.tables.was_alone();
         assert!(
             was_alone || status.read_rounds == used,
@@ -237,7 +237,7 @@ impl World {
         );
     }
 
-    /// Checks that an outgoing message promises only what is already durable.
+    /// Checks that the term, vote or log entries that an outgoing message confirms are durable on the sender.
     pub fn check_message(&mut self, from: Index, bytes: &Bytes) {
         let message = Message::parse_from_bytes(bytes).expect("a replica encoded it");
         trace_event!(self, "{from} says {message:?}");
@@ -252,7 +252,7 @@ impl World {
             "member {from} sent {kind:?} before term {} was durable",
             message.term
         );
-        // If the durable term is already later, the disk may legitimately differ.
+        // Compare with the disk only in the same term. A later durable term may have replaced the vote or entries.
         let is_same_term = message.term == durable.term;
         if kind == MessageType::MsgRequestVoteResponse && !message.reject && is_same_term {
             assert_eq!(durable.vote, message.to, "a vote of {from} is not durable");
@@ -349,7 +349,8 @@ impl World {
         assert_eq!(known, state, "member {index}: state differs after entry {at}");
     }
 
-    /// Returns whether no member has applied the entry yet. Call it before checking the outcome.
+    /// Returns whether no member has applied the entry at index `at` yet. Call this before checking the entry's
+    /// outcome.
     pub fn is_first(&self, at: u64) -> bool {
         self.judge.canon[at as usize - 1].state.is_none()
     }
@@ -389,7 +390,7 @@ impl World {
         }
     }
 
-    /// Checks that an apply produced the same events as on every other member.
+    /// Checks that the member's events at or after revision `from` match the events of every other member.
     pub fn check_events(&mut self, index: Index, store: &Store<SimEngine>, from: i64) {
         let view = store.view();
         if view.revision() < from {
@@ -429,7 +430,7 @@ impl World {
     }
 }
 
-/// Returns the value of the request's first put if it is unique. Unique values contain a dot.
+/// Returns the value of the request's first put, if that value is unique in the run (unique values contain a dot).
 fn unique_value(request: &Request) -> Option<&str> {
     let put = match request {
         Request::Put(put) => put,
@@ -467,7 +468,7 @@ pub fn revision_of(response: &Response) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// Hashes what an entry did. Key-value pairs are left out, because only the responding member collects them.
+/// Hashes the outcome of an entry. Omits returned key-value pairs, which only the responding member collects.
 pub fn outcome_hash(outcome: &EntryOutcome) -> u64 {
     let mut sum = outcome.index ^ hash(format!("{:?}", outcome.tally).as_bytes());
     for result in &outcome.results {

@@ -20,8 +20,8 @@ use std::collections::BTreeSet;
 const PROBE_LEASES: i64 = 1 << 60;
 /// TTL of a probe's lease. It is longer than the liveness phase, so that the lease ends only when the probe revokes it.
 const PROBE_TTL_S: i64 = 600;
-/// One-way network delays from an election until a follower serves: 2 to commit the leader's first entry, 2 for a read
-/// round that is already in flight, and 4 for the follower's own read.
+/// Number of one-way network delays between an election and a follower starting to serve. Committing the leader's first
+/// entry takes 2, a read index round that is already in flight takes 2, and the follower's own read takes 4.
 const STARTUP_READ_HOPS: u32 = 8;
 
 /// Returns whether a request to a healed cluster had the expected outcome.
@@ -36,12 +36,12 @@ pub fn is_completed(open: &PendingOp, outcome: &Outcome) -> bool {
 
 impl World {
     /// Heals the cluster, and checks that it elects a leader, completes every kind of request on every member, and
-    /// converges. With the default flags and a fast network and apply, there must be a leader within 2 s.
+    /// converges. With the default timing flags and a fast network, the election must finish within 2 s.
     pub fn live(&mut self) {
         let healed = self.now;
         self.heal();
-        // Make apply fast until there is a leader, so that the time limit for the election does not depend on the
-        // backlog that the faults left.
+        // Apply entries quickly until there is a leader, so that the time limit for the election does not depend on how
+        // many unapplied entries the faults left behind.
         let healthy_apply = std::mem::replace(&mut self.swarm.healthy_apply, MS / 20);
         let leader_within = self.swarm.stretched(2 * S) + 20 * self.swarm.latency;
         self.run_until(healed + leader_within);
@@ -67,7 +67,8 @@ impl World {
         self.await_responses();
         self.probe_all(|id, _| vec![Request::LeaseRevoke { id }, delete()]);
         self.await_responses();
-        // A membership change needs a quorum that has been reachable for 5 s. The workloads' leases expire meanwhile.
+        // Wait, because a membership change needs a quorum that has been reachable for 5 s. The workloads' leases
+        // expire during the wait.
         self.run_until(self.now.max(elected + 8 * S));
         for index in self.sound() {
             self.submit_operator_command(index, reconfigure(add(id_of(index), true)));
@@ -77,8 +78,8 @@ impl World {
         self.check_end();
     }
 
-    /// Sends requests to every member. `requests` builds them from a lease id that is unique to the member and a unique
-    /// value.
+    /// Sends probe requests to every member that is not permanently down. The `requests` closure builds the requests
+    /// from a lease ID that is unique to the member, and a unique value to write.
     fn probe_all(&mut self, requests: impl Fn(i64, String) -> Vec<Request>) {
         for index in self.sound() {
             let value = format!("{PROBES}.{}", self.clients.next);
@@ -89,8 +90,8 @@ impl World {
         }
     }
 
-    /// Runs until no request is pending. Every request has a deadline, so a request that is still pending after its
-    /// deadline was lost.
+    /// Runs the simulation until no request is pending. Every request has a deadline, so a request that is still
+    /// pending after its deadline has been lost.
     fn await_responses(&mut self) {
         let end = self.now + self.scaled_timeout(8 * S);
         while !self.clients.open.is_empty() && self.now < end {
@@ -117,7 +118,8 @@ impl World {
         );
     }
 
-    /// Waits until the members serve. Each must first complete its startup read, which needs a leader.
+    /// Waits until the members serve requests. Each member must first complete a linearizable read at startup, which
+    /// needs a leader.
     fn await_serving(&mut self) {
         let end = self.now + STARTUP_READ_HOPS * self.swarm.latency;
         while !self.statuses().all(|status| status.serving) {
@@ -213,7 +215,7 @@ fn delete() -> Request {
     })
 }
 
-/// Returns the key and the last mark of an acknowledged write to a lock-protected list.
+/// If `record` is an acknowledged write to a lock-protected list, returns the list's key and last element.
 fn acknowledged_mark(record: &Record) -> Option<(&str, &str)> {
     let Record::Operation(operation) = record else {
         return None;

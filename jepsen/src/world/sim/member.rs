@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    /// Runs one iteration of the Raft event loop, unless there is no input and no timer is due.
+    /// Runs one iteration of the Raft event loop, if there is input to process or a timer is due.
     pub fn turn(&mut self, index: Index) {
         let local = self.local(index);
         let renewals = self.renewals_in_inbox(index);
@@ -204,7 +204,7 @@ impl World {
         let until = process.replica.idle().until;
         if until < process.wakes || process.wakes <= local {
             process.wakes = until;
-            // Wait slightly longer, so that a slow clock has also reached the deadline.
+            // Wait slightly longer than `wait`, so that the deadline has passed even if the member's clock runs slow.
             let wait = until.saturating_sub(local);
             self.for_node(index, wait + wait / 500 + US, Event::Turn(index));
         }
@@ -326,7 +326,8 @@ impl Node {
         }
     }
 
-    /// Completes an interrupted snapshot installation: switches the state, then resets the log.
+    /// Completes an interrupted snapshot installation: switches the key-value store to the snapshot, then resets the
+    /// log.
     fn finish_installation(&mut self) {
         let Some((at, hard_state)) = log_start_after_install(self.disk.log.recovered()) else {
             return;

@@ -1,9 +1,10 @@
-//! Membership changes by the nemesis. It adds learners and voters with empty disks, promotes learners and removes
-//! members, regardless of which member leads or is down. A removed member keeps running for a while, like a machine
-//! that has not learned of its removal.
+//! Membership changes by the nemesis. The nemesis adds learners and voters with empty disks, promotes learners and
+//! removes members, regardless of which member leads or is down. A removed member keeps running for a while, like a
+//! machine that has not learned of its removal.
 //!
-//! The invariants: a commit needs a quorum of the voters as of before the entry, two changes are never in progress
-//! concurrently, and no member responds to a removed member's vote request.
+//! This module checks three invariants. Committing an entry needs a quorum of the voters in the membership that
+//! precedes the entry. Two membership changes are never in progress concurrently. No member responds to a removed
+//! member's vote request.
 
 use super::{
     clients::{PendingOp, RequestKind},
@@ -20,7 +21,8 @@ use std::sync::Arc;
 
 /// Maximum time that a removed member keeps running.
 const RETIRE_DELAY_MAX: Time = Time::from_secs(6);
-/// Grace period for vote responses that a slow disk delayed until after the removal.
+/// Time for which a member may still respond to a removed member's vote request after learning of the removal. A slow
+/// disk can delay a response that was produced before the removal.
 const ANSWERED_WITHIN: Time = Time::from_secs(2);
 
 /// A simulated machine's relation to the cluster.
@@ -28,11 +30,11 @@ const ANSWERED_WITHIN: Time = Time::from_secs(2);
 pub enum MachineRole {
     /// An initial member.
     Founder,
-    /// Not added yet.
+    /// A machine that has not been added to the cluster yet.
     Spare,
-    /// Added to the cluster; its disk is empty at first.
+    /// A member that was added during the run and started with an empty disk.
     Newcomer,
-    /// Permanently removed.
+    /// A member that was permanently removed from the cluster.
     Removed,
 }
 
@@ -56,7 +58,7 @@ impl Tables {
         &self.0[self.0.len() - 1].1
     }
 
-    /// Returns the table as of applying the entry at `index`.
+    /// Returns the member table that is in effect after the entry at `index` is applied.
     pub fn at(&self, index: u64) -> &Arc<Membership> {
         let later = self.0.partition_point(|(from, _)| *from <= index);
         &self.0[later - 1].1
@@ -67,8 +69,8 @@ impl Tables {
         self.0.iter().any(|(_, table)| voters(table).len() == 1)
     }
 
-    /// Returns the member tables under which the entry at `index` may have been committed: the latest table before the
-    /// entry, and that table's predecessor in case the leader had not yet applied the latest.
+    /// Returns the member tables under which the entry at `index` may have been committed. These are the last two
+    /// tables before the entry, because the leader may not have applied the newer table yet.
     fn before(&self, index: u64) -> impl Iterator<Item = &Arc<Membership>> {
         let later = self.0.partition_point(|(from, _)| *from < index);
         self.0[later.saturating_sub(2)..later].iter().map(|(_, table)| table)
@@ -103,7 +105,8 @@ pub fn reconfigure(change: Change) -> Command {
 }
 
 impl World {
-    /// Sends a random membership change to a random member. Often sends two, which the cluster must serialize.
+    /// Sends a random membership change to a random member. Often sends two changes at once, which the cluster must
+    /// apply one after the other.
     pub fn change_members(&mut self) {
         for _ in 0..=self.rng.below(2) {
             let change = self.draw_change();
@@ -113,8 +116,8 @@ impl World {
         }
     }
 
-    /// Takes the next step in replacing the members that a stopped member knows: adds a learner, promotes it, transfers
-    /// leadership to it, and then removes the older members one by one.
+    /// Takes the next step in replacing the members that a stopped member knows about. The steps are: add a learner,
+    /// promote it, transfer leadership to it, and remove the older members one by one.
     pub fn change_members_during_sleep(&mut self) {
         let Some(leader) = (0..self.members()).find(|index| self.leads(*index)) else {
             return;
@@ -147,7 +150,7 @@ impl World {
             return true;
         };
         let (own, peer) = (&receiver.table, id_of(from));
-        // A joining member asks its peers for the member list.
+        // A joining member has an empty table and accepts any peer, because it asks its peers for the member list.
         own.members.is_empty()
             || own.member(peer).is_some()
             || own.removed.contains(&peer)
@@ -173,7 +176,8 @@ impl World {
         }
         let open = PendingOp {
             asked: RequestKind::Change(command.clone()),
-            // Recorded as an operator's request, like a leadership transfer.
+            // `Request` has no variant for this command, so use `MoveLeader`, another operator's request, as a
+            // placeholder.
             request: Request::MoveLeader { to: 0 },
             ..self.operator_request(at)
         };
@@ -189,7 +193,8 @@ impl World {
         );
     }
 
-    /// Handles the first application of a membership change: starts added machines and marks removed ones.
+    /// Starts added machines and marks removed machines. Called the first time that any member applies a membership
+    /// change.
     pub fn members_changed(&mut self, index: u64, table: &Arc<Membership>) {
         if table == self.judge.tables.last() {
             return;
@@ -202,8 +207,8 @@ impl World {
         for id in now.iter().filter(|id| !before.contains(id)) {
             let newcomer = index_of(*id);
             self.nodes[newcomer].role = MachineRole::Newcomer;
-            // During the fault phase, start the new member late. If it is one of 2 voters, there is no quorum until it
-            // starts.
+            // During the fault phase, delay the new member's start by up to 2 s. If the new member is one of 2 voters,
+            // the cluster has no quorum until then.
             let late = if self.is_faulty { 2 * S } else { 10 * MS };
             let delay = self.rng.between(MS, late);
             self.after(delay, Event::Start(newcomer));
@@ -213,9 +218,9 @@ impl World {
         }
     }
 
-    /// Records that a member has adopted a member table, and schedules the shutdown of members that the table no longer
-    /// lists. A removed member keeps voting until another member adopts the table, because a crash can make its peers
-    /// forget the removal.
+    /// Records that the member at `index` has adopted `table`, and schedules the shutdown of the members that `table`
+    /// lists as removed. A removed member must keep running and voting until another member adopts the table, because a
+    /// crash can make its peers forget the removal.
     pub fn members_adopted(&mut self, index: Index, table: &Arc<Membership>) {
         self.process(index).table = Arc::clone(table);
         if table.removed.contains(&id_of(index)) {

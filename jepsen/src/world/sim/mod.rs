@@ -54,11 +54,12 @@ use std::{collections::BTreeSet, time::Duration};
 use swarm::Swarm;
 use world::World;
 
-/// Longest run that also gets the linearizability search, which can take exponential time on an invalid history. Longer
-/// runs use only the other checkers.
+/// Maximum fault phase duration for which the linearizability search runs. The search can take exponential time on an
+/// invalid history, so longer runs use only the other checkers.
 const SEARCHED_MAX: Duration = Duration::from_mins(1);
 
-/// Salts for choices that bypass the main generator, so that existing regression seeds keep their behaviour.
+/// Salts for separate random number generators. Choices drawn from these do not advance the main generator, so existing
+/// regression seeds keep their behaviour.
 const MEMBERS: u64 = 0x6d65_6d62;
 const USERS: u64 = 0x7573_6572;
 const TIMING: u64 = 0x7469_6d65;
@@ -166,7 +167,8 @@ fn expectations(swarm: &Swarm, faulty: Duration) -> Expectations {
     }
     let kinds: BTreeSet<Kind> = swarm.workloads.iter().copied().collect();
     Expectations {
-        // There is one canonical watch. The simulator itself checks that all members agree with it.
+        // The history has only one all-keys watch. The simulator itself checks that every member's events match that
+        // watch.
         members: 1,
         drained: true,
         closed: true,

@@ -1,8 +1,8 @@
 //! Injected bugs, which prove that the checks can detect real ones.
 //!
 //! Bugs in the real code are in `kv::mutants`, and are enabled by name for the simulation's thread. Bugs in a simulated
-//! layer (disk, network, driver loop, client) are bugs of that model. They show that the checks detect such a bug; the
-//! real layer's own tests must show that it has none.
+//! layer (disk, network, driver loop, client) exist only in the simulator's model of that layer. They show that the
+//! checks would detect such a bug. The real layer's own tests must show that the real layer is free of the bug.
 
 /// The bug that is injected into a simulated cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

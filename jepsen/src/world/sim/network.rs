@@ -1,5 +1,5 @@
-//! The simulated network: frames are delayed, dropped, duplicated, reordered and partitioned. It keeps the transport's
-//! guarantee that a forwarded write arrives at most once (TCP, and frames are never resent).
+//! The simulated network: frames are delayed, dropped, duplicated, reordered and partitioned. A forwarded write still
+//! arrives at most once, as with the real transport, which uses TCP and never resends frames.
 
 use super::{
     engine::SimEngine,
@@ -57,7 +57,8 @@ impl World {
         }
     }
 
-    /// Notifies the peers of a killed process, whose kernel closes its connections and refuses new ones.
+    /// Notifies the peers that the process of member `ended` has exited. Real peers notice this too, because the kernel
+    /// closes the process's connections and refuses new connections.
     pub fn notify_peers_of_exit(&mut self, ended: Index) {
         for other in 0..self.members() {
             if other != ended && self.is_up(other) && self.cut[ended][other] == 0 && self.cut[other][ended] == 0 {
@@ -89,7 +90,7 @@ impl World {
         }
         let mut at = self.now + delay + self.latency(from, to);
         if self.swarm.ordered || !self.is_faulty {
-            // Each connection class has its own connection.
+            // Keep frames in order only within a connection class, because each class has its own TCP connection.
             let last = &mut self.delivered[from][to][usize::from(lane == Lane::Bulk)];
             at = at.max(*last + US);
             *last = at;
@@ -128,7 +129,7 @@ impl World {
             let from = id_of(from);
             self.push(to, Input::SnapshotArrived { from, message });
         }
-        // The acknowledgement may be lost too.
+        // The sender may see a failure even if the snapshot arrived, because the acknowledgement can be lost.
         let ok = arrives && self.cut[to][from] == 0 && !(self.is_faulty && self.rng.permille(100));
         let delay = self.rng.between(US, 20 * MS);
         if self.nodes[from].process.is_some() {

@@ -1,5 +1,4 @@
-//! Checks that a lease whose renewal reached the leader in time does not expire, whether or not the client gets a
-//! response.
+//! Checks that a lease does not expire if its renewal reached the leader in time, even if the client got no response.
 
 use std::collections::BTreeMap;
 
@@ -43,8 +42,8 @@ impl World {
         Some(Arriving { term, ids })
     }
 
-    /// Records the renewals that arrived before their lease's deadline. Does nothing if the member lost leadership
-    /// while processing its inbox.
+    /// Records the renewals that reached the leader before their lease's deadline. Does nothing if the member lost
+    /// leadership while processing its inbox.
     pub fn renewals_arrived(&mut self, index: Index, arriving: Option<Arriving>) {
         let Some(Arriving { term, ids }) = arriving else { return };
         if !self.leads(index) || self.process(index).replica.status().term != term {

@@ -24,7 +24,8 @@ pub fn failed(asked: &RequestKind, error: &Error) -> Outcome {
     }
 }
 
-/// Returns `None` if the transaction writes, otherwise whether it is serializable. Mirrors services/validate.rs.
+/// Classifies a transaction as services/validate.rs does. Returns `None` unless all its requests are ranges. Otherwise
+/// returns whether all the ranges are serializable.
 pub fn read_only(txn: &TxnRequest) -> Option<bool> {
     let mut any_state = true;
     for op in txn.success.iter().chain(&txn.failure) {

@@ -55,7 +55,7 @@ impl Sectors {
         self.cut(length);
     }
 
-    /// Flips a bit within the first `length` bytes. Returns `false` if there are none.
+    /// Flips a random bit within the first `length` synced bytes. Returns `false` if that range is empty.
     pub fn flip(&mut self, length: usize, random: u64) -> bool {
         let length = length.min(self.synced) as u64;
         if length == 0 {
@@ -65,7 +65,8 @@ impl Sectors {
         true
     }
 
-    /// Overwrites one sector with another, within the first `length` bytes. Returns whether it did.
+    /// Overwrites one sector with another, within the first `length` synced bytes. Returns whether a sector was
+    /// overwritten.
     pub fn misdirect(&mut self, length: usize, random: u64) -> bool {
         let sectors = (length.min(self.synced) / SECTOR) as u64;
         if sectors < 2 {

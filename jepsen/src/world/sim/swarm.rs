@@ -1,5 +1,6 @@
-//! Swarm testing: each seed draws its own mix of faults, workloads and settings, so that rare combinations occur. With
-//! every fault always enabled, a run would make too little progress to reach deep bugs.
+//! Swarm testing: each seed draws its own mix of faults, workloads and settings, so that rare combinations occur. If
+//! every fault were always enabled, the cluster would make too little progress to expose bugs that need a long sequence
+//! of events.
 
 use crate::{rng::Rng, workload::Kind};
 use kv::StoreOptions;
@@ -26,7 +27,7 @@ pub enum Harm {
     OneLink,
     /// Partitions the members into two groups.
     Halves,
-    /// Each member sees its neighbours only.
+    /// Arranges the members in a ring, where each member can reach only its neighbours.
     Ring,
     /// Cuts the links of some members one by one, and restores them in a different order.
     Swizzle,
@@ -73,16 +74,16 @@ const HARMS: &[Harm] = &[
 #[derive(Clone, Debug)]
 pub struct Swarm {
     pub members: usize,
-    /// Machines that can be added to the cluster.
+    /// Number of spare machines that can be added to the cluster during the run.
     pub newcomers: usize,
     /// `--heartbeat-interval` and `--election-timeout`.
     pub heartbeat: Duration,
     pub election: Duration,
-    /// One-way network latency. Unlike `delay`, it is not a fault and remains after healing.
+    /// One-way network latency. Unlike `delay`, this latency is not a fault and remains after healing.
     pub latency: Duration,
-    /// The only member whose links have `latency`, or `None` if all links have it.
+    /// If set, `latency` applies only to this member's links. Otherwise it applies to all links.
     pub far_member: Option<usize>,
-    /// Maximum time to apply a slice of entries after healing.
+    /// Maximum time to apply one batch of committed entries after the faults are healed.
     pub healthy_apply: Duration,
     pub loss: u64,
     pub duplicates: u64,
@@ -102,10 +103,10 @@ pub struct Swarm {
     pub ordered: bool,
     /// Maximum clock drift of a member, in parts per million.
     pub skew_ppm: u64,
-    /// On average, one in this many engine writes triggers a spontaneous flush. 0 disables this.
+    /// Average number of storage engine writes per spontaneous flush. A value of 0 disables spontaneous flushes.
     pub engine_flush_every: u64,
     pub store: StoreOptions,
-    /// Whether clients always use long timeouts. Otherwise some requests have very short ones.
+    /// Whether clients always use long timeouts. If false, some requests have very short timeouts.
     pub has_long_timeouts: bool,
     /// Whether authentication gets enabled, and a guest attempts forbidden writes.
     pub has_guest: bool,
@@ -157,8 +158,8 @@ impl Swarm {
         }
     }
 
-    /// Enables membership changes. Disables corruption faults, because they can stop a member permanently while the
-    /// cluster still counts it as a voter.
+    /// Enables membership changes and disables corruption faults. Corruption can stop a member permanently while the
+    /// cluster still counts that member as a voter.
     pub fn change_members(&mut self) {
         self.newcomers = 3;
         self.harms.retain(|harm| *harm != Harm::Rot);
@@ -171,8 +172,8 @@ impl Swarm {
             let (heartbeat_ms, election_ms) = rng.pick(&SLOW_TIMING_FLAGS);
             (self.heartbeat, self.election) = (MS * heartbeat_ms, MS * election_ms);
         }
-        // Raft needs a round trip well below the election timeout. Allow up to 1/3 of the timeout, although etcd
-        // recommends at most 1/10.
+        // Raft needs a round-trip time well below the election timeout. Allow round trips of up to 1/3 of the timeout
+        // (1/6 each way), although etcd recommends at most 1/10.
         let latency_max = (self.election / 6).min(300 * MS);
         self.latency = if self.election == ELECTION_DEFAULT {
             latency_max * rng.pick(&[0, 0, 0, 0, 1, 4]) / 4
@@ -182,8 +183,8 @@ impl Swarm {
         self.far_member = rng.permille(400).then(|| rng.below(self.members as u64) as usize);
         self.healthy_apply = US * rng.pick(&[50, 50, 20_000, 300_000]);
         if self.newcomers > 0 && self.members >= 3 && rng.permille(300) {
-            // Keep only one other fault, because the leader rejects most membership changes unless the cluster has been
-            // healthy for 5 s.
+            // Keep only one of the previously chosen faults, because the leader rejects most membership changes unless
+            // the cluster has been healthy for 5 s.
             self.harms = vec![rng.pick(&self.harms), Harm::ChangeMembers];
             self.harms.extend([Harm::Sleep; 8]);
             self.fault_every = self.fault_every.min(500 * MS);

@@ -1,5 +1,6 @@
 //! Models of the log and apply threads in `driver/log.rs` and `driver/apply.rs`. Queued writes share one write and one
-//! fsync. Committed entries are applied in slices, responded to, and flushed periodically.
+//! fsync. The apply thread applies committed entries in batches, responds to the waiting clients, and flushes the
+//! key-value store periodically.
 
 use super::{
     disk::CrashKind,
@@ -53,7 +54,7 @@ impl World {
                 let process = self.process(index);
                 process.apply_queue.push_back(ApplyTask::Install(install.at));
                 process.installing = Some(install);
-                // The log thread stays busy until the state is switched.
+                // The log thread stays busy until the apply thread has switched the key-value store to the snapshot.
                 self.kick(index);
                 return;
             }
@@ -110,13 +111,13 @@ impl World {
         self.kick(index);
     }
 
-    /// Advances MARK periodically, off the critical path.
+    /// Advances the durable-index file (MARK). Runs periodically, so that writes do not wait for it.
     pub fn mark(&mut self, index: Index) {
         self.nodes[index].disk.raise_mark();
         self.for_node(index, 100 * MS, Event::Mark(index));
     }
 
-    /// Resets the log after the state was switched to a snapshot.
+    /// Resets the log after the key-value store was switched to a snapshot.
     pub fn installed(&mut self, index: Index) {
         let process = self.process(index);
         let leases = process.leases();
@@ -150,7 +151,7 @@ impl World {
     pub fn apply(&mut self, index: Index) {
         let stall = self.nodes[index].apply_stalls_until.saturating_sub(self.now);
         if !stall.is_zero() {
-            // Recheck at least every 100 ms, because healing ends the stall early.
+            // Check again within 100 ms, because healing the cluster ends the stall early.
             return self.for_node(index, stall.min(100 * MS), Event::Apply(index));
         }
         let slice = 1 + self.rng.below(6) as usize;
@@ -264,7 +265,7 @@ impl World {
         }
     }
 
-    /// Applies entries and compares the results with those of the first member that applied them.
+    /// Applies entries, and compares each result with the result on the first member that applied the entry.
     pub fn checked_apply(
         &mut self,
         index: Index,

@@ -17,7 +17,7 @@ use proto::{
 };
 
 const GUEST: &str = "guest";
-/// Exclusive upper bound of the guest's transaction nesting depth.
+/// Exclusive upper bound on the nesting depth of the guest's transactions.
 const DEPTH_MAX: u64 = 4;
 
 /// Wraps an operation in a command with full permissions.
@@ -30,7 +30,7 @@ pub fn by_root(op: Op) -> Command {
     }
 }
 
-/// Returns the auth changes after which the guest may read and write only the key `guest`.
+/// Returns the sequence of auth changes that sets up the guest user, who may then read and write only the key `guest`.
 fn steps() -> Vec<Change> {
     let mut steps = Vec::new();
     for name in ["root", GUEST] {
@@ -117,7 +117,8 @@ impl World {
         match &command.op {
             Some(Op::ChangeAuth(change)) => {
                 let made = steps().iter().position(|step| Some(step) == change.change.as_ref());
-                // An error only means that a repeated step was already applied.
+                // Count the step as applied even if `result` is an error, which only means that the step was submitted
+                // twice.
                 self.auth_steps_applied = self.auth_steps_applied.max(made.map_or(0, |made| made + 1));
             }
             Some(Op::Txn(txn)) => {

@@ -1,6 +1,6 @@
-//! Simulated watchers. Each is a stream with one watch, served as in `watch/session.rs` with the real watch index and
-//! cursor. Request handling, waiting and the socket are modelled: a stream polls for notifications, and a client whose
-//! member dies resumes on another member.
+//! Simulated watchers. Each watcher is a stream with one watch, served as in `watch/session.rs` with the real watch
+//! index and cursor. Request handling, waiting and the socket are simulated: a stream polls for notifications, and a
+//! client whose member dies resumes on another member.
 
 use super::{
     swarm::{MS, US},
@@ -16,9 +16,9 @@ use prost::Message;
 use proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use std::sync::Arc;
 
-/// Page size for reading events. It is small, so that catching up usually takes several pages.
+/// Page size for reading events. The size is small so that catching up usually takes several pages.
 const PAGE_BYTES: usize = 400;
-/// Maximum response size. It is small, so that responses are often fragmented.
+/// Maximum size of a watch response. The limit is low so that responses are often fragmented.
 const RESPONSE_BYTES: usize = 600;
 
 /// A watcher, which reconnects to any running member.
@@ -68,7 +68,8 @@ impl World {
         self.record_canonical(WatchStep::Created { revision: 1 });
     }
 
-    /// Records a step of watcher 0, which sees every event from revision 1 as soon as any member applies it.
+    /// Records a step of the canonical watcher (number 0). That watcher starts at revision 1 and receives each event as
+    /// soon as any member applies it.
     pub fn record_canonical(&mut self, step: WatchStep) {
         self.judge.history.push(Record::Watch(Watch {
             watcher: 0,
@@ -89,7 +90,7 @@ impl World {
         let at = watcher.at;
         let pause = self.rng.between(MS, 60 * MS);
         if !self.is_up(at) {
-            // The client eventually notices and moves to another member.
+            // The member is down or paused, so try again later. If its process has exited, switch to the next member.
             let is_gone = self.nodes[at].process.is_none();
             let elsewhere = (at + 1) % self.members();
             if is_gone {

@@ -29,17 +29,17 @@ pub type Index = usize;
 /// Maximum number of members in a cluster.
 pub const MEMBERS_MAX: usize = 8;
 
-/// A simulated machine: its disk, and its process while that runs.
+/// A simulated machine: its disk and, while the member is running, its process.
 #[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct Node {
     pub role: MachineRole,
     /// Whether the member was removed and its shutdown is scheduled.
     pub is_retiring: bool,
     pub disk: Disk,
-    /// An independent record of its durable writes.
+    /// An independent record of the member's durable writes, used to check recovery.
     pub durable: Durable,
     pub process: Option<Process>,
-    /// Incremented at each crash, which cancels the events that were scheduled for the old process.
+    /// A counter that is incremented at each crash. Events that were scheduled under an older value are dropped.
     pub life: u64,
     /// Number of times that the member has been started.
     pub incarnation: u32,
@@ -54,15 +54,15 @@ pub struct Node {
     pub asleep_until: Time,
     /// Whether the next fsync fails.
     pub sync_fails: bool,
-    /// Whether its disk was corrupted, which allows it to refuse to start.
+    /// Whether the member's disk was corrupted. Such a member is allowed to refuse to start.
     pub is_damaged: bool,
-    /// Whether it is permanently down, for example because it correctly refused to start.
+    /// Whether the member is permanently down, for example because it correctly refused to start.
     pub is_halted: bool,
-    /// Its clock drift, in parts per million.
+    /// Drift of the member's clock, in parts per million.
     pub skew_ppm: i64,
-    /// How far its wall clock was set forward.
+    /// Amount by which the member's wall clock was set forward.
     pub wall_jump: Time,
-    /// The newest revision from which it has served a read.
+    /// The newest revision at which the member has served a read.
     pub served: i64,
 }
 
@@ -153,7 +153,7 @@ macro_rules! trace_event {
 pub(super) use trace_event;
 
 pub fn id_of(index: Index) -> u64 {
-    // The ids are not 1, 2, 3, so that code that confuses ids with indexes fails.
+    // The IDs differ from the indexes, so that code that confuses the two fails.
     [0x51, 0xa2, 0xf3, 0x144, 0x195, 0x1e6, 0x237, 0x288][index]
 }
 
@@ -218,7 +218,7 @@ impl World {
         self.schedule(delay, u64::MAX, event);
     }
 
-    /// Schedules an event for a member's current process. It is dropped if that process has crashed.
+    /// Schedules an event for a member's current process. The event is dropped if that process crashes first.
     pub fn for_node(&mut self, index: Index, delay: Time, event: Event) {
         let life = self.nodes[index].life;
         self.schedule(delay, life, event);
@@ -292,7 +292,7 @@ impl World {
         }
     }
 
-    /// Replays the parked events in order, if the pause is over.
+    /// If the member's pause is over, replays the events that arrived during the pause, in order.
     pub fn resume(&mut self, index: Index) {
         if self.nodes[index].paused_until > self.now {
             return;

@@ -7,7 +7,8 @@ use jepsen::history::{Event, NEVER, Operation, Outcome, Record, Watch, WatchStep
 use jepsen::model::{Etcd, contains};
 use std::collections::BTreeMap;
 
-/// Returns whether some order that respects real time gives these responses. Operations without an end are optional.
+/// Returns whether the model accepts the operations in some order that respects real time. Operations without an end
+/// time may be left out.
 pub fn is_linearizable<M: Model>(model: &M, intervals: &[Interval<M::Operation>]) -> bool {
     let mut open: Vec<_> = intervals.iter().collect();
     some_order(model, &model.initial(), &mut open)
@@ -78,7 +79,8 @@ fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, reported: &[(u64, i64)], hi
         if open.iter().any(|other| other.returned < next.invoked) {
             continue;
         }
-        // A revision that a watch reported before the call must already exist.
+        // Reject this order if a watch reported a revision before `next` was called, but the model has not reached that
+        // revision yet.
         let now = etcd.timeline.revision();
         if reported
             .iter()
@@ -106,8 +108,8 @@ fn some_run(etcd: &Etcd, open: &mut Vec<&Operation>, reported: &[(u64, i64)], hi
     false
 }
 
-/// Returns whether every watch session delivered a prefix of its expected events. A session that was not lost must have
-/// delivered all of them.
+/// Returns whether every watch session delivered a prefix of its expected events. A session whose stream did not break
+/// must have delivered all expected events.
 fn watches_are_correct(history: &[Record], etcd: &Etcd) -> bool {
     let mut sessions: BTreeMap<(u32, usize), Vec<&WatchStep>> = BTreeMap::new();
     let mut count = 0;

@@ -97,7 +97,7 @@ fn registers(script: &str, expected: &[&str]) {
 #[test]
 fn list_anomalies_are_classified() {
     lists("0-10 ok: a x 1\n 20-30 ok: r x 1; a x 2\n 40-50 ok: r x 1,2", &[]);
-    // Two writers append in opposite orders on two keys. The readers only reveal the orders.
+    // Two writers append to two keys in opposite orders. The two reads only make those orders visible to the checker.
     lists(
         "0-9 ok: a x 1; a y 1\n 0-9 ok: a x 2; a y 2\n 0-99 ok: r x 1,2\n 0-99 ok: r y 2,1",
         &["G0"],
@@ -144,7 +144,7 @@ fn list_anomalies_are_classified() {
 
 #[test]
 fn cycles_through_real_time_edges_are_detected() {
-    // A later read misses an acknowledged append, with and without another read that sees it.
+    // A later read misses an acknowledged append. In the second case, another read does see the append.
     lists("0-9 ok: a x 1\n 20-30 ok: r x", &["G-single-realtime"]);
     lists(
         "0-9 ok: a x 1\n 20-30 ok: r x\n 40-50 ok: r x 1",

@@ -41,7 +41,7 @@ fn operations(history: &[Record]) -> usize {
 }
 
 #[test]
-fn a_counter_example_is_shrunk_and_drawn() {
+fn counter_example_is_shrunk_and_drawn_as_a_timeline() {
     let (history, process) = broken();
     let anomalies = check_all(&history, &expectations());
     let wrong = anomalies.iter().find(|anomaly| anomaly.name == "wrong read").unwrap();

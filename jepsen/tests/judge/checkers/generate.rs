@@ -26,7 +26,7 @@ const TICK: u64 = 1_000_000;
 pub enum Mix {
     /// Put, get, delete and compare-and-set of single keys; some reads are serializable.
     Simple,
-    /// Adds ranges and nested transactions, but no historical reads or leases.
+    /// Like `Simple`, plus ranges and nested transactions. Has no historical reads or leases.
     Present,
     All,
 }
@@ -102,7 +102,7 @@ pub struct Generator {
     now: u64,
     history: Vec<Record>,
     processes: Vec<Process>,
-    /// Requests with an unknown outcome that are still to be applied.
+    /// Requests that were recorded with an unknown outcome, and that the model has not applied yet.
     late: Vec<Request>,
     watches: Vec<WatchState>,
     requested: usize,

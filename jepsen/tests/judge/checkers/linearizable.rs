@@ -163,7 +163,7 @@ fn intractable() -> Vec<Interval<RegisterOperation>> {
 }
 
 #[test]
-fn intractable_partition_does_not_hide_an_illegal_one() {
+fn illegal_partition_is_found_despite_an_intractable_partition() {
     let illegal = vec![
         interval(0, 1, RegisterOperation::Write(1)),
         interval(2, 3, RegisterOperation::Read(None)),

@@ -1,7 +1,7 @@
 //! Mutation operators that corrupt a history as a faulty server, client or recorder could.
 //!
-//! An operator changes a random record and returns whether it found one to change. Brute force decides whether the
-//! change is detectable.
+//! Each operator changes a random record, and returns false if the history has no suitable record. The brute-force
+//! checker decides whether the change is detectable.
 
 use super::random::Random;
 use jepsen::history::{Event, KeyValue, NEVER, Operation, Outcome, RangeReply, Record, Reply, Request, WatchStep};
@@ -500,7 +500,7 @@ fn watch_header_below(history: &mut History, random: &mut Random) -> bool {
 fn shift_start(history: &mut History, random: &mut Random) -> bool {
     let start = pick(history, random, |record| match record {
         Record::Watch(watch) => match &mut watch.step {
-            // Skip the full watches, which define the canonical log.
+            // Skip watches that start at revision 1, because they define the canonical log.
             WatchStep::Asked(request) if request.start_revision > 1 => Some(&mut request.start_revision),
             _ => None,
         },

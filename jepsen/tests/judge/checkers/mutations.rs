@@ -1,4 +1,4 @@
-//! Tests that the checkers flag a mutated history if and only if brute force does.
+//! Tests that the checkers flag a mutated history if and only if the brute-force checker does.
 
 use super::brute;
 use super::generate::{self, Plan, expectations};
@@ -42,8 +42,8 @@ fn checkers_agree_with_brute_force_on_mutated_histories() {
                     "{name}, seed {seed}: visible {is_visible}, found {anomalies:?}\n{lines}"
                 ));
             }
-            // The linearizability search may miss an anomaly that other checkers find. If it reports an anomaly,
-            // another checker must report one too.
+            // The linearizability search may miss an anomaly that other checkers find. But whenever the search reports
+            // an anomaly, another checker must also report an anomaly.
             let by_search = anomalies.iter().any(|anomaly| anomaly.checker == "linearizable");
             let by_others = anomalies.iter().any(|anomaly| anomaly.checker != "linearizable");
             opposed += usize::from(by_search && !by_others);

@@ -174,12 +174,12 @@ fn write_missing_from_a_complete_log_never_takes_effect() {
     assert!(search(&seen(other), &complete()).is_empty());
     let absent = seen(kv("1", (2, 3), 2));
     assert_eq!(search(&absent, &complete()), WRONG);
-    // An incomplete log cannot rule the write out.
+    // An incomplete log cannot prove that the write never took effect.
     assert!(search(&absent, &incomplete()).is_empty());
 }
 
 #[test]
-fn either_of_two_identical_writes_may_be_the_logged_one() {
+fn logged_revision_may_come_from_either_of_two_identical_writes() {
     let logged = watch(40, &[kv("1", (2, 2), 1)]);
     let found = || Some(kv("1", (2, 2), 1));
     let first = [unknown_put(10, "1"), get(15, 18, 2, found()), unknown_put(20, "1")];
@@ -200,8 +200,9 @@ fn either_of_two_identical_writes_may_be_the_logged_one() {
 }
 
 #[test]
-fn unresolved_write_takes_effect_at_most_once() {
-    // Two writes of the same value, neither of them in the log, so their revisions cannot be attributed.
+fn write_with_unknown_outcome_takes_effect_at_most_once() {
+    // Two writes of the same value are both missing from the log, so the checker cannot tell which write created which
+    // revision.
     let twice = [
         unknown_put(10, "1"),
         unknown_put(20, "1"),
@@ -228,7 +229,8 @@ fn search_detects_a_lost_acknowledged_write() {
     assert_eq!(search(&with(watch(50, &[]), nothing), &complete()), WRONG);
 }
 
-/// Returns `count` overlapping writes, as if all waited for one election, and a read of each.
+/// Returns a history with `count` overlapping writes, as if all had waited for the same election, and a read of each
+/// write.
 fn overlapping_writes(count: i64) -> Vec<Record> {
     let version = |at: i64| kv(&at.to_string(), (2, at + 1), at);
     let states: Vec<_> = (1..=count).map(version).collect();
@@ -258,7 +260,8 @@ fn overlapping_operations_need_few_search_steps() {
     assert!(search(&overlapping_writes(2_000), &expectations).is_empty());
 }
 
-/// One range reads all receipts, so they form a single partition with a state for every put.
+/// One range request reads all receipts, so the receipt keys form a single partition. The search keeps one state of
+/// that partition per put.
 #[test]
 fn large_partition_stays_within_the_memory_limit() {
     let receipt = |at: i64| KeyValue {

@@ -9,7 +9,7 @@ use std::time::Instant;
 #[test]
 fn model_histories_have_no_anomalies() {
     for seed in 0..3000 {
-        // The mixes without leases let the linearizability search cover all keys.
+        // Include mixes without leases, because the linearizability search skips keys that have a lease.
         let mix = *[Mix::Simple, Mix::Present, Mix::All].get(seed as usize % 3).unwrap();
         let history = generate::history(Plan {
             mix,
@@ -21,7 +21,7 @@ fn model_histories_have_no_anomalies() {
 }
 
 #[test]
-fn revision_checker_handles_100000_operations() {
+fn revision_checker_accepts_a_correct_history_of_100000_operations() {
     let plan = Plan {
         operations: 100_000,
         processes: 20,
@@ -47,7 +47,7 @@ fn revision_checker_handles_100000_operations() {
 }
 
 #[test]
-fn all_checkers_handle_a_long_history() {
+fn all_checkers_accept_a_long_correct_history() {
     let plan = Plan {
         operations: 50_000,
         processes: 12,

@@ -121,7 +121,7 @@ fn timely_lease_expiry_is_accepted() {
 
 #[test]
 fn early_lease_expiry_beyond_the_tolerance_is_detected() {
-    // The lease is renewed for 5 s at 3000 ms. Its expiry is observed when the read returns.
+    // The lease is renewed for 5 s at 3000 ms, so it must live until 8000 ms. A read at `seen_at` finds its key gone.
     for (seen_at, expected) in [
         (7900, &["lease expired early"][..]),
         (7940, &["lease expired early"]),

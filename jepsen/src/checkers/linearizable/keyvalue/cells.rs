@@ -24,8 +24,8 @@ pub struct Cell {
     /// ID of the interned value.
     pub value: u32,
     pub version: i64,
-    /// Revisions of the writes that created and last modified the key. A negative value is a placeholder for a revision
-    /// that no response has revealed yet.
+    /// Revisions of the writes that created and last modified the key. If no response has revealed a write's revision
+    /// yet, the field holds a negative placeholder.
     pub create: i64,
     pub modified: i64,
 }
@@ -74,7 +74,7 @@ impl Cells {
         }
     }
 
-    /// Returns a copy that shares all nodes until it is modified.
+    /// Returns a copy of this state. The copy shares all tree nodes with the original until the copy is modified.
     pub fn successor(&self) -> Cells {
         Cells {
             own_bytes: 0,
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn cells_match_a_vec_and_updates_keep_older_states() {
+    fn random_updates_match_a_vec_and_leave_older_states_unchanged() {
         for count in [1, 8, 9, 64, 65, 700] {
             let mut rng = Rng::new(count as u64);
             let mut plain = vec![None; count];
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn equality_ignores_write_order_and_a_write_copies_one_path() {
+    fn equality_ignores_write_order_and_set_copies_only_one_tree_path() {
         let (mut there, mut back) = (Cells::none(6000), Cells::none(6000));
         for key in 0..6000 {
             there.set(key, Some(cell(1)));

@@ -37,7 +37,7 @@ impl<'a> Interner<'a> {
         }
     }
 
-    /// Compiles an operation. `name` is the revision that identifies its writes.
+    /// Compiles an operation to a step. `name` is the revision that the step assigns to the keys that it writes.
     pub fn compile(&mut self, operation: &Operation, name: i64) -> Step {
         let reply = match &operation.outcome {
             Outcome::Ok(reply) => Some(reply),
@@ -78,7 +78,7 @@ impl<'a> Interner<'a> {
     }
 
     /// Converts the key-values of a response to key numbers and cells. Returns `None` if a key is outside this
-    /// partition, because no state can produce such a response.
+    /// partition, which means that no state can produce the response.
     fn cells(&mut self, kvs: &[KeyValue]) -> Option<Vec<(usize, Cell)>> {
         kvs.iter().map(|kv| self.cell(kv)).collect()
     }
@@ -91,7 +91,8 @@ impl<'a> Interner<'a> {
         Some(match (request, reply) {
             (Request::Range(range), reply) => {
                 let returned = match reply {
-                    // A historical read inside a transaction says nothing about the current state.
+                    // Skip the check if there is no reply, or if this is a historical read inside a transaction. Such a
+                    // read says nothing about the current state.
                     None => None,
                     Some(_) if range.revision > 0 => None,
                     Some(Reply::Range(reply)) => Some(ReadResult {

@@ -1,4 +1,5 @@
-//! The sequential key-value model of one partition. Keys are numbered in sort order, and each has a cell.
+//! The sequential key-value model of one partition. Keys are numbered in sort order, and each key has a `Cell` with its
+//! value and metadata.
 //!
 //! `compile` assigns the numbers, and `cells` stores the state.
 
@@ -59,11 +60,12 @@ pub enum Target {
     Create(i64),
     Modified(i64),
     Value(String),
-    /// A compare of the lease ID. Every key has lease 0 here, because partitions with leased keys are not searched.
+    /// A compare of the lease ID. In this model every key has lease 0, because the search skips partitions that contain
+    /// leased keys.
     Lease(i64),
 }
 
-/// An action and the revision that identifies its writes.
+/// An action, and the revision that the action assigns to the keys that it writes.
 #[derive(Clone, Debug)]
 pub struct Step {
     pub action: Action,
@@ -95,8 +97,8 @@ impl Model for KeyValues {
 }
 
 impl KeyValues {
-    /// Applies the action to `cells` and returns whether it produces the recorded response. All compares, including
-    /// nested ones, read `start`, the state before the step.
+    /// Applies `action` to `cells`, and returns whether the result matches the recorded response. All compares,
+    /// including nested compares, are evaluated on `start`, the state before the step.
     fn act(&self, start: &Cells, cells: &mut Cells, step: &Step, action: &Action) -> bool {
         match action {
             Action::Get { keys, limit, returned } => returned
@@ -198,7 +200,8 @@ fn read(cells: &mut Cells, keys: Range<usize>, limit: usize, returned: &ReadResu
             .all(|((key, cell), at)| key == at && matches_response(cells, *at, Some(cell), returned.keys_only))
 }
 
-/// Returns whether a cell matches the response. If the cell's revision is still unknown, it is set from the response.
+/// Returns whether the cell of `key` matches the cell that the response `returned`. Placeholder revisions in the stored
+/// cell are first replaced with the revisions from the response.
 fn matches_response(cells: &mut Cells, key: usize, returned: Option<&Cell>, keys_only: bool) -> bool {
     let held = cells.get(key);
     let (Some(mut cell), Some(returned)) = (held, returned) else {

@@ -4,14 +4,15 @@
 //!   get a   put a   txn{a, b}   |   put c   get c        two partitions: {a, b} and {c}
 //! ```
 //!
-//! Each key is its own partition, unless a transaction or a range connects it to other keys. The model treats a
-//! revision as the name of a write, not as its position: a read must return the revision of the preceding write, and a
-//! compare of mod revisions compares these names. Reads therefore expose even consistently wrong headers.
+//! Each key is its own partition, unless a transaction or a range connects it to other keys. The model uses a revision
+//! only to identify a write, not to order writes. A read must return the revision of the preceding write, and a mod
+//! revision compare is evaluated on these identifiers. Reads therefore expose response headers that are wrong but
+//! consistent with each other.
 //!
 //! The canonical log narrows down writes with an unknown outcome. A write in the log took effect by the time its
 //! revision was first observed, and a write missing from a complete log is dropped. If identical writes could each have
-//! produced a revision, any of them will do, because all were called before it was observed. Acknowledged writes always
-//! take part in the search, whether or not they are in the log.
+//! produced a revision, the checker may pick any of those writes, because all were called before the revision was
+//! observed. Acknowledged writes always take part in the search, whether or not they are in the log.
 //! ```text
 //!   put 1   |------- ?            log: 5 is put 1, first seen by C       happened between its call and C's return
 //!   put 2      |---- ?            log: complete, and lacks it            never happened
@@ -71,7 +72,7 @@ struct Timed<'a> {
     index: usize,
     operation: &'a Operation,
     end: u64,
-    /// The revision that identifies its writes, or a negative placeholder if that is unknown.
+    /// The revision that identifies the operation's writes, or a negative placeholder if the revision is unknown.
     name: i64,
     /// Sort key for the order in which operations are tried: by revision, then writes before reads, then by call time.
     /// Operations without a revision sort last.
@@ -226,7 +227,7 @@ impl Partitions {
         }
         let mut operations: BTreeMap<usize, Vec<&Timed<'_>>> = BTreeMap::new();
         for timed in timed {
-            // An operation that touches no known key belongs to no partition: its range is always empty.
+            // An operation that touches no known key always sees an empty range, so it is not assigned to a partition.
             if let Some(first) = self.touched(&timed.operation.request).first() {
                 operations.entry(self.root(*first)).or_default().push(timed);
             }

@@ -47,9 +47,10 @@ pub struct Journal {
     /// not reused.
     files: BTreeMap<u64, Unsynced>,
     names: Vec<Change>,
-    /// Sequence number of the last write. An fsync covers the writes before it.
+    /// Sequence number of the last write. An fsync covers the writes that were made before the fsync started.
     writes: u64,
-    /// The directory that keeps removed files until their parent directory is synced.
+    /// The directory that holds removed files until their former parent directory is synced, so that a removal can be
+    /// undone.
     removed: PathBuf,
     removals: u64,
 }
@@ -64,7 +65,7 @@ struct Unsynced {
 struct Write {
     number: u64,
     offset: u64,
-    /// The overwritten bytes, up to the previous end of the file.
+    /// The bytes that the write replaced. Excludes any part of the write beyond the previous end of the file.
     before: Vec<u8>,
     length: u64,
     file_length_before: u64,
@@ -122,7 +123,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns the number of the newest write, which an fsync that starts now will cover.
+    /// Returns the sequence number of the newest write. An fsync that starts now covers all writes up to that number.
     pub fn newest(&self) -> u64 {
         self.writes
     }
@@ -141,7 +142,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Marks the file's writes up to `newest` as never durable, as the kernel does after a failed fsync.
+    /// Records a failed fsync: the file's writes up to sequence number `newest` will never become durable, as in Linux.
     pub fn sync_failed(&mut self, file: &File, newest: u64) -> io::Result<()> {
         if let Some(unsynced) = self.files.get_mut(&file.metadata()?.ino()) {
             for write in unsynced.writes.iter_mut().filter(|write| write.number <= newest) {
@@ -241,7 +242,7 @@ impl Unsynced {
         Ok(())
     }
 
-    /// Chooses the surviving sectors, each independently.
+    /// Randomly chooses the unsynced sectors that survive a torn write. Each sector is chosen independently.
     fn some_sectors(&self, rng: &mut Rng) -> io::Result<Vec<(u64, Vec<u8>)>> {
         let length = self.file.metadata()?.len();
         let mut kept = Vec::new();
@@ -263,7 +264,7 @@ impl Unsynced {
 }
 
 impl Change {
-    /// Returns the path whose parent directory must be synced.
+    /// Returns the changed path. The change becomes durable when the parent directory of this path is synced.
     fn path(&self) -> &Path {
         match self {
             Self::Created(path) | Self::Removed { path, .. } | Self::Renamed { to: path, .. } => path,
@@ -283,7 +284,7 @@ impl Change {
             Self::Created(path) => discard(&path),
             Self::Removed { path, kept } => put_back(&kept, &path),
             Self::Renamed { from, to, replaced } => {
-                // If another change removed the source directory, the file is gone too.
+                // Ignore `NotFound`: if another change removed the source directory, the file is gone too.
                 if let Err(error) = fs::rename(&to, &from)
                     && error.kind() != io::ErrorKind::NotFound
                 {
@@ -295,7 +296,7 @@ impl Change {
     }
 }
 
-/// Restores a removed file, or discards it if its directory has been durably removed.
+/// Restores a removed file from `kept` to `path`. Discards the file instead if its directory has been durably removed.
 fn put_back(kept: &Path, path: &Path) -> io::Result<()> {
     match fs::rename(kept, path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => discard(kept),
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn syncing_all_directories_keeps_entries_but_not_contents() {
+    fn syncing_all_directories_persists_entries_but_not_file_contents() {
         let mut fixture = Fixture::new();
         let directory = fixture.path("d");
         fs::create_dir(&directory).unwrap();
@@ -393,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn unsynced_rename_restores_both_files() {
+    fn power_loss_after_unsynced_rename_restores_both_files() {
         let mut fixture = Fixture::new();
         for (name, bytes) in [("a", b"A"), ("b", b"B")] {
             let file = fixture.create(name, bytes);
@@ -425,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn successful_fsync_does_not_repair_a_failed_one() {
+    fn writes_of_a_failed_fsync_stay_unsynced_after_a_later_fsync() {
         let mut fixture = Fixture::new();
         let file = fixture.create("f", b"x");
         let newest = fixture.1.newest();
@@ -437,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_write_keeps_whole_sectors() {
+    fn torn_write_keeps_or_loses_each_sector_as_a_whole() {
         let mut fixture = Fixture::new();
         let bytes: Vec<u8> = (0..SECTOR * 64).map(|at| (at / SECTOR) as u8 + 1).collect();
         fixture.create("f", &bytes);

@@ -41,7 +41,7 @@ const THREADS: usize = 4;
 #[derive(Debug)]
 pub struct Disk {
     journal: Journal,
-    /// How long every sync takes.
+    /// Injected latency of every fsync.
     sync_time: Duration,
     /// Number of upcoming fsyncs that fail with EIO. The writes that they cover never become durable.
     failing_syncs: u32,
@@ -61,12 +61,13 @@ pub struct Seen {
 pub struct FaultFs {
     disk: Arc<Mutex<Disk>>,
     backing: PathBuf,
-    // The FUSE session. Dropping it stops the FUSE server. It is declared after `disk`, so it is dropped after it.
+    // The FUSE session. Dropping the session stops the FUSE server. This field is declared after `disk`, so it is
+    // dropped after `disk`.
     _session: BackgroundSession,
 }
 
 impl FaultFs {
-    /// Mounts over `at`, an empty directory; the backing directory is beside it.
+    /// Mounts the file system on the empty directory `at`. The backing directory is created next to `at`.
     pub fn mount(footprint: &Footprint, at: &Path) -> Result<Self> {
         if !Path::new("/dev/fuse").exists() {
             return Err(Error::Skipped("there is no /dev/fuse".to_owned()));
@@ -113,13 +114,13 @@ impl FaultFs {
         lock(&self.disk).seen
     }
 
-    /// Makes all directory entries durable, but not file contents. Common file systems do this when a file is synced,
-    /// although POSIX does not require it.
+    /// Makes all directory entries durable, but not file contents. Common file systems make a file's directory entry
+    /// durable when the file is synced, although POSIX does not require this.
     pub fn sync_names(&self) -> Result<()> {
         Ok(lock(&self.disk).journal.synced_directories()?)
     }
 
-    /// Simulates a power loss. Processes with open files here must already be dead.
+    /// Simulates a power loss. Every process that has files open on this file system must already have exited.
     pub fn lose_unsynced(&self, loss: Loss, rng: &mut Rng) -> Result<journal::Lost> {
         Ok(lock(&self.disk).journal.lose(loss, rng)?)
     }

@@ -1,5 +1,6 @@
-//! Tests the fault file system by cutting the power under a small log: one correct version, and three with well-known
-//! bugs. The correct log must keep every acknowledged record, and each bug must be detected.
+//! Tests the fault file system by simulating a power loss under four versions of a small write-ahead log. One version
+//! is correct, and three have well-known bugs. The correct log must keep every acknowledged record, and each bug must
+//! be detected.
 //!
 //! | the log                        | what it forgets                                    |
 //! |--------------------------------|----------------------------------------------------|
@@ -24,7 +25,7 @@ use crate::world::process::{
 };
 
 const RECORDS: u64 = 200;
-/// Records per file. Several files are needed so that directory entries matter.
+/// Number of records per log file. The log must span several files, so that a missing directory sync can lose data.
 const FILE_RECORDS: u64 = 50;
 const RECORD_BYTES: usize = 8;
 
@@ -36,7 +37,7 @@ pub enum Bug {
     SyncAgain,
 }
 
-/// Runs all four logs. The error names the one with an unexpected result.
+/// Tests all four versions of the log. On failure, the error names the version that had an unexpected result.
 pub fn prove(footprint: &Footprint) -> Result<()> {
     for loss in [Loss::All, Loss::Torn] {
         for (bug, is_to_be_seen) in [
@@ -82,7 +83,8 @@ fn write(disk: &FaultFs, directory: &Path, bug: Bug) -> Result<u64> {
             }
         }
         let open = file.as_mut().expect("the first record opens a file");
-        // Fail an fsync in the middle of the log. In the last file, lost records would look like the end of the log.
+        // Inject the fsync failure in the middle of the log. If it were in the last file, the lost records would look
+        // like the end of the log.
         if number == RECORDS / 2 {
             disk.fail_syncs(u32::from(bug == Bug::SyncAgain));
         }

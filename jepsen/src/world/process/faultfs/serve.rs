@@ -1,4 +1,5 @@
-//! The FUSE operations. Each records its undo in the journal and runs on the backing directory.
+//! The FUSE operations. Each operation adds an undo record to the journal and is then executed on the backing
+//! directory.
 //!
 //! Each fsync runs on its own thread, so that a slow one does not block other operations. The kernel never caches
 //! entries or attributes, because a power loss changes them without its knowledge. Symbolic links, devices and extended
@@ -28,7 +29,7 @@ use fuser::{
 use super::{Disk, lock, tree::Tree};
 
 const UNCACHED: Duration = Duration::ZERO;
-/// The `fallocate` mode that reserves space without growing the file. A no-op here.
+/// The `fallocate` mode that reserves space without growing the file. This file system treats such a call as a no-op.
 const KEEP_SIZE: i32 = 1;
 
 pub struct Server {
@@ -169,7 +170,7 @@ impl Filesystem for Server {
     }
 
     fn getattr(&self, _: &Request, number: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        // A file that was removed while it is open has no path any more.
+        // Prefer the file handle to the path, because an open file that was removed no longer has a path.
         let of_handle = handle.and_then(|handle| self.file(handle).ok()?.metadata().ok());
         let attributes = match of_handle {
             Some(metadata) => Ok(attributes_of(&metadata, number.0)),
@@ -344,7 +345,8 @@ impl Filesystem for Server {
         reply: ReplyWrite,
     ) {
         let done = self.file(handle).and_then(|file| {
-            // Hold the lock across both steps, or an fsync between them would drop the undo record too early.
+            // Hold the lock across the journal update and the write. Otherwise an fsync between the two could drop the
+            // undo record too early.
             let mut disk = lock(&self.disk);
             disk.journal.before_write(&file, offset, data.len() as u64)?;
             file.write_all_at(data, offset)

@@ -1,5 +1,5 @@
-//! Maps inode numbers to paths. Numbers are never reused, so the kernel treats a file that a power loss restored as a
-//! new file and ignores its cache of the old one.
+//! Maps inode numbers to paths. Numbers are never reused. When a simulated power loss restores a file, the kernel
+//! therefore treats it as a new file and ignores any cached data.
 
 use std::{
     collections::BTreeMap,
