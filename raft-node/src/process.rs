@@ -4,23 +4,35 @@ mod end;
 mod signals;
 mod supervisor;
 
-use std::{process::ExitCode, time::Duration};
+use std::process::ExitCode;
+use std::time::Duration;
 
-use host::{
-    Cause, StartError,
-    data_dir::{UnusedDir, directory_warnings, holds_member},
-    dns::NameServers,
-    open_files::{check_open_files, raise_open_files},
-};
-use slog::{Logger, error, info, warn};
+use host::Cause;
+use host::StartError;
+use host::data_dir::UnusedDir;
+use host::data_dir::directory_warnings;
+use host::data_dir::holds_member;
+use host::dns::NameServers;
+use host::open_files::check_open_files;
+use host::open_files::raise_open_files;
+use slog::Logger;
+use slog::error;
+use slog::info;
+use slog::warn;
 
-use self::{end::end_process, signals::StopSignals, supervisor::Supervisor};
-use crate::{
-    allocator,
-    config::{Config, LogFormat, LogNote, Parsed, look_up},
-    log_output::{start_log, start_log_to},
-    node::{self, ExitReason},
-};
+use crate::allocator;
+use crate::config::Config;
+use crate::config::LogFormat;
+use crate::config::LogNote;
+use crate::config::Parsed;
+use crate::config::look_up;
+use crate::log_output::start_log;
+use crate::log_output::start_log_to;
+use crate::node::ExitReason;
+use crate::node::{self};
+use self::end::end_process;
+use self::signals::StopSignals;
+use self::supervisor::Supervisor;
 
 /// Runs `dipper`. Must be called before any thread is spawned.
 pub fn main() -> ExitCode {
@@ -114,7 +126,7 @@ fn start(config: &Config, mut supervisor: Supervisor, logger: &Logger) -> Result
         node::archive_storage::probe_at_startup(archive, logger)?;
     }
     let mut config = config.clone();
-    // As in etcd, these run only at the first start, because addresses may change later.
+    // As in etcd, run discovery and the URL check only at the first start, because addresses may change later.
     if !holds_member(&config.data_dir) {
         config.discover(|name| NameServers::of_system().srv(name), |host| look_up(host, logger))?;
         config.check_advertised_urls(|host| look_up(host, logger))?;
@@ -178,7 +190,8 @@ async fn serve_until_stopped(
         }
     };
     eprintln!("dipper: {reason}");
-    // After any other failure the directory keeps its incarnation, because peers may have accepted it.
+    // Reset the data directory only if the cluster rejected this member. After any other failure, keep the directory's
+    // incarnation ID, because peers may have recorded it.
     match unused.filter(|_| is_rejected) {
         Some(unused) => undo_first_start(running, unused, stops, logger).await,
         // `running` owns a runtime, which must not be dropped inside this one. Process exit cleans it up.
@@ -187,7 +200,8 @@ async fn serve_until_stopped(
     code
 }
 
-/// Cleans up after a rejected first start. Interrupting this is as safe as a crash.
+/// Removes the files of a first start that the cluster rejected. A signal may interrupt the cleanup, which is no worse
+/// than a crash.
 async fn undo_first_start(running: node::Running, unused: UnusedDir, mut stops: StopSignals, logger: Logger) {
     let undone = tokio::task::spawn_blocking(move || running.undo_first_start(unused, &logger));
     tokio::select! {
@@ -221,7 +235,7 @@ async fn stop(running: node::Running, mut stops: StopSignals, logger: Logger) ->
             ExitCode::SUCCESS
         }
         () = tokio::time::sleep(crate::limits::STOP_MAX) => {
-            // Exiting is safe whatever hangs, because acknowledged writes are already on disk.
+            // Exiting is safe even if a thread is hung, because acknowledged writes are already on disk.
             error!(logger, "graceful shutdown timed out: exiting immediately");
             ExitCode::FAILURE
         }

@@ -1,48 +1,62 @@
 //! Exports a `View` as an etcd snapshot file. A first pass over the keys computes their order and the file size; a
-//! second pass writes the file sequentially. Both read the same engine snapshot, bypass the block cache and block no
-//! write.
+//! second pass writes the file sequentially. Both passes read the same engine snapshot and bypass the block cache.
+//! Writes to the store continue during an export.
 
-use std::{
-    io::{
-        Write, {self},
-    },
-    ops::ControlFlow,
-    path::Path,
-    sync::Arc,
-};
+use std::io::Write;
+use std::io::{self};
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use proto::{
-    ETCD_CLUSTER_VERSION, leasepb,
-    mvccpb::KeyValue,
-    node::{Member, Place},
-};
+use proto::ETCD_CLUSTER_VERSION;
+use proto::leasepb;
+use proto::mvccpb::KeyValue;
+use proto::node::Member;
+use proto::node::Place;
 use serde_json::json;
 
-use super::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CHANGE_KEY_BYTES, CLUSTER, FINISHED_COMPACT, KEY,
-    LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACT, change_key,
-    external_sort::{Change, Sorted, Sorter},
-};
-use crate::{
-    bolt::{Bucket, Content, Writer},
-    engine::{Engine, Family, Rows, Snapshot},
-    format::{
-        layout,
-        record::{EventRef, RecordRef, Revision},
-    },
-    read::{
-        key_value_ref::KeyValueRef,
-        view::{LeaseRow, View},
-    },
-};
+use crate::bolt::Bucket;
+use crate::bolt::Content;
+use crate::bolt::Writer;
+use crate::engine::Engine;
+use crate::engine::Family;
+use crate::engine::Rows;
+use crate::engine::Snapshot;
+use crate::format::layout;
+use crate::format::record::EventRef;
+use crate::format::record::RecordRef;
+use crate::format::record::Revision;
+use crate::read::key_value_ref::KeyValueRef;
+use crate::read::view::LeaseRow;
+use crate::read::view::View;
+use super::ALARM;
+use super::AUTH;
+use super::AUTH_ENABLED;
+use super::AUTH_REVISION;
+use super::AUTH_ROLES;
+use super::AUTH_USERS;
+use super::CHANGE_KEY_BYTES;
+use super::CLUSTER;
+use super::FINISHED_COMPACT;
+use super::KEY;
+use super::LEASE;
+use super::MEMBERS;
+use super::MEMBERS_REMOVED;
+use super::META;
+use super::SCHEDULED_COMPACT;
+use super::change_key;
+use super::external_sort::Change;
+use super::external_sort::Sorted;
+use super::external_sort::Sorter;
 
-/// Maximum number of records in one batched lookup, which is done in key order.
+/// Maximum number of records that the second pass reads in one batched lookup.
 const LOOKUP_ROWS: usize = 4096;
 const LOOKUP_BYTES: usize = 8 << 20;
 
-/// A callback that receives the bytes read or written since its last call. It may sleep to throttle, or fail to abort.
+/// A throttling callback that receives the number of bytes read or written since its previous call. It can sleep to
+/// slow the export down, or return an error to abort the export.
 pub type Pace<'a> = &'a mut dyn FnMut(usize) -> io::Result<()>;
 
 /// A prepared export whose file size is known.
@@ -61,17 +75,16 @@ struct SmallBucket {
 }
 
 impl<E: Engine> Export<E> {
-    /// Prepares an export of the latest view by scanning and sorting its keys. Sort runs that do not fit in memory
-    /// spill to `directory`.
+    /// Prepares an export of the view that `latest` returns, by scanning its keys and sorting them by revision. Keys
+    /// that do not fit in memory spill to temporary files in `directory`.
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
             let mut changes = Sorter::new(directory);
             let mut keys = Content::default();
             deletes(&view, &mut changes, &mut keys)?;
-            // A compaction past this revision may have removed the delete events just read, even from an open snapshot, unless they are held for the
-            // archive.
-            // Retry with a newer view. Nothing after this point depends on the history.
+            // A compaction beyond the view's revision removes events even from an open snapshot, unless they are held
+            // for the archive. Then `deletes` may have missed some, so retry with a newer view.
             if view.is_compacted_by_now(view.revision()) && view.is_history_lost_after(view.revision() - 1) {
                 continue;
             }
@@ -148,7 +161,7 @@ impl<E: Engine> Export<E> {
     }
 }
 
-/// Collects the deletes of the last revision.
+/// Adds the deletes of the view's last revision to `changes`, and their sizes to `keys`.
 fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) -> io::Result<()> {
     let revision = view.revision();
     let (from, to) = (layout::revision_key(revision), layout::revision_key(revision + 1));
@@ -163,7 +176,7 @@ fn deletes<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content) 
     Ok(())
 }
 
-/// Collects the latest change of every live key.
+/// Adds the latest put of every live key to `changes`, and its size to `keys`.
 fn puts<E: Engine>(view: &View<E>, changes: &mut Sorter, keys: &mut Content, pace: Pace<'_>) -> io::Result<()> {
     let (mut read, mut result) = (0, Ok(()));
     view.snapshot.visit_once(Family::Cur, |key, row| {
@@ -286,7 +299,8 @@ fn small<E: Engine>(view: &View<E>) -> Vec<SmallBucket> {
         (AUTH, state),
         (AUTH_ROLES, auth.roles_encoded().collect()),
         (AUTH_USERS, auth.users_encoded().collect()),
-        // Left empty: the restored members may run an older etcd, so they negotiate the cluster version.
+        // This bucket holds the cluster version. It is left empty, because the restored members may run an older etcd
+        // and must negotiate the version themselves.
         (CLUSTER, Vec::new()),
         (MEMBERS, members.collect()),
         (MEMBERS_REMOVED, removed.collect()),

@@ -1,13 +1,17 @@
 //! Incrementally deletes the rows that a compaction made obsolete.
 
-use super::Store;
-use crate::{
-    engine::{Batch, Engine, Family, Row, Rows},
-    format::layout,
-};
 use bytes::Bytes;
 
-/// Maximum obsolete rows swept per batch. That takes about as long as applying a few hundred puts.
+use crate::engine::Batch;
+use crate::engine::Engine;
+use crate::engine::Family;
+use crate::engine::Row;
+use crate::engine::Rows;
+use crate::format::layout;
+use super::Store;
+
+/// Maximum number of obsolete rows that one sweep deletes. Deleting this many takes about as long as a few hundred
+/// puts.
 const SWEEP_ROWS_MAX: usize = 1024;
 
 impl<E: Engine> Store<E> {

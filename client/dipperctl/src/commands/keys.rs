@@ -195,8 +195,8 @@ impl Get {
             let response = restored.view().range(&request);
             response.map_err(|error| Failure::new(Exit::Error, error.text()))?
         } else if is_stream {
-            // Disable the size limit. It applies per message, and the merged response is larger than any message of the
-            // stream.
+            // Do not apply `--max-recv-bytes` to the merged response. The limit is meant for a single message, and this
+            // response combines all messages of the stream.
             output.reply_bytes_max = 0;
             get_with(&client, request).send_streamed().await?
         } else {

@@ -22,12 +22,20 @@ pub mod process;
 mod requests;
 mod work;
 
-use crate::{status::Status, work::Work};
-use exposition::Page;
-pub use network::{ClientBytes, PeerMetrics, RoundTrips};
-use process::Process;
-pub use requests::{Handling, RequestMetrics, RpcMetrics};
 use std::sync::Arc;
+
+use exposition::Page;
+use process::Process;
+
+use crate::status::Status;
+use crate::work::Work;
+
+pub use network::ClientBytes;
+pub use network::PeerMetrics;
+pub use network::RoundTrips;
+pub use requests::Handling;
+pub use requests::RequestMetrics;
+pub use requests::RpcMetrics;
 
 /// The data for one scrape, sampled at about the same time.
 #[derive(Clone, Debug, Default)]
@@ -155,7 +163,7 @@ fn server(page: &mut Page, status: &Status, quota_bytes: Option<u64>) {
     )
     .series(&[("server_version", proto::ETCD_VERSION)], 1);
     if status.raft.serving {
-        // etcd omits the patch version in this metric only.
+        // This is the only metric in which etcd omits the patch version.
         let version = proto::ETCD_CLUSTER_VERSION;
         let version = version.rsplit_once('.').map_or(version, |(minor, _patch)| minor);
         page.family(

@@ -64,8 +64,9 @@ impl Web {
         Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Rejects a request unless its host is an IP address, `localhost`, named in `--host-whitelist`, or the host of one
-    /// of `urls`. The `*` wildcard does not count, because any site can point its own name at this member.
+    /// Rejects a request whose host name is unknown. Known hosts are IP addresses, `localhost`, the names in
+    /// `--host-whitelist`, and the hosts in `urls`. The `*` wildcard is ignored here, because any site can point its
+    /// own DNS name at this member.
     pub(crate) fn reject_unknown_host<'a, B>(
         &self,
         request: &http::Request<B>,
@@ -168,12 +169,12 @@ mod tests {
     }
 
     #[test]
-    fn only_known_hosts_are_served() {
+    fn hosts_outside_the_whitelist_are_rejected() {
         let web = Web {
             hosts: vec!["good.example".to_owned(), "::1".to_owned()],
             ..Web::default()
         };
-        for (host, is_supported_suite) in [
+        for (host, is_served) in [
             ("good.example", true),
             ("GOOD.example:2379", true),
             ("[::1]:2379", true),
@@ -184,7 +185,7 @@ mod tests {
         ] {
             assert_eq!(
                 web.reject_unlisted_host(&request_with(header::HOST, host)).is_none(),
-                is_supported_suite,
+                is_served,
                 "{host}"
             );
         }
@@ -202,7 +203,7 @@ mod tests {
             ..Web::default()
         };
         let urls = ["http://a.example:2379", "https://b.example"];
-        for (host, is_supported_suite) in [
+        for (host, is_served) in [
             ("127.0.0.1:2379", true),
             ("[::1]:2379", true),
             ("localhost:1", true),
@@ -214,7 +215,7 @@ mod tests {
             ("", false),
         ] {
             let refusal = web.reject_unknown_host(&request_with(header::HOST, host), urls.into_iter());
-            assert_eq!(refusal.is_none(), is_supported_suite, "{host}");
+            assert_eq!(refusal.is_none(), is_served, "{host}");
         }
     }
 
