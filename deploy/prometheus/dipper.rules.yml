@@ -222,7 +222,7 @@ groups:
           description: >-
             They could not be restored if all disks were lost. The log of {{ $labels.instance }} says `cannot write to the archive`,
             with the reason. A storage that is away for longer than history is kept leaves a gap
-            (docs/backup.md#every-second-of-it).
+            (docs/backup.md#archive-every-change).
 
       - alert: dipperBackupFailed
         expr: increase(dipper_backup_failures_total[1h]) > 0
@@ -232,4 +232,4 @@ groups:
           summary: '{{ $labels.job }}: backups of {{ $labels.instance }} fail, {{ $value | printf "%.0f" }} within an hour'
           description: >-
             The member tries again every minute. Its log says `cannot write a backup`, with the reason: most often the
-            directory is full or cannot be written (docs/backup.md#by-itself).
+            directory is full or cannot be written (docs/backup.md#scheduled-backups).
