@@ -56,7 +56,7 @@ impl Authority {
         Self { issuer, directory }
     }
 
-    /// Returns the CA certificate.
+    /// Returns the CA certificate in PEM format.
     pub fn pem(&self) -> String {
         self.issuer.pem()
     }
@@ -68,7 +68,8 @@ impl Authority {
         file
     }
 
-    /// Issues a certificate that is valid for a member on loopback or for a user.
+    /// Issues a certificate with the common name `name`. It is valid both as a server certificate for loopback and as a
+    /// client certificate.
     pub fn certify(&self, name: &str, serial: u64) -> Certified {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned(), "localhost".to_owned()]).unwrap();
         params.distinguished_name = DistinguishedName::new();

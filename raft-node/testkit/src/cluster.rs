@@ -19,9 +19,9 @@ const READY_WITHIN: Duration = Duration::from_mins(1);
 /// Which program the members run.
 #[derive(Clone, Debug)]
 pub enum Kind {
-    /// The `dipper` of this build.
+    /// The `dipper` binary from the current build.
     Dipper,
-    /// This build with the named bug injected.
+    /// The current build with the named bug injected.
     Mutant(&'static str),
     /// Another `dipper` executable: an earlier release, or a wrapper script for this build.
     Other { binary: PathBuf },
@@ -52,7 +52,7 @@ impl Kind {
         }
     }
 
-    /// Returns program-specific flags, which reduce etcd's logging.
+    /// Returns the extra flags that this program needs. For etcd, they reduce logging.
     fn flags(&self) -> &'static [&'static str] {
         match self {
             Self::Etcd { .. } => &["--logger=zap", "--log-level=warn"],
@@ -70,8 +70,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `members` members with `flags` added to each command line and waits until all of them serve.
-    /// Panics with the tails of their logs when they do not.
+    /// Starts `members` members with `flags` added to each command line, and waits until all of them serve requests. If
+    /// a member fails to start, panics with the end of its log.
     pub fn start(kind: Kind, members: usize, flags: &[&str]) -> Cluster {
         Self::start_in(&std::env::temp_dir(), kind, members, flags)
     }
@@ -91,7 +91,8 @@ impl Cluster {
         }
     }
 
-    /// Like [`Cluster::start_all`], but waits until `path` returns HTTP 200. Works with authentication enabled.
+    /// Like [`Cluster::start_all`], but waits until `path` returns HTTP 200 on every member. Unlike `start_all`, this
+    /// also works when authentication is enabled.
     pub fn start_all_and_probe(&mut self, path: &str) {
         self.members.iter_mut().for_each(Member::spawn);
         let deadline = Instant::now() + READY_WITHIN;
@@ -103,8 +104,8 @@ impl Cluster {
         }
     }
 
-    /// Creates the data directories of a prepared cluster. Runs `program`, such as `etcdutl`, once for each member,
-    /// with `arguments` followed by the flags that identify the member.
+    /// Creates the data directories of a prepared cluster by restoring a snapshot. Runs `program`, such as `etcdutl`,
+    /// once for each member, with `arguments` followed by the flags that identify the member.
     pub fn restore_all(&self, program: &Path, arguments: &[&str]) {
         const IDENTITY: [&str; 5] = [
             "--name=",
@@ -214,7 +215,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until member `i` serves; the error holds the tail of its log.
+    /// Waits until member `i` serves requests. If the member exits or `deadline` passes, returns an error that includes
+    /// the end of the member's log.
     pub fn await_member(&mut self, i: usize, deadline: Instant) -> Result<(), String> {
         self.await_condition(i, deadline, |cluster| {
             outside_runtime(|| Rpc::connect(cluster.client_url(i)).serves())
@@ -285,7 +287,7 @@ impl Cluster {
         self.members[i].kill();
     }
 
-    /// Sends SIGTERM and waits for the exit. Panics if that takes longer than `within`.
+    /// Sends SIGTERM to member `i` and waits for it to exit. Panics if that takes longer than `within`.
     pub fn stop(&mut self, i: usize, within: Duration) -> std::process::ExitStatus {
         self.members[i].stop(within)
     }
@@ -372,7 +374,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Runs a blocking [`Rpc`] call. Inside a tokio runtime, where blocking on a future panics, it runs the call on a
+/// Runs a blocking [`Rpc`] call. Blocking on a future panics inside a tokio runtime, so in that case the call runs on a
 /// separate thread.
 fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
     if tokio::runtime::Handle::try_current().is_err() {

@@ -1,6 +1,6 @@
-//! Helpers that copy and corrupt a stopped member's files, and start the member on them.
+//! Helpers that copy and corrupt a stopped member's files, and then restart the member.
 //!
-//! The tests decide which outcome is correct.
+//! The helpers only report what happened. Each test decides which outcome is correct.
 
 use std::{
     fs::{self, DirBuilder},
@@ -13,7 +13,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{member::Member, rpc::Rpc};
 
-/// Time limit for a starting member to either serve or exit.
+/// Maximum time for a starting member to either serve requests or exit.
 const DECIDES_WITHIN: Duration = Duration::from_mins(1);
 
 /// Copies a directory recursively. The copy has mode 0700, which a member requires.
@@ -92,7 +92,7 @@ pub fn flip_bit(file: &Path, at: u64) {
 /// Outcome of starting a member.
 #[derive(Debug)]
 pub enum Started {
-    /// The process exited before serving. Holds its log output.
+    /// The process exited before it served requests. Holds the log output of this start.
     Refused(String),
     /// The member serves requests.
     Serves,
@@ -121,7 +121,7 @@ pub fn start(member: &mut Member) -> Started {
     }
 }
 
-/// Returns the member's log from byte offset `from` on.
+/// Returns the part of the member's log that starts at byte offset `from`.
 pub fn log_from(member: &Member, from: usize) -> String {
     member.log_text().get(from..).unwrap_or_default().to_owned()
 }
@@ -135,8 +135,8 @@ pub fn metric(page: &str, name: &str) -> Option<f64> {
     line.rsplit(' ').next()?.parse().ok()
 }
 
-/// Raises this process's soft limit on open files to the hard limit, which must be at least `needed`. The limit is
-/// never lowered again, so tests on other threads are not disturbed.
+/// Raises this process's soft limit on open files to the hard limit. Panics if the hard limit is below `needed`. The
+/// limit is never lowered again, so tests on other threads are not disturbed.
 pub fn require_open_files(needed: u64) {
     let maximum = getrlimit(Resource::Nofile).maximum;
     assert!(

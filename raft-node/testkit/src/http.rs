@@ -1,4 +1,4 @@
-//! Requests over plain HTTP, one connection each.
+//! A minimal plaintext HTTP client that opens a new connection for each request.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -33,7 +33,8 @@ pub fn ask(url: &str, method: &str, path: &str, headers: &str, body: &str, lines
     let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
     stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
     let length = body.len();
-    // Use a single write: etcd resets the connection if more of a request arrives after it was rejected.
+    // Send the request in a single write. If etcd rejects a request and more of its bytes arrive afterwards, etcd
+    // resets the connection.
     let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {length}\r\n{headers}\r\n{body}");
     stream.write_all(request.as_bytes()).unwrap();
     let mut answer = BufReader::new(stream).lines().map(|line| line.unwrap());

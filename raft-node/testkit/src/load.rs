@@ -21,9 +21,9 @@ use tonic::Status;
 
 use super::rpc::{CALL_WITHIN, Rpc, block_on, runtime, within};
 
-/// Number of keys per writer. Small, so that every key is overwritten often.
+/// Number of keys per writer. It is small so that every key is overwritten often.
 const KEYS_PER_WRITER: u64 = 8;
-/// Delay after a failed request. Without it, clients of a dead member would spin.
+/// Delay after a failed request. It keeps the clients of a dead member from retrying in a busy loop.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
 /// Error messages that guarantee that the write was not applied and never will be.
 const NOT_DONE: [&str; 3] = [
@@ -64,7 +64,7 @@ impl Write {
     }
 }
 
-/// Interval, in writes, between values that are large enough to be stored out of line.
+/// Every `LARGE_EVERY`-th write uses a value that is large enough to be stored out of line.
 const LARGE_EVERY: u64 = 16;
 
 fn value(writer: usize, sequence: u64) -> String {
@@ -168,7 +168,8 @@ pub struct WatchLog {
     pub breaks: Vec<(Instant, String)>,
 }
 
-/// Watches the prefix `load/` on one member. After a disconnect, it resumes after the last revision received.
+/// A task that watches the prefix `load/` on one member. After a disconnect, the task resumes the watch from the next
+/// revision that it has not received.
 pub struct Watcher {
     pub log: Arc<Mutex<WatchLog>>,
     stop: Stop,
@@ -338,7 +339,7 @@ pub fn history(url: &str, from: i64, to: i64) -> Vec<Seen> {
     log.events
 }
 
-/// Asserts that `events` are the revisions from `from` to `to`, each once and in order.
+/// Asserts that `events` has exactly one event for each revision in `from..=to`, in order.
 pub fn assert_dense(events: &[Seen], from: i64, to: i64, whose: &str) {
     for (expected, event) in (from..).zip(events) {
         assert_eq!(
@@ -362,9 +363,10 @@ pub struct Tally {
     pub unknown_done: usize,
 }
 
-/// Checks `writes` against the event history. An acknowledged write must appear exactly once, with its revision, key
-/// and value. A write with an unknown outcome may appear at most once, and a rejected one never. No other events may
-/// exist.
+/// Checks `writes` against the event history, and returns the number of writes with each outcome.
+///
+/// An acknowledged write must appear exactly once, with its revision, key and value. A write with an unknown outcome
+/// may appear at most once. A rejected write must not appear. Every event must belong to one of the writes.
 pub fn judge(writes: &[Write], events: &[Seen]) -> Tally {
     let mut by_value: HashMap<&str, Vec<&Seen>> = HashMap::new();
     for event in events {
@@ -462,8 +464,8 @@ pub fn assert_hashes_equal(urls: &[String], revision: i64) -> u32 {
     hashes[0]
 }
 
-/// Returns the longest gap between acknowledged writes on `member` that ends after `fault` and starts before `until`.
-/// If the acknowledgements stop early, the last gap extends to `until`.
+/// Returns the longest time that `member` went without acknowledging a write. Only gaps that overlap the period from
+/// `fault` to `until` count. If acknowledgements never resume, the last gap ends at `until`.
 pub fn longest_silence(writes: &[Write], member: usize, fault: Instant, until: Instant) -> Duration {
     let mut acks: Vec<Instant> = writes
         .iter()

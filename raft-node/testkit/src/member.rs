@@ -27,7 +27,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Starts the process; it must not be running.
+    /// Starts the member's process. Panics if it is already running.
     pub fn spawn(&mut self) {
         assert!(self.child.is_none(), "{} is already running", self.data_dir.display());
         let log = File::options()
@@ -36,7 +36,7 @@ impl Member {
             .open(&self.log)
             .expect("the member's log file");
         let mut command = Command::new(&self.binary);
-        // Both programs read `ETCD_*` variables, so do not inherit the host's.
+        // Dipper and etcd both read `ETCD_*` variables, so do not pass on those set in the test's environment.
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
             command.env_remove(name);
         }
@@ -65,7 +65,7 @@ impl Member {
         self.child.as_ref().expect("the member runs").id()
     }
 
-    /// Sends a signal to this process only.
+    /// Sends `signal` to the member's process, not to its process group.
     pub fn signal(&self, signal: Signal) {
         // The child is not reaped while `child` is `Some`, so its PID cannot have been reused.
         let pid = Pid::from_raw(self.pid().cast_signed()).expect("a pid is not 0");

@@ -34,7 +34,8 @@ impl Port {
     /// Reserves port `number`. Returns `None` if it is in use or already reserved.
     pub fn try_reserve(number: u16) -> Option<Self> {
         let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
-        // With `SO_REUSEADDR` already set, `bind` would succeed on another test's reservation.
+        // Set `SO_REUSEADDR` only after `bind`. Otherwise `bind` would succeed on a port that another test has
+        // reserved.
         bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, number)).ok()?;
         sockopt::set_socket_reuseaddr(&socket, true).unwrap();
         Some(Self {
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_port_serves_its_owner_and_is_not_handed_out_again() {
+    fn reserved_port_can_be_listened_on_and_is_not_reserved_twice() {
         let ports: Vec<Port> = (0..200).map(|_| Port::reserve()).collect();
         let address = ("127.0.0.1", ports[0].number());
         assert!(TcpStream::connect(address).is_err());
@@ -73,7 +74,7 @@ mod tests {
             let _listener = TcpListener::bind(address).unwrap();
             TcpStream::connect(address).unwrap();
         }
-        // Without the reservations, about 30 of these would collide.
+        // If `ports` were not reserved, about 30 of these 2,000 ports would collide with them.
         for _ in 0..2_000 {
             let other = Port::reserve().number();
             assert!(ports.iter().all(|port| port.number() != other));
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_port_is_reserved_only_if_it_is_free() {
+    fn try_reserve_fails_if_port_is_already_reserved() {
         let taken = Port::reserve();
         assert!(Port::try_reserve(taken.number()).is_none());
         let chosen = (1024..taken.number()).rev().find_map(Port::try_reserve).unwrap();

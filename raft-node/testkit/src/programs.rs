@@ -1,4 +1,4 @@
-//! Locates the programs that tests need. A test fails if its program is missing.
+//! Locates the external programs that tests need. A missing program fails the test instead of skipping it.
 
 use std::{
     path::{Path, PathBuf},
@@ -62,7 +62,8 @@ pub fn last_release() -> PathBuf {
     made_by("release", &["last"])
 }
 
-/// Runs a script in `scripts` and returns the program path that it prints. The first run builds or fetches the program.
+/// Runs `scripts/<script>` and returns the program path that the script prints. On its first run, the script builds or
+/// downloads the program.
 fn made_by(script: &str, arguments: &[&str]) -> PathBuf {
     // Cargo runs a test in the directory of its crate.
     let here = std::env::current_dir().expect("the directory of the crate");

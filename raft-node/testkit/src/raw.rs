@@ -80,7 +80,8 @@ pub fn unary(channel: &Channel, path: &'static str, body: Vec<u8>) -> Result<Vec
         .map(tonic::Response::into_inner)
 }
 
-/// Writes bytes to a port, then reads until the server closes the connection or is idle for `idle_timeout`.
+/// Writes `bytes` to a new TCP connection and returns the server's response. Reading stops when the server closes the
+/// connection or sends nothing for `idle_timeout`.
 pub fn poke(address: &str, bytes: &[u8], idle_timeout: Duration) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("a listening port");
     stream.set_read_timeout(Some(idle_timeout)).expect("a timeout");

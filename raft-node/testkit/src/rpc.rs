@@ -34,7 +34,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     runtime().block_on(future)
 }
 
-/// Raw clients on one channel; cloning shares the connection.
+/// The generated gRPC clients for one member, all on one channel. Clones share the connection.
 #[derive(Clone)]
 pub struct Rpc {
     pub kv: KvClient<Channel>,
@@ -115,7 +115,7 @@ impl Rpc {
     }
 }
 
-/// Applies `CALL_WITHIN` to a call, so that an unresponsive member fails the test instead of hanging it.
+/// Awaits `call` with the `CALL_WITHIN` timeout, so that an unresponsive member fails the test instead of hanging it.
 pub async fn within<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
     match tokio::time::timeout(CALL_WITHIN, call).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),

@@ -17,8 +17,8 @@ use crate::member::Member;
 
 /// Maximum lifetime of the disk, so that a hung test does not leak it.
 const HELD_SECONDS_MAX: u32 = 900;
-/// Size of each write that fills the disk. Free space is rechecked after each, because the member may write
-/// concurrently.
+/// Number of bytes allocated per step when filling the disk. Free space is rechecked after each step, because the
+/// member may be writing at the same time.
 const FILL_STEP_BYTES: u64 = 256 << 10;
 
 pub struct SmallDisk {
@@ -54,7 +54,7 @@ impl SmallDisk {
         SmallDisk { holder, at }
     }
 
-    /// Makes `member` run in the disk's mount namespace from its next start on.
+    /// Changes the command line of `member` so that later starts run in the disk's mount namespace.
     pub fn serve(&self, member: &mut Member) {
         let arguments = ["--target", &self.holder.id().to_string(), "--mount", "--"].map(str::to_owned);
         let binary = std::mem::replace(&mut member.binary, PathBuf::from("nsenter"));
@@ -77,8 +77,8 @@ impl SmallDisk {
         self.path().join("of-somebody-else")
     }
 
-    /// Fills the disk with a ballast file until `left_bytes` remain free. Leave some space if a member is running,
-    /// because it writes too.
+    /// Fills the disk with a ballast file until `left_bytes` remain free. If a member is running, leave some space for
+    /// its own writes.
     pub fn fill(&self, left_bytes: u64) {
         let file = File::create(self.ballast()).expect("creating the ballast file");
         let mut taken = 0;

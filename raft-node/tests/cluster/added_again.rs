@@ -1,5 +1,7 @@
-//! A volume on which a start was refused or killed can be used to add the member again. A directory that has taken part
-//! in a cluster is never discarded.
+//! Removing a member and adding it again on the same volume.
+//!
+//! If an earlier start was refused or killed before the member took part in a cluster, the volume can be reused. A data
+//! directory that has taken part in a cluster is never discarded.
 
 use std::{
     fs,
@@ -35,9 +37,9 @@ fn set_flag(cluster: &mut Cluster, name: &str, value: &str) {
     arguments.push(prefix + value);
 }
 
-/// Kills the member and gives it empty volumes. Returns their paths.
+/// Kills member `LOST` and replaces its volumes with empty directories. Returns their paths.
 fn lose_volumes(cluster: &mut Cluster, has_wal_dir: bool) -> Vec<PathBuf> {
-    // Once a member's client URLs are published, the other members have met it.
+    // Wait until every member has published its client URLs, which shows that it has connected to its peers.
     wait_until("all members have started", || {
         let mut client = Rpc::connect(cluster.client_url(0)).cluster;
         let list = block_on(within(client.member_list(MemberListRequest { linearizable: true })));
@@ -58,8 +60,8 @@ fn lose_volumes(cluster: &mut Cluster, has_wal_dir: bool) -> Vec<PathBuf> {
     volumes
 }
 
-/// Removes the member and adds a new one at its URL. The cluster refuses changes until its members have been connected
-/// for 5 s.
+/// Removes member `LOST` and adds a new member with the same peer URL. Retries both steps, because the cluster rejects
+/// membership changes until its members have been connected for 5 s.
 fn remove_and_add(cluster: &mut Cluster) {
     let url = cluster.member(LOST).peer_url.clone();
     let mut client = Rpc::connect(cluster.client_url(0)).cluster;
@@ -80,7 +82,7 @@ fn remove_and_add(cluster: &mut Cluster) {
         }
         false
     });
-    // The joining member may ask either peer.
+    // The joining member may fetch the member list from either peer, so member 1 must have applied the change too.
     wait_until("both peers know it", || Rpc::connect(cluster.client_url(1)).serves());
     set_flag(cluster, "initial-cluster-state", "existing");
 }
@@ -115,7 +117,7 @@ fn incarnation(data_dir: &Path) -> String {
         .to_owned()
 }
 
-/// Starts the member and kills it once it has written its identity.
+/// Starts member `LOST` and kills it once it has written its identity to `FORMAT`.
 fn start_and_kill(cluster: &mut Cluster) {
     cluster.restart(LOST);
     let format = cluster.member(LOST).data_dir.join("FORMAT");
@@ -126,9 +128,9 @@ fn start_and_kill(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_refused_start_leaves_the_volumes_empty() {
+fn refused_start_leaves_volumes_empty_and_reusable() {
     let mut cluster = cluster_with_key();
-    // In the last round, the ID that the flags yield has been removed.
+    // By the last round, the member ID derived from the flags has been removed from the cluster, so the cause differs.
     for (state, has_wal_dir, cause) in [
         ("new", false, Cause::Amnesia),
         ("existing", true, Cause::Amnesia),
@@ -153,7 +155,8 @@ fn a_refused_start_leaves_the_volumes_empty() {
     }
 }
 
-/// Earlier releases leave the same files after a refused start, so this test covers that case too.
+/// In earlier releases, a refused start left the same files behind as this kill does, so the test also covers such
+/// directories.
 #[test]
 fn member_killed_before_any_peer_responded_can_be_added_again() {
     let mut cluster = cluster_with_key();
@@ -176,7 +179,7 @@ fn member_started_with_wrong_cluster_token_can_be_added_again() {
 }
 
 #[test]
-fn an_unused_directory_of_a_current_member_keeps_its_incarnation() {
+fn unused_data_dir_is_not_reinitialized_while_member_is_still_in_cluster() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
     start_and_kill(&mut cluster);
     let before = incarnation(&cluster.member(LOST).data_dir);
@@ -188,7 +191,7 @@ fn an_unused_directory_of_a_current_member_keeps_its_incarnation() {
 }
 
 #[test]
-fn a_directory_with_data_is_never_discarded() {
+fn data_dir_with_keys_is_kept_after_member_is_removed_and_added_again() {
     let mut cluster = cluster_with_key();
     let data_dir = cluster.member(LOST).data_dir.clone();
     let snapshot = cluster.directory().join("saved.db");

@@ -1,5 +1,5 @@
 //! Kills all three members simultaneously under load and restarts them. Acknowledged writes must survive, the members'
-//! states must be equal, and no read may go back in time.
+//! states must be equal, and no read may return an older revision than the client was entitled to see.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,8 @@ const WRITERS: usize = 32;
 const ROUNDS: usize = 5;
 /// Minimum duration of the load before each kill.
 const LOADED_FOR: Duration = Duration::from_millis(800);
-/// The load runs for at least this many sequential reads, so that a slow machine also records enough requests.
+/// Number of sequential reads to wait for after `LOADED_FOR`. They extend the load on a slow machine, so that enough
+/// requests are recorded there too.
 const LOADED_FOR_READS: usize = 30;
 
 #[test]
@@ -62,7 +63,7 @@ fn let_load_run(url: &str) {
     std::thread::sleep(LOADED_FOR);
     let rpc = Rpc::connect(url);
     for _ in 0..LOADED_FOR_READS {
-        // Only the time that the read takes matters.
+        // The read only serves as a delay, so its result is ignored.
         let _outcome = rpc.get(b"\0");
     }
 }
@@ -114,7 +115,8 @@ fn returned_revision(read: &Read) -> Option<(Instant, usize, i64)> {
     Some((read.ended, read.member, *read.revision.as_ref().ok()?))
 }
 
-/// Checks each successful read against the highest revision returned before it was sent. Returns the number checked.
+/// Asserts that each successful read is at least as recent as every revision in `returned` that was returned before the
+/// read was sent. Returns the number of reads checked.
 fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut returned: Vec<(Instant, usize, i64)>) -> usize {
     returned.sort_unstable();
     let mut largest = 0;
@@ -137,11 +139,11 @@ fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut returned: Vec
 }
 
 #[test]
-fn survivor_without_quorum_has_applied_every_write_from_before_an_idle_period() {
+fn member_killed_while_idle_recovers_all_writes_without_a_quorum() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let put = Rpc::connect(cluster.client_url(0)).put(b"key", b"value").unwrap();
-    // There is no way to observe that the commit index has reached the disk, so sleep for 10 times the delay of that
-    // write.
+    // The commit index is written to disk after a delay, and that write cannot be observed from here. Sleep for 10
+    // times the delay.
     std::thread::sleep(Duration::from_secs(2));
     for i in 0..3 {
         cluster.kill(i);

@@ -19,7 +19,7 @@ fn put_on(cluster: &Cluster, i: usize, key: &str) {
     assert!(put.is_ok(), "a put on member {i} failed: {put:?}");
 }
 
-/// Starts member `i`, expects exit code 1 and returns its log output.
+/// Starts member `i`, asserts that it exits with code 1, and returns the log output of this start.
 fn refusal(cluster: &mut Cluster, i: usize) -> String {
     let member = cluster.member_mut(i);
     let from = member.log_text().len();
@@ -39,7 +39,7 @@ fn member_with_deleted_directory_is_rejected_and_cluster_keeps_serving() {
     let kept = cluster.directory().join("kept");
     fs::rename(&directory, &kept).expect("moving the directory away");
 
-    // A refused attempt must not make the next one succeed.
+    // Try twice, because a refused start must not leave files that let the next start succeed.
     for attempt in 1..=2 {
         let said = refusal(&mut cluster, lost);
         assert!(
@@ -64,7 +64,8 @@ fn member_with_deleted_directory_is_rejected_and_cluster_keeps_serving() {
 
 #[test]
 fn member_with_deleted_directory_is_rejected_after_full_cluster_restart() {
-    // Members persist their peers' incarnations, so they detect the loss even after they have all been down.
+    // Each member persists the incarnation (the random data directory ID) of every peer. The survivors therefore detect
+    // the lost directory even after a restart.
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     put_on(&cluster, 0, "before");
     for i in 0..3 {
@@ -86,7 +87,7 @@ fn member_with_deleted_directory_is_rejected_after_full_cluster_restart() {
 }
 
 #[test]
-fn member_with_another_members_directory_is_rejected() {
+fn members_with_swapped_data_dirs_refuse_to_start() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.stop(0, Duration::from_secs(10));
     cluster.stop(1, Duration::from_secs(10));

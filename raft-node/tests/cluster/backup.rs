@@ -1,5 +1,5 @@
-//! Backup compatibility: etcd restores Dipper's snapshots and Dipper restores etcd's, key for key. Set
-//! `DIPPER_BACKUP_KEYS=2000000` for a large run, which takes minutes.
+//! Snapshot compatibility: etcd can restore Dipper's snapshots and Dipper can restore etcd's, with every key intact.
+//! Set `DIPPER_BACKUP_KEYS=2000000` for a large run, which takes minutes.
 
 use std::{
     fs::{
@@ -25,7 +25,7 @@ use testkit::{
 };
 
 const KEYS: usize = 20_000;
-/// A quota high enough for the large values and for a large run.
+/// Storage quota flag. The quota is high enough for the large values, even with a large `DIPPER_BACKUP_KEYS`.
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 fn client(cluster: &Cluster, member: usize) -> Client {
@@ -143,7 +143,7 @@ fn restore_into(cluster: &Cluster, member: usize, snapshot: &Path, bump_revision
     restore_with(cluster, member, snapshot, Import { bump_revision }, false)
 }
 
-/// Like `restore_into`, with import options. `follows` corresponds to `--follow`.
+/// Like `restore_into`, but takes import options. `follows` corresponds to the `--follow` flag of the restore command.
 pub fn restore_with(
     cluster: &Cluster,
     member: usize,
@@ -313,9 +313,9 @@ fn dipper_restores_etcd_34_snapshot() {
     dipper_restores_etcd_snapshot(programs::etcd());
 }
 
-/// A restored cluster holds an older state, so neither members nor clients may mistake it for the original.
+/// A restored cluster holds an older state, so neither members nor clients may mistake it for the original cluster.
 #[test]
-fn restored_cluster_has_a_new_identity() {
+fn restored_cluster_rejects_old_watches_and_members_from_other_snapshots() {
     let mut old = Cluster::start(Kind::Dipper, 3, &[]);
     let from = client(&old, 0);
     let put = |client: &Client, key: &str| {
@@ -365,7 +365,7 @@ fn restored_cluster_has_a_new_identity() {
     });
     assert!(matches!(resumed, Err(Error::Compacted { .. })), "{resumed:?}");
 
-    // Restored from the same snapshot as the other two, member 2 joins.
+    // Member 2 can join once it is restored from the same snapshot as the other two.
     new.kill(2);
     fs::remove_dir_all(&new.member(2).data_dir).unwrap();
     restore_into(&new, 2, &first, 100).unwrap();
@@ -375,7 +375,7 @@ fn restored_cluster_has_a_new_identity() {
 }
 
 #[test]
-fn corrupt_or_truncated_snapshot_is_rejected_and_leaves_no_files() {
+fn restore_rejects_corrupt_or_truncated_snapshot_and_can_be_retried() {
     let old = Cluster::start(Kind::Dipper, 1, &[]);
     let from = client(&old, 0);
     for key in 0..100 {

@@ -1,6 +1,7 @@
 //! Invalid and abusive input on the client and peer ports. The member must return a clear error, use little memory, not
-//! panic and keep serving. Every error in the error table that the RPCs can return is triggered here, or the place that
-//! tests it is named.
+//! panic and keep serving.
+//!
+//! Every entry of the error table that an RPC can return must be triggered by a test, either here or elsewhere.
 
 use std::{
     collections::BTreeSet,
@@ -189,7 +190,7 @@ fn invalid_requests_are_rejected() {
 }
 
 #[test]
-fn requests_that_conflict_with_the_state_are_rejected() {
+fn requests_with_invalid_revision_lease_or_transferee_are_rejected() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     for _ in 0..5 {
@@ -242,7 +243,7 @@ fn requests_that_conflict_with_the_state_are_rejected() {
 }
 
 #[test]
-fn out_of_range_numbers_get_a_response() {
+fn extreme_limits_revisions_and_ttls_do_not_crash_the_member() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     for key in ["a", "b", "c"] {
@@ -345,7 +346,7 @@ fn exceeded_quota_rejects_puts_but_allows_deletes() {
         }
     }
     assert_is::<()>(Err(refusal.expect("200 KB do not fit into 100")), &Error::NoSpace);
-    // The alarm is raised too.
+    // Exceeding the quota also raises the NOSPACE alarm, which makes `/health` fail.
     let deadline = Instant::now() + Duration::from_secs(10);
     while cluster.http(0, "/health").unwrap().0 == 200 {
         assert!(Instant::now() < deadline, "no alarm after the refusal");
@@ -375,7 +376,7 @@ fn oversized_requests_are_not_buffered() {
     assert_small_growth(check_oversized_requests());
 }
 
-/// Checks the errors for oversized requests. Returns the member's memory growth.
+/// Checks the errors for oversized requests. Returns how many bytes the member's resident memory grew.
 fn check_oversized_requests() -> u64 {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--max-request-bytes=16384"]);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -423,7 +424,7 @@ fn check_oversized_requests() -> u64 {
 fn nested(depth: usize) -> Vec<u8> {
     let mut inner = txn(vec![op(OpRequest::RequestPut(put("deep")))]).encode_to_vec();
     for _ in 0..depth {
-        // RequestOp { request_txn = 4 }, then TxnRequest { success = 2 }.
+        // Add one level of nesting: tag 0x22 is `RequestOp.request_txn`, and tag 0x12 is `TxnRequest.success`.
         for tag in [0x22, 0x12] {
             let mut outer = vec![tag];
             prost::encoding::encode_varint(inner.len() as u64, &mut outer);
@@ -495,7 +496,7 @@ fn noise(seed: u64, length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn garbage_on_the_client_port_is_harmless() {
+fn member_keeps_serving_after_garbage_on_the_client_port() {
     check_garbage_on_the_client_port();
 }
 
@@ -612,11 +613,11 @@ fn check_garbage_on_the_peer_port() -> u64 {
         raw::poke(&address, &noise(seed, 4096), patience);
         raw::poke(&address, &[b"DIPP".to_vec(), noise(seed, 4096)].concat(), patience);
     }
-    // Announce 4 GiB, first in the handshake and then in a frame after a valid handshake.
+    // Send a length prefix of 4 GiB, first in the handshake and then in a frame after a valid handshake.
     raw::poke(&address, b"DIPP\xff\xff\xff\xff\x00\x00\x00\x00", patience);
     raw::poke(&address, &[hello(&good), vec![0xff; 8]].concat(), patience);
 
-    // The member closes a refused connection, so only a failing test waits this long.
+    // The member closes a rejected connection immediately, so this timeout is reached only if the test fails.
     let refused_within = Duration::from_secs(20);
     let refused = |hello_: Hello| {
         let answer = welcome(&raw::poke(&address, &hello(&hello_), refused_within));
@@ -962,11 +963,11 @@ fn check_watches_on_separate_streams() -> u64 {
     grown
 }
 
-/// Value size that far exceeds the per-stream buffer limit.
+/// Size of the large values. It far exceeds the amount that the member buffers for one watch stream.
 const LARGE_VALUE_BYTES: usize = 100_000;
 
 #[test]
-fn ten_thousand_unread_watches_share_large_values() {
+fn large_events_arrive_intact_despite_ten_thousand_unread_watches() {
     check_unread_watches();
 }
 
@@ -985,9 +986,9 @@ fn check_unread_watches() -> u64 {
     let before = resident_bytes(cluster.pid(0));
     let mut streams = block_on(async {
         let mut streams = Vec::new();
-        // The two streams that are read later get their own connection. On a shared one, the other streams would have
-        // to be cancelled to free its flow-control window, and an h2 client that cancels 1,000 streams with data in
-        // flight treats the connection as broken.
+        // The first two streams, which are read later, get their own connection. On a shared connection, the unread
+        // streams would use up the flow-control window and would have to be cancelled first. That is not possible,
+        // because an h2 client treats the connection as broken after cancelling 1,000 streams with data in flight.
         for watches in [2].into_iter().chain([WATCHES / 10; 10]) {
             let rpc = Rpc::connect(cluster.client_url(0));
             for i in 0..watches {
@@ -1053,7 +1054,8 @@ fn write_large(rpc: &Rpc, count: usize) {
     }
 }
 
-/// Number of clients that never read. Each watch may buffer one revision (200 KB here), each RangeStream one chunk.
+/// Number of clients that never read their responses. The member may buffer one revision (200 KB here) for each of
+/// their watches, and one chunk for each of their `RangeStream` calls.
 const UNREAD_LARGE: usize = 60;
 
 #[test]
@@ -1061,7 +1063,8 @@ const UNREAD_LARGE: usize = 60;
 fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
-    // First fill the caches, memtables and event cache, which have their own limits.
+    // Write until resident memory stops growing. The caches and memtables have their own limits, so their growth must
+    // not be attributed to the clients.
     let (mut before, mut quiet) = (0, 0);
     for _ in 0..40 {
         write_large(&rpc, 300);
@@ -1138,7 +1141,8 @@ fn clients_that_never_read_use_little_memory_and_block_no_other_client() {
     assert_serves(&rpc);
 }
 
-/// Each idle watch may buffer one response, which holds at least one revision (20 KB here).
+/// Checks that 1,000 watches that are never read use little memory. The member may buffer one response for each watch,
+/// and a response holds at least one revision (20 KB here).
 fn a_thousand_idle_watches(cluster: &Cluster, rpc: &Rpc) {
     const UNREAD: usize = 1_000;
     wait_until("the other watches are gone", Duration::from_secs(20), || {
@@ -1204,7 +1208,7 @@ fn with_timeout(request: PutRequest, timeout: Duration) -> Request<PutRequest> {
 }
 
 #[test]
-fn only_the_leader_moves_leadership_and_only_to_a_voter() {
+fn move_leader_is_rejected_on_follower_or_for_unknown_target() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let follower = (leader + 1) % 3;
@@ -1238,7 +1242,7 @@ fn assert_done_once(write: tokio::task::JoinHandle<Result<PutResponse, Status>>,
 }
 
 #[test]
-fn write_overwritten_in_the_log_is_committed_by_the_new_leader() {
+fn uncommitted_write_on_deposed_leader_is_retried_and_applied_once() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url(leader));
@@ -1298,7 +1302,7 @@ fn forwarded_write_succeeds_when_the_leader_dies() {
 
 #[test]
 #[ignore = "make test-faults: asserts resident memory, and needs to send 90 MiB before a write times out"]
-fn leaderless_member_bounds_its_queue_of_writes() {
+fn leaderless_member_rejects_writes_once_its_queue_is_full() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let alone = cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url(alone));
@@ -1357,9 +1361,10 @@ fn leaderless_member_bounds_its_queue_of_writes() {
     assert_small_growth(grown);
 }
 
-/// The read index is confirmed but never applied. Drives `Replica` directly, because no request can stall apply.
+/// The leader confirms the read index, but the entry at that index is never applied. The test drives `Replica`
+/// directly, because no client request can stall the apply thread.
 #[test]
-fn read_times_out_when_its_index_is_not_applied() {
+fn linearizable_read_times_out_when_read_index_is_never_applied() {
     let mut log = MemoryLog::new();
     let config = ReplicaConfig {
         id: 1,

@@ -8,7 +8,7 @@ use std::{
 use proto::{Error, etcdserverpb::RangeRequest};
 use testkit::{Cluster, Kind, rpc::Rpc};
 
-/// Timeout for a compaction: many times the compaction intervals of these tests.
+/// Maximum time to wait for a compaction. It is many times the compaction intervals that these tests configure.
 const COMPACTED_WITHIN: Duration = Duration::from_secs(20);
 
 fn at(rpc: &Rpc, revision: i64) -> Result<(), String> {
@@ -51,7 +51,7 @@ fn revision_mode_keeps_the_configured_number_of_revisions() {
 }
 
 #[test]
-fn revision_retention_lets_a_reader_lag_for_seconds() {
+fn revision_mode_does_not_compact_before_the_default_interval_elapses() {
     let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=10"];
     let cluster = Cluster::start(Kind::Dipper, 1, &flags);
     let rpc = Rpc::connect(cluster.client_url(0));
@@ -59,7 +59,7 @@ fn revision_retention_lets_a_reader_lag_for_seconds() {
     for _ in 0..30 {
         rpc.put(b"busy", b"v").unwrap();
     }
-    // The first compaction is due 5 minutes after the start.
+    // With the default interval, the first compaction runs 5 minutes after startup, so `first` stays readable.
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(8) {
         assert_eq!(at(&rpc, first), Ok(()));

@@ -36,7 +36,8 @@ fn read(content: &str) -> Config {
     parse(content, &[], &[]).unwrap().0
 }
 
-/// Returns the cause and message of the parse error, with the path replaced by `FILE`.
+/// Parses `content` as a config file, which must fail. Returns the error's cause and message, with the file's path
+/// replaced by `FILE`.
 fn refused(content: impl AsRef<[u8]>) -> (Cause, String) {
     let refusal = parse(content, &[], &[]).unwrap_err();
     let text = refusal.to_string();
@@ -47,7 +48,7 @@ fn refused(content: impl AsRef<[u8]>) -> (Cause, String) {
 }
 
 #[test]
-fn keys_are_flag_names_and_accept_etcd_and_natural_value_formats() {
+fn config_file_keys_accept_both_etcd_style_and_flag_style_values() {
     let config = read(
         "name: a\n\
          data-dir: /d\n\
@@ -79,7 +80,7 @@ fn keys_are_flag_names_and_accept_etcd_and_natural_value_formats() {
 }
 
 #[test]
-fn tls_settings_are_read_from_two_maps() {
+fn tls_settings_are_read_from_client_and_peer_transport_security_sections() {
     let config = read(
         "client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: t, client-cert-auth: true, allowed-cn: [x, y]}\n\
          peer-transport-security:\n\
@@ -101,7 +102,7 @@ fn tls_settings_are_read_from_two_maps() {
 }
 
 #[test]
-fn config_file_overrides_flags_and_variables_and_logs_them() {
+fn flags_and_env_vars_are_ignored_and_logged_when_config_file_is_given() {
     let (config, notes) = parse(
         "data-dir: /d\nnmae: b\nlisten-client-urls: http://127.0.0.1:1\nclient-transport-security: {cert: x}\n",
         &["--name=c", "--max-txn-ops=zz"],
@@ -140,7 +141,7 @@ fn environment_variable_selects_the_config_file() {
 }
 
 #[test]
-fn errors_name_the_file_line_and_key() {
+fn config_file_errors_include_path_line_and_key() {
     let long = "#".repeat((1 << 20) + 1);
     for (content, cause, text) in [
         (
@@ -193,7 +194,7 @@ fn errors_name_the_file_line_and_key() {
     assert_eq!(refusal.to_string(), text);
 }
 
-/// Returns `deploy/dipper.yaml` with the test member's directory and URLs.
+/// Returns the contents of `deploy/dipper.yaml`, with the test member's data directory and URLs substituted.
 fn example(cluster: &Cluster) -> String {
     let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/dipper.yaml")).unwrap();
     let member = cluster.member(0);
@@ -235,7 +236,7 @@ fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
 }
 
 #[test]
-fn example_config_file_starts_same_member_in_every_encoding() {
+fn example_config_file_yields_same_member_id_in_every_encoding() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let yaml = example(&cluster);
     let path = cluster.directory().join("dipper.yaml");
@@ -257,7 +258,7 @@ fn example_config_file_starts_same_member_in_every_encoding() {
         let ids = (header.cluster_id, header.member_id);
         assert_eq!(known.get_or_insert(ids), &ids, "{how}");
         cluster.kill(0);
-        // Force another first start, so that the IDs are derived from the file again.
+        // Delete the data directory, so that the next start derives its IDs from the config file again.
         fs::remove_dir_all(&cluster.member(0).data_dir).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Console tests that need no browser. The others are in `jepsen/clients/browser`.
+//! Web console tests that need no browser. The browser tests are in `jepsen/clients/browser`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use testkit::{Cluster, Kind, http::ask, programs};
 
 const LOOK: &str = "/console/rpc/dipper.overview.Overview/Look";
-/// Browsers always send a `Host` header.
+/// The `Host` header, which browsers always send and `ask` does not add.
 const HOST: &str = "Host: localhost\r\n";
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
 
@@ -23,7 +23,7 @@ fn members(url: &str) -> Vec<(String, Value)> {
 
 #[test]
 #[ignore = "make test-compat: needs an earlier release"]
-fn overview_has_status_of_all_members_except_earlier_releases() {
+fn console_overview_omits_status_only_for_members_on_an_older_release() {
     let binary = programs::second_release();
     let mut cluster = Cluster::start(Kind::Other { binary }, 3, &[]);
     let new = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);

@@ -1,7 +1,8 @@
-//! Corrupts every kind of live file in a data directory with bit flips and truncations at several offsets. The member
-//! must refuse to start, start with all its data, or exit at the first read of the damage. Errors must name the file.
-//! The member never serves wrong data, and the other members keep serving. `log_damage.rs` tests the Raft log alone at
-//! many more offsets.
+//! Corrupts every kind of live file in a data directory with bit flips and truncations at several offsets.
+//!
+//! The member must either refuse to start, start with all its data, or exit when it first reads the corrupt data.
+//! Errors must name the file. The member never serves wrong data, and the other members keep serving. `log_damage.rs`
+//! tests the Raft log alone at many more offsets.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +31,8 @@ use testkit::{
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 /// Time limit for the process to exit after it has read corrupt data.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
-/// Time allowed, after the scrub starts, for reading a few megabytes on a loaded machine.
+/// Time allowed for the checksum scrub to finish once it has started. It reads a few megabytes, possibly on a loaded
+/// machine.
 const SCRUB_SLACK: Duration = Duration::from_secs(20);
 /// Number of keys, enough to fill many blocks in each SST.
 const KEYS: usize = 6_000;
@@ -78,7 +80,7 @@ fn answers(rpc: &Rpc, old: i64) -> Result<Answers, tonic::Status> {
 }
 
 fn put_op(i: usize, generation: usize) -> RequestOp {
-    // Hard to compress, so that the tables have many blocks.
+    // Use values that compress poorly, so that the SSTs have many blocks.
     let value: String = (0..4)
         .map(|part| format!("{:016x}", replica::mix((i * 4 + part + generation * 99_991) as u64)))
         .collect();
@@ -128,8 +130,8 @@ fn fill(rpc: &Rpc) -> i64 {
     old
 }
 
-/// Returns a cluster with data in the SSTs and WALs of both databases, the index of a cleanly stopped follower, and a
-/// historical revision.
+/// Starts a cluster, writes data into the SSTs and WALs of both RocksDB databases (Raft log and key-value state), and
+/// stops one follower cleanly. Returns the cluster, the index of that follower, and a historical revision to read.
 fn cluster_with_one_stopped() -> (Cluster, usize, i64) {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));
@@ -147,7 +149,8 @@ fn cluster_with_one_stopped() -> (Cluster, usize, i64) {
     (cluster, stopped, old)
 }
 
-/// Returns the number of live bytes in a file under `base`. A WAL that awaits recycling has none.
+/// Returns the number of live bytes in `file`, which is relative to `base`. Returns 0 for an obsolete WAL file that
+/// RocksDB keeps only for reuse.
 fn used_bytes(base: &Path, file: &Path) -> u64 {
     let path = base.join(file);
     if path.extension().is_none_or(|extension| extension != "log") {
@@ -157,7 +160,8 @@ fn used_bytes(base: &Path, file: &Path) -> u64 {
     wal::tail(&path).map_or(0, |tail| if is_last { tail.end } else { 0 })
 }
 
-/// Classifies a file. Only the largest file of each kind is corrupted.
+/// Returns the kind of `file`, such as `raft/SST`, or `None` if corrupting it cannot have an effect. The test corrupts
+/// only the largest file of each kind.
 fn kind_of(file: &Path) -> Option<String> {
     let parts: Vec<_> = file.iter().map(|part| part.to_string_lossy().into_owned()).collect();
     let name = parts.last()?;
@@ -239,7 +243,7 @@ fn stop_cleanly(cluster: &mut Cluster, victim: usize, what: &str) {
 }
 
 #[test]
-fn corrupt_file_is_reported_or_harmless_and_cluster_keeps_serving() {
+fn member_with_corrupt_file_reports_it_or_serves_correct_data() {
     let (mut cluster, victim, old) = cluster_with_one_stopped();
     let root = cluster.member(victim).data_dir.clone();
     let base = cluster.directory().join("base");
@@ -296,7 +300,8 @@ fn corrupt_file_is_reported_or_harmless_and_cluster_keeps_serving() {
                     "refused"
                 }
                 Outcome::Everything => {
-                    // Keep the new state: the member must not forget what it has since acknowledged to its peers.
+                    // Use the member's current files as the new base. Restoring the old base would make the member
+                    // forget entries that it has just acknowledged to its peers.
                     stop_cleanly(&mut cluster, victim, &what);
                     replace_tree(&root, &base);
                     counts[1] += 1;
@@ -358,7 +363,7 @@ fn corrupt_file_is_reported_or_harmless_and_cluster_keeps_serving() {
 }
 
 #[test]
-fn corrupt_or_missing_active_file_is_rejected_and_state_is_kept() {
+fn corrupt_or_missing_active_pointer_file_fails_startup_without_deleting_data() {
     let (mut cluster, victim, old) = cluster_with_one_stopped();
     let kv = cluster.member(victim).data_dir.join("kv");
     // Rename the directory as if a snapshot at index 5, term 2 had been installed.
@@ -473,7 +478,7 @@ fn scrub_detects_corruption_in_an_unread_block() {
 }
 
 #[test]
-fn torn_wal_tail_after_mark_is_truncated_and_counted() {
+fn startup_truncates_torn_wal_tail_and_reports_it_in_metrics() {
     let (mut cluster, victim, old) = cluster_with_one_stopped();
     let raft = cluster.member(victim).data_dir.join("raft");
     let newest = wal::last(&raft).expect("its files").expect("a write-ahead log");

@@ -1,7 +1,9 @@
-//! Differential tests: Dipper and a real etcd get the same random requests and must return the same responses.
+//! Differential tests: Dipper (the subject) and a real etcd (the oracle) get the same random requests and must return
+//! the same responses.
 //!
-//! `DIPPER_SEED` and `DIPPER_OPS` select the generated sequence. `DIPPER_DIFFERENCES` sets how many differences end a
-//! run. `differential/compare.rs` lists the allowed differences, each with the etcd version that introduced it.
+//! `DIPPER_SEED` and `DIPPER_OPS` select the generated sequence. `DIPPER_DIFFERENCES` sets the number of differences
+//! after which a run stops. `differential/compare.rs` lists the allowed differences, each with the etcd version that
+//! introduced it.
 
 mod compare;
 mod concurrent;
@@ -26,7 +28,7 @@ use testkit::{Cluster, Kind, programs, rpc::block_on};
 const DIPPER_CONTRACT: (u32, u32) = (3, 7);
 /// Number of operations in the main test.
 const OPS: usize = 20_000;
-/// Number of differences that ends a run. Later ones mostly follow from the first.
+/// Number of differences after which a run stops. Further differences are usually consequences of the first.
 const DIFFERENCES_MAX: usize = 10;
 /// Injected bugs that the comparison must detect.
 const INJECTED_BUGS: [&str; 5] = [
@@ -37,7 +39,7 @@ const INJECTED_BUGS: [&str; 5] = [
     "compaction-off-by-one",
 ];
 
-/// Dipper follows etcd 3.7, so no version differences apply.
+/// Dipper implements the behaviour of etcd 3.7, so none of the allowed version differences apply to this test.
 #[test]
 #[ignore = "make test-compat: needs etcd 3.7"]
 fn dipper_matches_etcd_37() {
@@ -95,7 +97,7 @@ fn dipper_matches_etcd_35() {
 /// Checks that the comparison has no false positives.
 #[test]
 #[ignore = "make test-compat: needs Debian's etcd"]
-fn etcd_matches_itself() {
+fn differential_test_finds_no_differences_between_two_etcd_clusters() {
     let _alone = alone();
     let etcd = programs::etcd();
     let subject = Side::new(
@@ -108,7 +110,7 @@ fn etcd_matches_itself() {
 /// Checks that the table of allowed differences covers everything that changed between etcd 3.4 and 3.5.
 #[test]
 #[ignore = "make test-compat: needs etcd 3.5 and Debian's etcd"]
-fn etcd_35_matches_debians_etcd() {
+fn allowed_differences_cover_all_changes_from_etcd_34_to_35() {
     let _alone = alone();
     let (etcd, newer) = (programs::etcd(), programs::etcd_35());
     let subject = Side::new(
@@ -120,14 +122,15 @@ fn etcd_35_matches_debians_etcd() {
 
 #[test]
 #[ignore = "make test-faults: runs builds with injected bugs, and needs Debian's etcd"]
-fn differential_detects_injected_bugs() {
+fn differential_test_detects_injected_bugs() {
     let _alone = alone();
     let etcd = programs::etcd();
     let run = |bug| {
         let subject = Side::new(Cluster::start(Kind::Mutant(bug), 1, &[]), DIPPER_CONTRACT);
         differences(oracle(&etcd), subject, OPS / 5, 1)
     };
-    // The same build and sequence must pass without a bug. Otherwise any difference would count as detection.
+    // First run the same build and sequence with no bug injected. If that run had differences, they would be mistaken
+    // for detected bugs below.
     let unbroken = run("");
     assert!(
         unbroken.is_empty(),
@@ -184,7 +187,8 @@ fn from_environment(name: &str) -> Option<u64> {
     )
 }
 
-/// Serializes the tests, because each starts up to four servers. Ignores poisoning by a failed test.
+/// Takes a global lock so that these tests run one at a time, because each starts up to four servers. A lock that a
+/// failed test has poisoned is still taken.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner)

@@ -17,7 +17,7 @@ use testkit::{
     rpc::{block_on, runtime},
 };
 
-/// Timeout for the cluster to form. Founding members wait up to 2 s for each other.
+/// Timeout for the cluster to form. At their first start, the initial members wait up to 2 s for each other.
 const WHOLE_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
@@ -31,7 +31,7 @@ fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
     let member = cluster.member_mut(0);
     member.arguments.push(format!("--data-dir={}", data_dir.display()));
     member.arguments.push(format!("--wal-dir={}", wal_dir.display()));
-    // With -D, our child process is the member rather than strace.
+    // With `strace -D`, the member is the direct child of the test, so `kill` reaches the member and not strace.
     let traced = [
         "-D",
         "-f",
@@ -64,10 +64,11 @@ fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
     }
 }
 
-/// Adding users requires a cluster version that is only raised once all members have connected.
+/// Adding users requires a raised cluster version, and the version is raised only after all members have connected. A
+/// member that dies right after connecting must not block that.
 #[test]
 #[ignore = "make test-faults: needs a member to publish its name within 10 ms"]
-fn users_can_be_added_after_a_founding_member_is_lost_immediately() {
+fn users_can_be_added_after_an_initial_member_dies_right_after_bootstrap() {
     for round in 0..4 {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
         (0..3).for_each(|i| cluster.restart(i));
@@ -98,7 +99,8 @@ fn users_can_be_added_after_a_founding_member_is_lost_immediately() {
     }
 }
 
-/// Acts as a distant peer at `url` for one `GET /members`: connecting takes over 1 s and the response 2.5 s more.
+/// Simulates a high-latency peer at `url` that serves one `GET /members` request. Connecting takes over 1 s, and the
+/// response takes another 2.5 s.
 fn serve_members_slowly(url: &str, cluster_id: &str, members: &str) -> thread::JoinHandle<()> {
     let listener = TcpListener::bind(url.trim_start_matches("http://")).unwrap();
     // While the accept queue is full, the kernel drops SYNs, and the client retransmits them after 1 s.
@@ -117,7 +119,7 @@ fn serve_members_slowly(url: &str, cluster_id: &str, members: &str) -> thread::J
 }
 
 #[test]
-fn a_member_joins_through_a_slow_peer() {
+fn joining_member_fetches_member_list_from_a_slow_peer() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &[]);
     let members = format!(r#"[{{"id":171,"peerURLs":["{}"]}}]"#, cluster.member(0).peer_url);
     let peer = serve_members_slowly(&cluster.member(1).peer_url, "c1", &members);
@@ -133,7 +135,7 @@ fn a_member_joins_through_a_slow_peer() {
 }
 
 #[test]
-fn force_new_cluster_does_not_mistake_a_slow_peer_for_a_lost_one() {
+fn force_new_cluster_is_refused_when_a_slow_peer_is_still_reachable() {
     let mut cluster = Cluster::start(Kind::Dipper, 2, &[]);
     (0..2).for_each(|i| cluster.kill(i));
     let format = std::fs::read_to_string(cluster.member(0).data_dir.join("FORMAT")).unwrap();

@@ -62,12 +62,13 @@ fn keepalive_and_stream_limit_flags_apply_to_connections() {
 }
 
 #[test]
-fn port_is_shared_only_with_socket_reuse_port() {
+fn client_port_can_be_shared_only_with_socket_reuse_port_flag() {
     for (flag, is_shared) in [("--socket-reuse-port", true), ("--socket-reuse-port=false", false)] {
         let cluster = Cluster::start(Kind::Dipper, 1, &[flag]);
         let address: SocketAddr = cluster.client_url(0).trim_start_matches("http://").parse().unwrap();
         let other = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
-        // `SO_REUSEADDR` avoids a conflict with the harness's port reservation, but not with a listening member.
+        // `SO_REUSEADDR` lets this socket bind despite the harness's port reservation. Binding a port on which the
+        // member listens still requires `SO_REUSEPORT` on both sockets.
         sockopt::set_socket_reuseaddr(&other, true).unwrap();
         sockopt::set_socket_reuseport(&other, true).unwrap();
         assert_eq!(bind(&other, &address).is_ok(), is_shared, "{flag}");
@@ -109,7 +110,7 @@ fn snapshots_needed(catchup: &str) -> u64 {
 }
 
 #[test]
-fn catchup_entries_let_a_lagging_member_avoid_a_snapshot() {
+fn lagging_member_needs_no_snapshot_with_enough_catchup_entries() {
     assert_eq!(snapshots_needed("--snapshot-catchup-entries=10"), 1);
     assert_eq!(snapshots_needed("--snapshot-catchup-entries=1000"), 0);
 }
@@ -126,7 +127,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn check_reports_startup_errors_without_side_effects() {
+fn check_flag_reports_startup_errors_without_side_effects() {
     let mut cluster = prepared(&[]);
     let found = check(&cluster, &[]);
     let lines = text(&found.stdout);
@@ -167,7 +168,7 @@ fn check_reports_startup_errors_without_side_effects() {
 }
 
 #[test]
-fn check_exits_with_the_same_code_as_a_start() {
+fn check_flag_exits_with_the_same_code_as_a_failed_startup() {
     let cluster = prepared(&[]);
     for (flag, code) in [
         ("--no-such-flag", 2),
@@ -187,7 +188,7 @@ fn clients_can_connect_over_a_unix_socket() {
     let flag = format!("--listen-client-http-urls=unix://{}", path.display());
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[&flag]);
     let put = |cluster: &mut Cluster| {
-        // A killed member leaves its socket file behind.
+        // Kill and restart the member first, to check that it replaces the stale socket file.
         cluster.kill(0);
         cluster.restart_ready(0);
         let mut stream = UnixStream::connect(&path).unwrap();

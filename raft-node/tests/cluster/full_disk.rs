@@ -1,5 +1,5 @@
-//! Full disks. Writes that need space are rejected before the disk runs out, and other requests keep working. The
-//! member can restart, and deletes free space for new values.
+//! Behaviour on a full disk. Writes that need space are rejected before the disk runs out, and other requests keep
+//! working. The member can still restart, and deleting keys makes space for new values.
 
 use std::{
     fs, thread,
@@ -20,7 +20,8 @@ use tonic::Status;
 const FULL: &str = "etcdserver: mvcc: database space exceeded";
 /// The disk counts as idle once its free space has not changed for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
-/// Time allowed for a flush, a compaction, a free-space check and clearing the alarm.
+/// Maximum time for a member to accept writes again after a delete. It covers a flush, a compaction, a free-space check
+/// and clearing the alarm.
 const ROOM_WITHIN: Duration = Duration::from_secs(30);
 const DISK_MEBIBYTES: u64 = 200;
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
@@ -84,7 +85,8 @@ fn put(rpc: &Rpc, first: u64, count: u64, value_bytes: usize) -> Result<(), Stat
     block_on(within(async move { client.txn(txn).await })).map(drop)
 }
 
-/// Puts values, numbered from `from`, until the member rejects one. Returns that value's number.
+/// Puts consecutively numbered values, starting at `from`, until the member reports that it is out of space. Returns
+/// the number of the first rejected value.
 fn fill(rpc: &Rpc, from: u64, value_bytes: usize) -> u64 {
     let count = (1_000_000 / value_bytes).clamp(1, 128) as u64;
     for first in (from..10_000_000).step_by(count as usize) {
@@ -157,8 +159,8 @@ fn await_idle(disk: &SmallDisk) {
     });
 }
 
-/// Waits until the disk is idle, then fills it except for `left_bytes`. Filling it during a flush would make the member
-/// exit.
+/// Waits until the disk is idle, then fills it until `left_bytes` remain free. The wait is needed because the member
+/// exits if the disk fills up during a flush.
 fn fill_when_idle(disk: &SmallDisk, left_bytes: u64) {
     await_idle(disk);
     disk.fill(left_bytes);
@@ -166,7 +168,7 @@ fn fill_when_idle(disk: &SmallDisk, left_bytes: u64) {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn deletes_free_space_on_a_full_disk() {
+fn deleting_keys_on_a_full_disk_makes_space_for_new_writes() {
     const MEBIBYTES: u64 = 200;
     for value_bytes in [1_000_000, 100] {
         let mut small = Small::start(MEBIBYTES);
@@ -178,11 +180,12 @@ fn deletes_free_space_on_a_full_disk() {
             "values of {value_bytes} bytes: {} MB were taken",
             taken_bytes / 1_000_000
         );
-        // Fewer bytes fit with small values: each is stored twice (with its key and with its event), and its metadata
-        // is larger than the value.
+        // Expect fewer bytes for small values. Each is stored twice (with its key and with its event), and its metadata
+        // is larger than the value itself.
         let least = if value_bytes > 1_000 { 55_000_000 } else { 15_000_000 };
         assert!(taken_bytes >= least, "only {taken_bytes} bytes of values");
-        // Obsolete files may have been deleted since the last put. If so, fill the disk again.
+        // RocksDB may have freed space by deleting obsolete files since the last put. If the grant succeeds, fill the
+        // disk again and retry.
         let is_refused = |id| {
             let refused = grant(&rpc, id).err();
             match &refused {
@@ -198,7 +201,8 @@ fn deletes_free_space_on_a_full_disk() {
         if value_bytes < 1_000 {
             await_that("a put works after the delete", || rpc.put(b"after", b"v").is_ok());
         }
-        // A large value is stored once, and history keeps it until it is compacted.
+        // A large value is stored only once, and the history still references it. Its space is freed only by a
+        // compaction.
         small.assert_runs();
         compact(&rpc);
         await_that("the space is given back", || small.disk.free_bytes() >= empty / 10 * 8);
@@ -228,7 +232,7 @@ fn member_restarts_on_a_full_disk() {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn member_releases_its_reserve_when_another_process_fills_the_disk() {
+fn member_deletes_its_reserve_file_when_another_process_fills_the_disk() {
     let mut small = Small::start(200);
     let rpc = small.rpc();
     put(&rpc, 0, 1, 1_000_000).unwrap();
@@ -256,7 +260,7 @@ fn member_releases_its_reserve_when_another_process_fills_the_disk() {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn full_wal_disk_rejects_puts() {
+fn puts_are_rejected_when_the_wal_disk_is_full() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
     let wal_path = cluster.directory().join("log");
     let disk = SmallDisk::mount(&wal_path, 100);
@@ -269,7 +273,7 @@ fn full_wal_disk_rejects_puts() {
     assert!(matches!(started, Started::Serves), "{started:?}");
     let rpc = Rpc::connect(cluster.client_url(0));
     rpc.put(b"before", b"v").unwrap();
-    // Write more than the WAL disk can hold. Values are kept on the data disk.
+    // Write more than the WAL disk can hold. This succeeds because the values end up on the data disk.
     for number in 0..120 {
         put(&rpc, number, 1, 1_000_000).unwrap();
     }
@@ -301,7 +305,7 @@ fn three_on(mebibytes: [u64; 3]) -> (Cluster, Vec<SmallDisk>) {
 #[ignore = "make test-faults: needs root to mount a small disk"]
 fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
     let (mut cluster, _disks) = three_on([4 * DISK_MEBIBYTES, 4 * DISK_MEBIBYTES, DISK_MEBIBYTES]);
-    // Elect a leader among the first two before the third can campaign.
+    // Elect a leader among the first two members, so that the member with the small disk is a follower.
     (0..2).for_each(|i| cluster.restart(i));
     let leader = cluster.await_leader(ROOM_WITHIN);
     cluster.restart(2);
@@ -319,13 +323,14 @@ fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn full_disk_stops_log_retention_for_a_down_member() {
+fn log_is_not_retained_for_a_down_member_when_the_disk_is_full() {
     let (mut cluster, _disks) = three_on([DISK_MEBIBYTES; 3]);
     (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();
     cluster.kill(2);
     let rpc = Rpc::connect(cluster.client_url(cluster.await_leader(ROOM_WITHIN)));
-    // Write more than a disk holds. A retained log would fill the disk regardless of deletes.
+    // Write twice the size of a disk, deleting in between. If the members kept their Raft logs for the killed member,
+    // the logs would fill the disks despite the deletes.
     let (began, mut taken) = (Instant::now(), 0);
     while taken < 2 * (DISK_MEBIBYTES << 20) {
         taken += fill(&rpc, 0, 1_000_000) * 1_000_000;

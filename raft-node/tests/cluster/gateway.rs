@@ -55,7 +55,8 @@ fn post(url: &str, path: &str, body: &str) -> Answer {
 fn masked(mut value: Value) -> Value {
     match &mut value {
         Value::Object(fields) => {
-            // Dipper's empty state has the hash 0, which JSON omits.
+            // Remove `hash` instead of masking it. Dipper's hash of an empty state is 0, and the JSON encoding omits
+            // zero values.
             fields.remove("hash");
             for (name, field) in fields.iter_mut() {
                 *field = if CLUSTER_SPECIFIC.contains(&name.as_str()) {
@@ -91,7 +92,7 @@ impl Server {
     }
 }
 
-/// Path, request body, expected status and expected number of response lines.
+/// Requests to send, in order. Each has a path, a body, the expected status and the expected number of response lines.
 const STEPS: &[(&str, &str, u16, usize)] = &[
     ("kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#, 200, 1),
     ("kv/range", r#"{"key":"Zm9v","unknown":3}"#, 200, 1),
@@ -222,7 +223,7 @@ const STEPS: &[(&str, &str, u16, usize)] = &[
 ];
 
 #[test]
-fn every_route_responds_with_the_expected_status() {
+fn every_gateway_route_responds_with_the_expected_status() {
     run_steps(Server::Dipper);
     // Check that the steps cover every route in Dipper's table, except these three.
     let untried = |path: &&&str| !STEPS.iter().any(|(tried, ..)| tried == *path);
@@ -236,7 +237,7 @@ fn every_route_responds_with_the_expected_status() {
 
 #[test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-fn every_route_matches_etcd() {
+fn every_gateway_route_returns_the_same_response_as_etcd() {
     let (ours, theirs) = (run_steps(Server::Dipper), run_steps(Server::Etcd));
     for ((path, body, ..), (own, of_etcd)) in STEPS.iter().zip(ours.iter().zip(&theirs)) {
         assert_eq!(own, of_etcd, "{path} {body}");
@@ -245,7 +246,7 @@ fn every_route_matches_etcd() {
 
 /// Runs `STEPS` on a new member. Returns each masked response, and whether it has the gRPC content type header.
 fn run_steps(server: Server) -> Vec<(Vec<Value>, bool)> {
-    // The steps change the membership right after startup.
+    // The steps request membership changes right after startup, which the strict check would reject.
     let cluster = server.start(&["--strict-reconfig-check=false"]);
     let mut responses = Vec::new();
     for &(path, body, status, lines) in STEPS {
@@ -271,7 +272,7 @@ fn run_steps(server: Server) -> Vec<(Vec<Value>, bool)> {
 /// Checks that the expectations of the tests below also hold for etcd.
 #[test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-fn etcd_gateway_meets_the_same_expectations() {
+fn etcd_passes_the_same_gateway_checks_as_dipper() {
     check_token_headers(Server::Etcd);
     check_bad_requests(Server::Etcd);
     check_large_values(Server::Etcd);
@@ -363,7 +364,7 @@ fn check_bad_requests(server: Server) {
 }
 
 #[test]
-fn large_values_round_trip_and_oversized_ones_are_rejected() {
+fn gateway_accepts_large_values_and_rejects_oversized_requests() {
     check_large_values(Server::Dipper);
 }
 
@@ -387,7 +388,7 @@ fn check_large_values(server: Server) {
 }
 
 #[test]
-fn open_watch_accepts_more_requests() {
+fn http_watch_stream_accepts_multiple_create_requests() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let url = cluster.client_url(0);
     let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
@@ -579,7 +580,7 @@ fn check_cors_and_host_whitelist(server: Server) {
 }
 
 #[test]
-fn gateway_can_be_disabled() {
+fn disabled_gateway_returns_404_but_health_endpoint_works() {
     check_disabled_gateway(Server::Dipper);
 }
 

@@ -11,7 +11,7 @@ use testkit::{
 
 const FOUND_WITHIN: Duration = Duration::from_mins(1);
 
-/// Starts three members, the last with `bug` injected.
+/// Starts three members and injects `bug` into member 2.
 fn with_bug(bug: &'static str, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, flags);
     let (last, mutant) = (cluster.member_mut(2), Kind::Mutant(bug));
@@ -26,7 +26,8 @@ fn client(cluster: &Cluster, members: &[usize]) -> Client {
     Client::lazy(urls, ConnectOptions::default()).unwrap()
 }
 
-/// Writes until the last member exits, then checks the alarm and the remaining members. No write may fail.
+/// Writes until the corrupt member 2 exits, then checks the CORRUPT alarm and the health of the other members. Every
+/// write must succeed.
 fn assert_corruption_is_detected(mut cluster: Cluster) {
     let sound = client(&cluster, &[0, 1]);
     let id = Rpc::connect(cluster.client_url(2))
@@ -82,7 +83,7 @@ fn assert_corruption_is_detected(mut cluster: Cluster) {
 
 #[test]
 #[ignore = "make test-faults: runs a build with an injected bug"]
-fn flipped_bit_is_detected_and_cluster_keeps_serving() {
+fn member_with_flipped_bit_raises_corrupt_alarm_and_exits() {
     let cluster = with_bug("rotten-row", &[]);
     let sound = client(&cluster, &[0, 1]);
     for key in 0..150 {
@@ -93,7 +94,7 @@ fn flipped_bit_is_detected_and_cluster_keeps_serving() {
 
 #[test]
 #[ignore = "make test-faults: runs a build with an injected bug"]
-fn divergent_apply_is_detected() {
+fn member_that_applies_entries_differently_raises_corrupt_alarm_and_exits() {
     let cluster = with_bug("unordered-apply", &[]);
     let sound = client(&cluster, &[0, 1]);
     for _ in 0..3 {

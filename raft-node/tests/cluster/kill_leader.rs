@@ -13,7 +13,7 @@ use testkit::{
 };
 
 const WRITERS: usize = 64;
-/// Maximum median write outage after a kill.
+/// Upper limit for the median time without acknowledged writes after the leader is killed.
 const GAP_MEDIAN_MAX: Duration = Duration::from_millis(300);
 const GAP_MAX: Duration = Duration::from_secs(1);
 /// Window after a kill in which write outages are measured. Longer than any election.
@@ -34,7 +34,7 @@ fn leader_failover_keeps_acknowledged_writes() {
 
 #[test]
 #[ignore = "make test-faults: long run that asserts latency"]
-fn twenty_leader_failovers_lose_nothing_and_resume_writes_within_a_second() {
+fn twenty_leader_failovers_lose_no_writes_and_recover_within_a_second() {
     let (writes, kills) = check_failovers(20);
     check_gaps(&writes, &kills);
 }
@@ -105,7 +105,8 @@ fn kill_the_leader(cluster: &mut Cluster) -> Kill {
     Kill { at, leader, until }
 }
 
-/// Checks the write gaps. A kill's gap is the longest time that a surviving member acknowledged no write.
+/// Asserts that the write outages are within `GAP_MEDIAN_MAX` and `GAP_MAX`. The outage of a kill is the longest time
+/// that either surviving member went without acknowledging a write.
 fn check_gaps(writes: &[Write], kills: &[Kill]) {
     let mut worst = Vec::new();
     for kill in kills {

@@ -13,11 +13,11 @@ use testkit::{
     rpc::{Rpc, block_on, runtime},
 };
 
-/// Number of values. They are incompressible, so that the snapshot is as large as the data.
+/// Number of values to write. The values are incompressible, so that the snapshot is as large as the data.
 const VALUES: usize = 51_200;
 const VALUE_BYTES: usize = 4096;
 const LOADERS: usize = 16;
-/// Number of entries between state flushes. The log retains half as many.
+/// Flag that makes members flush their state every 200 entries. The Raft log then retains only 100 older entries.
 const SNAPSHOT_COUNT: &str = "--snapshot-count=200";
 const WRITERS: usize = 32;
 /// Timeout from starting the lagging member until it has installed the snapshot, including a sender restart.
@@ -100,7 +100,8 @@ fn sender_killed_half_way(cluster: &mut Cluster, lagging: usize) {
         arrived * 10 < total * 9,
         "the kill came too late in the transfer: {arrived} of {total} bytes"
     );
-    // Without the sender, a quorum needs the lagging member, so the cluster cannot serve until one of them recovers.
+    // With the sender down, a quorum needs the lagging member. The cluster cannot serve until the sender restarts or
+    // the lagging member catches up.
     let began = Instant::now();
     cluster.restart_ready(sender);
     await_installed(cluster, lagging, began);
@@ -124,7 +125,7 @@ fn await_half_way(cluster: &mut Cluster, lagging: usize) -> u64 {
     }
 }
 
-/// Waits until the lagging member has installed a snapshot since it started, and serves.
+/// Waits until the lagging member serves requests, and asserts that it has installed a snapshot since its last start.
 fn await_installed(cluster: &mut Cluster, lagging: usize, began: Instant) {
     if let Err(why) = cluster.await_member(lagging, began + INSTALLED_WITHIN) {
         panic!("the lagging member did not come back: {why}");
@@ -134,7 +135,8 @@ fn await_installed(cluster: &mut Cluster, lagging: usize, began: Instant) {
     assert!(installed >= 1.0, "it came back without a snapshot");
 }
 
-/// Returns the lowest first log index among the running members, any of which may become leader.
+/// Returns the index of the oldest log entry that any running member still has. All running members count, because any
+/// of them may become the leader.
 fn first_kept(cluster: &Cluster, lagging: usize) -> f64 {
     let running = (0..3).filter(|member| *member != lagging);
     running
@@ -149,7 +151,7 @@ fn assert_truncated_past(cluster: &Cluster, lagging: usize) {
     assert!(first > 300.0, "a log was not truncated: it begins at {first}");
 }
 
-/// Writes until every running member has truncated all entries that exist now.
+/// Writes until every running member has truncated its log past the leader's current last index.
 fn put_until_truncated(cluster: &Cluster, lagging: usize, url: &str) {
     let leader = cluster.await_leader(Duration::from_secs(10));
     let last = metric(cluster, leader, "dipper_log_last_index");
@@ -222,7 +224,7 @@ fn metric(cluster: &Cluster, member: usize, name: &str) -> f64 {
     values.iter().sum()
 }
 
-/// Returns the bytes received so far of an incomplete snapshot.
+/// Returns how many bytes `member` has received so far in the current snapshot transfer.
 fn incoming_bytes(cluster: &Cluster, member: usize) -> u64 {
     bytes_below(&cluster.member(member).data_dir.join("kv/incoming"), "")
 }

@@ -10,7 +10,7 @@ use testkit::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Number of leases. One consensus round per renewal would take several times the TTL.
+/// Number of leases. It is so high that the leases would expire if each renewal needed its own consensus round.
 const LEASES: i64 = 20_000;
 const TTL_S: i64 = 5;
 const KEPT_FOR: Duration = Duration::from_secs(3 * TTL_S as u64);

@@ -1,5 +1,5 @@
-//! The Lock and Election services on three members, together with the client library's queue, which uses the same keys.
-//! The basic scenarios also run against etcd 3.7.
+//! Tests of the Lock and Election services on three members. The client library's `queue()` takes part too, because it
+//! implements the same protocol on the same keys. The basic scenarios also run against etcd 3.7.
 
 use std::{fs, future::Future, time::Duration};
 
@@ -17,7 +17,7 @@ use tokio::{
 use tonic::{Code, Request, Status, transport::Channel};
 
 const WITHIN: Duration = Duration::from_secs(20);
-/// Long enough that no lease expires during a test, even on a loaded machine.
+/// Lease TTL in seconds. It is long enough that no lease expires during a test, even on a loaded machine.
 const TTL_S: i64 = 600;
 
 /// Runs `steps` with the client URLs of a new three-member cluster.
@@ -41,7 +41,7 @@ async fn soon<T>(what: impl Future<Output = T>) -> T {
     timeout(WITHIN, what).await.expect("timed out")
 }
 
-/// Waits until the existence of `key` matches `is_there`.
+/// Waits until `key` exists (if `is_there` is true) or no longer exists (if it is false).
 async fn until(client: &Client, key: &str, is_there: bool) {
     soon(async {
         while client.get(key.to_owned()).await.unwrap().kvs.is_empty() == is_there {
@@ -69,13 +69,13 @@ fn refusal<T>(result: Result<T, Status>) -> (Code, String) {
 }
 
 #[test]
-fn lock_is_handed_over_in_order_across_members_and_clients() {
+fn lock_is_granted_in_request_order_across_members() {
     on_cluster(Kind::Dipper, take_turns);
 }
 
 #[test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-fn etcd_hands_over_a_lock_in_the_same_order() {
+fn etcd_grants_lock_in_the_same_order_as_dipper() {
     on_cluster(etcd(), take_turns);
 }
 
@@ -100,8 +100,10 @@ async fn take_turns(urls: Vec<String>) {
     let mut third = client.queue("l", "", TTL_S).await.unwrap();
     let third = tokio::spawn(async move { third.wait().await.map(|()| third) });
 
-    // Two waiters give up: one disconnects and one times out. Neither may block later waiters. etcd leaks the key of a
-    // client that disconnects before its member has applied the key, so poll that member first.
+    // Two waiters give up: one disconnects and one times out. Neither may block later waiters.
+    //
+    // etcd leaks a waiter's key if the client disconnects before its member has applied the put. So wait until the key
+    // is visible on that member before disconnecting.
     let their_member = Client::builder().endpoints([&urls[2]]).connect().await.unwrap();
     let leaver = spawn_lock(locks[2].clone(), c);
     until(&their_member, &format!("l/{c:x}"), true).await;
@@ -117,7 +119,7 @@ async fn take_turns(urls: Vec<String>) {
     until(&client, &format!("l/{d:x}"), true).await;
     assert!(soon(brief).await.unwrap().is_err());
     until(&client, &format!("l/{d:x}"), false).await;
-    // A waiter whose lease is revoked gets the error when its turn comes.
+    // A waiter whose lease is revoked gets an error only once it reaches the front of the queue.
     let late = spawn_lock(locks[0].clone(), c);
     until(&client, &format!("l/{c:x}"), true).await;
     client.lease_revoke(c).await.unwrap();
@@ -143,19 +145,20 @@ async fn take_turns(urls: Vec<String>) {
         (Code::Unknown, "mutex: session is expired".to_owned())
     );
 
-    // A request without a lease is granted one.
+    // If the request has no lease, the server grants a lease for it.
     let own = soon(spawn_lock(locks[0].clone(), 0)).await.unwrap().unwrap();
     assert_eq!(client.get(own.key).await.unwrap().kvs.len(), 1);
 }
 
 #[test]
-fn lock_cancelled_during_key_creation_leaves_no_key() {
+fn cancelled_lock_request_leaves_no_waiter_key_behind() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let url = cluster.client_url(1).to_owned();
     block_on(async move {
         let client = Client::builder().endpoints([&url]).connect().await.unwrap();
         let lock = LockClient::new(channel(&url).await);
-        // Hold the lock, because a client that acquired it before disconnecting would correctly keep it.
+        // Hold the lock, so that the cancelled requests can only wait. A request that acquired the lock before it was
+        // cancelled would rightly keep its key.
         let holder = soon(spawn_lock(lock.clone(), lease(&client).await))
             .await
             .unwrap()
@@ -183,7 +186,7 @@ fn election_has_one_leader_visible_to_all_observers() {
 
 #[test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-fn etcd_runs_an_election_in_the_same_way() {
+fn etcd_election_service_behaves_like_dippers() {
     on_cluster(etcd(), elect);
 }
 
@@ -206,7 +209,7 @@ async fn elect(urls: Vec<String>) {
         (Code::Unknown, "election: no leader".to_owned())
     );
     let mut observer = three.clone();
-    // etcd does not respond until there is a leader.
+    // Call `observe` in a separate task, because etcd does not respond until the election has a leader.
     let seen = tokio::spawn(async move { observer.observe(LeaderRequest { name: "e".into() }).await });
     let mut seen_by_client = client.leaders("e");
 
@@ -235,7 +238,7 @@ async fn elect(urls: Vec<String>) {
         leader: Some(leader.clone()),
         value: value.into(),
     };
-    // Write enough unrelated events to span several pages of the event scan.
+    // Write enough unrelated events that the observers need several pages of history to reach the next proclamation.
     for _ in 0..3500 {
         client.put("other", "").await.unwrap();
     }
@@ -265,20 +268,20 @@ async fn elect(urls: Vec<String>) {
     assert_eq!(three.leader(who()).await.unwrap().into_inner().kv.unwrap().value, "b");
 }
 
-/// The two services that share the queue.
+/// The gRPC service under test. Lock and Election share one implementation of the waiter queue.
 #[derive(Clone, Copy, Debug)]
 enum Service {
     Lock,
     Election,
 }
 
-/// One queue on a three-member cluster, with the members ordered leader first.
+/// Test fixture for one lock or election on a three-member cluster. The Raft leader comes first in `members`.
 struct Queue<'a> {
     cluster: &'a Cluster,
     service: Service,
     members: [usize; 3],
     channels: Vec<Channel>,
-    /// Connected to the member that no test pauses.
+    /// A client of member `HEALTHY`, which the tests never pause.
     client: Client,
 }
 
@@ -355,7 +358,8 @@ impl Queue<'_> {
         lease
     }
 
-    /// Starts a call behind the holder, and waits until `member` has applied the claim that gives the key `version`.
+    /// Starts a call on `member` that waits behind the lock holder. Returns once that member has applied the call's
+    /// write, which raises the version of the waiter's key to `version`.
     async fn enqueue(&self, member: usize, lease: i64, version: i64) -> JoinHandle<Result<(), Status>> {
         let call = self.acquire(member, lease, None);
         let request = RangeRequest {
@@ -391,7 +395,8 @@ impl Queue<'_> {
         .await;
     }
 
-    /// Resumes the paused follower, and waits until the cleanup of the call that was cancelled there is in the log.
+    /// Resumes the paused follower, which then cleans up after the call that was cancelled during the pause. Waits
+    /// until the cleanup has been applied.
     async fn run_delayed_cleanup(&self) {
         let index = async || self.client.status().await.unwrap().raft_applied_index;
         let before = index().await;
@@ -404,7 +409,7 @@ impl Queue<'_> {
         .await;
     }
 
-    /// Asserts that a rival does not get the lock, and that the key of `holder` still exists.
+    /// Asserts that another client cannot acquire the lock, and that the key of the lease `holder` still exists.
     async fn assert_held_by(&self, holder: i64) {
         let rival = lease(&self.client).await;
         let rivals_call = self.acquire(HEALTHY, rival, Some(Duration::from_millis(500)));
@@ -422,7 +427,7 @@ async fn cancel<T>(call: JoinHandle<T>) {
 }
 
 #[test]
-fn retry_after_a_timeout_keeps_the_lock() {
+fn lock_acquired_by_retry_is_not_released_by_the_timed_out_call() {
     with_each_service(&async |queue| {
         let lease = lease(&queue.client).await;
         queue.pause(LEADER).await;
@@ -438,7 +443,7 @@ fn retry_after_a_timeout_keeps_the_lock() {
 }
 
 #[test]
-fn delayed_lock_cleanup_keeps_key_of_retry_on_another_member() {
+fn late_cleanup_of_cancelled_call_keeps_lock_acquired_by_retry() {
     with_each_service(&async |queue| {
         let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
         let first = queue.enqueue(FOLLOWER, lease, 1).await;
@@ -452,7 +457,7 @@ fn delayed_lock_cleanup_keeps_key_of_retry_on_another_member() {
 }
 
 #[test]
-fn delayed_lock_cleanup_keeps_key_of_earlier_lock_holder() {
+fn late_cleanup_of_cancelled_call_keeps_lock_acquired_by_earlier_call() {
     with_each_service(&async |queue| {
         let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
         let first = queue.enqueue(HEALTHY, lease, 1).await;
@@ -467,7 +472,7 @@ fn delayed_lock_cleanup_keeps_key_of_earlier_lock_holder() {
 }
 
 #[test]
-fn waiting_retry_keeps_its_key_until_it_is_cancelled_too() {
+fn waiter_key_is_deleted_only_after_both_call_and_retry_are_cancelled() {
     with_each_service(&async |queue| {
         let (_, lease) = (queue.hold().await, lease(&queue.client).await);
         let first = queue.enqueue(FOLLOWER, lease, 1).await;

@@ -19,7 +19,7 @@ use testkit::{
 };
 use tonic::{Code, Status, transport::Endpoint};
 
-/// Slightly more than the 5 s for which members must be connected before a membership change, as in etcd.
+/// Time to wait before a membership change. As in etcd, members must have been connected for 5 s first.
 const SETTLED: Duration = Duration::from_millis(5_500);
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(30);
 
@@ -172,7 +172,7 @@ fn learner_is_added_and_promoted_and_a_voter_is_removed() {
     assert_hashes_equal(&urls, revision);
 }
 
-/// A cluster and the harness indexes of its current members.
+/// A cluster whose members are being replaced. `here` holds the `Cluster` indexes of the current members.
 struct Changes {
     cluster: Cluster,
     here: Vec<usize>,
@@ -188,7 +188,8 @@ impl Changes {
         let asked = *self.here.iter().find(|member| **member != old).unwrap();
         let asked = self.cluster.client_url(asked).to_owned();
         let rpc = Rpc::connect(&asked);
-        // A membership change forwarded to a dead leader has an unknown outcome, but one sent during an election waits.
+        // Wait until `asked` has noticed that the killed leader is gone. A membership change that is forwarded to a
+        // dead leader has an unknown outcome, whereas a change sent during an election waits for the new leader.
         let until = Instant::now() + Duration::from_secs(5);
         while is_killed && rpc.status().unwrap().leader == id {
             assert!(Instant::now() < until, "the dead member still counts as the leader");
@@ -226,11 +227,11 @@ impl Changes {
     }
 }
 
-/// Replaces live, just-killed and leading members in turn while clients write to all of them. Every acknowledged write
-/// must survive, whichever member acknowledged it.
+/// Replaces 30 randomly chosen members, including leaders and members that were just killed, while clients write to all
+/// members. Every acknowledged write must survive, whichever member acknowledged it.
 #[test]
 #[ignore = "make test-faults: long run"]
-fn thirty_replacements_under_load_lose_nothing() {
+fn thirty_member_replacements_under_load_lose_no_acknowledged_write() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=500"]);
     let mut changes = Changes {
         cluster,
@@ -300,7 +301,8 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     let exit = cluster.member_mut(1).await_exit(Duration::from_secs(20));
     assert!(exit.success(), "{exit}: {}", cluster.member(1).log_tail());
 
-    // Add a new member. The flag is still set, but a restart must not remove that member.
+    // Add a new member and restart the survivor. `--force-new-cluster` is still set, but it must not remove the new
+    // member.
     let new = cluster.lay_out_newcomer();
     let url = cluster.member(new).peer_url.clone();
     let known = ["m0", "m3"]
@@ -323,7 +325,8 @@ fn force_new_cluster_recovers_a_survivor_and_rejects_former_members() {
     );
 }
 
-/// Retries a membership change, which the leader refuses until its conditions hold.
+/// Retries a membership change until the leader accepts it. The leader rejects changes while its safety checks fail,
+/// for example until a learner has caught up.
 fn when_accepted<T>(change: impl Fn() -> Result<T, Status>) -> T {
     let began = Instant::now();
     loop {
@@ -336,7 +339,7 @@ fn when_accepted<T>(change: impl Fn() -> Result<T, Status>) -> T {
 }
 
 #[test]
-fn returning_member_votes_for_and_follows_a_member_that_joined_meanwhile() {
+fn restarted_member_forms_quorum_with_member_added_while_it_was_down() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.stop(0, CATCHES_UP_WITHIN);
     let old = Rpc::connect(cluster.client_url(2));
@@ -352,7 +355,7 @@ fn returning_member_votes_for_and_follows_a_member_that_joined_meanwhile() {
     when_accepted(|| remove(&rpc, leaving));
     rpc.put(b"key", b"value").unwrap();
 
-    // The new member can now reach a quorum only with the vote of a member that has never heard of it.
+    // With member 2 down, the new member needs the vote of member 0, which was stopped before the new member joined.
     cluster.kill(2);
     cluster.kill(new);
     cluster.restart(new);
@@ -364,7 +367,7 @@ fn returning_member_votes_for_and_follows_a_member_that_joined_meanwhile() {
 }
 
 #[test]
-fn self_removal_is_committed_when_it_succeeds() {
+fn acknowledged_self_removal_survives_killing_the_removed_member() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(CATCHES_UP_WITHIN);
     let (follower, last) = ((leader + 1) % 3, (leader + 2) % 3);

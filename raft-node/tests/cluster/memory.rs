@@ -1,7 +1,7 @@
-//! A small request cannot make a member allocate a multiple of its data.
+//! Checks that a small request cannot make a member allocate several times the size of its data set.
 //!
-//! These tests compare the peak resident memory of real processes. Each request would take at least twice the allowed
-//! growth if it were handled without a bound, so noise from the allocator does not decide the result.
+//! These tests compare the peak resident memory of real processes. Without the memory limits, each request would use at
+//! least twice the allowed growth, so allocator noise does not affect the result.
 
 use std::time::Duration;
 
@@ -25,29 +25,29 @@ use testkit::{
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 1 << 20;
-/// Allowed growth of a member that builds no large response.
+/// Maximum growth in peak resident memory for a member that does not build a large response.
 const GROWTH_MAX: u64 = 100 * MIB;
 /// Generous timeout, because handling hundreds of megabytes is slow on a loaded machine.
 const PATIENCE: Duration = Duration::from_mins(2);
 
 #[test]
 #[ignore = "make test-faults: asserts resident memory"]
-fn followers_and_replay_build_no_response() {
+fn txn_response_is_not_built_on_other_members_or_during_log_replay() {
     let growths = growth_of_others(Kind::Dipper);
     assert!(growths.iter().all(|growth| *growth < GROWTH_MAX), "{growths:?}");
 }
 
 #[test]
 #[ignore = "make test-faults: runs a build with an injected bug"]
-fn injected_bug_that_builds_every_response_is_detected() {
+fn memory_check_detects_injected_bug_that_builds_responses_on_every_member() {
     let growths = growth_of_others(Kind::Mutant("every-member-builds-responses"));
     assert!(growths.iter().all(|growth| *growth > GROWTH_MAX), "{growths:?}");
 }
 
-/// Sends a write with a 256 MiB response to one member. Returns the growth of another member when it applies the write,
-/// and when it replays it after a crash.
+/// Sends member 0 a write transaction with a 256 MiB response. Returns the memory growth of member 1, first after it
+/// has applied the transaction and then after it has replayed the transaction following a crash.
 fn growth_of_others(kind: Kind) -> [u64; 2] {
-    // Write too little to trigger an idle flush, so that a restart replays the write.
+    // Write too little to trigger an idle flush, so that a restarted member has to replay the transaction.
     let mut cluster = loaded(kind, 3, 2);
     let before = [0, 1].map(|member| resident_bytes_peak(cluster.pid(member)));
     let request = txn([vec![Request::RequestRange(all()); 127], vec![put("x")]].concat());
@@ -68,18 +68,19 @@ fn growth_of_others(kind: Kind) -> [u64; 2] {
 }
 
 #[test]
-fn transaction_with_oversized_response_applies_once_and_reports_it() {
+fn txn_with_oversized_response_is_applied_once_and_error_reports_its_revision() {
     check_oversized_responses();
 }
 
 #[test]
 #[ignore = "make test-faults: asserts resident memory"]
-fn oversized_responses_are_not_built() {
+fn txns_with_oversized_responses_use_bounded_memory() {
     let growths = check_oversized_responses();
     assert!(growths.iter().all(|growth| *growth < GROWTH_MAX), "{growths:?}");
 }
 
-/// Sends transactions whose responses exceed the limit, and checks their outcome. Returns each member's growth.
+/// Sends transactions whose responses exceed the size limit, and checks their outcome. Returns the growth in peak
+/// resident memory of each member.
 fn check_oversized_responses() -> [u64; 3] {
     let cluster = loaded(Kind::Dipper, 3, 5);
     let before = [0, 1, 2].map(|member| resident_bytes_peak(cluster.pid(member)));
@@ -109,7 +110,7 @@ fn check_oversized_responses() -> [u64; 3] {
 }
 
 #[test]
-fn large_responses_arrive_whole() {
+fn large_range_and_delete_responses_are_complete() {
     for streams in [false, true] {
         let cluster = loaded(Kind::Dipper, 1, 5);
         let client = client(&cluster, streams);
@@ -123,7 +124,7 @@ fn large_responses_arrive_whole() {
 }
 
 #[test]
-fn the_gateway_translates_large_responses_up_to_its_limit() {
+fn gateway_returns_large_txn_responses_up_to_its_size_limit() {
     let cluster = loaded(Kind::Dipper, 1, 2);
     let post = |ranges: usize| {
         let ranges = r#"{"request_range":{"key":"ay8=","range_end":"azA="}},"#.repeat(ranges);
@@ -188,7 +189,7 @@ fn requests_over_large_ranges_use_bounded_memory() {
     let mut check = |name: &str, expected: &str, send: &dyn Fn(Rpc) -> Result<(), tonic::Status>| {
         assert!(cluster.stop(0, PATIENCE).success());
         cluster.restart_ready(0);
-        // Fills the block cache, whose size depends on the machine.
+        // Fill the block cache before measuring, because its size depends on the machine.
         let rpc = Rpc::connect(cluster.client_url(0));
         for number in 0..KEYS {
             rpc.get(key(number).as_bytes()).unwrap();
@@ -198,7 +199,8 @@ fn requests_over_large_ranges_use_bounded_memory() {
         let result = result.map_or_else(|status| status.message().to_owned(), |()| "ok".to_owned());
         let growth = (resident_bytes_peak(cluster.pid(0)) - before) / MIB;
         println!("{name}: {growth} MiB, {result}");
-        // The limit allows for the 64 MiB of a range that the member collects before it computes the response size.
+        // A member reads up to 64 MiB of a range before it computes the response size. The 250 MiB limit allows for
+        // that.
         if growth > 250 || !result.contains(expected) {
             failures.push(format!("{name}: {growth} MiB, {result}"));
         }

@@ -1,5 +1,5 @@
-//! Metrics of a running cluster. They are correct from the first scrape, and no alert of etcd's mixin fires on healthy
-//! members.
+//! Metrics of a running cluster. They are correct from the first scrape, and healthy members trigger none of the
+//! Prometheus alerts in etcd's monitoring mixin.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
 
 use testkit::{Cluster, Kind, rpc::Rpc};
 
-/// Series and their values.
+/// The result of one scrape: the value of each series, keyed by its name and labels.
 type Page = BTreeMap<String, f64>;
 
 fn scrape(cluster: &Cluster, member: usize) -> Page {
@@ -33,7 +33,7 @@ fn sum(page: &Page, family: &str, labels: &[&str]) -> f64 {
 }
 
 #[test]
-fn counters_exist_before_the_first_event() {
+fn counters_are_exported_before_their_first_increment() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let page = scrape(&cluster, 0);
     let put = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
@@ -63,14 +63,14 @@ fn http_endpoints_do_not_count_as_grpc_traffic() {
         cluster.http(0, path).unwrap();
     }
     let page = cluster.http(0, "/metrics").unwrap().1.len() as f64;
-    // The connection of the startup check may still send a few bytes as it closes.
+    // Allow a small increase: the harness's readiness check may still send a few gRPC bytes as its connection closes.
     assert!(sent() - before < page / 10.0, "{before}, then {}", sent());
 }
 
-/// Evaluates the mixin's rules on counts and sizes. Latency rules would measure this machine's disk, and `up` comes
-/// from Prometheus itself.
+/// Evaluates the alert rules of etcd's mixin that are based on counts and sizes. Latency rules are skipped because they
+/// would measure this machine's disk. Rules on `up` are skipped because Prometheus itself produces that metric.
 #[test]
-fn no_alert_fires_on_a_healthy_member() {
+fn no_etcd_mixin_alert_fires_on_a_healthy_member() {
     let cluster = Cluster::start(Kind::Dipper, 3, &["--snapshot-count=50"]);
     let before: Vec<Page> = (0..3).map(|member| scrape(&cluster, member)).collect();
     let rpc = Rpc::connect(cluster.client_url(0));

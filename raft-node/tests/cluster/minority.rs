@@ -1,6 +1,7 @@
-//! Quorum loss: two of three members get SIGKILL or SIGSTOP, and the survivor is the leader or a follower. Writes and
-//! linearizable reads fail in time with the right error, serializable reads keep working, and streams that require a
-//! leader close. Once the members return, requests and watches continue without a gap.
+//! Quorum loss: two of three members get SIGKILL or SIGSTOP, and the survivor is either the leader or a follower.
+//!
+//! Writes and linearizable reads must fail promptly with the right error. Serializable reads keep working, and streams
+//! that require a leader are closed. Once the members return, requests succeed again and watches have missed no event.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
 const LEADERLESS_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed after a deadline for the error to reach the client.
 const GRACE: Duration = Duration::from_millis(500);
-/// Time after the loss of the leader at which streams that require a leader close.
+/// Time from the loss of the leader until the member closes the streams that require a leader.
 const STREAM_END: Duration = Duration::from_secs(3);
 const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// Maximum latency of a response that should be immediate.
@@ -49,8 +50,8 @@ enum Survivor {
     Follower,
 }
 
-/// Whether a run also makes the checks that need an idle machine: how long responses take, short client deadlines, and
-/// that the fault hits writes in flight.
+/// Whether a run includes the timing-sensitive checks, which need an idle machine. They cover response latency and
+/// short client deadlines, and require some writes to be in flight when the fault occurs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Timing {
     Checked,
@@ -69,25 +70,25 @@ fn follower_without_quorum_rejects_requests_and_recovers() {
 
 #[test]
 #[ignore = "make test-faults: asserts latency"]
-fn follower_loses_quorum_to_sigkill() {
+fn follower_rejects_requests_after_peers_are_killed() {
     one_member_left(Fault::Killed, Survivor::Follower, Timing::Checked);
 }
 
 #[test]
 #[ignore = "make test-faults: asserts latency"]
-fn leader_loses_quorum_to_sigkill() {
+fn leader_rejects_requests_after_peers_are_killed() {
     one_member_left(Fault::Killed, Survivor::Leader, Timing::Checked);
 }
 
 #[test]
 #[ignore = "make test-faults: asserts latency"]
-fn follower_loses_quorum_to_sigstop() {
+fn follower_rejects_requests_after_peers_are_paused() {
     one_member_left(Fault::Stopped, Survivor::Follower, Timing::Checked);
 }
 
 #[test]
 #[ignore = "make test-faults: asserts latency"]
-fn leader_loses_quorum_to_sigstop() {
+fn leader_rejects_requests_after_peers_are_paused() {
     one_member_left(Fault::Stopped, Survivor::Leader, Timing::Checked);
 }
 
@@ -185,7 +186,8 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Asserts that the request waited for a leader and then failed with "no leader" in time.
+    /// Asserts that the request failed with "no leader". With `Timing::Checked`, also asserts that the request first
+    /// waited for a leader and then failed by its deadline.
     fn check(self, timing: Timing) {
         let (took, answer) = block_on(self.answer).expect("a call does not panic");
         let status = answer.expect_err(self.what);
@@ -215,7 +217,8 @@ impl PendingRequest {
 }
 
 fn ask_everything(rpc: &Rpc, timing: Timing) -> Vec<PendingRequest> {
-    // On a loaded machine, a client's own deadline can expire before the member's error arrives.
+    // Set client deadlines only on an idle machine. On a loaded machine, a deadline can expire before the member's
+    // error arrives.
     let given = match timing {
         Timing::Checked => vec![Some(Duration::from_secs(1)), Some(Duration::from_secs(3)), None],
         Timing::Unchecked => vec![None],
@@ -296,7 +299,8 @@ where
     PendingRequest { what, deadline, answer }
 }
 
-/// Checks that serializable reads succeed, and that requests with `hasleader` are rejected immediately.
+/// Checks that serializable reads succeed, and that requests with the `hasleader` metadata (which requires a leader)
+/// are rejected immediately.
 fn check_immediate_responses(rpc: &Rpc, timing: Timing) {
     let serializable = || RangeRequest {
         key: b"kept".to_vec().into(),
@@ -411,7 +415,7 @@ fn open_keep_alive(rpc: &Rpc) -> End {
     })
 }
 
-/// Asserts that the stream closed with "no leader", in time but not prematurely.
+/// Asserts that the stream was closed with "no leader" roughly `STREAM_END` after the quorum was lost.
 fn check_stream(end: End, what: &str, gone_at: Instant, timing: Timing) {
     let (ended_at, status) = block_on(end).expect("the reader of a stream does not panic");
     let after = ended_at - gone_at;
@@ -427,7 +431,8 @@ fn check_stream(end: End, what: &str, gone_at: Instant, timing: Timing) {
     assert!(after >= STREAM_END / 3, "{what} closed too early: {after:?}");
 }
 
-/// Checks that writes in flight completed in time with an accurate outcome.
+/// Checks that every write was either acknowledged, or failed after the fault with an expected error. With
+/// `Timing::Checked`, also checks that no write outlasted the server's timeout.
 fn check_in_flight_writes(writes: &[Write], gone_at: Instant, survivor: Survivor, timing: Timing) {
     let mut outcome_counts = std::collections::BTreeMap::<&str, usize>::new();
     for write in writes {

@@ -1,6 +1,8 @@
-//! Isolation: one client's requests, or one member's limits, must not crash a member or block other clients. Covers
-//! deep transactions, requests that only one member accepts, more connections than file descriptors, and floods of
-//! lists and writes.
+//! Client isolation. One client's requests must not crash a member or block other clients, even if the members have
+//! different limits.
+//!
+//! Covers deeply nested transactions, requests that only one member's size limit allows, more connections than file
+//! descriptors, and floods of range requests and writes.
 
 use std::{
     future::poll_fn,
@@ -98,13 +100,14 @@ fn deeply_nested_transactions_crash_no_member() {
 }
 
 #[test]
-fn request_accepted_by_one_member_replicates_to_all() {
+fn large_request_replicates_to_members_with_a_lower_size_limit() {
     const LARGE: usize = 20 << 20;
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
     let flag = format!("--max-request-bytes={}", 2 * LARGE);
     cluster.member_mut(0).arguments.push(flag);
     cluster.start_all();
-    // Try two leaders, so that the large request is once appended directly and once forwarded.
+    // Run with member 0 as the leader and then as a follower, so that it first appends the large request itself and
+    // then forwards it.
     for leader in [0, 1] {
         let leads = cluster.await_leader(LEADER_WITHIN);
         if leads != leader {
@@ -130,7 +133,7 @@ fn request_accepted_by_one_member_replicates_to_all() {
 }
 
 #[test]
-fn connections_cannot_exhaust_file_descriptors() {
+fn member_keeps_writing_when_idle_connections_exceed_its_open_file_limit() {
     require_open_files(3 * OPEN_FILES as u64);
     let metrics_port = Port::reserve();
     let pages = format!("127.0.0.1:{}", metrics_port.number());
@@ -151,7 +154,7 @@ fn connections_cannot_exhaust_file_descriptors() {
         .filter_map(|address| TcpStream::connect(address).ok())
         .collect();
     assert!(idle.len() > OPEN_FILES / 2, "only {} connections", idle.len());
-    // Write enough to make the log and the state open new files.
+    // Write enough that the Raft log and the key-value store both have to open new files.
     for i in 0..100 {
         rpc.put(format!("key/{i}").as_bytes(), &vec![i; 1 << 20]).unwrap();
     }
@@ -159,7 +162,7 @@ fn connections_cannot_exhaust_file_descriptors() {
     drop(idle);
 }
 
-/// Clients that list all keys in a loop and discard the responses, until this is dropped.
+/// Background clients that repeatedly read all keys and discard the responses. They stop when this value is dropped.
 struct Lists(tokio::runtime::Runtime);
 
 impl Lists {
@@ -217,7 +220,7 @@ async fn list(mut channel: Channel, url: String, body: Vec<u8>) {
 
 #[test]
 #[ignore = "make test-faults: saturates the machine and asserts resident memory"]
-fn flood_of_lists_and_writes_does_not_starve_other_clients() {
+fn flood_of_range_requests_and_writes_does_not_starve_other_clients() {
     const BYTES: usize = 100 << 20;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(LEADER_WITHIN);
@@ -262,7 +265,7 @@ fn flood_of_lists_and_writes_does_not_starve_other_clients() {
 
 #[test]
 #[ignore = "make test-faults: saturates the machine and asserts resident memory"]
-fn large_historical_lists_use_bounded_memory() {
+fn concurrent_large_historical_ranges_use_bounded_memory() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url(0));

@@ -1,5 +1,5 @@
-//! Snapshots saved from a stopped member whose log is in a state that only a crash leaves. The command itself is tested
-//! with `dipperctl`.
+//! Offline snapshots of a stopped member whose Raft log was left inconsistent or incomplete by a crash. The
+//! command-line interface is covered by the `dipperctl` tests.
 
 use std::{fs, time::Duration};
 
@@ -34,7 +34,7 @@ fn save(cluster: &Cluster) -> Result<OfflineSnapshot, StartError> {
 }
 
 #[test]
-fn entries_beyond_the_commit_index_are_included() {
+fn offline_snapshot_includes_entries_beyond_the_commit_index() {
     let cluster = stopped_member();
     let before = save(&cluster).unwrap();
     let mut log = RocksLog::open(&cluster.member(0).data_dir.join("raft")).unwrap();
@@ -67,7 +67,7 @@ fn entries_beyond_the_commit_index_are_included() {
 }
 
 #[test]
-fn an_interrupted_installation_yields_the_received_state() {
+fn offline_snapshot_after_interrupted_install_contains_the_received_state() {
     let mut cluster = stopped_member();
     let (data_dir, old) = (cluster.member(0).data_dir.clone(), cluster.directory().join("old"));
     files::copy_tree(&data_dir, &old);
@@ -76,7 +76,8 @@ fn an_interrupted_installation_yields_the_received_state() {
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     let newer = save(&cluster).unwrap();
 
-    // The old directory has received the newer state and crashed before activating it.
+    // Simulate a crash during a snapshot installation: the old data directory holds the newer state, but has not
+    // activated it yet.
     let directory = format!("state-{}-{}", newer.last_index, newer.last_term);
     files::copy_tree(&data_dir.join("kv/state-0"), &old.join("kv").join(&directory));
     files::replace_tree(&old, &data_dir);
@@ -93,7 +94,7 @@ fn an_interrupted_installation_yields_the_received_state() {
 }
 
 #[test]
-fn a_damaged_log_is_refused_and_leaves_no_file() {
+fn offline_snapshot_of_corrupt_log_fails_and_writes_no_file() {
     let cluster = stopped_member();
     let raft = cluster.member(0).data_dir.join("raft");
     fs::remove_file(raft.join("CURRENT")).unwrap();

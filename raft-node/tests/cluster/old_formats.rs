@@ -1,6 +1,7 @@
-//! Data format compatibility. Directories of earlier versions open and return the same responses. Those of later
-//! versions are rejected with a clear error. Fixtures such as `fixtures/data-v1` are never regenerated: each format
-//! change adds a new one.
+//! Data format compatibility. Data directories from earlier versions open and return the same responses. Directories
+//! from later versions are rejected with a clear error.
+//!
+//! Fixtures such as `fixtures/data-v1` are never regenerated. Each format change adds a new fixture.
 
 use std::{
     fmt::Write as _,
@@ -36,11 +37,13 @@ use testkit::{
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
-/// The format that older directories are upgraded to. Only a cluster restored with `--follow` uses the next one.
+/// The format version that older directories are upgraded to. Format 6 is used only by clusters restored with
+/// `--follow`.
 const RAISED_TO: u64 = 5;
-/// Size limit of a fixture, which is part of every clone of the repository.
+/// Maximum size of a fixture. It is small because fixtures are checked into the repository.
 const FIXTURE_BYTES_MAX: u64 = 200 << 10;
-/// IDs are derived from this URL, so it must match the one that the fixtures were made with. It is never bound.
+/// The member's advertised peer URL. Member and cluster IDs are derived from it, so it must match the URL that the
+/// fixtures were made with. Nothing listens on it.
 const PEER_URL: &str = "http://127.0.0.1:23800";
 /// The fixture's compaction revision. `OLD` is a later historical revision.
 const COMPACTED: i64 = 6;
@@ -132,7 +135,7 @@ fn answers(rpc: &Rpc) -> String {
     text + &events(rpc)
 }
 
-/// Returns all events from the compaction revision on, as text.
+/// Returns all events at or after the compaction revision, as text.
 fn events(rpc: &Rpc) -> String {
     let create = WatchCreateRequest {
         key: vec![0].into(),
@@ -186,13 +189,13 @@ fn every_format_version_opens_with_the_same_contents() {
         assert!((1..FIXTURE_BYTES_MAX).contains(&bytes), "{bytes} bytes");
         let mut cluster = member_with_fixture(version);
         let expected = fs::read_to_string(expected_answers(version)).expect("the fixture's answers");
-        // Start twice, to also open the directory as this version left it.
+        // Start twice, so that the second start opens the directory after the current build has written to it.
         for _ in 0..2 {
             let started = start(cluster.member_mut(0));
             assert!(matches!(started, Started::Serves), "{started:?}");
             assert_eq!(answers(&Rpc::connect(cluster.client_url(0))), expected);
-            // `FORMAT` must be upgraded, or an older version would mistake new data for corruption. A single member has
-            // no peers to wait for.
+            // The version in `FORMAT` must be raised. Otherwise an older release would open the directory and mistake
+            // the new data for corruption. A single member can raise it without waiting for peers.
             let format = || fs::read_to_string(cluster.member(0).data_dir.join("FORMAT")).expect("FORMAT");
             let began = Instant::now();
             while !format().contains(&says(version.max(RAISED_TO))) {
@@ -213,7 +216,7 @@ fn says(version: u64) -> String {
 }
 
 #[test]
-fn newer_format_is_rejected_with_its_version() {
+fn newer_data_format_is_rejected_with_both_versions_in_the_error() {
     let mut cluster = member_with_fixture(FORMAT_VERSION);
     let path = cluster.member(0).data_dir.join("FORMAT");
     let text = fs::read_to_string(&path).expect("FORMAT");
@@ -233,7 +236,8 @@ fn newer_format_is_rejected_with_its_version() {
     assert!(matches!(start(cluster.member_mut(0)), Started::Serves));
 }
 
-/// Appends a committed entry, as a newer version of the leader would have.
+/// Appends `batch` to a stopped member's log as a committed entry, as if a leader running a newer version had sent it.
+/// Returns the entry's index.
 fn append_committed(raft: &Path, batch: &CommandBatch) -> u64 {
     let mut log = RocksLog::open(raft).expect("the log of a stopped member");
     let last = log.recovered().last;
@@ -254,7 +258,7 @@ fn append_committed(raft: &Path, batch: &CommandBatch) -> u64 {
 }
 
 #[test]
-fn unknown_command_stops_the_member_with_a_clear_error() {
+fn log_entry_from_newer_version_fails_startup_with_a_clear_error() {
     let newer = CommandBatch {
         version: COMMAND_VERSION + 1,
         commands: Vec::new(),
@@ -285,7 +289,8 @@ fn unknown_command_stops_the_member_with_a_clear_error() {
     }
 }
 
-/// Returns a running member that received `a = 1` by following another cluster and now accepts writes.
+/// Returns a running member that was restored with `--follow`, received `a = 1` from another cluster, and then stopped
+/// following, so it accepts writes.
 fn member_that_followed() -> Cluster {
     let (mut source, mut cluster) = (member(), member());
     let client = |of: &Cluster| block_on(Client::builder().endpoints([of.client_url(0)]).connect()).expect("a client");
@@ -316,9 +321,10 @@ fn member_that_followed() -> Cluster {
     cluster
 }
 
-/// Writes the fixture. Run it manually, once per format, with
-/// `scripts/cargo test --workspace --test cluster -- --ignored make_fixture`. Use a `TMPDIR` with less than 1 GiB
-/// free, or the log preallocates megabytes of WAL.
+/// Writes the fixture for the current format. Run it manually, once per format, with
+/// `scripts/cargo test --workspace --test cluster -- --ignored make_fixture`.
+///
+/// Use a `TMPDIR` with less than 1 GiB free. With more free space, the Raft log preallocates megabytes of WAL.
 #[test]
 #[ignore = "writes the fixture that the other tests read"]
 fn make_fixture() {
@@ -375,11 +381,11 @@ fn make_fixture() {
         };
         kv.delete_range(delete).await.expect("a delete");
     });
-    // Restart, so that the fixture has SSTs of the log and the state, followed by a WAL.
+    // Restart, so that both the Raft log and the key-value state have SSTs. Later writes go to the WAL.
     assert!(cluster.stop(0, STOPS_WITHIN).success());
     cluster.restart_ready(0);
-    // After a restart, earlier values are outside the back-reference window. With a NOSPACE alarm, a delete references
-    // them anyway.
+    // After a restart, an event normally embeds a copy of a previous value that was written before the restart. While a
+    // NOSPACE alarm is active, a delete references that value instead. Include such a delete in the fixture.
     let alarm = |action| AlarmRequest {
         action,
         member_id: 1,

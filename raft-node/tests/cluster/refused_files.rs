@@ -26,11 +26,12 @@ use testkit::{
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
 const NOBODY: u32 = 65_534;
 
-/// Environment variable that selects the error for the child process. `DIRECTORY` selects its directory.
+/// Environment variable that tells the child process which error to trigger. `DIRECTORY` names the variable that holds
+/// the directory to open.
 const REFUSED: &str = "DIPPER_TEST_REFUSED";
 const DIRECTORY: &str = "DIPPER_TEST_DIRECTORY";
 
-/// Creates a log and a state, each with an SST.
+/// Creates a Raft log and a key-value state database in `directory`, each with at least one SST.
 fn build(directory: &Path) {
     for index in 1..=2 {
         let mut log = RocksLog::open(&directory.join("raft")).unwrap();
@@ -62,7 +63,7 @@ fn open_state(directory: &Path) -> Result<RocksEngine, FileError> {
     RocksEngine::open(&directory.join("state"), &options)
 }
 
-/// Opens the log and the state in `directory` and returns their errors.
+/// Tries to open the Raft log and the key-value state in `directory`, and returns the error of each, if any.
 fn errors(directory: &Path) -> [Option<FileError>; 2] {
     [
         RocksLog::open(&directory.join("raft")).err(),
@@ -88,7 +89,7 @@ fn table(directory: &Path) -> PathBuf {
 }
 
 #[test]
-fn missing_file_is_corruption_but_a_directory_in_its_place_is_not() {
+fn missing_sst_is_reported_as_corruption_but_is_a_directory_error_is_not() {
     let directory = tempfile::tempdir().unwrap();
     build(directory.path());
     let places = ["raft", "state"].map(|part| directory.path().join(part));
@@ -118,8 +119,8 @@ fn missing_file_is_corruption_but_a_directory_in_its_place_is_not() {
     assert_eq!(errors(directory.path()), [None, None]);
 }
 
-/// Helper that the tests below run as a child process. It opens their directory with too few file descriptors or
-/// without root privileges.
+/// Helper that the tests below run as a child process. It opens the parent test's directory with either too few file
+/// descriptors or no root privileges.
 #[test]
 #[ignore = "subprocess of another test"]
 fn child_that_is_refused() {
@@ -132,7 +133,8 @@ fn child_that_is_refused() {
             maximum: few,
         };
         setrlimit(Resource::Nofile, limit).unwrap();
-        // The test runner holds some descriptors. Take more, so that only RocksDB's first few opens succeed.
+        // The test runner already holds some descriptors. Use up a few more, so that RocksDB can open only its first
+        // few files.
         let _taken: Vec<_> = (0..6).map_while(|_| fs::File::open("/dev/null").ok()).collect();
         assert_refused(
             &errors(&directory),
@@ -140,7 +142,7 @@ fn child_that_is_refused() {
             "Raise the limit of open files",
         );
     } else {
-        // File modes do not restrict root.
+        // Drop root privileges, because root ignores file modes.
         if geteuid().is_root() {
             rustix::thread::set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
         }

@@ -12,13 +12,17 @@ use testkit::{
 };
 
 const VALUE_BYTES: usize = 256 << 10;
-/// 48 MiB in total: enough to trigger an idle flush, but not a size-based one.
+/// Number of puts, 48 MiB in total. That is enough for a flush once the member is idle, but too little for a flush
+/// based on memtable size.
 const PUTS: usize = 192;
-/// Minimum memory released. The state's memtables are freed, while the event cache and the other caches remain.
+/// Minimum memory that the member must release after the burst. The key-value state's memtables are freed, but the
+/// event cache and the other caches are not.
 const GIVEN_BACK_MIN: u64 = 24 << 20;
-/// Maximum memory retained. The caches use about 60 MiB, and the log's memtables would add 32 MiB.
+/// Maximum memory growth that may remain after the burst. The caches use about 60 MiB. If the Raft log's memtables were
+/// not freed, they would add 32 MiB and exceed this limit.
 const KEPT_MAX: u64 = 80 << 20;
-/// Covers two idle periods, a flush, 1 s to notice the flush and 1 s to release memory.
+/// Maximum time to wait for the memory to be released. It covers two idle periods, a flush, 1 s to notice the flush and
+/// 1 s to release memory.
 const WITHIN: Duration = Duration::from_secs(20);
 
 #[test]
@@ -63,8 +67,9 @@ fn idle_member_flushes_and_releases_memory_after_a_burst() {
 }
 
 #[test]
-fn many_small_writes_are_flushed_after_a_pause() {
-    /// Together, the writers create more revisions than a small state buffers, but too few bytes for any other flush.
+fn many_small_writes_are_flushed_once_the_minimum_flush_interval_elapses() {
+    /// Number of writers. Together they exceed the number of unflushed revisions allowed for a small database, but
+    /// write too few bytes to trigger any other kind of flush.
     const WRITERS: usize = 50;
     const PUTS_OF_EACH: usize = 170;
     let began = Instant::now();

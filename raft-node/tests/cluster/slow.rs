@@ -1,4 +1,5 @@
-//! Slow links, slow DNS, slow timing flags and a stalled apply thread delay a cluster, but do not break it.
+//! Checks that a cluster keeps working with high-latency links, slow DNS, long heartbeat intervals or a stalled apply
+//! thread.
 
 use std::{
     collections::BTreeMap,
@@ -153,7 +154,8 @@ fn members_connect_when_dns_lookups_take_3_s() {
     cluster.start_all();
 }
 
-/// Holds a member's apply thread in its next futex call, until it is dropped.
+/// An strace process that blocks a member's apply thread in its next futex call. Dropping this value releases the
+/// thread.
 struct StalledApply(Child);
 
 impl StalledApply {
@@ -182,7 +184,7 @@ impl Drop for StalledApply {
 
 #[test]
 #[ignore = "make test-faults: needs strace"]
-fn renewed_lease_survives_a_stalled_apply() {
+fn lease_renewals_succeed_while_the_leaders_apply_thread_is_stalled() {
     const KEPT: i64 = 1;
     const REVOKED: i64 = 2;
     const TTL_S: i64 = 3;

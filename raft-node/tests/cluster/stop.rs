@@ -32,7 +32,8 @@ const LEADER_WITHIN: Duration = Duration::from_secs(20);
 const SLACK: Duration = Duration::from_millis(500);
 const WRITERS: usize = 16;
 
-/// Closed-loop writers, each on one member, that record acknowledgements and errors until they are stopped.
+/// Closed-loop writers that record acknowledgements and errors until they are stopped. Each writer uses a single
+/// member.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<thread::JoinHandle<Written>>,
@@ -107,7 +108,7 @@ fn assert_has_all(cluster: &Cluster, i: usize, acknowledged: &BTreeMap<String, i
 }
 
 #[test]
-fn leader_stopped_under_load_transfers_leadership_and_loses_nothing() {
+fn leader_stopped_under_load_transfers_leadership_and_loses_no_writes() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     cluster.await_leader(LEADER_WITHIN);
     let load = Load::on(&cluster);
@@ -147,8 +148,8 @@ fn leader_stopped_under_load_transfers_leadership_and_loses_nothing() {
     }
     println!("{texts:#?}");
     assert!(acknowledged.len() > 100, "hardly any load: {}", acknowledged.len());
-    // Requests to the stopped member fail with a connection error, or with hyper's error if the connection closes just
-    // before they are sent. The leadership transfer must not fail requests to other members.
+    // Requests to the stopped member may fail with a connection error, or with hyper's cancellation error if the
+    // connection closes just before they are sent. The leadership transfer must not cause any other failure.
     let is_local = |status: &Status| status.message() == "operation was canceled" || is_unprocessed(status);
     let elsewhere = failed
         .iter()
@@ -159,7 +160,8 @@ fn leader_stopped_under_load_transfers_leadership_and_loses_nothing() {
     }
 }
 
-/// Returns whether the final GOAWAY reported the request as unprocessed. tonic has no status code for that.
+/// Returns whether the server's final HTTP/2 GOAWAY frame reported the request as unprocessed. tonic has no status code
+/// for this case, so the error chain is searched.
 fn is_unprocessed(status: &Status) -> bool {
     let sources = std::iter::successors(status.source(), |&error| error.source());
     sources
@@ -212,12 +214,13 @@ async fn watch(rpc: &Rpc, start_revision: i64) -> Result<Streaming<WatchResponse
         .watch(tokio_stream::wrappers::ReceiverStream::new(outgoing))
         .await?
         .into_inner();
-    // The request side stays open as long as the replies are read.
+    // Keep the sender alive, so that the request side stays open for as long as the responses are read.
     runtime().spawn(async move { requests.closed().await });
     Ok(replies)
 }
 
-/// Appends events to `seen`. Returns the error that closes the stream, or `None` once the key `until` arrives.
+/// Reads events into `seen`. Returns `None` once an event for the key `until` arrives, or the error if the stream
+/// closes first.
 async fn read_events(
     replies: &mut Streaming<WatchResponse>,
     seen: &mut Vec<(i64, String)>,
@@ -243,7 +246,7 @@ async fn read_events(
 }
 
 #[test]
-fn watches_close_with_a_resumable_error() {
+fn watch_closed_by_shutdown_resumes_on_another_member_without_gaps() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let stopped = cluster.await_leader(LEADER_WITHIN);
     let survivor = (stopped + 1) % 3;
@@ -397,7 +400,7 @@ fn single_member_keeps_acknowledged_writes_across_a_stop() {
 }
 
 #[test]
-fn newly_elected_leader_stops_cleanly() {
+fn sigterm_right_after_winning_an_election_exits_with_code_0() {
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     for round in 0..10 {
         cluster.kill(0);
@@ -417,7 +420,8 @@ fn newly_elected_leader_stops_cleanly() {
     }
 }
 
-/// Starts member 0 as PID 1 of a PID namespace, sends it `signal` once `is_waiting` holds, and returns its exit code.
+/// Starts member 0 as PID 1 of a new PID namespace. Sends `signal` once `is_waiting` returns true for the member's log,
+/// and returns the exit code.
 fn signal_as_pid_1(mut cluster: Cluster, signal: Signal, mut is_waiting: impl FnMut(&str) -> bool) -> Option<i32> {
     let member = cluster.member_mut(0);
     let binary = std::mem::replace(&mut member.binary, "unshare".into());
@@ -438,13 +442,14 @@ fn signal_as_pid_1(mut cluster: Cluster, signal: Signal, mut is_waiting: impl Fn
         status.contains(&parent).then_some(pid)
     });
     kill_process(child.expect("unshare has a child"), signal).unwrap();
-    // Shorter than the 30 s after which a joining member gives up.
+    // This timeout is shorter than the 30 s after which a joining member gives up, so the exit must be due to the
+    // signal.
     member.await_exit(LEADER_WITHIN).code()
 }
 
 #[test]
 #[ignore = "make test-faults: needs a PID namespace"]
-fn pid_1_exits_on_a_signal_while_it_waits_to_join() {
+fn member_as_pid_1_exits_on_signal_while_waiting_to_join() {
     for signal in [Signal::TERM, Signal::INT] {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 2, &[]);
         let arguments = &mut cluster.member_mut(0).arguments;
@@ -457,7 +462,7 @@ fn pid_1_exits_on_a_signal_while_it_waits_to_join() {
 /// Reading a FIFO simulates any system call that blocks, such as a DNS lookup or a read from a slow disk.
 #[test]
 #[ignore = "make test-faults: needs a PID namespace"]
-fn pid_1_exits_on_a_signal_while_a_read_blocks() {
+fn member_as_pid_1_exits_on_signal_while_blocked_on_a_file_read() {
     for (file, expected) in [("config.yaml", 128 + Signal::TERM.as_raw()), ("m0/FORMAT", 0)] {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &[]);
         fs::create_dir(&cluster.member(0).data_dir).unwrap();
@@ -466,7 +471,8 @@ fn pid_1_exits_on_a_signal_while_a_read_blocks() {
         if file == "config.yaml" {
             cluster.member_mut(0).arguments = vec![format!("--config-file={}", fifo.display())];
         }
-        // Opening succeeds once the member has the FIFO open. Its read blocks for as long as the writer stays open.
+        // A non-blocking open for writing succeeds once the member has opened the FIFO. The member's read then blocks
+        // for as long as `writer` stays open.
         let mut writer = None;
         let code = signal_as_pid_1(cluster, Signal::TERM, |_| {
             writer = rustix::fs::open(

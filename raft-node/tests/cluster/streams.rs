@@ -1,5 +1,5 @@
-//! The client library's operation streams against real members. They give the same results as unary calls, and the same
-//! guarantees when a member crashes or stops.
+//! Tests of the client library's streaming mode, which sends key-value operations over one gRPC stream. Streamed
+//! operations must give the same results as unary calls, and the same guarantees when a member crashes or stops.
 
 use std::{
     collections::BTreeMap,
@@ -95,7 +95,7 @@ fn streamed_operations_behave_like_unary_calls() {
     assert!((1..=3).contains(&streams), "{streams} streams for one client");
 }
 
-/// Writers that share one client per endpoint order. Each writes its own keys, once per key.
+/// Background writers, spread over several clients that each list a different member first. Every write uses a new key.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: JoinSet<Vec<(String, Instant, Result<i64, Error>)>>,
@@ -145,7 +145,8 @@ impl Load {
     }
 }
 
-/// Asserts that every acknowledged key was written exactly once, at the acknowledged revision. Returns their number.
+/// Asserts that every acknowledged key was written exactly once, at the acknowledged revision. Returns the number of
+/// acknowledged writes.
 async fn assert_kept(cluster: &Cluster, writes: &[Vec<(String, Instant, Result<i64, Error>)>]) -> usize {
     let client = Client::connect(urls(cluster, 0), options()).await.unwrap();
     let mut found = BTreeMap::new();
@@ -193,7 +194,7 @@ fn leader_crash_keeps_writes_acknowledged_over_a_stream() {
 }
 
 #[test]
-fn graceful_stop_fails_no_streamed_operation() {
+fn streamed_writes_do_not_fail_during_graceful_leader_shutdown() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     for _ in 0..3 {
         let leader = cluster.await_leader(LEADER_WITHIN);

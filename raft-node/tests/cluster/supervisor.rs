@@ -1,4 +1,5 @@
-//! systemd's `Type=notify` and `WatchdogSec=`, with a test socket in place of systemd.
+//! Tests of systemd integration (`Type=notify` and `WatchdogSec=`). A test socket receives the notifications instead of
+//! systemd.
 
 use std::{
     io::{BufRead as _, BufReader, Read, Write},
@@ -47,7 +48,8 @@ impl NotifySocket {
     }
 }
 
-/// Prepares a cluster whose first member notifies `socket`.
+/// Prepares a cluster whose first member sends notifications to `socket` and has the extra environment variables
+/// `more`.
 fn cluster(members: usize, socket: &str, more: &[(&str, String)]) -> Cluster {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, members, &[]);
     let variables = more.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
@@ -58,7 +60,8 @@ fn cluster(members: usize, socket: &str, more: &[(&str, String)]) -> Cluster {
     cluster
 }
 
-/// Waits for lines with `text` in the first member's log, which is written asynchronously, and returns them.
+/// Returns the lines of the first member's log that contain `text`. Waits for at least one, because the log is written
+/// asynchronously.
 fn log_lines(cluster: &Cluster, text: &str) -> Vec<String> {
     let until = Instant::now() + SOON;
     while Instant::now() < until {
@@ -77,7 +80,7 @@ fn log_lines(cluster: &Cluster, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn member_notifies_ready_and_stopping() {
+fn member_notifies_systemd_when_ready_and_when_stopping() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let name = format!("dipper-test-{}", std::process::id());
@@ -90,7 +93,7 @@ fn member_notifies_ready_and_stopping() {
     ] {
         let systemd = NotifySocket(systemd);
         let mut cluster = cluster(2, &socket, &[]);
-        // One of two members has no quorum, so it is not ready.
+        // With only one of the two members running there is no quorum, so the member must not report that it is ready.
         cluster.restart(0);
         assert_eq!(systemd.wait_for("", Duration::from_secs(1)), None);
         cluster.restart(1);
@@ -138,7 +141,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, pause: Duration) {
 
 #[test]
 #[ignore = "make test-faults: needs a snapshot transfer to start within 2 s"]
-fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
+fn systemd_start_timeout_is_extended_only_while_receiving_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());
@@ -185,7 +188,7 @@ fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
         cluster.member(new).log_tail()
     );
 
-    // A learner without a leader makes no progress.
+    // Restart the learner with the leader down. It makes no progress, so it must not extend the start timeout.
     cluster.stop(new, raft_node::limits::STOP_MAX);
     cluster.kill(0);
     cluster.restart(new);
@@ -193,7 +196,7 @@ fn start_timeout_is_extended_only_while_a_snapshot_arrives() {
     assert_eq!(systemd.wait_for("EXTEND_TIMEOUT_USEC", Duration::from_secs(5)), None);
 }
 
-/// systemd treats an exit before `READY=1` as a failure and restarts the service.
+/// The member must send `READY=1` first, because systemd treats an earlier exit as a failure and restarts the service.
 #[test]
 fn removed_member_notifies_ready_before_exiting() {
     let dir = tempfile::tempdir().unwrap();
@@ -245,7 +248,7 @@ fn invalid_notify_socket_is_logged() {
 
 #[test]
 #[ignore = "make test-faults: needs strace"]
-fn watchdog_is_notified_without_a_leader_but_not_when_a_thread_hangs() {
+fn watchdog_pings_continue_without_a_leader_and_stop_when_a_thread_hangs() {
     let strace = programs::strace();
     let dir = tempfile::tempdir().unwrap();
     for thread in ["raft", "apply"] {

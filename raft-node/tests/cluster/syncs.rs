@@ -1,5 +1,5 @@
-//! Verifies from outside that an acknowledged write is on two disks: strace counts each member's fsyncs while one
-//! client puts keys sequentially. A build without fsync must fail the same check.
+//! Checks that an acknowledged write has been fsynced by two members. strace counts each member's fsyncs while one
+//! client puts keys sequentially. A build that skips fsync must fail the same check.
 
 use std::{
     io::{BufRead, BufReader},
@@ -10,13 +10,13 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::{Cluster, Kind, programs, rpc::Rpc};
 
-/// Number of puts. It is high enough that the fsyncs of `MARK`, 10 per second, cannot be mistaken for those of the
-/// writes.
+/// Number of puts. Members also fsync their durable-index file (`MARK`) 10 times per second. With this many puts, those
+/// fsyncs alone cannot pass the check.
 const PUTS: usize = 400;
 
 #[test]
 #[ignore = "make test-faults: needs strace"]
-fn two_members_sync_at_least_once_for_each_acknowledged_put() {
+fn quorum_of_members_fsyncs_at_least_once_per_acknowledged_put() {
     let strace = programs::strace();
     let syncs = syncs_of_members(&strace, Kind::Dipper);
     println!("{PUTS} puts by one client, syncs of the members: {syncs:?}");
@@ -27,7 +27,7 @@ fn two_members_sync_at_least_once_for_each_acknowledged_put() {
 
 #[test]
 #[ignore = "make test-faults: needs strace, and runs a build with an injected bug"]
-fn a_build_without_syncs_fails_the_same_check() {
+fn fsync_count_check_detects_a_build_that_skips_fsync() {
     let strace = programs::strace();
     let syncs = syncs_of_members(&strace, Kind::Mutant("no-sync"));
     println!("{PUTS} puts by one client, syncs of members that do not sync: {syncs:?}");
@@ -96,7 +96,7 @@ impl Trace {
                 "strace ended without attaching to {pid}: may this process trace another one?"
             );
         }
-        // strace prints a line for each new thread. Drain the pipe, so that it does not block.
+        // strace prints a line for each new thread. Keep draining its stderr, so that a full pipe does not block it.
         std::thread::spawn(move || std::io::copy(&mut strace_output, &mut std::io::sink()));
         Trace {
             child,

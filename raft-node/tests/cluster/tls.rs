@@ -30,7 +30,7 @@ use testkit::{
     rpc::{Rpc, block_on, runtime},
 };
 
-/// Time within which a member reloads its certificate files.
+/// Maximum time that a member takes to reload changed certificate files.
 const READ_AGAIN: Duration = Duration::from_millis(2_500);
 
 fn flag(name: &str, value: &Path) -> String {
@@ -188,7 +188,8 @@ fn await_answer(url: &str, tls: &Tls) {
     }
 }
 
-/// Requests `/version`. Uses TLS if `terms` gives a CA and, optionally, a client certificate.
+/// Requests `/version` and returns the response. With `terms` (a CA and an optional client certificate), the request
+/// uses TLS. Otherwise it uses plaintext.
 fn knock(url: &str, terms: Option<(&str, Option<&Certified>)>) -> io::Result<String> {
     let config = terms.map(|(ca, own)| {
         let trust = Trust::Signed(certificates(ca.as_bytes()).unwrap());
@@ -354,7 +355,7 @@ fn certificates_are_renewed_and_revoked_without_breaking_watches() {
         watchers
     });
 
-    // First trust both CAs, then switch the members to certificates from the new one.
+    // Rotate the CA: first make the members trust both CAs, then give them certificates from the new CA.
     replace(&trusted, both.as_bytes());
     std::thread::sleep(READ_AGAIN);
     for (i, own) in own.iter().enumerate() {
@@ -362,7 +363,8 @@ fn certificates_are_renewed_and_revoked_without_breaking_watches() {
     }
     old.revoke(&list, &[&gone]);
     std::thread::sleep(READ_AGAIN);
-    // A client that trusts only the new CA can connect with a valid certificate, but not with the revoked one.
+    // Use a client that trusts only the new CA. It must connect with a valid client certificate, and must fail with the
+    // revoked certificate.
     for url in &urls {
         assert!(
             knock(url, Some((&new.pem(), Some(&user)))).is_ok(),
@@ -389,7 +391,7 @@ fn certificates_are_renewed_and_revoked_without_breaking_watches() {
 }
 
 #[test]
-fn insecure_cipher_suites_are_skipped() {
+fn insecure_suite_in_cipher_suites_flag_is_ignored_and_logged() {
     let suites = "--cipher-suites=TLS_RSA_WITH_AES_256_GCM_SHA384,TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 1, &["--auto-tls", suites]);
     let member = cluster.member_mut(0);

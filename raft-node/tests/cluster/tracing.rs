@@ -1,4 +1,5 @@
-//! OpenTelemetry tracing. A collector receives a traced request's spans from every member, and none for other requests.
+//! OpenTelemetry tracing. For a traced request, the collector receives spans from every member. Untraced requests
+//! produce no spans.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -19,9 +19,9 @@ use testkit::{
 };
 
 const SCRIPT: &str = include_str!("transcript/script.txt");
-/// Timeout after which a command is killed. Its output so far is used.
+/// Time after which a command is killed. The output that it has printed by then is still compared.
 const COMMAND_WITHIN: Duration = Duration::from_secs(10);
-/// Prefixes of cluster-specific values, which are masked.
+/// Strings in etcdctl's output that precede a cluster-specific value. The value after each of them is masked.
 const MASKED_AFTER: &[&str] = &[
     "\"raft_term\":",
     "\"raftTerm\":",
@@ -47,15 +47,15 @@ const MASKED_AFTER: &[&str] = &[
 
 #[test]
 #[ignore = "make test-compat: needs Debian's etcd and etcdctl"]
-fn etcdctl_cannot_tell_dipper_from_etcd() {
+fn etcdctl_output_is_the_same_for_dipper_and_etcd() {
     let (etcd, etcdctl) = (programs::etcd(), programs::etcdctl());
     assert_same(&etcdctl, Kind::Etcd { binary: etcd }, Kind::Dipper);
 }
 
-/// The masks must cover what differs between two clusters of the same program.
+/// Compares two etcd clusters, to check that the masks cover everything that differs between any two clusters.
 #[test]
 #[ignore = "make test-compat: needs Debian's etcd and etcdctl"]
-fn etcdctl_cannot_tell_etcd_from_etcd() {
+fn masked_etcdctl_output_is_the_same_for_two_etcd_clusters() {
     let (etcd, etcdctl) = (programs::etcd(), programs::etcdctl());
     assert_same(
         &etcdctl,
@@ -101,7 +101,7 @@ struct ScriptRunner {
     cluster: Cluster,
     /// Values of the script's `{placeholders}`.
     words: BTreeMap<String, String>,
-    /// Output replacements as `(text, name)`, longest text first.
+    /// Replacements to apply to the output, as `(text, stable name)`, with the longest text first.
     names: Vec<(String, String)>,
     /// Commands that were started and not yet finished.
     running: BTreeMap<String, Running>,
@@ -150,7 +150,8 @@ impl ScriptRunner {
         }
     }
 
-    /// Registers an output replacement. Longer texts are replaced first, because one may contain another.
+    /// Registers `name` as the replacement for `text` in the output. Longer texts are replaced first, because one text
+    /// may contain another.
     fn name(&mut self, text: &str, name: &str) {
         self.names.push((text.to_owned(), name.to_owned()));
         self.names.sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
@@ -262,7 +263,8 @@ impl ScriptRunner {
         Running { child, lines }
     }
 
-    /// Saves the lease ID from `lease ID granted with ...` or its JSON form under `name`.
+    /// Extracts the lease ID from the output of `lease grant` (plain or JSON), and saves it as the placeholder
+    /// `{name}`.
     fn save(&mut self, name: &str, output: &str) {
         let hex = output
             .split_whitespace()
@@ -349,7 +351,7 @@ impl Running {
         let enough = lines_max.is_some_and(|max| lines.len() >= max);
         let ended = enough || !await_end(&mut self.child, deadline);
         if ended {
-            // A watch never exits, so kill it. Its output has already been read.
+            // Kill the command, because a watch never exits on its own. The output to compare has already been read.
             let _ = self.child.kill();
         }
         let status = self.child.wait().expect("our own child");
@@ -426,7 +428,8 @@ fn mask_after(line: &str, word: &str) -> String {
     masked
 }
 
-/// Masks `columns` in a comma-separated or table line. Also trims cells, whose widths depend on their content.
+/// Masks the given `columns` in a line of comma-separated or table output. Also trims the cells, because their padding
+/// depends on the masked values.
 fn mask_columns(line: &str, columns: &[usize]) -> String {
     if line.starts_with("+-") {
         return "+-".to_owned();

@@ -1,6 +1,7 @@
-//! Rolling upgrades from each release to this build, under load. Rollback works as long as one member runs the old
-//! release. Once all members run this build, the cluster adopts its formats, and a release with older formats refuses
-//! to start.
+//! Rolling upgrades from each release to this build, under load.
+//!
+//! Rollback is possible as long as at least one member still runs the old release. Once all members run this build, the
+//! cluster upgrades its data format. From then on, a release that cannot read that format refuses to start.
 
 use std::{
     fs,
@@ -22,7 +23,8 @@ use testkit::{
 const FORMAT: u64 = 5;
 const WRITERS: usize = 16;
 const STOPS_WITHIN: Duration = Duration::from_secs(20);
-/// Duration of the load on each mix of versions. Longer than a leader takes to raise the cluster version.
+/// How long the load runs after each upgrade or rollback step. It is longer than a leader needs to raise the cluster
+/// version, so a premature raise would be noticed.
 const MIXED_FOR: Duration = Duration::from_secs(3);
 const RAISED_WITHIN: Duration = Duration::from_secs(20);
 /// A snapshot count low enough that restarted members need snapshots from members of the other release.
@@ -34,7 +36,8 @@ fn format_of(cluster: &Cluster, member: usize) -> u64 {
     line.unwrap().parse().unwrap()
 }
 
-/// Waits until all members use `format`. The leader raises the cluster version once all members have reported theirs.
+/// Waits until all members use `format`. The leader raises the cluster version once every member has reported its own
+/// version.
 fn await_format(cluster: &Cluster, format: u64) {
     let began = Instant::now();
     while (0..3).any(|i| format_of(cluster, i) != format) {
@@ -43,7 +46,8 @@ fn await_format(cluster: &Cluster, format: u64) {
     }
 }
 
-/// Adds a learner, which is a change that the first release cannot read.
+/// Adds a learner and returns the error message on failure. The first release cannot read this membership change, so it
+/// must be rejected while that release is in the cluster.
 fn add_member(url: &str) -> Result<(), String> {
     let mut client = Rpc::connect(url).cluster;
     let request = MemberAddRequest {
@@ -56,19 +60,19 @@ fn add_member(url: &str) -> Result<(), String> {
 
 #[test]
 #[ignore = "make test-compat: needs an earlier release"]
-fn rolling_upgrade_and_rollback_with_the_first_release() {
+fn rolling_upgrade_from_first_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::first_release(), 2);
 }
 
 #[test]
 #[ignore = "make test-compat: needs an earlier release"]
-fn rolling_upgrade_and_rollback_with_the_second_release() {
+fn rolling_upgrade_from_second_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::second_release(), FORMAT);
 }
 
 #[test]
 #[ignore = "make test-compat: needs an earlier release"]
-fn rolling_upgrade_and_rollback_with_the_last_release() {
+fn rolling_upgrade_from_latest_release_and_rollback_lose_no_writes() {
     upgrade_from(&programs::last_release(), FORMAT);
 }
 
@@ -93,7 +97,7 @@ fn upgrade_from(previous: &PathBuf, format: u64) {
         let is_early = (0..3).all(|i| format_of(&cluster, i) == format);
         assert!(is_early, "the format was upgraded too early");
         assert!(cluster.stop(member, STOPS_WITHIN).success());
-        // Stay down long enough to need a snapshot.
+        // Keep the member down long enough that it needs a snapshot to catch up.
         thread::sleep(MIXED_FOR / 3);
         cluster.member_mut(member).binary.clone_from(binary);
         cluster.restart_ready(member);

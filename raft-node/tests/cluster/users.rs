@@ -1,5 +1,5 @@
 //! Authentication on a real cluster: passwords never reach disk or logs, password guessing does not block other
-//! clients, and logins work on a busy machine. `tokens` compares token handling with etcd.
+//! clients, and logins work on a busy machine. The `tokens` module compares token handling with etcd.
 
 mod tokens;
 
@@ -84,7 +84,7 @@ fn plaintext_passwords_never_reach_disk_or_logs() {
     assert!(found.is_empty(), "{found:?}");
 }
 
-/// Runs two spinning threads per core until it is dropped.
+/// CPU load from two spinning threads per core. The threads stop when this value is dropped.
 struct BusyCores(Arc<AtomicBool>);
 
 impl BusyCores {
@@ -108,7 +108,7 @@ impl Drop for BusyCores {
     }
 }
 
-/// Adds users that have never logged in, so that no member has cached their password.
+/// Adds `count` users and returns their names. They have never logged in, so no member has cached their passwords.
 fn newcomers(urls: &[String], count: usize) -> Vec<String> {
     let names: Vec<_> = (0..count).map(|number| format!("newcomer {number}")).collect();
     block_on(async {
@@ -167,7 +167,7 @@ fn password_guessing_does_not_block_other_clients() {
                         .lazy()
                         .unwrap();
                     let refused = guess.get("x").await.unwrap_err();
-                    // Some guesses are throttled or time out instead.
+                    // Count only guesses whose password was checked. Other guesses are throttled or time out.
                     if refused.row() == Some(&ServerError::AuthFailed) {
                         guesses.fetch_add(1, Ordering::Relaxed);
                     }
@@ -196,7 +196,7 @@ fn password_guessing_does_not_block_other_clients() {
 }
 
 #[test]
-fn granted_permission_is_effective_on_every_member() {
+fn granted_permission_takes_effect_immediately_on_every_member() {
     const ROUNDS: usize = 60;
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let urls = urls(&cluster);

@@ -1,4 +1,5 @@
-//! Members whose wall clock is wrong (libfaketime) accept and expire tokens, and keep their newest backups.
+//! Members with a wrong wall clock, simulated with libfaketime. They must still accept and expire tokens correctly, and
+//! keep their newest backups.
 
 use std::{
     fs,
@@ -22,7 +23,7 @@ use testkit::{
 
 const DEADLINE: Duration = Duration::from_mins(1);
 const YEAR_S: i64 = 365 * 86_400;
-/// The members' wall-clock offsets. Any two differ by more than the default token TTL.
+/// Wall-clock offset of each member, in seconds. Any two offsets differ by more than the default token TTL.
 const SKEWS_S: [i64; 3] = [0, 600, -600];
 
 fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
@@ -53,7 +54,7 @@ fn restart_with_skew(cluster: &mut Cluster, member: usize, skew_s: i64) {
     ];
     cluster.member_mut(member).variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
     cluster.restart(member);
-    // Unlike the harness's readiness check, this needs no user.
+    // Poll `/readyz`, because the harness's readiness check fails when authentication is enabled.
     wait_for("the member to be ready", || {
         cluster.http(member, "/readyz").is_ok_and(|(status, _)| status == 200)
     });
@@ -120,13 +121,13 @@ fn all_accept(cluster: &Cluster, token: &str) -> bool {
 
 #[test]
 #[ignore = "make test-faults: needs libfaketime"]
-fn tokens_are_valid_on_skewed_members_across_a_rolling_restart() {
+fn tokens_stay_valid_across_a_rolling_restart_despite_clock_skew() {
     let mut cluster = skewed_cluster_with_auth("--auth-token=simple");
     let tokens = [0, 1, 2].map(|member| log_in(&cluster, member));
     for token in &tokens {
         wait_for("all members to accept a fresh token", || all_accept(&cluster, token));
     }
-    // This also replaces the leader, and gives every member another skew.
+    // Restart every member with a different skew. This also forces a leader change.
     for (member, skew_s) in [YEAR_S, -YEAR_S, 0].into_iter().enumerate() {
         restart_with_skew(&mut cluster, member, skew_s);
         for token in &tokens {
@@ -137,7 +138,7 @@ fn tokens_are_valid_on_skewed_members_across_a_rolling_restart() {
 
 #[test]
 #[ignore = "make test-faults: needs libfaketime"]
-fn tokens_expire_on_skewed_members() {
+fn tokens_expire_on_every_member_despite_clock_skew() {
     const TTL: Duration = Duration::from_secs(3);
     let directory = tempfile::tempdir().unwrap();
     let key = directory.path().join("key");
@@ -152,10 +153,12 @@ fn tokens_expire_on_skewed_members() {
                 all_accept(&cluster, tokens.last().unwrap())
             });
         }
-        // These tokens are in the members' caches. Logins in a later second yield tokens that no member has seen.
+        // The members have cached the tokens so far. Wait a second, so that new logins yield different tokens that no
+        // member has cached.
         thread::sleep(Duration::from_secs(1));
         tokens.extend((0..3).map(|member| log_in(&cluster, member)));
-        // Polling would extend simple tokens. The margin covers the delay of the clock exchange.
+        // Sleep instead of polling, because using a simple token extends its lifetime. The extra TTL covers the delay
+        // with which members exchange their clock readings.
         thread::sleep(2 * TTL);
         for token in &tokens {
             let accepted = [0, 1, 2].map(|member| accepts(&cluster, member, token));
@@ -164,7 +167,7 @@ fn tokens_expire_on_skewed_members() {
     }
 }
 
-/// Returns the paths of all backups that member 0 has written, in that order.
+/// Returns the paths of all backups that member 0 has written, in the order in which they were written.
 fn written_backups(cluster: &Cluster) -> Vec<PathBuf> {
     let log = cluster.member(0).log_text();
     let lines = log.lines().filter(|line| line.contains("wrote a backup"));
@@ -185,7 +188,8 @@ fn newest_backups_are_kept_after_clock_jumps() {
     const KEEP: usize = 2;
     let directory = tempfile::tempdir().unwrap();
     let backup_dir = format!("--backup-dir={}", directory.path().display());
-    // With this interval, only a start that cannot trust the newest backup's time writes another one.
+    // The interval is too long for a scheduled backup during the test. A restarted member therefore writes a backup
+    // only if it cannot trust the timestamp of the newest one.
     let flags = ["--backup-interval=1h", "--backup-keep=2", &backup_dir];
     let mut cluster = Cluster::start(Kind::Dipper, 1, &flags);
     wait_for("the first backup", || written_backups(&cluster).len() == 1);
@@ -201,7 +205,7 @@ fn newest_backups_are_kept_after_clock_jumps() {
 
 #[test]
 #[ignore = "make test-faults: needs libfaketime"]
-fn backup_age_recovers_after_the_clock_was_ahead() {
+fn backup_age_metric_is_correct_after_the_clock_jumps_back() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let backup_dir = format!("--backup-dir={}", directory.path().display());
@@ -219,7 +223,8 @@ fn backup_age_recovers_after_the_clock_was_ahead() {
         wait_for("a backup", || written_backups(&cluster).len() == count);
         wait_for("the age to advance", || (2..600).contains(&age_s(&cluster)));
     }
-    // A restart keeps the age of a backup that is not yet due.
+    // Restart with the clock 30 minutes ahead. No new backup is due yet, so the member reports the age of the existing
+    // backup.
     restart_with_skew(&mut cluster, 0, 1800);
     wait_for("the age to be restored", || (1800..2400).contains(&age_s(&cluster)));
     assert_eq!(written_backups(&cluster).len(), 2);

@@ -1,4 +1,5 @@
-//! Parsing of flags and variables, compatible with etcd: defaults, both spellings, precedence and log notes.
+//! Parsing of flags and environment variables, which must be compatible with etcd: defaults, `-flag` and `--flag`
+//! syntax, precedence, and the notes that are logged at startup.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -80,7 +81,7 @@ fn member_and_cluster_ids_match_etcd_for_same_flags() {
 }
 
 #[test]
-fn flags_accept_one_or_two_dashes_and_both_value_forms() {
+fn flags_accept_one_or_two_dashes_and_value_after_space_or_equals_sign() {
     for args in [
         &["-name", "a"][..],
         &["--name", "a"],
@@ -90,7 +91,7 @@ fn flags_accept_one_or_two_dashes_and_both_value_forms() {
     ] {
         assert_eq!(parse(args, &[]).0.name, "a", "{args:?}");
     }
-    // A value keeps its dashes.
+    // A value that starts with a dash is not mistaken for a flag.
     assert_eq!(parse(&["--name", "-data-dir"], &[]).0.name, "-data-dir");
     let (config, _) = parse(&["-quota-backend-bytes", "-1", "--wal-dir="], &[]);
     assert_eq!((config.quota_backend_bytes, config.wal_dir), (None, None));
@@ -139,7 +140,7 @@ fn without_effect(notes: &[LogNote]) -> Vec<&str> {
 }
 
 #[test]
-fn every_etcd_flag_is_accepted_at_its_default_and_logged() {
+fn unused_etcd_flags_are_accepted_at_their_default_and_logged_as_having_no_effect() {
     for flag in FLAGS.iter().filter(|flag| flag.effect != Effect::Read) {
         for name in flag.names() {
             let (_, notes) = parse(&[&format!("--{name}={}", flag.default)], &[]);
@@ -153,7 +154,7 @@ fn every_etcd_flag_is_accepted_at_its_default_and_logged() {
 }
 
 #[test]
-fn boolean_flags_accept_no_value_or_an_equals_sign() {
+fn boolean_flags_work_bare_or_with_value_after_equals_sign() {
     for args in [
         &["--pre-vote", "--name=a"][..],
         &["-pre-vote", "--name", "a"],
@@ -171,7 +172,7 @@ fn boolean_flags_accept_no_value_or_an_equals_sign() {
 }
 
 #[test]
-fn deprecated_flag_names_are_aliases() {
+fn experimental_flag_name_is_an_alias_for_the_stable_name() {
     let name = "watch-progress-notify-interval";
     for (args, env) in [
         (vec![format!("--experimental-{name}=5s")], vec![]),
@@ -215,7 +216,7 @@ fn repeated_list_flag_keeps_only_last_value() {
     assert_eq!(texts(&parse(&flags, &[]).0.advertise_client_urls), ["http://c:1"]);
 }
 
-/// Uses the flags and variables that kubeadm, an operator and the Bitnami chart pass to etcd.
+/// Uses the flags and variables that kubeadm, a Kubernetes operator and the Bitnami chart pass to etcd.
 #[test]
 fn flags_from_common_etcd_manifests_are_accepted() {
     let kubeadm = "--advertise-client-urls=https://10.0.0.1:2379 --cert-file=/pki/server.crt --client-cert-auth=true \
@@ -349,7 +350,7 @@ fn listen_urls_accept_port_0() {
 }
 
 #[test]
-fn localhost_matches_its_address() {
+fn advertised_localhost_matches_loopback_ip_without_dns_lookup() {
     let (config, _) = parse(&["--initial-cluster=default=http://127.0.0.1:2380"], &[]);
     config
         .check_advertised_urls(|host| panic!("{host} is resolved"))
@@ -359,7 +360,7 @@ fn localhost_matches_its_address() {
 }
 
 #[test]
-fn host_name_matches_its_address_and_id_derives_from_the_name() {
+fn initial_cluster_host_name_is_resolved_for_matching_but_not_for_member_id() {
     let (config, _) = parse(&["--initial-cluster=default=http://node-a:2380"], &[]);
     let resolve = |host: &str| match host {
         "node-a" => Ok(vec!["127.0.0.1".parse().unwrap()]),
@@ -373,7 +374,7 @@ fn host_name_matches_its_address_and_id_derives_from_the_name() {
 }
 
 #[test]
-fn a_member_may_have_several_urls() {
+fn member_with_multiple_peer_urls_gets_the_expected_ids() {
     let (config, _) = parse(
         &[
             "--name=a",
@@ -411,7 +412,7 @@ fn help_and_version_are_returned_as_text() {
 }
 
 #[test]
-fn a_restart_does_not_need_the_initial_cluster() {
+fn existing_member_need_not_be_listed_in_initial_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", dir.path().display());
     let arguments = ["--name=m4", "--initial-cluster=m1=http://127.0.0.1:1", &data_dir];

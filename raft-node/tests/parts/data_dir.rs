@@ -1,4 +1,5 @@
-//! The data directory's public API: interrupted first starts, restarts and peer incarnations.
+//! Tests of the data directory's public API: interrupted first starts, restarts, and peer incarnations (the random IDs
+//! that distinguish a member's data directories).
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
@@ -20,7 +21,7 @@ fn newcomer() -> NewIdentity {
 }
 
 #[test]
-fn directory_is_initialized_once_and_reopened() {
+fn reopened_data_dir_keeps_its_identity_and_files() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("deep/er");
     let (mut made, lock) = open(&root, None);
@@ -39,7 +40,7 @@ fn directory_is_initialized_once_and_reopened() {
     assert_eq!((last.cluster, last.member), (ClusterId(0xc1), MemberId(0xa1)));
 }
 
-/// Storage systems and users leave files in volumes and change their modes.
+/// Storage systems and users often add files to a volume or change its mode, so neither may prevent a start.
 #[test]
 fn volume_with_extra_files_or_loose_mode_is_accepted_with_a_warning() {
     for mode in [0o700, 0o750, 0o2775, 0o777] {
@@ -69,7 +70,7 @@ fn volume_with_extra_files_or_loose_mode_is_accepted_with_a_warning() {
 }
 
 #[test]
-fn the_data_of_other_programs_is_refused() {
+fn directory_with_another_programs_data_is_rejected() {
     for name in [
         "member",
         "proxy",
@@ -103,9 +104,10 @@ fn log_can_use_a_separate_wal_dir() {
     assert_eq!(open(&data, Some(&wal)).0.incarnation, made.incarnation);
 }
 
-/// Covers the crash table in `data_dir`: after a crash at any step before `begin`, the next start begins afresh.
+/// Covers each row of the crash table in the `data_dir` module. After a crash at any step before `DataDir::begin`, the
+/// next start initializes the directory from scratch.
 #[test]
-fn interrupted_first_start_is_redone() {
+fn data_dir_is_reinitialized_after_an_interrupted_first_start() {
     for wal in [false, true] {
         for cut in 0..6 {
             let dir = tempfile::tempdir().unwrap();
@@ -125,10 +127,10 @@ fn interrupted_first_start_is_redone() {
     }
 }
 
-/// If an incomplete directory counted as a member, the next start would skip `--discovery-srv` and form a single-member
-/// cluster.
+/// If `holds_member` were true for an incomplete directory, the next start would skip `--discovery-srv` and form a
+/// single-member cluster.
 #[test]
-fn directory_of_incomplete_first_start_holds_no_member() {
+fn holds_member_is_false_until_first_start_completes() {
     let dir = tempfile::tempdir().unwrap();
     let (mut made, _lock) = open(dir.path(), None);
     assert!(!holds_member(dir.path()));
@@ -149,7 +151,7 @@ fn a_failed_join_leaves_the_directories_empty() {
 
 fn leave_after_step(step: usize, made: &DataDir, data: &Path, wal_dir: Option<&Path>) {
     if step >= 4 {
-        // A file that the log created before `begin`.
+        // Simulate a file that the Raft log created before `begin` was called.
         return fs::write(made.raft.join("MARK"), "half").unwrap();
     }
     fs::remove_file(data.join("FORMAT")).unwrap();
@@ -205,7 +207,7 @@ fn incarnations_are_random_and_round_trip_as_hex() {
 }
 
 #[test]
-fn open_file_limit_is_raised_and_checked() {
+fn open_file_limit_can_be_raised_and_must_be_at_least_1024() {
     assert!(check_open_files(1024).is_ok() && check_open_files(1023).is_err());
     assert!(raise_open_files().unwrap() >= 1024);
 }

@@ -20,11 +20,11 @@ use simple_dns::{
 /// The server's SRV records. Their targets are IP addresses, so no further lookup is needed.
 const RECORDS: &[(&str, u16)] = &[("127.0.0.1", 2380), ("127.0.0.2", 2380), ("127.0.0.3", 2380)];
 const NAME: &str = "_etcd-server._tcp.dipper.test";
-/// The PTR records of 192.0.2.1, which are queried as `REVERSED`.
+/// The host names in the PTR records of 192.0.2.1. `REVERSED` is the query name for that address.
 const NAMES: &[&str] = &["m1.dipper.test", "1.dipper.test"];
 const REVERSED: &str = "1.2.0.192.in-addr.arpa";
 
-/// How the server answers over UDP.
+/// The kind of response that the test server sends over UDP.
 #[derive(Clone, Copy, PartialEq)]
 enum Answers {
     Whole,
@@ -71,7 +71,7 @@ fn answer(question: &[u8], answers: Answers) -> Vec<u8> {
 fn serve(questions: usize, answers: Answers) -> (SocketAddr, JoinHandle<()>) {
     let (udp, tcp) = loop {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-        // UDP and TCP need the same port, which another process may hold for TCP.
+        // UDP and TCP must use the same port number. If another process holds that TCP port, try another number.
         if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()) {
             break (udp, tcp);
         }
@@ -154,7 +154,7 @@ fn serve_slowly(delay: Duration) -> (SocketAddr, JoinHandle<()>) {
 }
 
 #[test]
-fn slow_response_is_accepted() {
+fn dns_response_delayed_by_up_to_5_s_is_accepted() {
     thread::scope(|scope| {
         for delay in [600, 2500, 5000].map(Duration::from_millis) {
             scope.spawn(move || {
@@ -172,7 +172,7 @@ fn slow_response_is_accepted() {
 }
 
 #[test]
-fn slow_dns_response_wins_over_fallback_server_without_records() {
+fn slow_dns_response_is_preferred_over_nxdomain_from_fallback_server() {
     let (slow, answered) = serve_slowly(Duration::from_millis(2500));
     let (fallback, denied) = serve(1, Answers::Unknown);
     assert_eq!(
@@ -184,13 +184,13 @@ fn slow_dns_response_wins_over_fallback_server_without_records() {
 }
 
 #[test]
-fn silent_servers_are_skipped() {
+fn lookup_skips_unresponsive_dns_servers() {
     look_up_past_silent_servers();
 }
 
 #[test]
 #[ignore = "make test-faults: asserts latency"]
-fn silent_servers_are_skipped_within_the_handshake_timeout() {
+fn lookup_skips_unresponsive_dns_servers_within_the_peer_handshake_timeout() {
     let took = look_up_past_silent_servers();
     assert!(took < PEER_HANDSHAKE, "{took:?}");
 }
@@ -209,7 +209,7 @@ fn look_up_past_silent_servers() -> Duration {
 }
 
 #[test]
-fn a_lookup_times_out_if_all_servers_are_silent() {
+fn lookup_times_out_if_no_dns_server_responds() {
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let servers = NameServers(vec![silent.local_addr().unwrap()]);
     let failure = servers.names([192, 0, 2, 1].into()).unwrap_err();

@@ -1,5 +1,6 @@
-//! The Raft log's public API: a conformance suite for the RocksDB and in-memory logs, random operations checked against
-//! a `Vec`, and the contents of `MARK` after each kind of write. `log_damage` covers corrupt files.
+//! Tests of the Raft log's public API: a conformance suite for the RocksDB and in-memory logs, random operations
+//! checked against a `Vec`, and the contents of the durable-index file (`MARK`) after each kind of write. `log_damage`
+//! covers corrupt files.
 
 use proptest::prelude::*;
 use raft::eraftpb::{Entry, HardState};
@@ -104,12 +105,12 @@ macro_rules! conformance {
 
 conformance!(
     new_log_is_empty,
-    appends,
-    overwrites_a_suffix,
-    merges_a_group,
-    truncates,
-    resets,
-    persists_the_install_intent
+    appended_entries_are_readable_and_survive_reopen,
+    overwrite_discards_all_later_entries,
+    later_writes_in_a_batch_overwrite_earlier_writes,
+    truncate_drops_prefix_and_keeps_term_of_last_dropped_entry,
+    reset_drops_all_entries_and_restarts_log_at_given_index,
+    install_intent_survives_reopen_until_cleared_or_log_is_reset
 );
 
 fn new_log_is_empty<D: Disk>() {
@@ -123,7 +124,7 @@ fn new_log_is_empty<D: Disk>() {
     assert_eq!(*log.recovered(), Recovered::default());
 }
 
-fn appends<D: Disk>() {
+fn appended_entries_are_readable_and_survive_reopen<D: Disk>() {
     let mut disk = D::default();
     let mut log = disk.open();
     let reader = log.reader();
@@ -153,7 +154,7 @@ fn appends<D: Disk>() {
     assert_eq!(log.reader().entries(1, 11, u64::MAX), all);
 }
 
-fn overwrites_a_suffix<D: Disk>() {
+fn overwrite_discards_all_later_entries<D: Disk>() {
     let mut disk = D::default();
     let mut log = disk.open();
     log.write(&[entries(1, 10, 1)]);
@@ -169,7 +170,7 @@ fn overwrites_a_suffix<D: Disk>() {
     assert_eq!(ids(&log, 0), [(1, 3)]);
 }
 
-fn merges_a_group<D: Disk>() {
+fn later_writes_in_a_batch_overwrite_earlier_writes<D: Disk>() {
     let mut disk = D::default();
     let mut log = disk.open();
     log.write(&[entries(1, 6, 1)]);
@@ -185,7 +186,7 @@ fn merges_a_group<D: Disk>() {
     assert_eq!(log.recovered().hard_state, hard_state(3, 1, 4));
 }
 
-fn truncates<D: Disk>() {
+fn truncate_drops_prefix_and_keeps_term_of_last_dropped_entry<D: Disk>() {
     let mut disk = D::default();
     let mut log = disk.open();
     log.write(&[entries(1, 10, 1)]);
@@ -210,7 +211,7 @@ fn truncates<D: Disk>() {
     assert_eq!(ids(&log, 6), [(7, 2)]);
 }
 
-fn resets<D: Disk>() {
+fn reset_drops_all_entries_and_restarts_log_at_given_index<D: Disk>() {
     let mut disk = D::default();
     let mut log = disk.open();
     log.write(&[entries(1, 10, 1), state(1, 2, 5)]);
@@ -232,7 +233,7 @@ fn resets<D: Disk>() {
     }
 }
 
-fn persists_the_install_intent<D: Disk>() {
+fn install_intent_survives_reopen_until_cleared_or_log_is_reset<D: Disk>() {
     let mut disk = D::default();
     let mut log = disk.open();
     let intent = InstallIntent {
@@ -241,7 +242,7 @@ fn persists_the_install_intent<D: Disk>() {
         directory: "snapshot/50".into(),
     };
     log.set_install_intent(Some(intent.clone()));
-    // Raft has accepted the snapshot, so its commit may be written before the log is reset.
+    // Raft has already accepted the snapshot, so the snapshot's commit index may be written before the log is reset.
     log.write(&[state(2, 0, 50)]);
     let mut log = disk.reopen(log);
     assert_eq!(log.recovered().install_intent, Some(intent.clone()));
@@ -265,10 +266,10 @@ macro_rules! broken_promises {
             use super::*;
             #[test]
             #[should_panic(expected = $text)]
-            fn memory_log_panics() { broken_promise(MemoryLog::new(), $write); }
+            fn memory_log_panics_on_invalid_write() { broken_promise(MemoryLog::new(), $write); }
             #[test]
             #[should_panic(expected = $text)]
-            fn rocks_log_panics() {
+            fn rocks_log_panics_on_invalid_write() {
                 let directory = tempfile::tempdir().unwrap();
                 broken_promise(RocksLog::open(directory.path()).unwrap(), $write);
             }
@@ -309,7 +310,8 @@ fn crash_keeps_synced_writes_and_prefix_of_unsynced_writes() {
     assert_eq!(log.recovered().last, id(6, 2));
 }
 
-/// A write must fsync only the WAL. RocksDB also fsyncs WAL records in its MANIFEST, so that file must not grow.
+/// A log write must fsync only the WAL. RocksDB can also record WAL state in its MANIFEST, which costs a second fsync.
+/// The test detects that by checking that the MANIFEST does not grow.
 #[test]
 fn writes_after_wal_rotation_do_not_touch_the_manifest() {
     let directory = tempfile::tempdir().unwrap();
@@ -352,7 +354,7 @@ fn mark_of(directory: &Path) -> Mark {
 }
 
 #[test]
-fn mark_is_synced_with_a_vote_and_lowered_before_an_overwrite() {
+fn durable_index_file_is_updated_on_vote_and_lowered_on_overwrite() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open(directory.path()).unwrap();
     let mark = || mark_of(directory.path());
@@ -438,7 +440,8 @@ impl Model {
         assert_eq!(reader.term(self.last().index + 1), None);
     }
 
-    /// Replaces the entries from `from` on, as a new leader does. Returns the write, including its hard state.
+    /// Replaces the entries at or after index `from` with `count` new entries, as a new leader does. Returns the
+    /// matching log write, including the hard state.
     fn overwrite(&mut self, from: u64, count: u64) -> LogWrite {
         let from = from.max(self.truncated.index.max(self.hard_state.commit) + 1);
         self.all.retain(|entry| entry.index < from);

@@ -1,4 +1,5 @@
-//! Corruption of the Raft log. Either the error names the file, or every entry that `MARK` records as durable survives.
+//! Corruption of the Raft log. Opening a corrupt log must either fail with an error that names the file, or recover
+//! every entry up to the index in the durable-index file (`MARK`).
 //!
 //! A log with an SST and a live WAL is built once and copied. Each copy gets one fault: a flipped bit or a truncation
 //! at one of several offsets in a file, or a missing file. Results are checked against the entries that were written,
@@ -20,7 +21,8 @@ use std::{
 const TRUNCATED: u64 = 20;
 const MARKED: u64 = 300;
 const LAST: u64 = 340;
-/// Number of offsets per file at which faults are injected, in addition to its ends.
+/// Number of evenly spaced offsets at which each file is corrupted. Faults are also injected at the start and end of
+/// the file.
 const PLACES: u64 = 24;
 
 fn entry(index: u64, term: u64) -> Entry {
@@ -66,7 +68,8 @@ fn is_recycled(directory: &Path) -> bool {
     wal::tail(&wal).unwrap().end < fs::metadata(&wal).unwrap().len()
 }
 
-/// Builds a log as a kill leaves it, with entries in SSTs and in a live WAL, both before and after `MARK`.
+/// Builds the files of a log whose process was killed. The log has entries in SSTs and in a live WAL, and the WAL has
+/// entries both below and above the durable index in `MARK`.
 fn build(directory: &Path) {
     let open = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open(open.path()).unwrap();
@@ -163,7 +166,7 @@ fn open_and_check(directory: &Path, what: &str) -> Outcome {
 }
 
 #[test]
-fn every_damaged_file_is_reported_or_harmless() {
+fn corrupt_log_file_fails_open_or_loses_no_durable_entry() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     assert!(matches!(
@@ -216,8 +219,8 @@ fn every_damaged_file_is_reported_or_harmless() {
     }
 }
 
-/// Returns damaged versions of `content`: bit flips and truncations within the first `length` bytes, and `None` for a
-/// missing file.
+/// Returns damaged versions of `content`, each with a description. They have a bit flip or a truncation within the
+/// first `length` bytes. `None` stands for a missing file.
 fn faults(content: &[u8], length: u64) -> Vec<(String, Option<Vec<u8>>)> {
     let mut faults = vec![("missing".to_owned(), None)];
     let places: std::collections::BTreeSet<u64> = (0..PLACES)
@@ -233,7 +236,8 @@ fn faults(content: &[u8], length: u64) -> Vec<(String, Option<Vec<u8>>)> {
     faults
 }
 
-/// Simulates a torn write of the WAL's last `bytes`: the file is either truncated or has garbage there.
+/// Simulates a torn write of the last `bytes` bytes of the WAL. Truncates them if `is_cut` is true, and otherwise
+/// overwrites them with garbage.
 fn tear(directory: &Path, bytes: u64, is_cut: bool) {
     let wal = last_wal(directory);
     let from = wal::tail(&wal).unwrap().end - bytes;
@@ -251,7 +255,7 @@ fn tear(directory: &Path, bytes: u64, is_cut: bool) {
 }
 
 #[test]
-fn torn_tail_after_mark_is_truncated_and_counted() {
+fn torn_wal_tail_above_durable_index_is_truncated_and_reported() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     for is_cut in [true, false] {
@@ -279,9 +283,9 @@ fn torn_tail_after_mark_is_truncated_and_counted() {
     }
 }
 
-/// Intact records after a corrupt one are discarded with it, so they count as torn.
+/// Recovery stops at the first corrupt WAL record and discards all later records, so those count as torn too.
 #[test]
-fn intact_records_after_a_corrupt_one_count_as_torn() {
+fn wal_tail_is_reported_as_torn_from_the_first_corrupt_record() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     let wal = last_wal(whole.path());
@@ -313,7 +317,7 @@ fn wal_truncated_below_durable_index_is_rejected() {
 }
 
 #[test]
-fn open_fails_if_either_log_or_mark_file_is_missing() {
+fn open_fails_if_log_files_or_durable_index_file_are_missing() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     let without_mark = copy(whole.path());
@@ -331,7 +335,7 @@ fn open_fails_if_either_log_or_mark_file_is_missing() {
 }
 
 #[test]
-fn interrupted_first_open_starts_over() {
+fn log_opens_empty_after_its_creation_was_interrupted() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("MARK.new"), b"torn").unwrap();
     let log = RocksLog::open(directory.path()).unwrap();
@@ -345,9 +349,10 @@ fn interrupted_first_open_starts_over() {
     assert_eq!(log.recovered().last, EntryId::default());
 }
 
-/// Simulates a crash between the two steps of a write by combining files from before and after it.
+/// A log write updates both RocksDB and `MARK`. The test simulates a crash between the two updates by combining files
+/// from before and after the write.
 #[test]
-fn mark_is_lowered_before_an_overwrite_and_raised_after_a_vote() {
+fn log_recovers_from_crash_between_log_write_and_durable_index_update() {
     let before = tempfile::tempdir().unwrap();
     build(before.path());
     let overwritten = copy(before.path());
@@ -368,15 +373,16 @@ fn mark_is_lowered_before_an_overwrite_and_raised_after_a_vote() {
     }]);
     drop(log);
 
-    // Crash after lowering `MARK`: the old suffix is still present and is kept.
+    // Simulate a crash after `MARK` was lowered but before the overwrite. The old entries are still present and are
+    // kept.
     let crashed = copy(before.path());
     fs::copy(overwritten.path().join(MARK_FILE), crashed.path().join(MARK_FILE)).unwrap();
     assert!(matches!(
         open_and_check(crashed.path(), "lowered only"),
         Outcome::Intact { last: LAST, cut: 0 }
     ));
-    // Lowering `MARK` after the overwrite would leave these files in a crash, and they are rejected. That is why `MARK`
-    // is lowered first.
+    // If `MARK` were lowered after the overwrite, a crash could leave the new entries with the old `MARK`. Such a log
+    // is rejected, which is why `MARK` is lowered first.
     let wrong = copy(overwritten.path());
     fs::copy(before.path().join(MARK_FILE), wrong.path().join(MARK_FILE)).unwrap();
     let Err(error) = RocksLog::open(wrong.path()) else {
@@ -385,7 +391,8 @@ fn mark_is_lowered_before_an_overwrite_and_raised_after_a_vote() {
     let text = damage(error);
     assert!(text.contains("term: 4"), "{text}");
 
-    // A vote goes to the log first, so a crash can leave `MARK` lagging. A vote that is only in `MARK` is rejected.
+    // A vote is written to the log before `MARK`, so a crash can leave it only in the log, which is accepted. A vote
+    // that is only in `MARK` means that the log has lost data, so that log is rejected.
     let voted = copy(before.path());
     let mut log = RocksLog::open(voted.path()).unwrap();
     let vote = HardState {
@@ -413,7 +420,7 @@ fn mark_is_lowered_before_an_overwrite_and_raised_after_a_vote() {
     );
 }
 
-/// Copies the files of an open log, as a kill would leave them. Every completed `write` must be present.
+/// Simulates a kill by copying the files of an open log. The copy must contain every completed `write`.
 #[test]
 fn completed_log_writes_survive_process_kill() {
     let directory = tempfile::tempdir().unwrap();
@@ -443,7 +450,7 @@ fn second_open_reports_the_log_as_in_use() {
     assert!(text.contains("is in use by another process"), "{text}");
 }
 
-/// The scrub reads from disk while the log is open, and its error names the file.
+/// The checksum scrub must read from disk even though the log is open, and its error must name the corrupt file.
 #[test]
 fn scrub_detects_file_corrupted_while_log_is_open() {
     let whole = tempfile::tempdir().unwrap();
@@ -467,7 +474,7 @@ fn scrub_detects_file_corrupted_while_log_is_open() {
 const CHILD: &str = "DIPPER_TEST_WRITE_TO";
 const CHILD_WRITES: u64 = 50;
 
-/// Helper that `every_write_is_synced` runs as a child process under strace.
+/// Helper that `every_log_write_fsyncs_the_wal` runs as a child process under strace.
 #[test]
 #[ignore = "subprocess of another test"]
 fn child_that_writes() {
@@ -482,10 +489,10 @@ fn child_that_writes() {
     }
 }
 
-/// Uses strace to check that each write group fsyncs the WAL. A build without fsync fails this test.
+/// Uses strace to check that each call to `write` fsyncs the WAL. A build that skips fsync fails this test.
 #[test]
 #[ignore = "make test-faults: needs strace"]
-fn every_write_is_synced() {
+fn every_log_write_fsyncs_the_wal() {
     let directory = tempfile::tempdir().unwrap();
     let trace = directory.path().join("trace");
     let status = std::process::Command::new("strace")
@@ -517,7 +524,7 @@ fn every_write_is_synced() {
 }
 
 #[test]
-fn torn_mark_write_keeps_the_previous_mark() {
+fn torn_write_of_durable_index_file_keeps_the_previous_value() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open(directory.path()).unwrap();
     for index in 1..=5 {

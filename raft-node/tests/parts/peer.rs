@@ -1,4 +1,5 @@
-//! The peer transport on loopback, with valid members, impostors and garbage. The kernel assigns the ports.
+//! Tests of the peer transport over loopback, with valid members, impostors and garbage input. The kernel assigns the
+//! ports.
 
 #![allow(clippy::disallowed_methods, reason = "tests send a bounded number of messages")]
 
@@ -172,7 +173,7 @@ impl MemberState {
 }
 
 impl Member {
-    /// Skips events until `pick` returns `Some`.
+    /// Discards events until `pick` returns `Some` for an event, and returns that value.
     fn wait<T>(&self, mut pick: impl FnMut(Event) -> Option<T>) -> T {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -247,7 +248,7 @@ fn handshake(address: SocketAddr, hello: &Hello) -> (TcpStream, Welcome) {
 }
 
 #[test]
-fn frames_arrive_in_order_within_each_lane() {
+fn frames_arrive_in_order_on_both_urgent_and_bulk_connections() {
     let (_a, _b, first, second) = pair();
     let mut expected = BTreeMap::from([('u', 0), ('b', 0)]);
     for n in 0..5000 {
@@ -305,7 +306,7 @@ fn three_members_connect_and_exchange_large_frames() {
 }
 
 #[test]
-fn restarted_member_is_reconnected() {
+fn transport_reconnects_to_a_restarted_peer() {
     let (a, mut b, first, second) = pair();
     second.net.stop();
     first.wait(|heard| matches!(heard, Event::Gone(2)).then_some(()));
@@ -335,7 +336,7 @@ fn frames_queued_before_a_stop_are_delivered() {
 }
 
 #[test]
-fn peer_that_does_not_read_gets_a_bounded_queue_and_is_disconnected() {
+fn send_queue_to_stalled_peer_is_bounded_and_peer_is_disconnected() {
     let deaf = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut seat = MemberState::new(1);
     let member = seat.start(&[(2, vec![format!("http://{}", deaf.local_addr().unwrap())])]);
@@ -385,7 +386,8 @@ fn refused_connections_are_retried_with_a_delay() {
     let mut seat = MemberState::new(1);
     let began = Instant::now();
     let member = seat.start(&[(2, vec![closed.url()])]);
-    // With two lanes, 6 failures take at least two retry delays.
+    // Each of the two connections (urgent and bulk) is dialled separately, so 6 failures take at least two retry
+    // delays.
     for _ in 0..6 {
         member.wait(|heard| matches!(heard, Event::Unreachable(2)).then_some(()));
     }
@@ -393,7 +395,7 @@ fn refused_connections_are_retried_with_a_delay() {
 }
 
 #[test]
-fn peer_that_still_sends_is_not_reported_gone_when_its_port_refuses() {
+fn peer_that_refuses_connections_is_not_reported_gone_while_it_sends_frames() {
     let closed = Port::reserve();
     let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
     let first = a.start(&[(2, vec![closed.url()])]);
@@ -553,14 +555,15 @@ fn garbage_on_the_peer_port_is_counted_and_disconnected() {
     stream.write_all(&[0xff; 8]).unwrap();
     let _reset = stream.read_to_end(&mut Vec::new());
     first.wait_stats(|stats| stats.garbage == noise.len() as u64 + 1);
-    // The real peer gets through again after redialling the lane that the impostor displaced.
+    // The test's handshake used member 2's ID, which displaced the real member's bulk connection. The real member must
+    // reconnect and deliver frames again.
     second.wait_stats(|stats| stats.peers[&1].connected && stats.peers[&1].disconnects > 0);
     assert_eq!(send(&second.net, 1, Lane::Bulk, raft("alive".into())), Sent::Queued);
     first.wait(|heard| matches!(heard, Event::Frame(2, Body::Raft(text)) if text == "alive").then_some(()));
 }
 
 #[test]
-fn a_thousand_idle_connections_do_not_lock_a_member_out() {
+fn peer_can_connect_despite_a_thousand_idle_connections() {
     // Both ends of each connection are in this process.
     require_open_files(3_000);
     let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
@@ -573,7 +576,7 @@ fn a_thousand_idle_connections_do_not_lock_a_member_out() {
 }
 
 #[test]
-fn peer_port_serves_http_pages() {
+fn peer_port_serves_version_over_http_and_404_for_unknown_paths() {
     let mut seat = MemberState::new(1);
     let _member = seat.start(&[]);
     let get = |path: &str| {
@@ -610,11 +613,11 @@ fn nowhere(id: u64) -> (u64, Vec<String>) {
 }
 
 #[test]
-fn provisional_peer_is_accepted_until_member_table_removes_it() {
+fn unknown_peer_with_newer_member_table_is_accepted_until_removed() {
     let (mut returning, mut later) = (MemberState::new(1), MemberState::new(4));
     let old = [(1, returning.url()), nowhere(2), nowhere(3)];
     let new = [(1, returning.url()), nowhere(3), (4, later.url())];
-    // The table of 1,000 removals exceeds the 4 KiB that a plain Hello may have.
+    // With 1,000 removed members, the member table exceeds the 4 KiB limit that applies to a `Hello` without a table.
     let removed: Vec<u64> = [2].into_iter().chain(100..1_100).collect();
     (returning.table, later.table) = (table(&old, &[]), table(&new, &removed));
     let (first, fourth) = (returning.start(&old), later.start(&new));
@@ -635,13 +638,14 @@ fn peer_with_unrelated_member_table_is_rejected() {
     let theirs = [(1, own.url()), nowhere(2), (4, stranger.url())];
     (own.table, stranger.table) = (table(&ours, &[]), table(&theirs, &[]));
     let (first, _fourth) = (own.start(&ours), stranger.start(&theirs));
-    // Both connections are refused with and without the table, and then again.
+    // Wait for two full rounds of rejections. In each round, both connections try once without the member table and
+    // once with it.
     first.wait_stats(|stats| stats.refused >= 8);
     assert!(!first.net.stats().peers.contains_key(&4));
 }
 
 #[test]
-fn peer_that_moved_is_dialled_at_its_announced_url() {
+fn peer_with_changed_url_is_dialled_at_the_url_it_announces() {
     let (mut returning, mut moved, mut other) = (MemberState::new(1), MemberState::new(2), MemberState::new(3));
     // Another member listens at the old address.
     let old = [(1, returning.url()), (2, other.url())];
@@ -778,7 +782,7 @@ fn snapshot_transfer_resumes_after_a_disconnect() {
 }
 
 #[test]
-fn a_snapshot_survives_a_restart_of_its_receiver() {
+fn snapshot_transfer_completes_after_the_receiver_restarts() {
     let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
     let between = start_proxy(b.address, 9_000_000);
     let first = a.start(&[(2, between.url.clone())]);
@@ -808,13 +812,14 @@ fn a_snapshot_survives_a_restart_of_its_receiver() {
 }
 
 #[test]
-fn a_snapshot_that_was_complete_but_not_installed_is_not_sent_again() {
+fn fully_received_snapshot_is_not_transferred_again() {
     let (a, mut b, first, second) = pair();
     let (directory, source) = checkpoint();
     first.net.send_snapshot(2, source.clone());
     assert!(first.wait_sent());
     second.wait_received();
-    // The acknowledgement may have been lost. A repeated offer succeeds immediately and does not notify the sink again.
+    // Offer the snapshot again, as a sender does if the acknowledgement is lost. The offer succeeds immediately, and
+    // the receiver does not report the snapshot a second time.
     first.net.send_snapshot(2, source.clone());
     assert!(first.wait_sent());
     second.net.stop();

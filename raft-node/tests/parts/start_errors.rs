@@ -1,6 +1,6 @@
 //! Checks the exact text of every startup error, and that `docs/errors.md` explains it.
 //!
-//! The last test fails if a cause has no case here or no row in that page.
+//! The last test fails if a `Cause` variant has no test case in this file or no row in `docs/errors.md`.
 
 use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
 
@@ -14,7 +14,7 @@ use raft_node::{
     node::joining,
 };
 
-/// Command lines, with any `ETCD_*` variables first, and their error messages.
+/// Invalid command lines and their expected error messages. A line may start with `ETCD_*` environment variables.
 const COMMAND_LINES: &[(&str, &str)] = &[
     ("--bogus", "--bogus is not a dipper flag. See 'dipper --help'."),
     (
@@ -291,7 +291,8 @@ fn made(data_dir: &Path, wal_dir: Option<&Path>) {
 
 type DirectoryCase = (&'static str, fn(&Path) -> StartError, &'static str);
 
-/// Name, action in an empty directory `D`, and expected error message.
+/// Test cases for data directory errors, as `(name, function, expected message)`. The function triggers the error in an
+/// empty temporary directory, which the message abbreviates as `D`.
 const DIRECTORIES: &[DirectoryCase] = &[
     (
         "in use",
@@ -546,7 +547,7 @@ fn every_startup_error_has_the_expected_text() {
 }
 
 #[test]
-fn exit_code_matches_the_cause() {
+fn startup_error_exit_code_matches_its_cause() {
     for (name, refusal, _) in all_cases() {
         let expected = match refusal.cause() {
             Cause::UnknownArgument | Cause::UnknownFlag | Cause::MissingValue => 2,
@@ -558,7 +559,7 @@ fn exit_code_matches_the_cause() {
 }
 
 #[test]
-fn every_cause_has_a_case_and_a_row_in_the_documentation() {
+fn every_startup_error_cause_is_tested_and_documented() {
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/errors.md")).unwrap();
     let cases = all_cases();
     for cause in Cause::ALL {

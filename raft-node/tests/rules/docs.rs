@@ -118,7 +118,7 @@ fn broken_doc_link_is_reported() {
 }
 
 #[test]
-fn the_readme_leads_to_every_page_of_the_manual() {
+fn every_docs_page_is_reachable_from_the_readme() {
     let pages = pages();
     let (mut found, mut next) = (BTreeSet::new(), vec![PathBuf::from("README.md")]);
     while let Some(page) = next.pop() {

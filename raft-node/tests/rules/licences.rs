@@ -1,4 +1,4 @@
-//! Licence and advisory checks that `cargo deny` (see `scripts/lint`) does not make offline.
+//! Licence and advisory checks that `cargo deny` cannot perform offline. `scripts/lint` runs `cargo deny` itself.
 
 use std::{fs, path::Path};
 

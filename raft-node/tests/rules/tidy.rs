@@ -14,8 +14,8 @@ use std::{
     process::Command,
 };
 
-/// Errors that no test triggers yet, each with the missing feature or another reason. Remove an entry once a test
-/// triggers it.
+/// Errors that no test triggers yet, as `(name, reason)`. The reason is usually a feature that Dipper lacks. Remove an
+/// entry once a test triggers its error.
 const PENDING: &[(&str, &str)] = &[
     ("ClusterIDMismatch", "etcd's peer protocol, which Dipper does not use"),
     ("WrongDowngradeVersionFormat", "downgrade"),
@@ -42,7 +42,7 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-/// Returns all tracked and unignored text files, by relative path.
+/// Returns the contents of all text files that Git tracks or does not ignore, keyed by relative path.
 fn tree() -> BTreeMap<String, String> {
     let root = root();
     let git = Command::new("git")
@@ -103,13 +103,13 @@ fn assert_none(broken: &[String]) {
 }
 
 #[test]
-fn rust_files_follow_the_rules() {
+fn rust_files_have_no_tidy_violations() {
     let broken: Vec<_> = rust_files().iter().flat_map(rules::broken_by).collect();
     assert_none(&broken);
 }
 
 #[test]
-fn other_files_follow_the_rules() {
+fn files_have_no_machine_specific_paths_or_protobuf_maps() {
     let mut broken = Vec::new();
     for (path, text) in tree() {
         broken.extend(rules::machine_facts(&path, &text));

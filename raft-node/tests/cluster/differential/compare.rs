@@ -16,16 +16,18 @@ use super::request::{Answer, Request};
 /// Allowed TTL difference, in seconds. The two systems have separate clocks and grant at different times.
 const TTL_TOLERANCE_S: i64 = 5;
 
-/// The etcd version from which `keys_only` responses omit the lease, unless they are sorted by value. Dipper keeps the
-/// lease, as earlier versions do, so it is compared only against those versions.
+/// The first etcd version whose `keys_only` responses omit the lease ID (except when sorted by value). Dipper returns
+/// the lease ID, as earlier versions do. Against this version or a later one, the ID is removed before comparing.
 const KEYS_ONLY_OMITS_LEASE_SINCE: (u32, u32) = (3, 7);
 
-/// A known difference between etcd versions, with a rewrite from the older response to that of version `since`.
+/// A known difference between etcd versions, with a function that converts a response from an older version to the
+/// behaviour of version `since`.
 pub struct Allowed {
     pub name: &'static str,
     pub since: (u32, u32),
     pub changed: &'static str,
-    /// Rewrites the older response. It also receives the newer response, to copy fields that the older response lacks.
+    /// Converts the older version's response in place. The last argument is the newer version's response, from which
+    /// missing fields are copied.
     pub rewrite: fn(&Request, &mut Answer, &Answer),
 }
 
@@ -120,7 +122,8 @@ fn masked(request: &Request, mut answer: Answer) -> Answer {
         (Request::Range(range) | Request::RangeStream(range), Answer::Range(found)) => ties_as_sets(range, found),
         (Request::Txn(txn), Answer::Txn(done)) => txn_ties_as_sets(txn, done),
         (_, Answer::TimeToLive(lease)) => lease.keys.sort(),
-        // etcd orders leases by expiry, which only the leader knows. The result must not depend on which member leads.
+        // etcd orders leases by expiry time, which only the leader knows. Sort by ID, so that the result does not
+        // depend on which member is the leader.
         (_, Answer::Leases(leases)) => leases.leases.sort_by_key(|lease| lease.id),
         // The hash is implementation-specific. Hashes within one cluster are compared separately.
         (_, Answer::HashKv(hash)) => hash.hash = 0,
@@ -134,7 +137,7 @@ fn txn_ties_as_sets(txn: &TxnRequest, done: &mut TxnResponse) {
     each_response(txn, done, &mut |range, found| ties_as_sets(range, found));
 }
 
-/// Calls `visit` for each range that a txn executed, nested ones too.
+/// Calls `visit` for each range request that a transaction executed, including those in nested transactions.
 fn each_response(txn: &TxnRequest, done: &mut TxnResponse, visit: &mut dyn FnMut(&RangeRequest, &mut RangeResponse)) {
     let ops = if done.succeeded { &txn.success } else { &txn.failure };
     for (op, ResponseOp { response }) in ops.iter().zip(&mut done.responses) {
@@ -146,10 +149,12 @@ fn each_response(txn: &TxnRequest, done: &mut TxnResponse, visit: &mut dyn FnMut
     }
 }
 
-/// Normalizes the order of keys that tie on the sort field, by sorting them by key. If the limit cuts through the last
-/// group of ties, a server may return any of its keys, so only the sort field of those keys is compared.
+/// Sorts each group of records with an equal sort field by key, because their order is unspecified.
+///
+/// If the limit falls inside the last group, a server may return any of that group's records. For those records, only
+/// the sort field is kept.
 fn ties_as_sets(range: &RangeRequest, found: &mut RangeResponse) {
-    // The response is sorted by values that it omits, so ties cannot be identified.
+    // The response is sorted by value but `keys_only` omits the values, so ties cannot be identified.
     if range.keys_only && range.sort_target == 4 {
         if found.more {
             found.kvs.iter_mut().for_each(|kv| *kv = KeyValue::default());

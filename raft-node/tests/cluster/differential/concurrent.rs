@@ -1,5 +1,7 @@
-//! Concurrent tasks on disjoint keys. Responses and per-task events are deterministic except for revisions, which
-//! depend on scheduling. Individual revisions are masked, but their total is still compared.
+//! The concurrent phase of the differential test, in which several tasks work on disjoint keys.
+//!
+//! Each task's responses and events are deterministic except for their revisions, which depend on scheduling. Those
+//! revisions are masked, but the revision reached at the end of the phase is still compared.
 
 use bytes::Bytes;
 use proto::{
@@ -111,7 +113,7 @@ async fn watch_tasks(side: &Side) -> WatchStream {
     stream
 }
 
-/// Each task writes this key last, to mark the end of its events.
+/// Suffix of the key that each task writes last, to mark the end of its events.
 const END: &str = "~end";
 
 async fn events_until_end(watch: &mut WatchStream, task: usize) -> Vec<Event> {
@@ -214,7 +216,7 @@ fn operation(random: &mut Random, task: usize) -> Request {
     }
 }
 
-/// Masks the revisions, but keeps whether the key was just created.
+/// Masks the revisions of `kv`. `create_revision` becomes 1 if this write created the key, and 0 otherwise.
 fn masked_record(kv: &mut KeyValue) {
     kv.create_revision = i64::from(kv.create_revision == kv.mod_revision);
     kv.mod_revision = 0;

@@ -1,5 +1,6 @@
 //! Generates random requests that cover every option and error. Keys, leases and revisions come from small sets, so
-//! that they collide. A seed yields the same sequence as long as the oracle's responses are the same.
+//! that requests often affect each other. A seed yields the same sequence as long as the oracle's responses are the
+//! same.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{
@@ -13,7 +14,7 @@ use super::request::Request;
 pub const STREAMS: usize = 4;
 /// Number of watches opened on a stream before it is closed.
 const WATCHES_PER_STREAM: usize = 10;
-/// A small set of lease IDs, so that grants and revokes collide.
+/// Lease IDs to choose from. The set is small so that grants and revokes often hit the same lease.
 const LEASES: [i64; 6] = [1, 7, 1001, -3, i64::MAX, 0x0123_4567_89ab];
 const KEYS: [&[u8]; 14] = [
     b"a",
@@ -33,7 +34,7 @@ const KEYS: [&[u8]; 14] = [
 ];
 const VALUES: [&[u8]; 7] = [b"", b"v", b"w", b"x", b"0", b"longer value", b"\0\xff"];
 
-/// SplitMix64: small, seedable, and the same on every machine.
+/// A SplitMix64 generator, which is small, seedable, and gives the same sequence on every machine.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -68,9 +69,10 @@ impl Random {
 pub struct Known {
     pub revision: i64,
     pub compact_revision: i64,
-    /// Whether a range that fails inside a write txn has the same effect on all members (since etcd 3.7).
+    /// Whether a transaction may contain a range that fails. Before etcd 3.7, such a range in a write transaction could
+    /// have different effects on different members.
     pub txn_ranges_may_fail: bool,
-    /// Watches opened per stream since it was opened.
+    /// Number of watches created on each currently open stream.
     pub watches: [usize; STREAMS],
 }
 
@@ -160,8 +162,8 @@ fn revision(random: &mut Random, known: &Known) -> i64 {
     }
 }
 
-/// Returns the revision for a range inside a transaction. It is mostly 0 (current), because a failing range fails a
-/// whole write transaction.
+/// Returns the revision for a range inside a transaction. It is usually 0 (the current revision), because an invalid
+/// revision would make the whole transaction fail.
 fn txn_revision(random: &mut Random, known: &Known) -> i64 {
     if random.percent(80) || !known.txn_ranges_may_fail {
         0
@@ -216,8 +218,8 @@ fn range(random: &mut Random, known: &Known) -> RangeRequest {
     request
 }
 
-/// Returns a range with a valid sort order. An unknown order fails the whole transaction only since etcd 3.6, so the
-/// states would diverge.
+/// Returns a range request with a valid sort order, for use in a transaction. An unknown order fails the whole
+/// transaction in etcd 3.6 and later but not in older versions, so the two systems' states would diverge.
 fn known_sort_range(random: &mut Random, known: &Known) -> RangeRequest {
     let range = range(random, known);
     RangeRequest {
@@ -226,8 +228,8 @@ fn known_sort_range(random: &mut Random, known: &Known) -> RangeRequest {
     }
 }
 
-/// Returns a range in key order. etcd 3.7 also accepts another sort target without an order, but then sorts each chunk
-/// and resumes after its last key, which skips keys.
+/// Returns a request for `RangeStream`, always in key order. etcd 3.7 also accepts another sort target if no sort order
+/// is given, but it then skips keys: it sorts each chunk separately and resumes after that chunk's last key.
 fn stream_range(random: &mut Random, known: &Known) -> RangeRequest {
     RangeRequest {
         sort_order: random.pick(&[0, 1]),
@@ -257,7 +259,8 @@ fn put(random: &mut Random) -> PutRequest {
     }
 }
 
-/// Returns a put that is often invalid, sometimes for several reasons, which exposes the order of the checks.
+/// Returns a put that is often invalid. Some puts are invalid for several reasons, which tests that both systems
+/// validate in the same order.
 fn wrong_put(random: &mut Random) -> PutRequest {
     PutRequest {
         key: if random.percent(30) { Bytes::new() } else { key(random) },
@@ -281,7 +284,7 @@ fn put_without_lease_and_key(random: &mut Random) -> PutRequest {
 
 fn delete(random: &mut Random) -> DeleteRangeRequest {
     let key = key_or_none(random);
-    // Prefer single keys. Frequent range deletes would leave no keys to collide with.
+    // Mostly delete single keys. Frequent range deletes would leave too few keys for other requests to hit.
     let range_end = if random.percent(60) {
         Bytes::new()
     } else {
@@ -301,7 +304,7 @@ fn txn(random: &mut Random, known: &Known, depth: u32) -> TxnRequest {
     let compares = random.below(3);
     let success = random.below(4);
     let failure = random.below(3);
-    // Writing a key twice is an error, so most puts draw their keys without replacement.
+    // Writing a key twice in one transaction is an error, so most puts remove their key from `deck`.
     let mut deck = KEYS.to_vec();
     TxnRequest {
         compare: (0..compares).map(|_| compare(random, known)).collect(),

@@ -1,11 +1,13 @@
-//! Values near and above the size limits: fragmented watch responses and the two size errors.
+//! Tests values near and above the size limits: fragmented watch responses, and the errors for exceeding the request
+//! size limit and the gRPC message size limit.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest};
 
 use super::{request::Request, run::Pair, watching::WatchStream};
 
-/// Value size below the 1.5 MiB request limit. Four such values exceed one fragment.
+/// Size of a large value, just below the 1.5 MiB request limit. Four such values do not fit in one watch response
+/// fragment.
 const LARGE: usize = 1_200_000;
 const LARGE_KEYS: usize = 4;
 

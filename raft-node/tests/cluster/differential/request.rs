@@ -94,12 +94,13 @@ impl Answer {
 }
 
 impl Request {
-    /// Returns whether a member may serve this request from local state. Such a member must catch up first, or the
-    /// comparison would report its legitimate lag.
+    /// Returns whether a member may serve this request from its local state. Before such a request, the test lets the
+    /// member catch up. Otherwise normal replication lag would be reported as a difference.
     pub fn is_local(&self) -> bool {
         match self {
             Self::Range(range) | Self::RangeStream(range) => range.serializable,
-            // A transaction with only serializable ranges, or none, is served locally. A needless catch-up is harmless.
+            // A transaction whose operations are all serializable ranges is served locally, as is an empty one. Treat
+            // every read-only transaction as local, because an unnecessary catch-up is harmless.
             Self::Txn(txn) => !txn.success.iter().chain(&txn.failure).any(writes),
             Self::Leases
             | Self::KeepAlive(_)

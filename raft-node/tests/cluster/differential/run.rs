@@ -1,4 +1,4 @@
-//! Runs each step on both systems. Responses are compared immediately, and watches at checkpoints.
+//! Runs each step on both systems. Responses are compared immediately. Watch events are compared at checkpoints.
 //!
 //! Revisions must match exactly at every step, so an extra revision is detected in the next response.
 
@@ -26,17 +26,18 @@ use super::{
 const CHECKPOINT_EVERY: usize = 250;
 /// Number of steps between phases of concurrent writes.
 const CONCURRENT_EVERY: usize = 4000;
-/// Three iterations of etcd's sync loop for lagging watches.
+/// Time to wait for etcd to sync a historical watch: three iterations of its 100 ms sync loop.
 const SYNCED_WITHIN: Duration = Duration::from_millis(300);
 /// Number of preceding steps printed with a difference.
 const SHOWN_BEFORE: usize = 4;
 
-/// The two systems and their known state.
+/// The two systems under comparison, and what the test knows about their state.
 pub struct Pair {
     pub oracle: Side,
     pub subject: Side,
     known: Known,
-    /// Reference watch on the oracle, with every event since revision 2.
+    /// Reference watch on the oracle. It receives every event since revision 2, from which the expected events of the
+    /// other watches are derived.
     truth: WatchStream,
     opened: [Vec<Opened>; STREAMS],
     opened_in_the_past: Option<Instant>,
@@ -46,20 +47,21 @@ pub struct Pair {
     pub asked: BTreeMap<&'static str, usize>,
 }
 
-/// A watch that was created.
+/// A watch that the test has opened on both systems.
 struct Opened {
     id: i64,
     request: WatchCreateRequest,
     start: i64,
-    /// The revision after which the watch was canceled, if it was.
+    /// Last revision for which the watch must deliver events, or `None` while it has not been canceled.
     until: Option<i64>,
-    /// The compaction revision when it was opened.
+    /// The compaction revision at the time the watch was opened.
     compact_revision: i64,
 }
 
-/// Returns whether the oracle's response depends on timing. etcd 3.7 ignores a progress request while any watch on the
-/// stream is unsynced, and its HashKV reports the previous compaction until the latest one is complete on disk. Both
-/// requests are still sent to older versions.
+/// Returns whether the oracle's response to `request` depends on timing, in which case the request is skipped.
+///
+/// etcd 3.7 ignores a progress request while any watch on the stream is unsynced. Its HashKV reports the previous
+/// compaction until the latest compaction is complete on disk. Both requests are still tested against older versions.
 fn depends_on_the_moment(request: &Request, oracle: (u32, u32)) -> bool {
     oracle >= (3, 7) && matches!(request, Request::Progress { .. } | Request::HashKv(_))
 }
@@ -80,7 +82,8 @@ impl Pair {
             known: Known {
                 revision: 1,
                 compact_revision: -1,
-                // Before 3.7, a follower skips ranges that no local client awaits and applies the rest (etcd #18667).
+                // Before etcd 3.7, a member skips a transaction's ranges if its client is connected to another member.
+                // A failing range then makes the members diverge (etcd #18667).
                 txn_ranges_may_fail: subject.version >= (3, 7) || subject.rpcs.len() == 1,
                 watches: [0; STREAMS],
             },
@@ -100,7 +103,7 @@ impl Pair {
         self.known.revision
     }
 
-    /// Runs a whole sequence; the differences are in `self.differences`.
+    /// Generates `ops` requests from `seed` and runs them on both systems. Records mismatches in `self.differences`.
     pub async fn run(&mut self, seed: u64, ops: usize) {
         let started = Instant::now();
         println!("seed {seed} (DIPPER_SEED), {ops} operations (DIPPER_OPS)");
@@ -138,7 +141,7 @@ impl Pair {
             Request::CancelWatch { stream, id } => self.cancel_watch(*stream, *id).await,
             Request::Progress { stream } => self.progress(*stream).await,
             Request::CloseStream { stream } => self.close_stream(*stream).await,
-            // Events that are delivered late lose their prev_kv to a compaction: deliver them first.
+            // Deliver all pending events first. An event that is delivered after a compaction may lack its `prev_kv`.
             Request::Compact(_) => {
                 self.settle_all().await;
                 self.await_synced().await;
@@ -148,8 +151,9 @@ impl Pair {
         }
     }
 
-    /// Waits until etcd has synced new historical watches, which it does every 100 ms. A compaction past the start of
-    /// an unsynced watch cancels it. The sync is not observable when no event is due, so this sleeps.
+    /// Waits until etcd has synced recently opened historical watches, which it does every 100 ms. etcd cancels an
+    /// unsynced watch if a compaction passes its start revision. The sync cannot be observed on a watch with no events
+    /// to deliver, so this function sleeps.
     async fn await_synced(&self) {
         if let Some(opened) = self.opened_in_the_past {
             tokio::time::sleep_until(tokio::time::Instant::from_std(opened + SYNCED_WITHIN)).await;
@@ -191,7 +195,7 @@ impl Pair {
     }
 
     async fn open_watch(&mut self, slot: usize, request: &WatchCreateRequest) {
-        // etcd 3.6.6 rejects negative start revisions. The behaviour of older versions is unspecified.
+        // etcd rejects negative start revisions since 3.6.6. The behaviour of older versions is unspecified.
         let negative_refused = (3, 6);
         let negative = request.start_revision < 0;
         if negative && self.subject.version < negative_refused {
@@ -236,7 +240,8 @@ impl Pair {
         });
     }
 
-    /// Checks the subject's response to a negative start revision without the oracle, and removes it from the log.
+    /// Checks that the subject rejected a watch with a negative start revision, for an oracle that is too old to
+    /// compare with. Removes the response from the subject's log.
     fn judge_negative_start(&mut self, slot: usize) {
         let revision = self.known.revision;
         let stream = self.subject.streams[slot].as_mut().expect("opened by the caller");
@@ -269,7 +274,8 @@ impl Pair {
         }
     }
 
-    /// Requests progress if a response is due immediately: a watch is open and none starts at a future revision.
+    /// Sends a progress request to both systems, but only if they must respond immediately. That requires at least one
+    /// open watch, and no watch that starts at a future revision.
     async fn progress(&mut self, slot: usize) {
         self.settle(slot).await;
         let open: Vec<_> = self.opened[slot]
@@ -312,8 +318,9 @@ impl Pair {
                 break;
             }
             let due: Vec<&Event> = truth.iter().filter(|event| opened.is_due(event)).collect();
-            // etcd before 3.6 loses the tombstone at exactly the compaction revision (etcd #19179). It is then excluded
-            // from the comparison, but a system that keeps it must deliver it.
+            // etcd before 3.6 drops a delete event at exactly the compaction revision (etcd #19179). If either system
+            // has that bug, the event is left out of the comparison. A system without the bug must still deliver the
+            // event.
             let lost = |event: &Event, kept: bool| !kept && opened.is_compacted_tombstone(event);
             let due_of_oracle = due.iter().filter(|event| !lost(event, oracle_keeps)).count();
             let due_of_subject = due.iter().filter(|event| !lost(event, subject_keeps)).count();
@@ -352,7 +359,7 @@ impl Pair {
         }
         found.append(&mut subject.log.faults);
         if !found.is_empty() {
-            // Close the stream, which would only repeat the same difference.
+            // Close the stream. Otherwise every later checkpoint would report the same difference again.
             self.oracle.streams[slot] = None;
             self.subject.streams[slot] = None;
             self.opened[slot].clear();
@@ -363,7 +370,8 @@ impl Pair {
         }
     }
 
-    /// Waits until the reference watch reaches the known revision. Every revision has an event, so it is then complete.
+    /// Waits until the reference watch has received every event up to the known revision. Every revision has at least
+    /// one event, so it is enough to check the revision of the last event.
     async fn await_truth(&mut self) {
         loop {
             let last = self.truth.log.events[0].last().map_or(1, mod_revision);

@@ -16,7 +16,7 @@ use testkit::{
     rpc::{Rpc, within},
 };
 
-/// A running system. Steps are rotated over its members.
+/// One of the two compared systems. Requests go to its members in round-robin order.
 pub struct Side {
     /// Keeps the cluster running.
     _cluster: Cluster,
@@ -44,7 +44,7 @@ impl Side {
         }
     }
 
-    /// Sends a request to the next member. Watch requests use `stream` instead.
+    /// Sends `request` to the next member and returns the response. For watch requests, use `Side::stream` instead.
     pub async fn answer(&mut self, request: &Request) -> Answer {
         self.turn = (self.turn + 1) % self.rpcs.len();
         let rpc = self.rpcs[self.turn].clone();
@@ -111,7 +111,8 @@ pub fn refused(status: Status) -> Answer {
     }
 }
 
-/// Merges the chunks as a client does, and validates their order and fields.
+/// Calls `RangeStream` and merges the chunks into one response, as a client does. Fails if a chunk other than the last
+/// has a header, `more` or `count`.
 async fn range_stream(mut rpc: Rpc, range: RangeRequest) -> Result<RangeResponse, Status> {
     let mut stream = rpc.kv.range_stream(range).await?.into_inner();
     let mut merged = RangeResponse::default();

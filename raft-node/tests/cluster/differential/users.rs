@@ -1,4 +1,5 @@
-//! Users, roles and permissions. Both systems run the same random steps, each with a new login as a random user.
+//! Differential test of users, roles and permissions. Both systems run the same random steps. Each step first logs in
+//! as a random user.
 
 use bytes::Bytes;
 use proto::{
@@ -23,8 +24,8 @@ use testkit::rpc::within;
 const USERS: [&str; 4] = ["root", "ann", "bob", ""];
 const ROLES: [&str; 4] = ["root", "a", "b", ""];
 const KEYS: [&str; 5] = ["a", "b", "b1", "c", "d"];
-/// The ranges that roles are granted. Each has a different start key, because otherwise etcd may keep a permission that
-/// was replaced.
+/// Key ranges that roles can be granted. Each has a different start key, because etcd may keep a replaced permission
+/// when two ranges share a start key.
 const RANGES: [(&str, &str); 5] = [("a", ""), ("b", "c"), ("b1", ""), ("c", "\0"), ("d", "")];
 
 /// One of the two systems.
@@ -269,12 +270,14 @@ pub async fn differences(oracle: &str, subject: &str, seed: u64, steps: usize, m
     let mut random = Random::new(seed);
     let (mut found, mut refused) = (Vec::new(), 0);
     for number in 0..steps {
-        // Favour root and one password, or the state would rarely change.
+        // Mostly log in as root with the same password. Otherwise most steps would be denied and the state would rarely
+        // change.
         let name = random.pick(&["root", "root", "root", "ann", "ann", "bob", ""]);
         let password = random.pick(&["x", "x", "x", "y"]);
         let (asker, step) = (Asker { name, password }, step(&mut random));
         if matches!(step, Step::GetUser("")) {
-            // etcd treats an anonymous client as the user with an empty name, which may query itself.
+            // Skip a known difference: etcd treats an anonymous client as the user with an empty name, and lets it look
+            // up that user.
             continue;
         }
         let (expected, answer) = tokio::join!(oracle.answer(asker, &step), subject.answer(asker, &step));

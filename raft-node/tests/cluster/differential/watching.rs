@@ -1,5 +1,5 @@
-//! Records a watch stream: control responses, and each watch's events in order, regardless of response boundaries. Also
-//! checks the invariants of each response.
+//! Records the responses of a watch stream for comparison, and checks the invariants of each response. Events are
+//! recorded per watch and in order, so it does not matter how a server batches them into responses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ const RESPONSES: usize = 4096;
 
 /// A watch stream and everything received on it so far.
 pub struct WatchStream {
-    /// Index of the member that serves it.
+    /// Index of the member that serves the stream.
     pub member: usize,
     requests: mpsc::Sender<WatchRequest>,
     responses: mpsc::Receiver<Result<WatchResponse, tonic::Status>>,
@@ -36,7 +36,7 @@ pub struct WatchStream {
 /// The responses of a stream, normalized for comparison.
 #[derive(Clone, Debug, Default)]
 pub struct WatchLog {
-    /// Created, canceled and stream-wide progress responses, in order, without ids of cluster and member.
+    /// Control responses (created, canceled and stream-wide progress) in order, with the cluster and member IDs masked.
     pub controls: Vec<WatchResponse>,
     /// The events of each watch, in the order in which the watches were created.
     pub events: Vec<Vec<Event>>,
@@ -45,7 +45,8 @@ pub struct WatchLog {
     /// Number of responses marked as fragments.
     pub fragments: usize,
     live: BTreeMap<i64, usize>,
-    /// Watch IDs whose cancellation gets a response. These include watches that a compaction has ended.
+    /// IDs of the watches for which a cancel request gets a response. This includes watches that the server has already
+    /// ended because of a compaction.
     cancelable: BTreeSet<i64>,
     unfinished: Option<i64>,
 }
@@ -87,7 +88,8 @@ impl WatchStream {
         self.await_controls(expected).await;
     }
 
-    /// Sends a cancel request and waits for the response. An unknown ID gets none.
+    /// Sends a cancel request and waits for the response. Does not wait if `watch_id` is unknown, because the server
+    /// then sends no response.
     pub async fn cancel(&mut self, watch_id: i64) {
         let expected = self.log.controls.len() + usize::from(self.log.cancelable.contains(&watch_id));
         self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
@@ -134,7 +136,7 @@ impl WatchStream {
         self.await_counted(index, expected, |_| true).await;
     }
 
-    /// Waits until watch `index` has seen `expected` of the events that `counts` picks.
+    /// Waits until watch `index` has received `expected` events for which `counts` returns true.
     pub async fn await_counted(&mut self, index: usize, expected: usize, counts: impl Fn(&Event) -> bool) {
         while self.log.events[index].iter().filter(|event| counts(event)).count() < expected {
             if !self.receive().await {

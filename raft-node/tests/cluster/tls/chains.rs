@@ -28,12 +28,12 @@ const HOST: &str = "subjectAltName=IP:127.0.0.1\n";
 const AUTHORITY: &str = "basicConstraints=CA:TRUE\n";
 const NO_AUTHORITY: &str = "basicConstraints=CA:FALSE\n";
 
-/// Name, issuer and extensions of each certificate.
+/// Certificates to create, as `(name, issuer, extensions)`.
 const SIGNED: &[(&str, &str, &[&str])] = &[
     ("plain", "ca", &[HOST]),
     ("version-1", "ca", &[]),
     ("authority", "ca", &[AUTHORITY, HOST]),
-    // Certificates that are trusted directly.
+    // Certificates that the tests put directly into the trust store.
     ("old", "old", &[]),
     ("alone", "alone", &[NO_AUTHORITY, HOST]),
     ("pinned", "other", &[NO_AUTHORITY, HOST]),
@@ -68,7 +68,7 @@ const SIGNED: &[(&str, &str, &[&str])] = &[
     ),
 ];
 
-/// The trusted certificates, the client's chain, and whether the chain is accepted.
+/// Test cases for client certificates, as `(trusted CA file, client's chain, whether the chain is accepted)`.
 const CLIENTS: &[(&str, &[&str], bool)] = &[
     ("ca", &["plain"], true),
     ("ca", &["version-1"], true),
@@ -91,7 +91,7 @@ const CLIENTS: &[(&str, &[&str], bool)] = &[
     ("one", &["one"], true),
     ("one", &["of-one"], true),
     ("one", &["version-1"], false),
-    // An X.509 v1 certificate cannot mark itself as a CA.
+    // A trusted X.509 v1 certificate may issue certificates, although v1 has no extension that marks it as a CA.
     ("old", &["old"], true),
     ("old", &["of-old"], true),
     ("old", &["plain"], false),
@@ -104,7 +104,7 @@ const CLIENTS: &[(&str, &[&str], bool)] = &[
     ("pins", &["plain"], false),
 ];
 
-/// Like `CLIENTS`, for a server at 127.0.0.1.
+/// Test cases for the certificate of a server at 127.0.0.1, in the same form as `CLIENTS`.
 const SERVERS: &[(&str, &[&str], bool)] = &[
     ("ca", &["plain"], true),
     ("ca", &["authority"], true),
@@ -207,7 +207,8 @@ fn tampered_certificates_are_rejected() {
     }
 }
 
-/// Returns a client configuration that presents the chain `shown` and trusts any server.
+/// Returns a client configuration that presents the chain `shown`, signs with the private key named `whose_key`, and
+/// trusts any server.
 fn showing(openssl: &Openssl, shown: &[&str], whose_key: &str) -> ClientConfig {
     let provider = provider();
     let own = key(&std::fs::read(openssl.file(&format!("{whose_key}.key"))).unwrap()).unwrap();
@@ -265,7 +266,8 @@ fn dipper_and_etcd_accept_the_same_client_certificates() {
     }
 }
 
-/// Names of the member, peer-client, client and CA certificates of one setup.
+/// Names of the certificates for one cluster setup. `dialling` is the client certificate that members present to their
+/// peers, and `trusted` is the CA.
 struct Files {
     member: &'static str,
     dialling: &'static str,

@@ -1,4 +1,5 @@
-//! Peer certificates with only a wildcard DNS name, as on Kubernetes. A peer's address is checked by reverse lookup.
+//! Peer certificates that have only a wildcard DNS name, as is common on Kubernetes. A member matches a peer's IP
+//! address against the certificate by reverse DNS lookup.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -9,8 +10,8 @@ use testkit::{Cluster, Kind};
 const PRIVATE: &str =
     r#"mount --bind "$0/hosts" /etc/hosts && mount --bind "$0/resolv.conf" /etc/resolv.conf && exec "$@""#;
 
-/// Starts three members whose names exist only in `/etc/hosts`. Their peer client certificate has the DNS name
-/// `dialling`.
+/// Starts three members whose host names exist only in a private `/etc/hosts`. `dialling` is the DNS name in the client
+/// certificate that they present to their peers.
 fn start(openssl: &Openssl, dialling: &str) -> Cluster {
     fs::write(
         openssl.file("hosts"),
@@ -66,7 +67,7 @@ fn start(openssl: &Openssl, dialling: &str) -> Cluster {
 
 #[test]
 #[ignore = "make test-faults: needs openssl, and root for a private /etc/hosts"]
-fn peers_connect_with_only_a_wildcard_name() {
+fn peers_connect_when_certificate_has_only_a_wildcard_dns_name() {
     let openssl = Openssl::new();
     let cluster = start(&openssl, "*.x.test");
     cluster.await_leader(Duration::from_secs(30));

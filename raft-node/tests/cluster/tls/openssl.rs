@@ -29,14 +29,16 @@ impl Openssl {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Creates a self-signed certificate with `openssl req -x509`. It is a CA unless `more` says otherwise.
+    /// Creates a self-signed certificate with `openssl req -x509`, passing the extra arguments `more`. By default, the
+    /// certificate is a CA.
     pub fn sign_itself(&self, name: &str, more: &str) {
         self.run(&format!(
             "req -x509 {NEW_KEY} -keyout {name}.key -out {name}.crt -subj /CN={name} -days 2 {more}"
         ));
     }
 
-    /// Creates a certificate signed by `by`, which may be `name` itself. Without extensions, it is X.509 v1.
+    /// Creates the certificate `name`, signed by `by` (or self-signed if both are equal). If `extensions` is empty, the
+    /// certificate is X.509 v1.
     pub fn sign(&self, name: &str, by: &str, extensions: &str) {
         let files = format!("-in {name}.csr -out {name}.crt -days 2");
         let by = match by {
@@ -70,7 +72,7 @@ impl Openssl {
         names.iter().flat_map(read).collect()
     }
 
-    /// Concatenates the named certificates into `NAME.crt`.
+    /// Concatenates the certificates `names` into the file `<name>.crt`.
     pub fn join(&self, name: &str, names: &[&str]) {
         let texts = names
             .iter()

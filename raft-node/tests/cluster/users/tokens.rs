@@ -1,5 +1,5 @@
-//! `--auth-token jwt` compared with a real etcd that uses the same keys, made by openssl. Each accepts the other's
-//! tokens, and both treat third-party tokens alike.
+//! Compares `--auth-token jwt` with a real etcd that uses the same openssl-generated keys. Dipper and etcd must accept
+//! each other's tokens, and must accept and reject the same third-party tokens.
 
 use std::{
     fs,
@@ -125,7 +125,7 @@ fn signed(claims: &Value, directory: &Path) -> String {
 
 #[test]
 #[ignore = "make test-compat: needs openssl and etcd 3.7"]
-fn third_party_tokens_are_validated_as_by_etcd() {
+fn third_party_jwt_validation_matches_etcd() {
     let etcd = programs::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "RS256", "genrsa 2048");
@@ -165,10 +165,11 @@ fn third_party_tokens_are_validated_as_by_etcd() {
     }
 }
 
-/// `openssl ecparam` writes the curve parameters before the key. etcd cannot read such a file.
+/// Without `-noout`, `openssl ecparam` writes the curve parameters before the key. Dipper accepts such a file, although
+/// etcd does not.
 #[test]
 #[ignore = "make test-compat: needs openssl"]
-fn key_after_ec_parameters_is_accepted() {
+fn jwt_key_file_with_leading_ec_parameters_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "ES256", "ecparam -name prime256v1 -genkey");
     let file = fs::read_to_string(&private).unwrap();

@@ -60,11 +60,13 @@ fn checkers_are_independent(source: &Source) -> Vec<String> {
         return Vec::new();
     }
     let shared = words(&source.shipped).filter(|word| {
-        // `kv` is also a field name. A crate name comes first in a path or directly after `use`.
+        // Distinguish a crate from a field or variable of the same name, such as `kv`. A crate name comes first in a
+        // path or directly after `use`.
         let is_first = !word.is_preceded_by("::") || [" ::", "(::"].iter().any(|root| word.is_preceded_by(root));
         let is_used = ["use", "crate"].iter().any(|keyword| word.is_preceded_by(keyword));
         let is_crate = CRATES_UNDER_TEST.contains(&word.text) && (is_used || (is_first && word.is_followed_by("::")));
-        // `world` holds the simulator and the clients, which are built on those crates.
+        // Checkers must not use Jepsen's `world` module either. It holds the simulator and the clients, which depend on
+        // the crates under test.
         let is_world = word.text == "world" && (word.is_preceded_by("::") || word.is_followed_by("::"));
         is_crate || is_world
     });
@@ -153,7 +155,7 @@ fn has_descriptive_names(source: &Source) -> Vec<String> {
 }
 
 fn is_written_by_hand(source: &Source) -> Vec<String> {
-    // The markers are split, or this file would break its own rule.
+    // The markers are built with `concat!`, so that this file does not match its own rule.
     let marks = [concat!("@gene", "rated"), concat!("DO NOT ", "EDIT")];
     let found = marks.iter().find(|mark| source.text.contains(**mark));
     found
@@ -234,7 +236,7 @@ pub fn is_provoked(name: &str, text: &str, tests: &str) -> bool {
     let names = tests.match_indices(&named).any(|(at, _)| {
         !tests[at + named.len()..].starts_with(|letter: char| letter.is_ascii_alphanumeric() || letter == '_')
     });
-    // One message may be a prefix of another, so require the match to end there.
+    // One error message may be a prefix of another, so reject a match that is followed by more message text.
     let spelled = tests.match_indices(text).any(|(at, _)| {
         !tests[at + text.len()..]
             .starts_with(|letter: char| letter.is_ascii_alphanumeric() || letter == ',' || letter == ' ')
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_length_and_naming_violations_are_reported() {
+    fn missing_summary_long_code_and_vague_names_are_reported() {
         assert!(
             !broken_by(&Source::new("kv/src/x.rs", "use a;\n")).is_empty(),
             "a missing summary is not reported"
@@ -331,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn violations_in_non_rust_files_are_reported() {
+    fn protobuf_maps_machine_paths_and_unknown_hosts_are_reported() {
         assert_eq!(
             proto_maps("a.proto", "// map<a, b>\n  map <string, bytes> x = 1;\n").len(),
             1

@@ -9,14 +9,15 @@ pub struct Source {
     pub path: String,
     /// The original text.
     pub text: String,
-    /// The code with comments, literals and `#[cfg(test)]` items blanked. Empty for test files.
+    /// The production code: `text` with comments, literals and `#[cfg(test)]` items replaced by spaces. Empty for test
+    /// files.
     pub shipped: String,
     /// Number of lines outside tests.
     pub shipped_lines: usize,
 }
 
 impl Source {
-    /// Reads `text` as the file at `path`.
+    /// Lexes `text`, which is the content of the file at `path`.
     pub fn new(path: &str, text: &str) -> Source {
         let code = code_of(text);
         let (shipped, test_lines) = if is_test(path) {
@@ -36,8 +37,8 @@ impl Source {
     /// Returns the lines that contain no production code, with their strings intact.
     pub fn test_text(&self) -> String {
         let shipped = self.shipped.bytes().chain(std::iter::repeat(b' '));
-        // Strings and comments in production code are blanked too, so a line counts as test text only if all of it is
-        // blank in `shipped`.
+        // `shipped` has spaces in place of both test code and production strings. To avoid counting a production string
+        // as test text, include a line only if all of it is blank in `shipped`.
         let mut text = String::new();
         let mut shipped = shipped;
         for line in self.text.split_inclusive('\n') {
@@ -126,7 +127,7 @@ fn raw(rest: &[u8], hashes_from: usize) -> usize {
     let hashes = rest[hashes_from..].iter().take_while(|byte| **byte == b'#').count();
     let body = hashes_from + hashes + 1;
     if rest.get(body - 1) != Some(&b'"') {
-        // A raw identifier.
+        // This is a raw identifier such as `r#type`, not a raw string.
         return 0;
     }
     let mut end = vec![b'"'];
@@ -285,7 +286,7 @@ fn comments_and_literals_are_blanked() {
 }
 
 #[test]
-fn test_code_is_excluded() {
+fn cfg_test_items_are_excluded_from_production_code() {
     let code = "fn a() {}\n#[cfg(test)]\nmod tests {\n  fn b() { {} }\n}\nfn c() {}\n#[cfg(test)]\nmod d;\nfn e() {}\n";
     let (shipped, lines) = without_tests(code);
     let left: Vec<_> = words(&shipped)
@@ -300,7 +301,7 @@ fn test_code_is_excluded() {
 }
 
 #[test]
-fn function_lengths_are_measured() {
+fn function_length_counts_signature_and_body_and_skips_declarations() {
     let code = "trait T { fn a(&self) -> [u8; 3]; }\nfn b(x: [u8; 2]) -> u8\nwhere T: Sized\n{\n  if x {}\n}\nlet f: fn(u8) = g;\n";
     assert_eq!(functions(code), [("b", 2, 5)]);
 }
