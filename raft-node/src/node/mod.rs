@@ -94,7 +94,7 @@ pub struct Node {
     lookups: Lookups,
     peers: Arc<PeerNet>,
     status_samples: StatusSamples,
-    lookers: UsageSubscribers,
+    subscribers: UsageSubscribers,
     /// The gRPC server's traffic counters. `None` until the server is running.
     traffic: ArcSwapOption<Traffic>,
     counters: Arc<RpcCounters>,

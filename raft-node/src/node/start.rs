@@ -330,7 +330,7 @@ impl Core {
             lookups: Lookups::new(background.handle().clone()),
             peers: Arc::clone(&self.peers),
             status_samples: StatusSamples::default(),
-            lookers: UsageSubscribers::default(),
+            subscribers: UsageSubscribers::default(),
             traffic: ArcSwapOption::empty(),
             counters: Arc::new(RpcCounters::new(CallObservers {
                 is_extensive: config.extensive_metrics,
