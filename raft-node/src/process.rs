@@ -20,6 +20,9 @@ use slog::error;
 use slog::info;
 use slog::warn;
 
+use self::end::end_process;
+use self::signals::StopSignals;
+use self::supervisor::Supervisor;
 use crate::allocator;
 use crate::config::Config;
 use crate::config::LogFormat;
@@ -30,9 +33,6 @@ use crate::log_output::start_log;
 use crate::log_output::start_log_to;
 use crate::node::ExitReason;
 use crate::node::{self};
-use self::end::end_process;
-use self::signals::StopSignals;
-use self::supervisor::Supervisor;
 
 /// Runs `dipper`. Must be called before any thread is spawned.
 pub fn main() -> ExitCode {

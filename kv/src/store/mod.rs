@@ -41,6 +41,20 @@ use proto::Error;
 use proto::node::CommandBatch;
 use proto::node::Membership;
 
+use self::apply::LeaseChange;
+use self::apply::Response;
+use self::apply::members;
+use self::apply::tally::Tally;
+use self::hold::FLUSH_MARK;
+use self::hold::HeldHistory;
+use self::integrity::Hashes;
+use self::integrity::IndexedHash;
+use self::registry::Registry;
+use self::shared::Recent;
+use self::shared::Shared;
+use self::writer::Writer;
+use self::writer::Written;
+use self::writer::key_cache::KeyCache;
 use crate::arena::Arena;
 use crate::engine::Batch;
 use crate::engine::Engine;
@@ -60,20 +74,6 @@ use crate::history::reference_window::ReferenceRules;
 use crate::history::reference_window::ReferenceWindow;
 use crate::mutants;
 use crate::read::view::View;
-use self::apply::LeaseChange;
-use self::apply::Response;
-use self::apply::members;
-use self::apply::tally::Tally;
-use self::hold::FLUSH_MARK;
-use self::hold::HeldHistory;
-use self::integrity::Hashes;
-use self::integrity::IndexedHash;
-use self::registry::Registry;
-use self::shared::Recent;
-use self::shared::Shared;
-use self::writer::Writer;
-use self::writer::Written;
-use self::writer::key_cache::KeyCache;
 
 /// Maximum total size of the entries that are decoded together. The last entry may exceed the limit. Decoded commands
 /// can take 40 times as much memory as their encoding.

@@ -33,6 +33,12 @@ struct Written {
     stored_ms: u64,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Doubt {
+    Clock,
+    Gap,
+}
+
 struct Search {
     time_ms: u64,
     /// False for a copy of an archive that has reset the modification times.
@@ -41,10 +47,8 @@ struct Search {
     found: Target,
     /// A lower bound for the real time of everything that follows.
     floor_ms: u64,
-    /// Whether changes after `found` may precede the time as well.
-    has_doubt: bool,
-    /// Whether that doubt is due to a gap.
-    is_in_gap: bool,
+    /// Why changes after `found` may precede the time as well.
+    doubt: Option<Doubt>,
     /// Whether a reliable timestamp after the time has been seen.
     is_done: bool,
 }
@@ -72,14 +76,14 @@ impl Search {
             if at.index > self.found.index {
                 self.found = at;
             }
-            (self.has_doubt, self.is_in_gap) = (false, false);
+            self.doubt = None;
             if is_reliable {
                 self.floor_ms = self.floor_ms.max(stamp_ms);
             } else if is_writer_behind {
                 self.floor_ms = self.floor_ms.max(written.stored_ms - SKEW_MAX_MS);
             }
         } else if at.index > self.found.index {
-            self.has_doubt = true;
+            self.doubt.get_or_insert(Doubt::Clock);
         }
     }
 
@@ -112,9 +116,9 @@ impl Search {
         Ok(())
     }
 
-    fn doubt(&self) -> Error {
+    fn refusal(&self) -> Error {
         let revision = self.found.revision;
-        if self.is_in_gap {
+        if self.doubt == Some(Doubt::Gap) {
             return gap_after(revision);
         }
         Error::Missing(format!(
@@ -137,13 +141,13 @@ impl Timeline {
             };
             let (Some(object), Some(stored_ms)) = (object, stored) else {
                 // The time is exactly that of the last timestamp in a span.
-                if !search.has_doubt && search.floor_ms == time_ms {
+                if search.doubt.is_none() && search.floor_ms == time_ms {
                     break;
                 }
                 let Some(next) = snapshots.iter().find(|next| next.name.number > number) else {
                     return Err(self.end_of_search(&search, number).await?);
                 };
-                (search.has_doubt, search.is_in_gap) = (true, true);
+                search.doubt = Some(Doubt::Gap);
                 search.visit_snapshot(next);
                 (number, previous) = (next.name.number, None);
                 continue;
@@ -152,17 +156,20 @@ impl Timeline {
                 .replace(object.link())
                 .is_some_and(|link| !object.follows(&link))
             {
-                (search.has_doubt, search.is_in_gap) = (true, true);
+                search.doubt = Some(Doubt::Gap);
             }
             search.visit_object(self, object, stored_ms)?;
             // Giving up early is safe, and spares reading everything that a wrong clock has stamped.
-            if search.has_doubt && search.has_storage_times && stored_ms > time_ms.saturating_add(60 * SKEW_MAX_MS) {
+            if search.doubt.is_some()
+                && search.has_storage_times
+                && stored_ms > time_ms.saturating_add(60 * SKEW_MAX_MS)
+            {
                 break;
             }
             number += 1;
         }
-        if search.has_doubt {
-            return Err(search.doubt());
+        if search.doubt.is_some() {
+            return Err(search.refusal());
         }
         Ok(search.found)
     }
@@ -176,8 +183,7 @@ impl Timeline {
             has_storage_times: first_stored_ms <= time_ms.saturating_add(SKEW_MAX_MS),
             found: Target::of_snapshot(&snapshots[0]),
             floor_ms: 0,
-            has_doubt: true,
-            is_in_gap: false,
+            doubt: Some(Doubt::Clock),
             is_done: false,
         };
         let by_both_clocks = |start: &&Snapshot| start.time_ms() <= time_ms && search.is_stored_before(start.stored_ms);
@@ -203,10 +209,10 @@ impl Timeline {
         let number = partition_point(first, is_earlier).await?.saturating_sub(1).max(first);
         if number > first {
             // The skipped objects may hold changes. Any timestamp before the time clears this doubt.
-            search.has_doubt = true;
-        } else if let Some(object) = if_intact(self.read(first).await)? {
-            search.is_in_gap = object.from().index > start.position().index;
-            search.has_doubt |= search.is_in_gap;
+            search.doubt = Some(Doubt::Clock);
+        } else if if_intact(self.read(first).await)?.is_some_and(|object| object.from().index > start.position().index)
+        {
+            search.doubt = Some(Doubt::Gap);
         }
         Ok((search, number))
     }
@@ -214,8 +220,8 @@ impl Timeline {
     /// Returns the error for a search that has found no intact object `number`, and no later snapshot.
     async fn end_of_search(&self, search: &Search, number: u64) -> Result<Error, Error> {
         let revision = search.found.revision;
-        Ok(if search.has_doubt {
-            search.doubt()
+        Ok(if search.doubt.is_some() {
+            search.refusal()
         } else if self.list_from(number).await?.is_empty() {
             Error::Missing(format!(
                 "the archive ends before the requested time, at revision {revision}, and later changes may be \

@@ -167,7 +167,7 @@ impl Timeline {
     }
 
     pub(crate) async fn exists(&self, number: u64) -> Result<bool, Error> {
-        Ok(self.head(number).await?.is_some())
+        self.archive.exists(&names::change_object(self.id, number)).await
     }
 
     /// Reads one change object, without decrypting it.

@@ -19,7 +19,7 @@ use proto::node::ArchiverState;
 
 use self::jobs::Jobs;
 use crate::{
-    Archive, Compacted, Error, Event, Health, Recipients, Source,
+    Archive, Error, Event, Health, Recipients, Source,
     head::Head,
     ownership::{Claim, Relation, relation},
 };
@@ -227,13 +227,10 @@ impl<S: Source> Archiver<S> {
             return Ok(false);
         };
         let (to, bytes_max) = (open.head.to(), self.settings.object_bytes);
-        let entries = match self.source.changes_after(to, bytes_max).await {
-            Ok(entries) => entries,
-            Err(Compacted) => {
-                open.is_compacted = true;
-                self.source.report(Event::HistoryCompacted { revision: to.revision });
-                return Ok(false);
-            }
+        let Ok(entries) = self.source.changes_after(to, bytes_max).await else {
+            open.is_compacted = true;
+            self.source.report(Event::HistoryCompacted { revision: to.revision });
+            return Ok(false);
         };
         let is_whole = entries.iter().map(Message::encoded_len).sum::<usize>() < bytes_max;
         let clock = self.source.clock();

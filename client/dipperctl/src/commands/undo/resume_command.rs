@@ -2,6 +2,8 @@
 
 use std::{ffi::OsString, path::Path};
 
+use crate::output::shell::quote;
+
 /// Global flags with a value that the command needs again. Passwords and tokens are left out, because the command is
 /// printed. Settings from environment variables still apply.
 const KEPT_FLAGS: [&str; 9] = [
@@ -36,14 +38,6 @@ pub fn build(endpoints: &[String], args: impl Iterator<Item = OsString>, plan: &
     words.push(format!("--endpoints={}", endpoints.join(",")));
     words.extend(["undo".to_owned(), "--resume".to_owned(), plan.display().to_string()]);
     words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
-}
-
-fn quote(word: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "-_=:,./@+".contains(char);
-    if word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]
