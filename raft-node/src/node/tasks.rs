@@ -298,7 +298,7 @@ async fn measure(node: Arc<Node>) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
-        node.lookers.expire_idle();
+        node.subscribers.expire_idle();
         let engine = node.published.engine.load_full();
         node.disk_bytes.store(engine.disk_bytes(), Ordering::Relaxed);
         let gone_min = if *node.disk_full.borrow() {
