@@ -100,7 +100,8 @@ impl Run {
 
     fn damage(&mut self) {
         let world = &mut self.world;
-        let paths = world.paths(["/changes/", "/snapshots/"][world.random.below(2) as usize]);
+        let kind = ["/changes/", "/snapshots/"][world.random.below(2) as usize];
+        let paths = world.paths(kind);
         let Some(path) = paths.iter().rev().nth(world.random.below(3).pow(3) as usize) else {
             return;
         };
