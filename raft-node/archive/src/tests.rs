@@ -185,11 +185,17 @@ async fn gaps_are_reported_and_expired_objects_are_deleted() {
     fixture.append(vec![entry(2, BEGIN + HOUR)], BEGIN + HOUR);
     fixture.skip_to(50);
     fixture.append(vec![entry(51, BEGIN + 3 * HOUR)], BEGIN + 3 * HOUR);
-    for until in [Until::Time(BEGIN + 4 * HOUR), Until::Revision(20), Until::End] {
+    for until in [Until::Time(BEGIN + 2 * HOUR), Until::Revision(20), Until::End] {
         let lost = fixture.replayed(until).await;
         assert!(
             matches!(&lost, Err(Error::Missing(text)) if text.contains("gap after revision 2")),
             "{lost:?}"
+        );
+    }
+    for time_ms in [BEGIN + 3 * HOUR, BEGIN + 4 * HOUR] {
+        assert!(
+            fixture.replayed(Until::Time(time_ms)).await.is_err(),
+            "no snapshot follows the gap yet"
         );
     }
     fixture.snapshot(3, 51, BEGIN + 4 * HOUR);

@@ -10,10 +10,7 @@ use std::{
 };
 
 use serde_json::Value;
-use testkit::{
-    cluster::{Cluster, Kind},
-    programs,
-};
+use testkit::{Cluster, Kind, programs};
 
 use super::{
     archive::await_revision,
