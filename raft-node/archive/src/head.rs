@@ -27,6 +27,8 @@ pub struct Head {
     pub defect: Option<String>,
     /// Number of objects that reading this head had to list.
     pub listed: usize,
+    /// The log index of the newest snapshot, which may be beyond the last object.
+    pub snapshot_index: u64,
     last: Option<Listed>,
     last_checksum: Bytes,
     /// The highest number that a snapshot has.
@@ -41,6 +43,7 @@ impl Head {
         let mut head = Self {
             next: 1,
             snapshot_number: snapshots.last().map_or(0, |snapshot| snapshot.name.number),
+            snapshot_index: snapshots.last().map_or(0, |snapshot| snapshot.position().index),
             listed: objects.len(),
             ..Self::default()
         };
@@ -60,6 +63,10 @@ impl Head {
             return Ok(head);
         }
         let recorded = head.state.base.clone();
+        if recorded.is_none() && snapshots.iter().any(Snapshot::is_encrypted) {
+            head.defect = Some("an earlier release, which cannot read encrypted objects, has continued it".to_owned());
+            return Ok(head);
+        }
         // The first archive format names no base. Its writer did not keep unverified snapshots apart.
         let base = snapshots.iter().rfind(|snapshot| match &recorded {
             Some(base) => snapshot.file_name() == base.file_name && snapshot.bytes() == base.bytes,

@@ -22,9 +22,9 @@ use crate::{
 /// How the end of a timeline relates to a member's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// The last archived entry is in the member's history, or precedes what the member still has.
+    /// The last archived entry is in the member's history.
     Same,
-    /// The timeline ends without an entry that could be compared.
+    /// The timeline ends with a snapshot, or before what the member still has, so nothing can be compared.
     Unknown,
     /// The timeline ends after the member's position. It is of another history, unless the member lags.
     Ahead,
@@ -34,7 +34,7 @@ pub enum Relation {
 /// Compares the end of a timeline with the member's history.
 pub async fn relation(head: &Head, source: &impl Source) -> Relation {
     let (to, own) = (head.to(), source.position());
-    if to.index > own.index {
+    if to.index.max(head.snapshot_index) > own.index {
         return Relation::Ahead;
     }
     if to.revision > own.revision {
@@ -46,7 +46,7 @@ pub async fn relation(head: &Head, source: &impl Source) -> Relation {
     match source.journal_at(to).await {
         Ok(Some(journal)) if journal_digest(&journal) == head.state.journal_digest => Relation::Same,
         Ok(_) => Relation::Different,
-        Err(Compacted) => Relation::Same,
+        Err(Compacted) => Relation::Unknown,
     }
 }
 

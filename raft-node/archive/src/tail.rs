@@ -18,6 +18,8 @@ pub struct Tail {
     position: Place,
     /// The number of the next object, once one is known.
     number: Option<u64>,
+    /// The number of the last object that was read.
+    last_read: Option<u64>,
     empty_polls: u32,
 }
 
@@ -28,6 +30,7 @@ impl Tail {
             timeline,
             position,
             number: None,
+            last_read: None,
             empty_polls: 0,
         }
     }
@@ -48,7 +51,7 @@ impl Tail {
                     self.position.revision
                 )));
             }
-            (self.number, self.empty_polls) = (Some(number + 1), 0);
+            (self.number, self.last_read, self.empty_polls) = (Some(number + 1), Some(number), 0);
             if let Some(position) = entries.last().and_then(|entry| entry.place) {
                 self.position = position;
                 return Ok(entries);
@@ -70,6 +73,13 @@ impl Tail {
             return Ok(None);
         }
         let later = self.timeline.list_from(number).await?;
+        if let Some(last_read) = self.last_read.filter(|_| later.is_empty())
+            && !self.timeline.exists(last_read).await?
+        {
+            let name = self.timeline.archive.name();
+            let text = format!("the archive {name} has lost objects that were read. Restore the destination again");
+            return Err(Error::Missing(text));
+        }
         Ok(later.first().map(|object| object.number))
     }
 

@@ -179,6 +179,27 @@ async fn copy_with_new_modification_times_restores_by_time() {
 }
 
 #[tokio::test]
+async fn time_restore_of_a_copy_selects_the_history_of_a_wiped_cluster() {
+    let mut fixture = Fixture::new(50);
+    let old = fixture.snapshot(1, 50, BEGIN);
+    fixture.append(vec![entry(51, BEGIN + HOUR)], BEGIN + 99 * HOUR);
+    fixture.skip_to(1);
+    let new = fixture.snapshot(3, 1, BEGIN + 2 * HOUR);
+    fixture.append(
+        vec![entry(2, BEGIN + 3 * HOUR), entry(3, BEGIN + 5 * HOUR)],
+        BEGIN + 99 * HOUR,
+    );
+    for name in [old, new] {
+        fixture.store(
+            &name,
+            &fs::read(fixture.path(&name)).expect("it exists"),
+            BEGIN + 99 * HOUR,
+        );
+    }
+    assert_eq!(fixture.replayed(Until::Time(BEGIN + 4 * HOUR)).await, Ok(vec![2]));
+}
+
+#[tokio::test]
 async fn gaps_are_reported_and_expired_objects_are_deleted() {
     let mut fixture = Fixture::new(1);
     fixture.snapshot(1, 1, BEGIN);
@@ -270,6 +291,10 @@ async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
     assert_eq!(read(&mut tail).await, Ok(vec![]));
     fixture.append(vec![entry(10, 1)], 1);
     assert_eq!(read(&mut tail).await, Ok(vec![10]));
+    let mut emptied = after(position(9));
+    assert_eq!(read(&mut emptied).await, Ok(vec![10]));
+    fs::remove_dir_all(fixture.path("changes")).expect("the directory exists");
+    assert!(matches!(read(&mut emptied).await, Err(Error::Missing(_))));
     fixture.skip_to(50);
     fixture.append(vec![entry(51, 1)], 1);
     assert!(matches!(read(&mut tail).await, Err(Error::Missing(_))));

@@ -31,6 +31,8 @@ struct Written {
     /// By the writer's clock; 0 if unknown.
     writer_ms: u64,
     stored_ms: u64,
+    /// The timeline's `elapsed_ms`; 0 if unknown.
+    elapsed_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,8 +43,10 @@ enum Doubt {
 
 struct Search {
     time_ms: u64,
-    /// False for a copy of an archive that has reset the modification times.
+    /// Whether the timeline was in this storage at the time, so that no later copy has reset its modification times.
     has_storage_times: bool,
+    /// When the timeline was claimed, by the storage's clock.
+    claimed_ms: Option<u64>,
     /// The last position that is known to precede the time.
     found: Target,
     /// A lower bound for the real time of everything that follows.
@@ -58,13 +62,19 @@ impl Search {
         stored_ms + STORED_PRECISION_MS <= self.time_ms
     }
 
+    /// Returns whether an object has its original modification time. A copy takes less time than the timeline did.
+    fn is_original(&self, written: Written) -> bool {
+        let took_as_long = |claimed_ms| claimed_ms + written.elapsed_ms <= written.stored_ms + SKEW_MAX_MS;
+        self.has_storage_times || (written.elapsed_ms > 0 && self.claimed_ms.is_some_and(took_as_long))
+    }
+
     /// Considers that the history was at `at` at `stamp_ms`.
     fn visit(&mut self, at: Target, stamp_ms: u64, written: Written) {
         if self.is_done {
             return;
         }
         let is_writer_behind =
-            self.has_storage_times && written.writer_ms > 0 && written.writer_ms + SKEW_MAX_MS < written.stored_ms;
+            self.is_original(written) && written.writer_ms > 0 && written.writer_ms + SKEW_MAX_MS < written.stored_ms;
         let is_reliable = stamp_ms > 0
             && !is_writer_behind
             && stamp_ms <= written.stored_ms + SKEW_MAX_MS
@@ -91,8 +101,18 @@ impl Search {
         let written = Written {
             writer_ms: snapshot.time_ms(),
             stored_ms: snapshot.stored_ms,
+            elapsed_ms: snapshot.name.elapsed_ms,
         };
         self.visit(Target::of_snapshot(snapshot), snapshot.time_ms(), written);
+        if self.doubt.is_none() && !self.is_done {
+            // In the first archive format, a wiped cluster continues the timeline with lower indexes.
+            self.found = Target::of_snapshot(snapshot);
+        }
+        // The changes after a snapshot cannot be older than it, whatever its own timestamp says.
+        if let Some(claimed_ms) = self.claimed_ms.filter(|_| self.is_original(written)) {
+            let started_ms = written.stored_ms.min(claimed_ms + written.elapsed_ms);
+            self.floor_ms = self.floor_ms.max(started_ms.saturating_sub(SKEW_MAX_MS));
+        }
     }
 
     fn visit_object(&mut self, timeline: &Timeline, object: ChangeObject, stored_ms: u64) -> Result<(), Error> {
@@ -100,7 +120,11 @@ impl Search {
         let written = Written {
             writer_ms: state.written_ms,
             stored_ms,
+            elapsed_ms: state.elapsed_ms,
         };
+        if object.from().index > self.found.index {
+            self.doubt.get_or_insert(Doubt::Gap);
+        }
         for entry in timeline.entries(object)? {
             let stamp_ms = change_object::time_ms(&entry);
             self.visit(
@@ -177,10 +201,12 @@ impl Timeline {
     /// Starts at a position that precedes the time. Also returns the number of the first object to read.
     async fn start_search(&self, snapshots: &[Snapshot], time_ms: u64) -> Result<(Search, u64), Error> {
         let claim = self.archive.head(&names::claim(self.id)).await?;
-        let first_stored_ms = claim.as_ref().map_or(u64::MAX, stored_ms).min(snapshots[0].stored_ms);
+        let claimed_ms = claim.as_ref().map(stored_ms);
+        let first_stored_ms = claimed_ms.unwrap_or(u64::MAX).min(snapshots[0].stored_ms);
         let mut search = Search {
             time_ms,
             has_storage_times: first_stored_ms <= time_ms.saturating_add(SKEW_MAX_MS),
+            claimed_ms,
             found: Target::of_snapshot(&snapshots[0]),
             floor_ms: 0,
             doubt: Some(Doubt::Clock),
@@ -210,9 +236,6 @@ impl Timeline {
         if number > first {
             // The skipped objects may hold changes. Any timestamp before the time clears this doubt.
             search.doubt = Some(Doubt::Clock);
-        } else if if_intact(self.read(first).await)?.is_some_and(|object| object.from().index > start.position().index)
-        {
-            search.doubt = Some(Doubt::Gap);
         }
         Ok((search, number))
     }

@@ -1,6 +1,7 @@
 //! Prints the `snapshot restore` commands for the other members of a new cluster. A relative time, or the newest state
 //! of a live archive, would give each host a different state.
 
+use archive::Until;
 use host::{NewMember, Url};
 
 use crate::output::{shell::quote, timestamp};
@@ -10,8 +11,13 @@ const REPLACED: [&str; 4] = ["--at", "--cluster", "--name", "--initial-advertise
 /// Flags that a restore ignores and that may hold a password.
 const SECRET: [&str; 2] = ["--user", "--password"];
 
-/// Prints one command per other member, which restores `timeline` to `time_ms`.
-pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, time_ms: u64) {
+/// Prints one command per other member, which restores `timeline` to `until`.
+pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until: Until) {
+    let moment = match until {
+        Until::Time(time_ms) => format!("--at={}", timestamp::format(time_ms)),
+        Until::Revision(revision) => format!("--revision={revision}"),
+        Until::End => return,
+    };
     let others: Vec<_> = own.members.iter().filter(|member| member.name != own.name).collect();
     if !others.is_empty() {
         eprintln!("All members must be restored to the same state. Run these commands on the other hosts:");
@@ -22,17 +28,13 @@ pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, time_m
     let common = without_flags(given);
     for member in others {
         let urls: Vec<&str> = member.peer_urls.iter().map(Url::as_str).collect();
-        let values = [
-            timestamp::format(time_ms),
-            format!("{timeline:016x}"),
-            member.name.clone(),
-            urls.join(","),
+        let flags = [
+            moment.clone(),
+            format!("--cluster={timeline:016x}"),
+            format!("--name={}", member.name),
+            format!("--initial-advertise-peer-urls={}", urls.join(",")),
         ];
-        let flags = REPLACED
-            .iter()
-            .zip(values)
-            .map(|(flag, value)| format!("{flag}={value}"));
-        let words: Vec<String> = common.iter().cloned().chain(flags).map(|word| quote(&word)).collect();
+        let words: Vec<String> = common.iter().chain(&flags).map(|word| quote(word)).collect();
         eprintln!("  dipperctl {}", words.join(" "));
     }
 }

@@ -370,9 +370,18 @@ impl Restore {
     }
 
     /// Restores a snapshot from an archive and replays the changes after it. Also returns the time of the last change.
-    fn restore_archive(&self, until: Until, member: &NewMember<'_>) -> Result<(Imported, String), Failure> {
+    fn restore_archive(&self, mut until: Until, member: &NewMember<'_>) -> Result<(Imported, String), Failure> {
         let reader = Reader::open(&self.location)?;
-        let target = reader.resolve(until)?;
+        let is_relative = until == Until::End || self.at.as_deref().is_some_and(timestamp::is_relative);
+        let mut target = reader.resolve(until)?;
+        if until == Until::End && member.members.len() > 1 {
+            // All hosts must also start from the same snapshot, so this one uses the flag that it prints for the others.
+            until = Until::Time(target.time_ms);
+            if !reader.resolve(until).is_ok_and(|at| at.revision == target.revision) {
+                until = Until::Revision(target.revision);
+            }
+            target = reader.resolve(until)?;
+        }
         if let Until::Time(time_ms) = until {
             eprintln!(
                 "Restoring to {}: revision {}",
@@ -380,13 +389,8 @@ impl Restore {
                 target.revision
             );
         }
-        if until == Until::End || self.at.as_deref().is_some_and(timestamp::is_relative) {
-            let time_ms = if let Until::Time(time_ms) = until {
-                time_ms
-            } else {
-                target.time_ms
-            };
-            print_commands_for_other_hosts(member, reader.id(), time_ms);
+        if is_relative {
+            print_commands_for_other_hosts(member, reader.id(), until);
         }
         let (base, copy) = reader.fetch(&target, member.data_dir)?;
         let file = SnapshotFile::find(copy.part())?;

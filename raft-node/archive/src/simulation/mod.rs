@@ -86,12 +86,16 @@ impl World {
         self.cluster.state().now_ms
     }
 
-    fn restart(&mut self, member: usize) {
-        let process = Arc::new(Process {
+    fn process(&self, member: usize) -> Process {
+        Process {
             cluster: self.cluster.clone(),
             member,
             started_ms: self.now_ms(),
-        });
+        }
+    }
+
+    fn restart(&mut self, member: usize) {
+        let process = Arc::new(self.process(member));
         let archive = Archive::with_store(Arc::new(self.storage.clone()), "simulated");
         self.running[member] = Some(Running {
             archiver: Archiver::new(archive, Arc::clone(&process), self.settings.clone()),

@@ -7,7 +7,7 @@ use super::{
     cluster::{self, SECRET},
     storage::Request,
 };
-use crate::{Error, Event, Tail, Until, encryption};
+use crate::{Error, Event, Source, Tail, Until, encryption, names::SnapshotName};
 
 /// Returns a world that has archived writes for 20 s.
 async fn started(configure: impl FnOnce(&mut crate::Settings)) -> World {
@@ -173,6 +173,62 @@ async fn wiped_cluster_with_the_same_id_gets_its_own_timeline() {
     assert_eq!(world.restore_from(&other, Until::End).await, Ok(world.revision()));
     *world.cluster.state() = old;
     assert_eq!(world.restore(Until::End).await, Ok(world.revision()));
+}
+
+#[tokio::test]
+async fn unclaimed_timeline_is_continued_only_if_its_last_entry_matches() {
+    for is_compacted in [false, true] {
+        let mut world = started(|_| {}).await;
+        for path in [world.paths("/claim"), world.paths("/owners/")].concat() {
+            world.storage.state().objects.remove(&path);
+        }
+        world.running = Default::default();
+        world.run(20, true).await;
+        if is_compacted {
+            world.drop_history();
+        }
+        world.restart_all();
+        world.run(20, false).await;
+        let ids = world
+            .timeline()
+            .archive
+            .timeline_ids()
+            .await
+            .expect("the listing succeeds");
+        assert_eq!(ids.len(), 1 + usize::from(is_compacted));
+    }
+}
+
+#[tokio::test]
+async fn snapshot_of_a_discarded_history_is_not_continued() {
+    let mut world = started(|_| {}).await;
+    world.run(10, false).await;
+    let survivor = world.cluster.state().clone();
+    // A snapshot is stored, but none of the changes before it.
+    world.refuse(&[Request::Put]);
+    world.run(20, true).await;
+    let (timeline, process) = (world.timeline_in(&world.storage, CLUSTER_ID), world.process(0));
+    let export = process.export().await.expect("the export starts");
+    let name = SnapshotName {
+        number: world.paths("/changes/").len() as u64 + 1,
+        position: export.position,
+        time_ms: world.now_ms(),
+        elapsed_ms: 0,
+        is_encrypted: false,
+    };
+    timeline
+        .upload((name, 0), export, None)
+        .await
+        .expect("the upload succeeds");
+    // `--force-new-cluster` on a member that lacks those changes.
+    let now_ms = world.now_ms();
+    *world.cluster.state() = cluster::State { now_ms, ..survivor };
+    world.refuse(&[]);
+    world.restart_all();
+    world.run(60, true).await;
+    world.run(10, false).await;
+    let other = world.other_timeline().await;
+    assert_eq!(world.restore_from(&other, Until::End).await, Ok(world.revision()));
 }
 
 #[tokio::test]

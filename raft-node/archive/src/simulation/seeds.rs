@@ -3,11 +3,13 @@
 //! Every restore is exact or refused; [`World::restore`] checks that. Whatever a member reports as restorable restores.
 //! Once the faults stop, the archive becomes current. `DIPPER_SEED=7` runs one seed.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
 use super::{CLUSTER_ID, DAY_MS, START_MS, World, cluster::MEMBERS, storage::Request};
 use crate::{Event, Until};
 
+/// Seeds that once restored a wrong state.
+const REGRESSIONS: [u64; 8] = [98, 427, 559, 587, 748, 852, 861, 916];
 const FAULTY_SECONDS: u64 = 600;
 /// Covers an audit and the longest snapshot backoff.
 const HEALING_SECONDS: u64 = 660;
@@ -217,7 +219,7 @@ async fn run_seed(seed: u64) {
     }
 }
 
-fn run_seeds(seeds: Range<u64>) {
+fn run_seeds(seeds: impl Iterator<Item = u64>) {
     let only = std::env::var("DIPPER_SEED").ok().and_then(|seed| seed.parse().ok());
     let fails = |seed: &u64| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
@@ -228,17 +230,21 @@ fn run_seeds(seeds: Range<u64>) {
         }
         has_failed
     };
-    let failed: Vec<u64> = only.map_or(seeds, |seed| seed..seed + 1).filter(fails).collect();
+    let failed: Vec<u64> = only
+        .map_or_else(|| seeds.collect(), |seed| vec![seed])
+        .into_iter()
+        .filter(fails)
+        .collect();
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }
 
 #[test]
 fn reported_points_restore_to_the_model() {
-    run_seeds(0..32);
+    run_seeds(REGRESSIONS.into_iter().chain(0..32));
 }
 
 #[test]
-#[ignore = "make test-faults: takes a minute"]
+#[ignore = "make test-faults: takes 2 minutes"]
 fn reported_points_restore_to_the_model_for_1000_seeds() {
     run_seeds(0..1_000);
 }
