@@ -8,11 +8,13 @@
 //!
 //! Seeds that have failed in the past stay in `regressions.txt` and run before every range.
 
-use crate::checkers::{Anomaly, check_all, expectations_of};
-use crate::history::Record;
-use crate::scenarios::{ALL, FAULTY};
-use crate::tally::by_workload;
-use crate::world::sim::{Counts, Plan, RunResult, mutant::Mutant, run};
+use crate::{
+    checkers::{Anomaly, check_all, expectations_of},
+    history::Record,
+    scenarios::{ALL, FAULTY},
+    tally::by_workload,
+    world::sim::{Counts, Plan, RunResult, mutant::Mutant, run},
+};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{

@@ -4,35 +4,25 @@ mod end;
 mod signals;
 mod supervisor;
 
-use std::process::ExitCode;
-use std::time::Duration;
+use std::{process::ExitCode, time::Duration};
 
-use host::Cause;
-use host::StartError;
-use host::data_dir::UnusedDir;
-use host::data_dir::directory_warnings;
-use host::data_dir::holds_member;
-use host::dns::NameServers;
-use host::open_files::check_open_files;
-use host::open_files::raise_open_files;
-use slog::Logger;
-use slog::error;
-use slog::info;
-use slog::warn;
+use host::{
+    Cause, StartError,
+    data_dir::{UnusedDir, directory_warnings, holds_member},
+    dns::NameServers,
+    open_files::{check_open_files, raise_open_files},
+};
+use slog::{Logger, error, info, warn};
 
-use self::end::end_process;
-use self::signals::StopSignals;
-use self::supervisor::Supervisor;
-use crate::allocator;
-use crate::config::Config;
-use crate::config::LogFormat;
-use crate::config::LogNote;
-use crate::config::Parsed;
-use crate::config::look_up;
-use crate::log_output::start_log;
-use crate::log_output::start_log_to;
-use crate::node::ExitReason;
-use crate::node::{self};
+use self::{end::end_process, signals::StopSignals, supervisor::Supervisor};
+use crate::{
+    allocator,
+    config::{Config, LogFormat, LogNote, Parsed, look_up},
+    log_output::{start_log, start_log_to},
+    node::{
+        ExitReason, {self},
+    },
+};
 
 /// Runs `dipper`. Must be called before any thread is spawned.
 pub fn main() -> ExitCode {

@@ -13,9 +13,11 @@
 //! `watch` checks the guarantees of individual watches, and `revision` checks that a request explains each change.
 
 use super::Anomaly;
-use crate::expectations::Expectations;
-use crate::history::{Event, KeyValue, Record, Watch, WatchRequest, WatchStep};
-use crate::model::{Snapshot, Timeline};
+use crate::{
+    expectations::Expectations,
+    history::{Event, KeyValue, Record, Watch, WatchRequest, WatchStep},
+    model::{Snapshot, Timeline},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECKER: &str = "canonical";

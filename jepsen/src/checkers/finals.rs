@@ -3,10 +3,11 @@
 //!
 //! `revision` checks that the canonical log matches the responses that clients received.
 
-use super::Anomaly;
-use super::canonical::Log;
-use crate::expectations::Expectations;
-use crate::history::{Final, Record};
+use super::{Anomaly, canonical::Log};
+use crate::{
+    expectations::Expectations,
+    history::{Final, Record},
+};
 
 const CHECKER: &str = "finals";
 

@@ -14,12 +14,17 @@
 //!
 //! `revision` checks which keys a revocation deletes, and `promises` checks locks.
 
-use super::canonical::Log;
-use super::revision::{Claims, Floors, Indexed, is_linearizable, lease_of_end, operations};
-use super::{Anomaly, describe};
-use crate::expectations::Expectations;
-use crate::history::{Operation, Outcome, Record, Reply, Request};
-use crate::model::{Refusal, revision_of};
+use super::{
+    Anomaly,
+    canonical::Log,
+    describe,
+    revision::{Claims, Floors, Indexed, is_linearizable, lease_of_end, operations},
+};
+use crate::{
+    expectations::Expectations,
+    history::{Operation, Outcome, Record, Reply, Request},
+    model::{Refusal, revision_of},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECKER: &str = "lease";

@@ -30,8 +30,7 @@ pub mod promises;
 pub mod revision;
 pub mod watch;
 
-use crate::expectations::Expectations;
-use crate::history::Record;
+use crate::{expectations::Expectations, history::Record};
 use serde::{Deserialize, Serialize};
 
 /// Behaviour that a correct etcd never shows.

@@ -11,12 +11,17 @@
 //! session starts at the revision that it requested. Fragmented responses are reassembled first. `canonical` and
 //! `revision` check the log itself.
 
-use super::canonical::{Log, describe as describe_events};
-use super::compactions::Compactions;
-use super::{Anomaly, describe};
-use crate::expectations::Expectations;
-use crate::history::{Event, Record, Watch, WatchRequest, WatchStep};
-use crate::model::contains;
+use super::{
+    Anomaly,
+    canonical::{Log, describe as describe_events},
+    compactions::Compactions,
+    describe,
+};
+use crate::{
+    expectations::Expectations,
+    history::{Event, Record, Watch, WatchRequest, WatchStep},
+    model::contains,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECKER: &str = "watch";

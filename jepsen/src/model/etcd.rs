@@ -3,8 +3,10 @@
 //! Tests of the checkers use the model to generate histories that are known to be correct. The model behaves like a
 //! single member that never fails. It has no clock: a lease ends only when the caller applies `LeaseRevoke`.
 
-use super::execute::{Refusal, execute};
-use super::timeline::Timeline;
+use super::{
+    execute::{Refusal, execute},
+    timeline::Timeline,
+};
 use crate::history::{Event, KeyValue, Reply, Request};
 use std::collections::BTreeMap;
 

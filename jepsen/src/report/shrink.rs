@@ -9,9 +9,11 @@
 //! cannot explain a read whose write is missing. Removed writes leave unexplained revisions, so candidates are checked
 //! with `Expectations::closed` off. `timeline` draws the result.
 
-use crate::checkers::{Anomaly, check_all};
-use crate::expectations::Expectations;
-use crate::history::{Operation, Record, Request};
+use crate::{
+    checkers::{Anomaly, check_all},
+    expectations::Expectations,
+    history::{Operation, Record, Request},
+};
 use std::collections::BTreeSet;
 
 /// Maximum number of smaller histories to try. Each attempt runs the checkers on a whole history.

@@ -2,54 +2,41 @@
 //! second pass writes the file sequentially. Both passes read the same engine snapshot and bypass the block cache.
 //! Writes to the store continue during an export.
 
-use std::io::Write;
-use std::io::{self};
-use std::ops::ControlFlow;
-use std::path::Path;
-use std::sync::Arc;
+use std::{
+    io::{
+        Write, {self},
+    },
+    ops::ControlFlow,
+    path::Path,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use prost::Message;
-use proto::ETCD_CLUSTER_VERSION;
-use proto::leasepb;
-use proto::mvccpb::KeyValue;
-use proto::node::Member;
-use proto::node::Place;
+use proto::{
+    ETCD_CLUSTER_VERSION, leasepb,
+    mvccpb::KeyValue,
+    node::{Member, Place},
+};
 use serde_json::json;
 
-use super::ALARM;
-use super::AUTH;
-use super::AUTH_ENABLED;
-use super::AUTH_REVISION;
-use super::AUTH_ROLES;
-use super::AUTH_USERS;
-use super::CHANGE_KEY_BYTES;
-use super::CLUSTER;
-use super::FINISHED_COMPACT;
-use super::KEY;
-use super::LEASE;
-use super::MEMBERS;
-use super::MEMBERS_REMOVED;
-use super::META;
-use super::SCHEDULED_COMPACT;
-use super::change_key;
-use super::external_sort::Change;
-use super::external_sort::Sorted;
-use super::external_sort::Sorter;
-use crate::bolt::Bucket;
-use crate::bolt::Content;
-use crate::bolt::Writer;
-use crate::engine::Engine;
-use crate::engine::Family;
-use crate::engine::Rows;
-use crate::engine::Snapshot;
-use crate::format::layout;
-use crate::format::record::EventRef;
-use crate::format::record::RecordRef;
-use crate::format::record::Revision;
-use crate::read::key_value_ref::KeyValueRef;
-use crate::read::view::LeaseRow;
-use crate::read::view::View;
+use super::{
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CHANGE_KEY_BYTES, CLUSTER, FINISHED_COMPACT, KEY,
+    LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACT, change_key,
+    external_sort::{Change, Sorted, Sorter},
+};
+use crate::{
+    bolt::{Bucket, Content, Writer},
+    engine::{Engine, Family, Rows, Snapshot},
+    format::{
+        layout,
+        record::{EventRef, RecordRef, Revision},
+    },
+    read::{
+        key_value_ref::KeyValueRef,
+        view::{LeaseRow, View},
+    },
+};
 
 /// Maximum number of records that the second pass reads in one batched lookup.
 const LOOKUP_ROWS: usize = 4096;

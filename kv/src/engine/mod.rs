@@ -203,7 +203,7 @@ pub struct ObsoleteFiles {
     /// The paths to remove, processed from last to first. A directory is listed before its files, so it is removed
     /// after them.
     files: Vec<PathBuf>,
-    /// Number of further calls to `step` that may do nothing while a reader still uses a file. A reader is an old
+    /// Remaining number of times that `step` may postpone deleting a file that a reader uses. A reader is an old
     /// snapshot or a checkpoint that is being sent.
     wait_steps: u32,
 }

@@ -259,7 +259,7 @@ impl CountIndex {
         keys(&self.blocks[first.0].gaps[first.1..]) + between + ending
     }
 
-    /// Merges a small gap into the previous gap if the two together hold at most `GAP_KEYS` keys.
+    /// Merges a small key interval (`gap`) into the previous one if together they hold at most `GAP_KEYS` keys.
     fn merge(&mut self, at: usize, gap: usize) {
         let keys = self.blocks[at].gaps[gap].keys;
         if gap > 0 {

@@ -37,43 +37,33 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use proto::Error;
-use proto::node::CommandBatch;
-use proto::node::Membership;
+use proto::{
+    Error,
+    node::{CommandBatch, Membership},
+};
 
-use self::apply::LeaseChange;
-use self::apply::Response;
-use self::apply::members;
-use self::apply::tally::Tally;
-use self::hold::FLUSH_MARK;
-use self::hold::HeldHistory;
-use self::integrity::Hashes;
-use self::integrity::IndexedHash;
-use self::registry::Registry;
-use self::shared::Recent;
-use self::shared::Shared;
-use self::writer::Writer;
-use self::writer::Written;
-use self::writer::key_cache::KeyCache;
-use crate::arena::Arena;
-use crate::engine::Batch;
-use crate::engine::Engine;
-use crate::engine::Family;
-use crate::engine::ObsoleteFiles;
-use crate::engine::Rows;
-use crate::format::hash;
-use crate::format::large_values::OUT_OF_LINE_FROM;
-use crate::format::layout;
-use crate::format::record::EventRef;
-use crate::format::record::Revision;
-use crate::format::state::Applied;
-use crate::format::state::State;
-use crate::history::reference_window::FAR_REFERENCES_FROM;
-use crate::history::reference_window::FarReferences;
-use crate::history::reference_window::ReferenceRules;
-use crate::history::reference_window::ReferenceWindow;
-use crate::mutants;
-use crate::read::view::View;
+use self::{
+    apply::{LeaseChange, Response, members, tally::Tally},
+    hold::{FLUSH_MARK, HeldHistory},
+    integrity::{Hashes, IndexedHash},
+    registry::Registry,
+    shared::{Recent, Shared},
+    writer::{Writer, Written, key_cache::KeyCache},
+};
+use crate::{
+    arena::Arena,
+    engine::{Batch, Engine, Family, ObsoleteFiles, Rows},
+    format::{
+        hash,
+        large_values::OUT_OF_LINE_FROM,
+        layout,
+        record::{EventRef, Revision},
+        state::{Applied, State},
+    },
+    history::reference_window::{FAR_REFERENCES_FROM, FarReferences, ReferenceRules, ReferenceWindow},
+    mutants,
+    read::view::View,
+};
 
 /// Maximum total size of the entries that are decoded together. The last entry may exceed the limit. Decoded commands
 /// can take 40 times as much memory as their encoding.
@@ -507,21 +497,14 @@ impl<E: Engine> Store<E> {
 
 #[cfg(test)]
 mod tests {
-    use proto::COMMAND_VERSION;
-    use proto::KeyRange;
-    use proto::etcdserverpb::CompactionRequest;
-    use proto::etcdserverpb::DeleteRangeRequest;
-    use proto::etcdserverpb::PutRequest;
-    use proto::etcdserverpb::RequestOp;
-    use proto::etcdserverpb::TxnRequest;
-    use proto::etcdserverpb::request_op::Request;
-    use proto::node::Command;
-    use proto::node::command::Op;
+    use proto::{
+        COMMAND_VERSION, KeyRange,
+        etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
+        node::{Command, command::Op},
+    };
 
     use super::*;
-    use crate::MemoryEngine;
-    use crate::PrevKv;
-    use crate::engine::Rows;
+    use crate::{MemoryEngine, PrevKv, engine::Rows};
 
     fn store() -> Store<MemoryEngine> {
         let mut store = Store::open(MemoryEngine::default(), StoreOptions::default());

@@ -61,8 +61,8 @@ pub(crate) fn roll_back_unpublished<E: Engine>(engine: &E) {
     }
 }
 
-/// Adds the changes that undo `event` to `batch`. The event's rows for out-of-line values are left in place, because
-/// applying the entry again overwrites them. The key's previous value is restored inline, so it needs no blob.
+/// Adds the changes that undo `event` to `batch`. Keeps the event's blobs, because replaying its Raft entry
+/// overwrites them. The key's previous value is restored inline, so it needs no blob.
 fn undo(event: &Event, batch: &mut Batch) {
     let lease = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.lease);
     let (was, is) = (lease(&event.prev), lease(&event.record));

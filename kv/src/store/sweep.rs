@@ -3,12 +3,10 @@
 use bytes::Bytes;
 
 use super::Store;
-use crate::engine::Batch;
-use crate::engine::Engine;
-use crate::engine::Family;
-use crate::engine::Row;
-use crate::engine::Rows;
-use crate::format::layout;
+use crate::{
+    engine::{Batch, Engine, Family, Row, Rows},
+    format::layout,
+};
 
 /// Maximum number of obsolete rows that one sweep deletes. Deleting this many takes about as long as a few hundred
 /// puts.

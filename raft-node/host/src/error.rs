@@ -229,7 +229,7 @@ impl std::error::Error for StartError {}
 /// An error that stops a running member.
 #[derive(Clone, Debug)]
 pub struct FatalError {
-    /// The cause, if this is a startup error that was detected after the member began to run. Otherwise `None`.
+    /// The cause of a `StartError` that was detected after startup. `None` for other errors.
     pub cause: Option<Cause>,
     pub text: String,
 }

@@ -13,28 +13,24 @@
 //! removes all other state directories. If ACTIVE is damaged or names a missing directory, startup fails and removes no
 //! state directory.
 
-use std::fs::File;
-use std::fs::{self};
-use std::io::Write as _;
-use std::io::{self};
-use std::path::Path;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{
+    fs::{
+        File, {self},
+    },
+    io::{
+        Write as _, {self},
+    },
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use kv::HistoryHold;
-use kv::RocksEngine;
-use kv::RocksOptions;
-use kv::Store;
-use kv::StoreOptions;
-use kv::engine::FileError;
-use kv::engine::ObsoleteFiles;
+use kv::{
+    HistoryHold, RocksEngine, RocksOptions, Store, StoreOptions,
+    engine::{FileError, ObsoleteFiles},
+};
 use replica::log::EntryId;
 
-use crate::MemberId;
-use crate::disks;
-use crate::limits;
-use crate::memory;
-use crate::open_files::Shares;
+use crate::{MemberId, disks, limits, memory, open_files::Shares};
 
 const ACTIVE: &str = "ACTIVE";
 pub(crate) const FIRST: &str = "state-0";

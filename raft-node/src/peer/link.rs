@@ -321,7 +321,7 @@ impl RoundTrips {
     }
 }
 
-/// The outgoing frames of one lane to one peer.
+/// The send queue of one connection to a peer.
 pub(super) struct Queue {
     bytes_max: usize,
     waiting: Mutex<Waiting>,

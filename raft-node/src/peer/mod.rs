@@ -364,7 +364,7 @@ impl Drop for Lanes {
     }
 }
 
-/// Updates `lanes` to match the `wanted` and provisional peers, and publishes their links.
+/// Keeps connections only to `wanted` peers and to new members that the local member table lacks, and publishes them.
 fn reconcile(
     local: &Arc<Local>,
     lanes: &mut BTreeMap<u64, Lanes>,

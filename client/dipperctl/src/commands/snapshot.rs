@@ -1,57 +1,43 @@
 //! The `snapshot` commands: etcdctl's `save`, and etcdutl's `status` and `restore`, which also restores from an archive.
 
-use std::io::Write;
-use std::io::{self};
-use std::path::Path;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{
+    io::{
+        Write, {self},
+    },
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use ::archive::Until;
-use aws_lc_rs::digest::Context;
-use aws_lc_rs::digest::SHA256;
-use aws_lc_rs::digest::SHA256_OUTPUT_LEN;
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use dipper_client::Client;
 use futures_util::future::select_ok;
-use host::Cause;
-use host::InitialMember;
-use host::NewMember;
-use host::StartError;
-use host::Url;
-use host::backup::Import;
-use host::backup::Imported;
-use host::backup::NewFile;
-use host::backup::SnapshotFile;
-use host::backup::Status;
-use host::data_dir;
-use host::initial_cluster;
-use host::restore;
-use host::url::parse_peers;
-use kv::RocksEngine;
-use kv::Store;
+use host::{
+    Cause, InitialMember, NewMember, StartError, Url,
+    backup::{Import, Imported, NewFile, SnapshotFile, Status},
+    data_dir, initial_cluster, restore,
+    url::parse_peers,
+};
+use kv::{RocksEngine, Store};
 use tokio::time::timeout;
 
-use super::archive::List;
-use super::archive::Verify;
-use super::encryption::Decrypt;
-use super::encryption::Keygen;
-use super::encryption::Plaintext;
-use super::offline;
-use super::other_hosts::print_commands_for_other_hosts;
-use crate::args::global::Global;
-use crate::args::positional::one_file;
-use crate::failure::Exit;
-use crate::failure::Failure;
-use crate::output::Format;
-use crate::output::json;
-use crate::output::print_line;
-use crate::output::progress::bar;
-use crate::output::timestamp;
-use crate::support::archive::Location;
-use crate::support::archive::Reader;
-use crate::support::member_clients::cause;
+use super::{
+    archive::{List, Verify},
+    encryption::{Decrypt, Keygen, Plaintext},
+    offline,
+    other_hosts::print_commands_for_other_hosts,
+};
+use crate::{
+    args::{global::Global, positional::one_file},
+    failure::{Exit, Failure},
+    output::{Format, json, print_line, progress::bar, timestamp},
+    support::{
+        archive::{Location, Reader},
+        member_clients::cause,
+    },
+};
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,9 +10,11 @@
 //! changed since that read. A put without a compare implies no read. Serializable and partial reads are ignored.
 
 use super::{ListOperation, RegisterOperation, Status, Transaction};
-use crate::checkers::revision::{is_linearizable, operations};
-use crate::history::{CompareResult, CompareTarget, Operation, Outcome, RangeReply, Record, Reply, Request, Txn};
-use crate::model::contains;
+use crate::{
+    checkers::revision::{is_linearizable, operations},
+    history::{CompareResult, CompareTarget, Operation, Outcome, RangeReply, Record, Reply, Request, Txn},
+    model::contains,
+};
 use std::collections::BTreeSet;
 
 /// Returns the transactions on the lists under `prefix`.

@@ -9,8 +9,7 @@
 //! `registers` add the other edges.
 
 use super::{Transaction, anomaly};
-use crate::checkers::Anomaly;
-use crate::history::NEVER;
+use crate::{checkers::Anomaly, history::NEVER};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,8 +8,10 @@
 //! The longest read of a key gives its version order, and every other read must be a prefix of the longest read. A
 //! committed append that no transaction read is ordered after all appends that some transaction read.
 
-use super::graph::{Edge, Graph};
-use super::{ListOperation, Status, Transaction, anomaly};
+use super::{
+    ListOperation, Status, Transaction, anomaly,
+    graph::{Edge, Graph},
+};
 use crate::checkers::Anomaly;
 use std::collections::{BTreeMap, BTreeSet};
 

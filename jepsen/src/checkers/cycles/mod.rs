@@ -25,8 +25,10 @@ pub use lists::check as check_lists;
 pub use registers::check as check_registers;
 
 use super::Anomaly;
-use crate::expectations::{Expectations, Promise};
-use crate::history::Record;
+use crate::{
+    expectations::{Expectations, Promise},
+    history::Record,
+};
 
 const CHECKER: &str = "cycles";
 

@@ -9,10 +9,11 @@
 //!
 //! These rules give a partial order of versions. A cycle in that order is an anomaly.
 
-use super::graph::{Edge, Graph};
-use super::{RegisterOperation, Status, Transaction, anomaly};
-use crate::checkers::Anomaly;
-use crate::history::NEVER;
+use super::{
+    RegisterOperation, Status, Transaction, anomaly,
+    graph::{Edge, Graph},
+};
+use crate::{checkers::Anomaly, history::NEVER};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Registers = Transaction<RegisterOperation>;

@@ -1,9 +1,10 @@
 //! Checks that the sum of all accounts is the same at every revision and in every read.
 
 use super::{anomaly, full_prefix_reads};
-use crate::checkers::Anomaly;
-use crate::checkers::canonical::Log;
-use crate::history::{KeyValue, Record};
+use crate::{
+    checkers::{Anomaly, canonical::Log},
+    history::{KeyValue, Record},
+};
 use std::collections::BTreeMap;
 
 pub fn check(history: &[Record], log: &Log, prefix: &str, total: i64) -> Vec<Anomaly> {

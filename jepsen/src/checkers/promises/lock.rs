@@ -9,10 +9,7 @@
 //! also compares the lock key.
 
 use super::anomaly;
-use crate::checkers::Anomaly;
-use crate::checkers::canonical::Log;
-use crate::checkers::cycles::elements;
-use crate::checkers::revision::Claims;
+use crate::checkers::{Anomaly, canonical::Log, cycles::elements, revision::Claims};
 
 pub fn check(log: &Log, claims: &Claims, lock: &str, resource: &str) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();

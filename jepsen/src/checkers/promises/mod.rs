@@ -9,12 +9,16 @@ pub mod mutex;
 mod payments;
 mod set;
 
-use super::Anomaly;
-use super::canonical::Log;
-use super::revision::{Claims, is_linearizable, operations};
-use crate::expectations::{Expectations, Promise};
-use crate::history::{Operation, Outcome, RangeReply, Record, Reply, Request};
-use crate::model::contains;
+use super::{
+    Anomaly,
+    canonical::Log,
+    revision::{Claims, is_linearizable, operations},
+};
+use crate::{
+    expectations::{Expectations, Promise},
+    history::{Operation, Outcome, RangeReply, Record, Reply, Request},
+    model::contains,
+};
 
 const CHECKER: &str = "promises";
 

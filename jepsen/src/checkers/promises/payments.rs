@@ -5,10 +5,14 @@
 //! ```
 
 use super::anomaly;
-use crate::checkers::Anomaly;
-use crate::checkers::canonical::{Log, describe};
-use crate::checkers::revision::{Claims, operations};
-use crate::history::{Outcome, Record, Reply, Request};
+use crate::{
+    checkers::{
+        Anomaly,
+        canonical::{Log, describe},
+        revision::{Claims, operations},
+    },
+    history::{Outcome, Record, Reply, Request},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn check(history: &[Record], log: &Log, claims: &Claims, receipts: &str, accounts: &str) -> Vec<Anomaly> {

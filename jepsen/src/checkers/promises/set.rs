@@ -1,10 +1,10 @@
 //! Checks a grow-only set: once an element is acknowledged or read, every later read must contain it.
 
 use super::{anomaly, full_prefix_reads, must_be_current};
-use crate::checkers::Anomaly;
-use crate::checkers::canonical::Log;
-use crate::checkers::revision::operations;
-use crate::history::{Outcome, Record, Request};
+use crate::{
+    checkers::{Anomaly, canonical::Log, revision::operations},
+    history::{Outcome, Record, Request},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn check(history: &[Record], log: &Log, prefix: &str) -> Vec<Anomaly> {

@@ -14,14 +14,20 @@
 //!
 //! `order` checks the real-time order of acknowledged operations.
 
-use super::order::Floors;
-use super::replies::{agree, reports_change};
-use super::{Indexed, about, anomaly, operations};
-use crate::checkers::Anomaly;
-use crate::checkers::canonical::{Log, describe};
-use crate::expectations::Expectations;
-use crate::history::{Event, Operation, Outcome, Record, Reply, Request};
-use crate::model::{Snapshot, execute, revision_of};
+use super::{
+    Indexed, about, anomaly, operations,
+    order::Floors,
+    replies::{agree, reports_change},
+};
+use crate::{
+    checkers::{
+        Anomaly,
+        canonical::{Log, describe},
+    },
+    expectations::Expectations,
+    history::{Event, Operation, Outcome, Record, Reply, Request},
+    model::{Snapshot, execute, revision_of},
+};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A two-way map between revisions and the history indexes of the operations that created them.

@@ -23,10 +23,11 @@ use claims::claims;
 pub use claims::{Claims, lease_of_end};
 pub use order::{Floors, is_linearizable};
 
-use super::canonical::Log;
-use super::{Anomaly, describe};
-use crate::expectations::Expectations;
-use crate::history::{Operation, Record};
+use super::{Anomaly, canonical::Log, describe};
+use crate::{
+    expectations::Expectations,
+    history::{Operation, Record},
+};
 
 const CHECKER: &str = "revision";
 

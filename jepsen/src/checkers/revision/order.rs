@@ -7,11 +7,12 @@
 //!
 //! A sorted list of (time, highest revision observed by then) makes each check O(log n).
 
-use super::claims::Claims;
-use super::{about, anomaly, operations};
-use crate::checkers::{Anomaly, describe};
-use crate::history::{NEVER, Operation, Outcome, Record, Request, WatchStep};
-use crate::model::{FIRST_REVISION, revision_of};
+use super::{about, anomaly, claims::Claims, operations};
+use crate::{
+    checkers::{Anomaly, describe},
+    history::{NEVER, Operation, Outcome, Record, Request, WatchStep},
+    model::{FIRST_REVISION, revision_of},
+};
 use std::collections::BTreeMap;
 
 /// The highest revision that any client had observed, as a function of time.

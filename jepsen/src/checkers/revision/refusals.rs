@@ -10,14 +10,17 @@
 //! must fail if a reason to reject it existed before its call. `lease` checks lease errors. Timeouts and "no leader"
 //! errors are not checked.
 
-use super::claims::Claims;
-use super::order::{Floors, is_linearizable};
-use super::{Indexed, about, anomaly, operations};
-use crate::checkers::Anomaly;
-use crate::checkers::canonical::Log;
-use crate::checkers::compactions::Compactions;
-use crate::history::{Event, Outcome, Put, Record, Reply, Request};
-use crate::model::{Refusal, validate};
+use super::{
+    Indexed, about, anomaly,
+    claims::Claims,
+    operations,
+    order::{Floors, is_linearizable},
+};
+use crate::{
+    checkers::{Anomaly, canonical::Log, compactions::Compactions},
+    history::{Event, Outcome, Put, Record, Reply, Request},
+    model::{Refusal, validate},
+};
 
 pub fn check(history: &[Record], log: &Log, claims: &Claims, floors: &Floors) -> Vec<Anomaly> {
     let compactions = Compactions::of(history);

@@ -45,7 +45,7 @@ const ALL: &[Kind] = &[
 /// A scenario definition: name, workloads, fault and number of members.
 type Row = (&'static str, &'static [Kind], Fault, usize);
 
-/// The full set. The first 8 rows are the short set.
+/// All scenarios. The short set runs the first 8.
 const ROWS: [Row; 40] = [
     ("kill-leader-all", ALL, Fault::Kill(Victims::Leader), 3),
     ("pause-leader-money", MONEY, Fault::Pause(Victims::Leader), 3),

@@ -2,9 +2,11 @@
 //!
 //! The real checkers are compared with it on histories of at most 7 operations.
 
-use jepsen::checkers::linearizable::{Interval, Model};
-use jepsen::history::{Event, NEVER, Operation, Outcome, Record, Watch, WatchStep};
-use jepsen::model::{Etcd, contains};
+use jepsen::{
+    checkers::linearizable::{Interval, Model},
+    history::{Event, NEVER, Operation, Outcome, Record, Watch, WatchStep},
+    model::{Etcd, contains},
+};
 use std::collections::BTreeMap;
 
 /// Returns whether the model accepts the operations in some order that respects real time. Operations without an end

@@ -3,14 +3,18 @@
 //! A transaction is written as `0-10 ok: r x 1,2; a x 3` for lists, or `0-10 ok: r x 1; w x 2` for registers, where `_`
 //! is an absent value. The status is `ok` (committed), `no` (aborted) or `?` (unknown).
 
-use super::brute;
-use super::random::Random;
-use jepsen::checkers::Anomaly;
-use jepsen::checkers::cycles::{
-    ListOperation, RegisterOperation, Status, Transaction, check_lists, check_registers, elements, list_transactions,
+use super::{brute, random::Random};
+use jepsen::{
+    checkers::{
+        Anomaly,
+        cycles::{
+            ListOperation, RegisterOperation, Status, Transaction, check_lists, check_registers, elements,
+            list_transactions,
+        },
+        linearizable::{Interval, Model},
+    },
+    history::{NEVER, Outcome, Record, Reply},
 };
-use jepsen::checkers::linearizable::{Interval, Model};
-use jepsen::history::{NEVER, Outcome, Record, Reply};
 use std::collections::BTreeMap;
 
 fn transactions<O>(script: &str, operation: fn(&str, &str, &str) -> O) -> Vec<Transaction<O>> {

@@ -10,12 +10,14 @@
 //! any anomaly is a bug in a checker.
 
 use super::random::Random;
-use jepsen::expectations::Expectations;
-use jepsen::history::{
-    Compare, CompareResult, CompareTarget, DeleteRange, Event, NEVER, Operation, Outcome, Put, Range, Record, Request,
-    Txn, Watch, WatchRequest, WatchStep,
+use jepsen::{
+    expectations::Expectations,
+    history::{
+        Compare, CompareResult, CompareTarget, DeleteRange, Event, NEVER, Operation, Outcome, Put, Range, Record,
+        Request, Txn, Watch, WatchRequest, WatchStep,
+    },
+    model::{Etcd, contains, execute},
 };
-use jepsen::model::{Etcd, contains, execute};
 
 pub const MEMBERS: u32 = 3;
 const LEASES: [i64; 3] = [11, 12, 13];

@@ -1,12 +1,15 @@
 //! Tests the linearizability search against brute force and `todc-utils`, and at its limits.
 
-use super::brute;
-use super::random::Random;
-use jepsen::checkers::linearizable::{Interval, Register, RegisterOperation, Verdict, check_partitions};
-use jepsen::expectations::SearchLimits;
-use jepsen::history::NEVER;
-use todc_utils::specifications::etcd::{EtcdOperation, EtcdSpecification, EtcdStatus};
-use todc_utils::{Action, History, WGLChecker};
+use super::{brute, random::Random};
+use jepsen::{
+    checkers::linearizable::{Interval, Register, RegisterOperation, Verdict, check_partitions},
+    expectations::SearchLimits,
+    history::NEVER,
+};
+use todc_utils::{
+    Action, History, WGLChecker,
+    specifications::etcd::{EtcdOperation, EtcdSpecification, EtcdStatus},
+};
 
 const HISTORIES: u64 = 100_000;
 const OPERATIONS_MAX: usize = 7;

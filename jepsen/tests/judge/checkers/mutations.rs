@@ -1,9 +1,11 @@
 //! Tests that the checkers flag a mutated history if and only if the brute-force checker does.
 
-use super::brute;
-use super::generate::{self, Plan, expectations};
-use super::mutate::OPERATORS;
-use super::random::Random;
+use super::{
+    brute,
+    generate::{self, Plan, expectations},
+    mutate::OPERATORS,
+    random::Random,
+};
 use jepsen::checkers::check_all;
 use std::collections::BTreeMap;
 

@@ -10,11 +10,13 @@
 //! Only the search's anomalies are checked here. Times are in nanoseconds.
 
 use super::generate::expectations;
-use jepsen::checkers::{canonical, linearizable, revision};
-use jepsen::expectations::{Expectations, SearchLimits};
-use jepsen::history::{
-    Event, KeyValue, NEVER, Operation, Outcome, Put, Range, RangeReply, Record, Reply, Request, Watch, WatchRequest,
-    WatchStep,
+use jepsen::{
+    checkers::{canonical, linearizable, revision},
+    expectations::{Expectations, SearchLimits},
+    history::{
+        Event, KeyValue, NEVER, Operation, Outcome, Put, Range, RangeReply, Record, Reply, Request, Watch,
+        WatchRequest, WatchStep,
+    },
 };
 
 /// Returns expectations for a log that may lack its last revisions.

@@ -1,9 +1,11 @@
 //! Tests that the checkers accept generated correct histories, including long ones.
 
 use super::generate::{self, Mix, Plan, expectations};
-use jepsen::checkers::check_all;
-use jepsen::expectations::{Expectations, Promise};
-use jepsen::history::{Record, Request};
+use jepsen::{
+    checkers::check_all,
+    expectations::{Expectations, Promise},
+    history::{Record, Request},
+};
 use std::time::Instant;
 
 #[test]

@@ -2,10 +2,12 @@
 //!
 //! Each test runs a script on the model and then falsifies part of the result.
 
-use jepsen::checkers::{Anomaly, canonical::Log, lease, promises, revision};
-use jepsen::expectations::{Expectations, Promise};
-use jepsen::history::{Operation, Outcome, Put, Range, RangeReply, Record, Reply, Request, Txn};
-use jepsen::model::{Etcd, execute};
+use jepsen::{
+    checkers::{Anomaly, canonical::Log, lease, promises, revision},
+    expectations::{Expectations, Promise},
+    history::{Operation, Outcome, Put, Range, RangeReply, Record, Reply, Request, Txn},
+    model::{Etcd, execute},
+};
 
 const MS: u64 = 1_000_000;
 

@@ -70,7 +70,7 @@ type Changes = BTreeMap<Bytes, MaybeRow>;
 #[derive(Debug, PartialEq)]
 pub(crate) struct PrefetchKey {
     pub(crate) key: Bytes,
-    /// Whether the command also needs the value.
+    /// Whether the command needs the key's value as well as its metadata.
     pub(crate) value: bool,
 }
 

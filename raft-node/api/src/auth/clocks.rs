@@ -17,8 +17,8 @@ use std::{
     time::Instant,
 };
 
-/// Maximum number of other processes' clocks that a member remembers. Each member start creates a new clock. Above this
-/// limit, the clock with the oldest reading is evicted.
+/// Maximum number of other processes' clocks that a member remembers. A member creates a new clock whenever it
+/// starts. Above this limit, the clock with the oldest reading is evicted.
 const CLOCKS_MAX: usize = 256;
 
 /// The clock of this process, and the clocks of other members' processes.

@@ -27,15 +27,10 @@ use std::sync::Arc;
 use exposition::Page;
 use process::Process;
 
-use crate::status::Status;
-use crate::work::Work;
+use crate::{status::Status, work::Work};
 
-pub use network::ClientBytes;
-pub use network::PeerMetrics;
-pub use network::RoundTrips;
-pub use requests::Handling;
-pub use requests::RequestMetrics;
-pub use requests::RpcMetrics;
+pub use network::{ClientBytes, PeerMetrics, RoundTrips};
+pub use requests::{Handling, RequestMetrics, RpcMetrics};
 
 /// The data for one scrape, sampled at about the same time.
 #[derive(Clone, Debug, Default)]

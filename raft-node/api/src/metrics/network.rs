@@ -2,10 +2,11 @@
 //!
 //! The labels match etcd's: `To`, `From`, `Local` and `Remote`, with member IDs in hexadecimal.
 
-use super::exposition::Page;
-use super::hex;
-use crate::histogram::Histogram;
-use crate::status::{LongHistogram, SlowHistogram, Status};
+use super::{exposition::Page, hex};
+use crate::{
+    histogram::Histogram,
+    status::{LongHistogram, SlowHistogram, Status},
+};
 
 /// Round-trip times, with etcd's buckets: 0.1 ms to 3.3 s.
 pub type RoundTrips = Histogram<100, 16>;

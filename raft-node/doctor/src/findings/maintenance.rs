@@ -1,14 +1,7 @@
 //! Maintenance checks: storage quota, certificate expiry and backups.
 
-use super::Finding;
-use super::advice;
-use super::bad;
-use super::ok;
-use super::reachable;
-use super::series_values;
-use crate::Cluster;
-use crate::units::bytes;
-use crate::unix_ms;
+use super::{Finding, advice, bad, ok, reachable, series_values};
+use crate::{Cluster, units::bytes, unix_ms};
 
 const QUOTA_RATIO_MAX: f64 = 0.9;
 const CERTIFICATE_LEFT_MIN_DAYS: f64 = 14.0;

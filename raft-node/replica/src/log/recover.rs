@@ -13,9 +13,11 @@
 //! Records are read from an iterator, so that each case above can be unit-tested without a disk. Truncated entries are
 //! not checked, because the state machine already contains their effects.
 
-use super::mark::Mark;
-use super::row::{Link, decode_entry};
-use super::{HardState, InstallIntent};
+use super::{
+    HardState, InstallIntent,
+    mark::Mark,
+    row::{Link, decode_entry},
+};
 use kv::engine::FileError;
 use std::path::Path;
 
@@ -137,9 +139,10 @@ pub(super) fn damage_text(directory: &Path, what: &str, complaints: &[String]) -
 
 #[cfg(test)]
 mod tests {
-    use super::super::EntryId;
-    use super::super::row::encode_entry;
-    use super::*;
+    use super::{
+        super::{EntryId, row::encode_entry},
+        *,
+    };
     use raft::eraftpb::Entry;
 
     type Rows = Vec<(u64, Box<[u8]>)>;

@@ -370,8 +370,8 @@ impl Pair {
         }
     }
 
-    /// Waits until the reference watch has received every event up to the known revision. Every revision has at least
-    /// one event, so it is enough to check the revision of the last event.
+    /// Waits until the reference watch has received every event up to the highest revision in a response. Every
+    /// revision has at least one event, so it is enough to check the revision of the last event.
     async fn await_truth(&mut self) {
         loop {
             let last = self.truth.log.events[0].last().map_or(1, mod_revision);

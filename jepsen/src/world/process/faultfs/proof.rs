@@ -18,10 +18,12 @@ use std::{
 };
 
 use super::{FaultFs, journal::Loss};
-use crate::rng::Rng;
-use crate::world::process::{
-    command::{Result, failed},
-    footprint::Footprint,
+use crate::{
+    rng::Rng,
+    world::process::{
+        command::{Result, failed},
+        footprint::Footprint,
+    },
 };
 
 const RECORDS: u64 = 200;

@@ -1,13 +1,19 @@
 //! `/metrics`: the member's metrics, plus the HTTP server's health check counters.
 
-use super::health::{CHECKS_BY_KIND, Checks};
-use super::{HealthSource, Member};
-use crate::metrics::exposition::{CONTENT_TYPE, Page};
-use crate::metrics::process::Process;
-use crate::metrics::render;
-use axum::extract::State;
-use axum::http::header;
-use axum::response::{IntoResponse, Response};
+use super::{
+    HealthSource, Member,
+    health::{CHECKS_BY_KIND, Checks},
+};
+use crate::metrics::{
+    exposition::{CONTENT_TYPE, Page},
+    process::Process,
+    render,
+};
+use axum::{
+    extract::State,
+    http::header,
+    response::{IntoResponse, Response},
+};
 
 /// Handles `/metrics`.
 pub(super) async fn metrics<S: HealthSource>(State(shared): Member<S>) -> Response {

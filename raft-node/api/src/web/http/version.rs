@@ -3,9 +3,11 @@
 //! Dipper's own version is reported in the first log line and by `dipper --version`.
 
 use super::{HealthSource, Member};
-use axum::extract::State;
-use axum::http::header;
-use axum::response::{IntoResponse, Response};
+use axum::{
+    extract::State,
+    http::header,
+    response::{IntoResponse, Response},
+};
 
 /// Handles `/version`. The cluster and storage versions are reported once the member has joined its cluster.
 pub(super) async fn version<S: HealthSource>(State(shared): Member<S>) -> Response {
