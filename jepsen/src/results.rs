@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn median_is_none_if_most_rounds_miss_the_bug() {
+    fn median_seeds_to_detection_is_none_if_most_rounds_miss_the_injected_bug() {
         let of = |seeds: &[Option<u64>]| Mutant {
             seeds: seeds.to_vec(),
             ..Mutant::default()
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn failover_round_fails_on_long_gap_or_disallowed_unacknowledged_write() {
+    fn failover_fails_if_writes_stall_too_long_or_too_many_are_unacknowledged() {
         let round = |cluster_ms, client_ms, not_acknowledged, limits_writes| Failover {
             cluster_ms,
             client_ms,

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeded_bug_numbers_are_unique_and_include_m1_to_m24() {
+    fn injected_bug_ids_are_unique_and_include_m1_to_m24() {
         let mut numbers: Vec<_> = SEEDED.iter().map(|seeded| seeded.number).collect();
         numbers.sort_unstable();
         numbers.dedup();

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_require_their_cluster_version() {
+    fn command_is_allowed_only_once_the_cluster_version_supports_it() {
         for op in Op::one_of_each() {
             let (since, raises) = (op.row().since, matches!(op, Op::RaiseVersion(_)));
             let command = Command::from(op);

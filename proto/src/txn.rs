@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_depth_limit_fits_first_release_decoder() {
+    fn txn_depth_limit_is_the_deepest_nesting_that_the_first_release_can_decode() {
         for depth in 1..=TXN_DEPTH_MAX {
             assert!(ReplicatedTxn::new(nested(depth)).is_ok(), "{depth}");
         }

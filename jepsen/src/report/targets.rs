@@ -390,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_get_commas_and_variant_names_become_words() {
+    fn numbers_are_formatted_with_commas_and_enum_variants_as_lowercase_words() {
         assert_eq!(with_commas(0), "0");
         assert_eq!(with_commas(999), "999");
         assert_eq!(with_commas(1_234_567), "1,234,567");
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_results_meet_no_target() {
+    fn every_target_is_reported_as_not_run_if_there_are_no_results() {
         let targets = of(&[]);
         assert!(targets.len() > 15);
         assert!(targets.iter().all(|target| target.verdict == Verdict::NotRun));

@@ -37,7 +37,7 @@ fn catalogue_lists_every_fault_scenario_and_no_unknown_scenario() {
 }
 
 #[test]
-fn catalogue_lists_exactly_the_feature_set_scenarios() {
+fn catalogue_run_commands_name_exactly_the_scenarios_of_the_features_set() {
     let named: BTreeSet<&str> = words()
         .zip(words().skip(1))
         .filter(|(before, name)| *before == "run" && name.contains('-') && !name.starts_with('-'))

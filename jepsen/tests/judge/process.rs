@@ -20,7 +20,7 @@ fn short_scenario_set_finds_no_anomalies() {
 
 #[test]
 #[ignore = "make test-faults: needs root and the latest release"]
-fn locks_auth_and_mixed_versions_hold_under_faults() {
+fn lock_auth_and_mixed_version_scenarios_pass_under_faults() {
     let status = Command::new(JEPSEN)
         .args(["process", "run", "--set", "features", "--previous"])
         .arg(programs::last_release())

@@ -200,7 +200,7 @@ fn anomalies_appear_in_the_report() {
 }
 
 #[test]
-fn missing_part_is_reported_as_not_run() {
+fn test_stage_without_results_is_reported_as_not_run() {
     for part in Part::ALL {
         let mut lines = good();
         lines.retain(|line| line.part() != Some(part));
@@ -254,7 +254,7 @@ fn write_gap_above_the_limit_misses_its_target() {
 }
 
 #[test]
-fn item_without_a_result_misses_its_target() {
+fn target_is_missed_if_a_run_errors_is_skipped_or_does_not_detect_an_expected_bug() {
     let broken = |part: Part, name: &str| {
         let mut lines = good();
         lines.push(ResultLine::Broken(Broken {
@@ -303,7 +303,7 @@ fn item_without_a_result_misses_its_target() {
 }
 
 #[test]
-fn fault_free_operations_do_not_count_toward_the_operations_target() {
+fn operations_from_runs_without_faults_do_not_count_toward_the_operations_target() {
     let calm = changed(|line| match line {
         ResultLine::Real(real) if real.name.as_str() > "kill-2" => real.faults = 0,
         _ => {}
@@ -312,7 +312,7 @@ fn fault_free_operations_do_not_count_toward_the_operations_target() {
 }
 
 #[test]
-fn repeated_scenario_counts_once_but_adds_its_operations() {
+fn repeated_scenario_counts_as_one_scenario_but_all_its_operations_count() {
     let twice = changed(|line| match line {
         ResultLine::Real(real) if real.name.as_str() > "kill-2" && !real.must_fail => {
             (real.name, real.seed) = ("kill-0".to_owned(), 2);
@@ -392,7 +392,7 @@ fn plot_is_well_formed_and_labels_do_not_overlap() {
 }
 
 #[test]
-fn full_and_report_commands_write_their_files() {
+fn jepsen_full_saves_results_and_jepsen_report_renders_them() {
     let directory = tempfile::tempdir().unwrap();
     let jepsen = |arguments: &[&str]| {
         let output = Command::new(env!("CARGO_BIN_EXE_jepsen"))

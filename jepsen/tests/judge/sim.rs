@@ -21,7 +21,7 @@ const FAULTY: Duration = Duration::from_mins(1);
 const SCENARIO_SEEDS: u64 = 20;
 
 #[test]
-fn regression_seeds_and_first_seeds_satisfy_all_invariants() {
+fn regression_seeds_and_a_small_seed_range_satisfy_all_invariants() {
     check_seeds(QUICK_SEEDS);
 }
 

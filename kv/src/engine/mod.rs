@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn obsolete_files_are_truncated_in_steps() {
+    fn obsolete_file_is_truncated_gradually_before_it_is_deleted() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = file(directory.path(), "a");
         let mut obsolete = ObsoleteFiles::new(vec![directory.path().join("gone"), path.clone()]);

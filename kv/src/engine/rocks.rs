@@ -453,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deleting_a_rarely_read_file_evicts_its_blocks() {
+    fn deleting_a_rarely_read_sst_file_evicts_its_blocks_from_the_block_cache() {
         const BLOCK_BYTES: u64 = 16 << 10;
         let directory = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(directory.path(), &RocksOptions::default()).unwrap();

@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn event_rows_in_format_without_references_are_decoded() {
+    fn old_format_events_without_back_references_can_still_be_decoded() {
         let event = EventRef::read(b"\x03\x01k\x01r\x02pr");
         assert_eq!((event.key, event.record), (&b"k"[..], Some(&b"r"[..])));
         assert_eq!((event.before(), event.floor()), (Before::Embedded(b"pr"), None));

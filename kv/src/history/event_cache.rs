@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn segment_between_returns_all_events_of_the_requested_revisions() {
+    fn cached_segment_returns_all_events_in_the_requested_revision_range() {
         let mut cache = EventCache::new(2, 64 << 10);
         cache.push(vec![any(2), change("a", 3, 0), change("b", 3, 1), any(4)], 1, 1);
         let segments: Vec<_> = cache.since(2).expect("the last batch is kept").collect();

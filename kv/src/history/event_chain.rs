@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn pointers_limit_historical_scan_to_one_lookup_per_key() {
+    fn historical_scan_needs_one_lookup_per_key_with_previous_revision_pointers() {
         const KEYS: i64 = 100;
         let counted = after((1..=20 * KEYS).map(|main| (Revision { main, sub: 0 }, main % KEYS)));
         let events = counted.rows.scan(Family::Ev, &[], None);

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_floor_advances_when_byte_limit_is_exceeded() {
+    fn oldest_revisions_leave_the_window_when_its_byte_limit_is_exceeded() {
         let mut window = ReferenceWindow::new(5, 1000);
         assert_eq!(window.floor(), 5);
         window.add(5, 7, 600);

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn following_pointers_ends_at_the_event_that_holds_the_old_record() {
+    fn pointer_traversal_stops_at_the_event_that_holds_the_historical_record() {
         let embedded = Record {
             create_revision: 3,
             modified: first(6),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn only_first_events_of_revisions_have_pointers() {
+    fn only_the_first_event_of_a_revision_gets_a_pointer() {
         let second = Revision { main: 6, sub: 1 };
         let changes = [
             referenced(6, 3),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn pointers_are_dropped_by_size_limit_compaction_and_long_gaps() {
+    fn pointers_are_dropped_at_the_size_limit_on_compaction_and_after_a_large_revision_jump() {
         let pointers = RevisionPointers::default();
         let changes: Vec<_> = (2..=50).map(|main| referenced(main, main - 1)).collect();
         pointers.push(&changes, 40);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn following_pointers_stops_at_the_step_limit() {
+    fn pointer_traversal_stops_at_the_step_limit() {
         let pointers = RevisionPointers::default();
         let changes: Vec<_> = (2..=1000).map(|main| referenced(main, main - 1)).collect();
         pointers.push(&changes, AMPLE_BYTES);

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn count_of_range_is_sum_of_its_complete_gaps() {
+    fn index_sums_the_key_counts_of_intervals_that_lie_fully_inside_the_range() {
         let index = counted(20_000);
         assert_eq!(index.total(), 20_000);
         for (from, to) in [(5, 25), (10, 20), (11, 19), (0, 19_999), (9_995, 15_005)] {
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn index_round_trips_and_small_gaps_merge() {
+    fn total_count_survives_save_and_reload_and_small_intervals_are_merged() {
         let mut index = counted(20_000);
         let mut rows: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let mut save = |index: &mut CountIndex| {
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn splitting_a_gap_preserves_the_key_count() {
+    fn splitting_an_index_interval_preserves_the_total_key_count() {
         let mut index = CountIndex::default();
         index.add(&BTreeMap::from([(Bytes::new(), 600)]));
         index.split(

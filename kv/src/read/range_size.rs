@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn sorting_by_value_is_the_same_for_cached_and_reread_values() {
+    fn values_sort_the_same_whether_held_in_memory_or_reread_from_storage() {
         let read = |key: &[u8]| Bytes::from(key.repeat(2));
         let rank = |bytes: &[u8], read| ValueRank {
             bytes: bytes.into(),

@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn event_cache_pages_return_each_event_once_with_its_previous_value() {
+    fn paging_through_the_event_cache_returns_each_event_once_with_its_previous_value() {
         let mut store = store();
         for bytes in 0..3000 {
             apply(&mut store, put("k", bytes));
@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_keeps_large_value_put_and_deleted_at_its_revision() {
+    fn large_value_written_and_deleted_in_one_txn_survives_compaction_at_that_revision() {
         let nested = |request| RequestOp {
             request: Some(Request::RequestTxn(TxnRequest {
                 success: vec![RequestOp { request: Some(request) }],
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_frees_large_values_replaced_at_its_revision() {
+    fn compaction_frees_large_values_overwritten_or_deleted_at_the_compaction_revision() {
         let mut store = store();
         for (op, kept) in [
             (put("k", 10_000), 1),

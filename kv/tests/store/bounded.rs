@@ -68,7 +68,7 @@ fn replicated(txn: TxnRequest) -> Op {
 }
 
 #[test]
-fn only_awaited_commands_get_previous_values() {
+fn prev_kv_is_returned_only_for_commands_that_a_client_is_waiting_for() {
     let outcome = apply(&mut store(false), vec![Op::Put(put("k", 10)); 4], &[2]);
     let has_pair = |result: &Result<Response, Error>| matches!(result, Ok(Response::Put(put)) if put.prev_kv.is_some());
     let found: Vec<bool> = outcome.results.iter().map(has_pair).collect();
@@ -76,7 +76,7 @@ fn only_awaited_commands_get_previous_values() {
 }
 
 #[test]
-fn txn_applies_in_full_when_its_own_put_makes_response_too_large() {
+fn txn_is_fully_applied_even_if_reading_back_its_own_put_exceeds_the_response_limit() {
     let requests = [
         vec![Request::RequestPut(put("k", 1 << 20))],
         vec![get("k"); 600],

@@ -188,7 +188,7 @@ fn reclaim<E: Engine>(engine: &E) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
-fn reclaim_keeps_keys_after_the_reclaimed_range() {
+fn reclaiming_space_for_a_key_range_keeps_the_keys_after_it() {
     let directory = tempfile::tempdir().unwrap();
     let engine = open(&directory.path().join("kv")).unwrap();
     let all = ["a", "b", "c"].map(|key| row(key, "1"));

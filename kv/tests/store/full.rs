@@ -109,7 +109,7 @@ fn options() -> StoreOptions {
 }
 
 #[test]
-fn large_delete_writes_little_and_keeps_history() {
+fn deleting_all_keys_writes_few_bytes_and_keeps_the_previous_revision_readable() {
     let mut full = Full::new();
     let (before, revision) = (full.event_bytes(), full.store.view().revision());
     full.restart();

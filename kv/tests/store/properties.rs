@@ -603,7 +603,7 @@ proptest! {
     #![proptest_config(seeded(300))]
 
     #[test]
-    fn following_store_matches_its_source_despite_duplicate_requests(
+    fn standby_store_matches_its_source_even_if_changes_are_delivered_twice(
         steps in vec(step(), 1..60),
         sizes in vec(1..5_usize, 1..4),
         again in 0..4_usize,
@@ -785,7 +785,7 @@ fn old_view_returns_correct_data_or_compacted_error_after_compaction() {
 /// A cached event holds only a reference to its previous value. If the referenced event is not in memory, a read with
 /// `prev_kv` needs the disk.
 #[test]
-fn in_memory_event_read_misses_when_prev_kv_is_only_on_disk() {
+fn memory_only_event_read_returns_none_if_prev_kv_is_only_on_disk() {
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(&directory.path().join("kv"), &RocksOptions::default()).unwrap();
     let mut store = start(
@@ -845,7 +845,7 @@ fn numbered(number: u64) -> Bytes {
 
 /// Uses enough keys to create, split and merge count-index boundaries, and compares counts with a plain set.
 #[test]
-fn range_counts_stay_exact_across_count_index_splits_and_merges() {
+fn range_counts_stay_exact_when_the_count_index_is_split_or_merged() {
     let engine = MemoryEngine::new();
     let mut store = start(engine.clone(), options(1 << 20, 100_000, 100_000, 1));
     let mut live = std::collections::BTreeSet::new();
@@ -921,7 +921,7 @@ fn range_counts_stay_exact_across_count_index_splits_and_merges() {
 }
 
 #[test]
-fn paged_range_counts_all_keys_and_stops_at_limit() {
+fn range_with_a_limit_truncates_the_result_but_counts_all_keys() {
     let mut store = start(MemoryEngine::new(), StoreOptions::default());
     let put = |key| {
         Op::Put(PutRequest {
@@ -1005,7 +1005,7 @@ fn decoded<E: Engine>(encoded: kv::EncodedRange<E>) -> proto::etcdserverpb::Rang
 }
 
 #[test]
-fn lease_changes_are_reported_and_alarms_reject_requests() {
+fn apply_reports_lease_changes_and_rejects_requests_during_nospace_or_corrupt_alarms() {
     use proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
     let alarm = |action: AlarmAction, alarm: AlarmType| {
         Op::Alarm(AlarmRequest {

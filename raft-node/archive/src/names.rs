@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_round_trip() {
+    fn formatted_object_names_parse_back_and_unrelated_names_are_rejected() {
         let mut name = SnapshotName {
             number: 7,
             position: Place {

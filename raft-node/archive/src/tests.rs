@@ -161,7 +161,7 @@ async fn restore_selects_entries_up_to_the_target() {
 }
 
 #[tokio::test]
-async fn copy_with_new_modification_times_restores_by_time() {
+async fn restore_by_time_works_on_an_archive_copy_whose_mtimes_changed() {
     let mut fixture = Fixture::new(1);
     let name = fixture.snapshot(1, 1, BEGIN);
     fixture.store(
@@ -179,7 +179,7 @@ async fn copy_with_new_modification_times_restores_by_time() {
 }
 
 #[tokio::test]
-async fn time_restore_of_a_copy_selects_the_history_of_a_wiped_cluster() {
+async fn restore_by_time_from_a_copied_archive_can_select_history_written_after_a_cluster_wipe() {
     let mut fixture = Fixture::new(50);
     let old = fixture.snapshot(1, 50, BEGIN);
     fixture.append(vec![entry(51, BEGIN + HOUR)], BEGIN + 99 * HOUR);
@@ -267,7 +267,7 @@ async fn corrupt_objects_are_detected() {
 }
 
 #[tokio::test]
-async fn tail_resumes_from_any_position_and_fails_at_a_gap() {
+async fn archive_tailing_resumes_from_any_position_and_fails_at_a_gap() {
     let mut fixture = Fixture::new(1);
     for first in [2, 4, 6, 8] {
         fixture.append(vec![entry(first, 1), entry(first + 1, 1)], 1);

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn mutex_checker_reports_violations_and_accepts_valid_holds() {
+    fn mutex_checker_reports_overlapping_holders_repeated_fencing_tokens_and_lost_lock_keys() {
         let lost = Hold {
             key_existed: false,
             ..hold("a", 1, 0, 10)

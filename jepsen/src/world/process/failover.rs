@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gap_counts_from_the_last_ack_before_the_fault() {
+    fn write_gap_is_measured_from_the_last_ack_before_the_fault() {
         let ms = 1_000_000;
         let acks = vec![5 * ms, 95 * ms, 300 * ms, 310 * ms];
         assert!((longest_gap_ms(acks.clone(), 100 * ms, 320 * ms) - 205.0).abs() < 1e-9);

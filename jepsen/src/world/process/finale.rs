@@ -160,7 +160,7 @@ mod tests {
     use std::cell::RefCell;
 
     #[test]
-    fn open_watch_without_events_does_not_count_as_ended() {
+    fn watch_that_is_still_open_is_not_treated_as_ended_even_without_events() {
         let canceled = WatchStep::Canceled {
             revision: 9,
             compact_revision: 7,

@@ -210,7 +210,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn sweep_kills_orphans_but_not_reused_pids() {
+    fn cleanup_kills_orphaned_processes_but_spares_a_process_that_reuses_a_pid() {
         let mut left = Command::new("sleep").arg("60").spawn().unwrap();
         let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
         let parent = tempfile::tempdir().unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn sweep_keeps_the_directory_of_a_running_cluster() {
+    fn cleanup_keeps_the_directory_of_a_running_cluster() {
         let world = Footprint::begin().unwrap();
         let directory = world.directory().to_owned();
         sweep();

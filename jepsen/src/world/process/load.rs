@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn every_workload_of_a_mix_has_a_client() {
+    fn every_selected_workload_is_assigned_at_least_one_client() {
         for members in 1..=5 {
             for clients in 1..=40 {
                 let plan = plan(members, clients);

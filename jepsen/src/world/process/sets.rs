@@ -170,7 +170,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn sets_have_documented_sizes_and_cover_all_sound_workloads() {
+    fn short_set_has_8_scenarios_and_full_set_has_40_that_cover_every_workload_expected_to_pass() {
         assert_eq!(Set::Short.scenarios().count(), 8);
         assert_eq!(
             Set::Full

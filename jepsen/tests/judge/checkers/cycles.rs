@@ -316,7 +316,7 @@ fn list_checker_agrees_with_brute_force() {
 }
 
 #[test]
-fn guarded_puts_become_reads_and_appends() {
+fn compare_and_swap_on_a_list_key_is_translated_to_a_read_and_an_append() {
     let script = r#"
         {"Operation":{"process":0,"member":0,"incarnation":0,"invoked":1,"returned":2,"request":{"Txn":{"compares":[
           {"key":"l/x","range_end":"","result":"Equal","target":{"Mod":7}}],"success":[{"Put":{"key":"l/x","value":"1,4,9",

@@ -67,7 +67,7 @@ fn counter_example_is_shrunk_and_drawn_as_a_timeline() {
 }
 
 #[test]
-fn shrinking_keeps_a_linearizability_violation() {
+fn shrunk_history_still_contains_the_linearizability_violation() {
     let (history, _) = broken();
     let anomalies = check_all(&history, &expectations());
     let illegal = anomalies

@@ -166,7 +166,7 @@ fn intractable() -> Vec<Interval<RegisterOperation>> {
 }
 
 #[test]
-fn illegal_partition_is_found_despite_an_intractable_partition() {
+fn violation_is_found_even_if_another_subhistory_exceeds_the_step_limit() {
     let illegal = vec![
         interval(0, 1, RegisterOperation::Write(1)),
         interval(2, 3, RegisterOperation::Read(None)),

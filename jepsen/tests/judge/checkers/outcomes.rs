@@ -153,7 +153,7 @@ fn with(mut history: Vec<Record>, more: impl IntoIterator<Item = Record>) -> Vec
 }
 
 #[test]
-fn logged_write_takes_effect_before_it_is_first_observed() {
+fn write_with_unknown_outcome_must_be_visible_to_reads_once_a_watch_has_seen_it() {
     let logged = watch(40, &[kv("1", (2, 2), 1)]);
     let before = with(logged.clone(), [unknown_put(10, "1"), get(20, 30, 1, None)]);
     assert!(search(&before, &complete()).is_empty());
@@ -181,7 +181,7 @@ fn write_missing_from_a_complete_log_never_takes_effect() {
 }
 
 #[test]
-fn logged_revision_may_come_from_either_of_two_identical_writes() {
+fn one_logged_put_can_match_either_of_two_identical_puts_but_not_both() {
     let logged = watch(40, &[kv("1", (2, 2), 1)]);
     let found = || Some(kv("1", (2, 2), 1));
     let first = [unknown_put(10, "1"), get(15, 18, 2, found()), unknown_put(20, "1")];

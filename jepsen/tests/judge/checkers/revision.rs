@@ -9,7 +9,7 @@ use jepsen::{
 use std::time::Instant;
 
 #[test]
-fn model_histories_have_no_anomalies() {
+fn checkers_find_no_anomalies_in_generated_correct_histories() {
     for seed in 0..3000 {
         // Include mixes without leases, because the linearizability search skips keys that have a lease.
         let mix = *[Mix::Simple, Mix::Present, Mix::All].get(seed as usize % 3).unwrap();

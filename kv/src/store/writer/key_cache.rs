@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn uncached_keys_of_new_store_are_known_absent_until_first_eviction() {
+    fn cache_miss_in_a_new_store_means_the_key_is_absent_until_the_first_eviction() {
         let mut cache = KeyCache::new(4, 1, true);
         assert_eq!(version(&cache, "z"), Some(0));
         for key in ["a", "b", "c"] {
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_insert_into_young_generation_updates_the_old_entry() {
+    fn key_is_updated_in_the_old_generation_if_insertion_into_the_young_one_fails() {
         let mut cache = KeyCache::new(1 << 10, 1, true);
         let (hash, key) = (xxh3_64(b"k"), b"k");
         cache.set(key, Some(metadata(1)));

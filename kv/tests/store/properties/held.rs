@@ -187,7 +187,7 @@ proptest! {
     #![proptest_config(seeded(300))]
 
     #[test]
-    fn held_history_is_exact_and_invisible(
+    fn history_retained_for_archiving_is_exact_and_invisible_to_clients(
         steps in steps(),
         sizes in vec(1..4_usize, 1..4),
         actions in vec(action(), 1..40),
@@ -204,7 +204,7 @@ proptest! {
     #![proptest_config(seeded(10))]
 
     #[test]
-    fn rocksdb_held_history_is_exact_and_invisible(
+    fn history_retained_for_archiving_is_exact_and_invisible_to_clients_on_rocksdb(
         steps in steps(),
         actions in vec(action(), 1..40),
         large in large(),
@@ -285,7 +285,7 @@ fn without_window() -> StoreOptions {
 }
 
 #[test]
-fn size_limit_releases_the_oldest_history() {
+fn oldest_retained_history_is_dropped_when_the_size_limit_is_exceeded() {
     const PUTS: usize = 3000;
     for compact_every in [10, PUTS] {
         let (mut store, hold) = start_holding(MemoryEngine::new(), without_window(), 100_000);
@@ -311,7 +311,7 @@ fn size_limit_releases_the_oldest_history() {
 }
 
 #[test]
-fn overwritten_large_values_stay_within_the_limit() {
+fn retained_history_stays_within_its_size_limit_when_large_values_are_overwritten() {
     let (mut store, hold) = start_holding(MemoryEngine::new(), StoreOptions::default(), 200_000);
     let mut places = Vec::new();
     for _ in 0..100 {
@@ -326,7 +326,7 @@ fn overwritten_large_values_stay_within_the_limit() {
 }
 
 #[test]
-fn deleting_archived_values_frees_them_without_a_gap() {
+fn already_archived_values_are_freed_after_deletion_without_losing_unarchived_changes() {
     let (mut store, hold) = start_holding(MemoryEngine::new(), StoreOptions::default(), 50_000);
     for key in 0..50 {
         put(&mut store, key, 10_000);
@@ -340,7 +340,7 @@ fn deleting_archived_values_frees_them_without_a_gap() {
 }
 
 #[test]
-fn rocksdb_keeps_held_files_and_drops_released_ones() {
+fn rocksdb_keeps_files_of_compacted_history_until_the_hold_is_released() {
     const ROUNDS: usize = 24;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("kv");
@@ -369,7 +369,7 @@ fn rocksdb_keeps_held_files_and_drops_released_ones() {
 }
 
 #[test]
-fn raft_snapshot_carries_only_the_history_that_its_sender_held() {
+fn raft_snapshot_includes_compacted_history_only_if_the_sender_retained_it() {
     for sender_holds in [true, false] {
         let directory = tempfile::tempdir().unwrap();
         let mut sender = start(open_rocks(&directory.path().join("sender")), without_window());
@@ -401,7 +401,7 @@ fn raft_snapshot_carries_only_the_history_that_its_sender_held() {
 }
 
 #[test]
-fn export_finishes_despite_compactions_at_the_latest_revision() {
+fn backup_export_is_unaffected_by_a_concurrent_compaction_at_the_latest_revision() {
     let directory = tempfile::tempdir().unwrap();
     let begin = |view: &Arc<View<MemoryEngine>>| {
         let attempts = Cell::new(0);

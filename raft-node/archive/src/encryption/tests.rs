@@ -58,7 +58,7 @@ fn each_recipient_can_decrypt_and_no_other_key() {
 }
 
 #[test]
-fn damage_is_detected() {
+fn decryption_reports_truncated_or_modified_files_as_corrupt() {
     let (recipients, identities) = generate();
     let file = recipients.encrypt(&pattern(2 * CHUNK_BYTES)).to_vec();
     let sealed_chunk = CHUNK_BYTES + 16;
@@ -110,7 +110,7 @@ fn fingerprint_depends_only_on_the_set_of_keys() {
 }
 
 #[test]
-fn bad_recipients_are_refused_without_being_repeated() {
+fn invalid_recipient_keys_are_rejected_without_leaking_a_private_key_in_the_error() {
     let pair = KeyPair::generate(KeyKind::X25519);
     let (public, private) = (pair.public_key(), private_key(&pair));
     let post_quantum = KeyPair::generate(KeyKind::PostQuantum);
@@ -134,7 +134,7 @@ fn bad_recipients_are_refused_without_being_repeated() {
 }
 
 #[test]
-fn key_files_load_as_editors_and_shells_save_them() {
+fn key_files_load_despite_bom_crlf_utf16_or_comments() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("age-secret-key-1.txt");
     let pair = KeyPair::generate(KeyKind::X25519);
@@ -165,7 +165,7 @@ fn key_files_load_as_editors_and_shells_save_them() {
 }
 
 #[test]
-fn bad_identity_files_are_explained_without_showing_the_key() {
+fn invalid_identity_file_error_gives_the_cause_without_leaking_the_private_key() {
     let directory = tempfile::tempdir().unwrap();
     let pair = KeyPair::generate(KeyKind::X25519);
     let private = private_key(&pair);

@@ -108,7 +108,7 @@ async fn followers_report_a_leader_that_does_not_archive() {
 }
 
 #[tokio::test]
-async fn restart_does_not_forget_the_snapshot_after_a_gap() {
+async fn snapshot_needed_after_an_archive_gap_is_still_taken_after_a_restart() {
     let mut world = started(|_| {}).await;
     let within_ms = world.make_gap().await;
     world.refuse(&[Request::Upload]);
@@ -128,7 +128,7 @@ async fn restart_does_not_forget_the_snapshot_after_a_gap() {
 }
 
 #[tokio::test]
-async fn time_after_the_end_is_refused_but_an_idle_period_restores() {
+async fn restore_accepts_a_time_in_an_idle_period_but_rejects_a_time_after_the_archive_ends() {
     let mut world = started(|_| {}).await;
     world.run(100, false).await;
     let now_ms = world.now_ms();
@@ -176,7 +176,7 @@ async fn wiped_cluster_with_the_same_id_gets_its_own_timeline() {
 }
 
 #[tokio::test]
-async fn unclaimed_timeline_is_continued_only_if_its_last_entry_matches() {
+async fn timeline_without_an_owner_is_reused_only_if_its_last_entry_matches_the_cluster_history() {
     for is_compacted in [false, true] {
         let mut world = started(|_| {}).await;
         for path in [world.paths("/claim"), world.paths("/owners/")].concat() {
@@ -200,7 +200,7 @@ async fn unclaimed_timeline_is_continued_only_if_its_last_entry_matches() {
 }
 
 #[tokio::test]
-async fn snapshot_of_a_discarded_history_is_not_continued() {
+async fn cluster_starts_a_new_timeline_if_force_new_cluster_discarded_archived_history() {
     let mut world = started(|_| {}).await;
     world.run(10, false).await;
     let survivor = world.cluster.state().clone();
@@ -232,7 +232,7 @@ async fn snapshot_of_a_discarded_history_is_not_continued() {
 }
 
 #[tokio::test]
-async fn two_live_clusters_from_one_state_do_not_share_a_timeline() {
+async fn two_clusters_cloned_from_the_same_state_archive_to_separate_timelines() {
     // Two restores have new incarnations. Copied disks and `--force-new-cluster` keep them.
     for has_new_incarnations in [true, false] {
         let mut first = started(|_| {}).await;
@@ -267,7 +267,7 @@ async fn timeline_outlives_the_replacement_of_every_member() {
 }
 
 #[tokio::test]
-async fn one_wrong_clock_does_not_shorten_the_retention() {
+async fn wrong_clock_on_leader_or_storage_does_not_expire_archived_data_early() {
     // The last case is a directory on the leader's disk, where both times come from one clock.
     for (leader, storage) in [(-60, 0), (400, 0), (0, 400), (0, -60), (400, 400)] {
         let mut world = started(|settings| settings.retention = Some(Duration::from_mins(10))).await;
@@ -300,7 +300,7 @@ async fn one_wrong_clock_does_not_shorten_the_retention() {
 }
 
 #[tokio::test]
-async fn compaction_makes_no_gap_and_a_standby_keeps_following() {
+async fn compaction_leaves_no_gap_in_the_archive_and_a_standby_cluster_keeps_replicating() {
     let mut world = started(|_| {}).await;
     let start = world.cluster.state().last().clone();
     for round in 0..100 {
@@ -325,7 +325,7 @@ async fn compaction_makes_no_gap_and_a_standby_keeps_following() {
 }
 
 #[tokio::test]
-async fn refused_deletes_cause_no_further_snapshots() {
+async fn denied_delete_requests_do_not_trigger_extra_snapshots() {
     let mut world = started(|settings| settings.retention = Some(Duration::from_secs(2))).await;
     world.refuse(&[Request::Delete]);
     world.run(600, true).await;
@@ -335,7 +335,7 @@ async fn refused_deletes_cause_no_further_snapshots() {
 }
 
 #[tokio::test]
-async fn damage_starts_a_new_span_and_keeps_the_earlier_one() {
+async fn archiving_recovers_from_a_corrupt_object_and_intact_earlier_revisions_stay_restorable() {
     for (part, from_end) in [("/changes/", 0), ("/changes/", 3), ("/snapshots/", 0)] {
         let mut world = started(|settings| settings.snapshot_interval = Duration::from_hours(24)).await;
         let revision = world.revision();

@@ -239,12 +239,12 @@ fn run_seeds(seeds: impl Iterator<Item = u64>) {
 }
 
 #[test]
-fn reported_points_restore_to_the_model() {
+fn every_point_reported_as_restorable_restores_the_expected_state() {
     run_seeds(REGRESSIONS.into_iter().chain(0..32));
 }
 
 #[test]
 #[ignore = "make test-faults: takes 2 minutes"]
-fn reported_points_restore_to_the_model_for_1000_seeds() {
+fn every_point_reported_as_restorable_restores_the_expected_state_for_1000_seeds() {
     run_seeds(0..1_000);
 }

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn equality_ignores_write_order_and_set_copies_only_one_tree_path() {
+    fn trees_are_equal_regardless_of_write_order_and_an_update_copies_only_one_path() {
         let (mut there, mut back) = (Cells::none(6000), Cells::none(6000));
         for key in 0..6000 {
             there.set(key, Some(cell(1)));

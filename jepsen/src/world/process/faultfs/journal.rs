@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_of_a_failed_fsync_stay_unsynced_after_a_later_fsync() {
+    fn power_loss_drops_data_whose_fsync_failed_even_if_a_later_fsync_succeeded() {
         let mut fixture = Fixture::new();
         let file = fixture.create("f", b"x");
         let newest = fixture.1.newest();

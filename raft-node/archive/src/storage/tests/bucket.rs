@@ -17,7 +17,7 @@ fn content(bytes: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn probe_needs_no_deletes_and_leaves_one_object() {
+async fn storage_check_needs_no_delete_permission_and_leaves_one_object() {
     let s3 = S3::start();
     s3.inject(|request| request.is_delete().then_some(Fault::Refuse(403)));
     let archive = open(&s3, &[]);
@@ -29,7 +29,7 @@ async fn probe_needs_no_deletes_and_leaves_one_object() {
 }
 
 #[tokio::test]
-async fn probe_refuses_storage_without_conditional_puts() {
+async fn storage_check_fails_if_conditional_puts_are_ignored_or_rejected() {
     for (behaviour, part) in [
         (ConditionalPuts::Ignored, "ignores conditional writes"),
         (ConditionalPuts::Rejected(400), "rejects conditional writes"),
@@ -46,7 +46,7 @@ async fn probe_refuses_storage_without_conditional_puts() {
 }
 
 #[tokio::test]
-async fn outage_is_retried_briefly_and_is_not_unsupported() {
+async fn http_errors_get_few_retries_and_are_not_reported_as_unsupported_storage() {
     for (status, requests) in [(400, 1), (403, 1), (503, 4)] {
         let s3 = S3::start();
         s3.inject(move |_| Some(Fault::Refuse(status)));
@@ -57,7 +57,7 @@ async fn outage_is_retried_briefly_and_is_not_unsupported() {
 }
 
 #[tokio::test]
-async fn missing_object_differs_from_missing_bucket() {
+async fn missing_object_and_missing_bucket_return_different_errors() {
     let s3 = S3::start();
     let archive = open(&s3, &[]);
     assert!(matches!(archive.read(&path("a")).await, Err(Error::Missing(_))));
@@ -133,7 +133,7 @@ async fn transfers_may_take_longer_than_the_idle_timeout() {
 }
 
 #[tokio::test]
-async fn listing_pages_and_deletes_are_bulk() {
+async fn large_listing_is_paginated_and_objects_are_deleted_in_batches() {
     let s3 = S3::start();
     for i in 0..2500 {
         s3.put(&format!("prefix/d/{i:04}"), Vec::new());

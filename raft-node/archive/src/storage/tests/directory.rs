@@ -58,7 +58,7 @@ async fn unavailable_directory_fails_operations_until_it_appears() {
 }
 
 #[tokio::test]
-async fn listing_examines_no_file_below_the_offset() {
+async fn listing_does_not_stat_files_that_sort_before_the_start_key() {
     let directory = tempfile::tempdir().unwrap();
     let files = directory.path().join("d");
     fs::create_dir_all(files.join("2")).unwrap();
@@ -103,7 +103,7 @@ fn racing_writers_never_overwrite_or_expose_a_partial_file() {
 }
 
 #[test]
-fn paused_writer_is_fenced_without_blocking_the_next() {
+fn stalled_writer_neither_blocks_a_later_writer_nor_overwrites_its_file() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     // This writer found the name free and stopped just before its rename.

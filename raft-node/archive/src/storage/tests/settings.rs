@@ -49,7 +49,7 @@ fn mistyped_locations_are_refused() {
 }
 
 #[test]
-fn invalid_variables_are_refused_by_name_without_their_values() {
+fn error_for_an_invalid_environment_variable_names_it_but_omits_its_value() {
     let s3 = S3::start();
     let json = r#"{"private_key": "hunter2"}"#;
     for (name, value, problem) in [
@@ -128,7 +128,7 @@ fn debug_output_has_no_credentials() {
 }
 
 #[tokio::test]
-async fn profile_supplies_what_the_environment_lacks() {
+async fn aws_profile_supplies_settings_that_are_missing_from_the_environment() {
     let s3 = S3::start();
     let home = tempfile::tempdir().unwrap();
     fs::create_dir(home.path().join(".aws")).unwrap();
