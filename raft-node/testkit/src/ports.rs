@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_port_can_be_listened_on_and_is_not_reserved_twice() {
+    fn reserved_port_accepts_a_listener_and_is_not_handed_out_again() {
         let ports: Vec<Port> = (0..200).map(|_| Port::reserve()).collect();
         let address = ("127.0.0.1", ports[0].number());
         assert!(TcpStream::connect(address).is_err());

@@ -128,7 +128,7 @@ fn start_and_kill(cluster: &mut Cluster) {
 }
 
 #[test]
-fn refused_start_leaves_volumes_empty_and_reusable() {
+fn member_refused_at_startup_leaves_its_volumes_empty_and_can_be_added_again() {
     let mut cluster = cluster_with_key();
     // By the last round, the member ID derived from the flags has been removed from the cluster, so the cause differs.
     for (state, has_wal_dir, cause) in [
@@ -158,7 +158,7 @@ fn refused_start_leaves_volumes_empty_and_reusable() {
 /// In earlier releases, a refused start left the same files behind as this kill does, so the test also covers such
 /// directories.
 #[test]
-fn member_killed_before_any_peer_responded_can_be_added_again() {
+fn member_killed_during_first_start_while_peers_are_down_can_be_added_again() {
     let mut cluster = cluster_with_key();
     lose_volumes(&mut cluster, true);
     (0..LOST).for_each(|i| cluster.kill(i));
@@ -179,7 +179,7 @@ fn member_started_with_wrong_cluster_token_can_be_added_again() {
 }
 
 #[test]
-fn unused_data_dir_is_not_reinitialized_while_member_is_still_in_cluster() {
+fn member_killed_during_first_start_keeps_its_data_dir_if_it_was_never_removed() {
     let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
     start_and_kill(&mut cluster);
     let before = incarnation(&cluster.member(LOST).data_dir);

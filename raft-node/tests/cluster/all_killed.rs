@@ -139,7 +139,7 @@ fn assert_not_older<'a>(reads: impl Iterator<Item = &'a Read>, mut returned: Vec
 }
 
 #[test]
-fn member_killed_while_idle_recovers_all_writes_without_a_quorum() {
+fn member_killed_while_idle_restarts_at_the_latest_revision_without_a_quorum() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let put = Rpc::connect(cluster.client_url(0)).put(b"key", b"value").unwrap();
     // The commit index is written to disk after a delay, and that write cannot be observed from here. Sleep for 10

@@ -315,7 +315,7 @@ fn dipper_restores_etcd_34_snapshot() {
 
 /// A restored cluster holds an older state, so neither members nor clients may mistake it for the original cluster.
 #[test]
-fn restored_cluster_rejects_old_watches_and_members_from_other_snapshots() {
+fn restored_cluster_rejects_old_watches_and_a_member_restored_from_another_snapshot() {
     let mut old = Cluster::start(Kind::Dipper, 3, &[]);
     let from = client(&old, 0);
     let put = |client: &Client, key: &str| {
@@ -403,7 +403,7 @@ fn restore_rejects_corrupt_or_truncated_snapshot_and_can_be_retried() {
 }
 
 #[test]
-fn automatic_backups_are_rotated_and_report_their_age() {
+fn automatic_backup_replaces_the_previous_one_and_its_age_is_exported_as_a_metric() {
     let directory = tempfile::tempdir().unwrap();
     let place = directory.path().join("backups");
     let flags = [

@@ -48,7 +48,7 @@ fn assert_refused(mut cluster: Cluster, part: &str) {
 }
 
 #[test]
-fn invalid_settings_refuse_the_start() {
+fn member_refuses_to_start_with_invalid_s3_url_or_aws_variables() {
     let s3 = S3::start();
     let endpoint = s3.endpoint();
     for (name, value) in [
@@ -67,14 +67,14 @@ fn invalid_settings_refuse_the_start() {
 }
 
 #[test]
-fn storage_that_overwrites_refuses_the_start() {
+fn member_refuses_to_start_if_storage_ignores_conditional_writes() {
     let s3 = S3::start();
     s3.set_conditional_puts(ConditionalPuts::Ignored);
     assert_refused(prepare(S3::LOCATION, &s3, &[]), "ignores conditional writes");
 }
 
 #[test]
-fn unavailable_storage_fails_the_check_but_not_the_start() {
+fn unavailable_storage_is_an_error_with_the_check_flag_but_member_still_starts() {
     let s3 = S3::start();
     let mut cluster = prepare(S3::LOCATION, &s3, &[]);
     let (code, text) = check(&cluster);

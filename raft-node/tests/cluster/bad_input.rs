@@ -190,7 +190,7 @@ fn invalid_requests_are_rejected() {
 }
 
 #[test]
-fn requests_with_invalid_revision_lease_or_transferee_are_rejected() {
+fn requests_with_invalid_revision_lease_or_move_leader_target_are_rejected() {
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let rpc = Rpc::connect(cluster.client_url(0));
     for _ in 0..5 {
@@ -335,7 +335,7 @@ fn extreme_limits_revisions_and_ttls_do_not_crash_the_member() {
 }
 
 #[test]
-fn exceeded_quota_rejects_puts_but_allows_deletes() {
+fn member_over_its_quota_rejects_puts_but_allows_deletes() {
     let cluster = Cluster::start(Kind::Dipper, 1, &["--quota-backend-bytes=100000"]);
     let rpc = Rpc::connect(cluster.client_url(0));
     let mut refusal = None;
@@ -967,7 +967,7 @@ fn check_watches_on_separate_streams() -> u64 {
 const LARGE_VALUE_BYTES: usize = 100_000;
 
 #[test]
-fn large_events_arrive_intact_despite_ten_thousand_unread_watches() {
+fn large_events_arrive_intact_while_ten_thousand_watches_are_not_being_read() {
     check_unread_watches();
 }
 

@@ -48,7 +48,7 @@ fn refused(content: impl AsRef<[u8]>) -> (Cause, String) {
 }
 
 #[test]
-fn config_file_keys_accept_both_etcd_style_and_flag_style_values() {
+fn config_file_accepts_values_in_etcds_yaml_syntax_and_in_command_line_syntax() {
     let config = read(
         "name: a\n\
          data-dir: /d\n\

@@ -363,7 +363,7 @@ fn member_with_corrupt_file_reports_it_or_serves_correct_data() {
 }
 
 #[test]
-fn corrupt_or_missing_active_pointer_file_fails_startup_without_deleting_data() {
+fn member_refuses_to_start_and_keeps_its_data_if_kv_active_file_is_corrupt_or_missing() {
     let (mut cluster, victim, old) = cluster_with_one_stopped();
     let kv = cluster.member(victim).data_dir.join("kv");
     // Rename the directory as if a snapshot at index 5, term 2 had been installed.
@@ -448,7 +448,7 @@ fn interrupted_snapshot_installation_completes_on_restart() {
 }
 
 #[test]
-fn scrub_detects_corruption_in_an_unread_block() {
+fn background_scrub_stops_member_on_corrupt_sst_block_that_no_client_reads() {
     let (mut cluster, victim, _) = cluster_with_one_stopped();
     assert!(matches!(start(cluster.member_mut(victim)), Started::Serves));
     let began = Instant::now();

@@ -110,7 +110,7 @@ fn differential_test_finds_no_differences_between_two_etcd_clusters() {
 /// Checks that the table of allowed differences covers everything that changed between etcd 3.4 and 3.5.
 #[test]
 #[ignore = "make test-compat: needs etcd 3.5 and Debian's etcd"]
-fn allowed_differences_cover_all_changes_from_etcd_34_to_35() {
+fn differential_test_finds_only_allowed_differences_between_etcd_34_and_35() {
     let _alone = alone();
     let (etcd, newer) = (programs::etcd(), programs::etcd_35());
     let subject = Side::new(

@@ -68,7 +68,7 @@ fn all_ancestors_of_data_and_wal_directories_are_fsynced() {
 /// member that dies right after connecting must not block that.
 #[test]
 #[ignore = "make test-faults: needs a member to publish its name within 10 ms"]
-fn users_can_be_added_after_an_initial_member_dies_right_after_bootstrap() {
+fn user_add_succeeds_after_a_founding_member_dies_right_after_bootstrap() {
     for round in 0..4 {
         let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
         (0..3).for_each(|i| cluster.restart(i));

@@ -232,7 +232,7 @@ fn member_restarts_on_a_full_disk() {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn member_deletes_its_reserve_file_when_another_process_fills_the_disk() {
+fn member_deletes_its_space_reserve_file_when_another_process_fills_the_disk() {
     let mut small = Small::start(200);
     let rpc = small.rpc();
     put(&rpc, 0, 1, 1_000_000).unwrap();
@@ -323,7 +323,7 @@ fn puts_are_rejected_before_a_followers_smaller_disk_runs_out() {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn log_is_not_retained_for_a_down_member_when_the_disk_is_full() {
+fn raft_log_does_not_fill_the_disks_while_a_member_is_down() {
     let (mut cluster, _disks) = three_on([DISK_MEBIBYTES; 3]);
     (0..3).for_each(|i| cluster.restart(i));
     cluster.await_ready(ROOM_WITHIN).unwrap();

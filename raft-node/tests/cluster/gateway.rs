@@ -272,7 +272,7 @@ fn run_steps(server: Server) -> Vec<(Vec<Value>, bool)> {
 /// Checks that the expectations of the tests below also hold for etcd.
 #[test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-fn etcd_passes_the_same_gateway_checks_as_dipper() {
+fn real_etcd_passes_the_gateway_tests_written_for_dipper() {
     check_token_headers(Server::Etcd);
     check_bad_requests(Server::Etcd);
     check_large_values(Server::Etcd);
@@ -545,7 +545,7 @@ fn check_websocket_limits(server: Server) {
 }
 
 #[test]
-fn cors_and_host_whitelist_are_enforced() {
+fn gateway_enforces_cors_and_host_whitelist() {
     check_cors_and_host_whitelist(Server::Dipper);
 }
 

@@ -10,7 +10,7 @@ use testkit::{
 
 #[test]
 #[ignore = "make test-compat: needs an earlier release"]
-fn last_release_opens_a_state_with_held_history() {
+fn previous_release_opens_data_dir_that_retains_compacted_history_for_the_archive() {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--backup-to={}", archive.path().display());
     let mut cluster = Cluster::start(Kind::Dipper, 1, &[&flag]);

@@ -427,7 +427,7 @@ async fn cancel<T>(call: JoinHandle<T>) {
 }
 
 #[test]
-fn lock_acquired_by_retry_is_not_released_by_the_timed_out_call() {
+fn timed_out_lock_call_does_not_release_the_lock_that_its_retry_acquired() {
     with_each_service(&async |queue| {
         let lease = lease(&queue.client).await;
         queue.pause(LEADER).await;
@@ -443,7 +443,7 @@ fn lock_acquired_by_retry_is_not_released_by_the_timed_out_call() {
 }
 
 #[test]
-fn late_cleanup_of_cancelled_call_keeps_lock_acquired_by_retry() {
+fn late_cleanup_of_cancelled_call_does_not_release_lock_acquired_by_retry() {
     with_each_service(&async |queue| {
         let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
         let first = queue.enqueue(FOLLOWER, lease, 1).await;
@@ -457,7 +457,7 @@ fn late_cleanup_of_cancelled_call_keeps_lock_acquired_by_retry() {
 }
 
 #[test]
-fn late_cleanup_of_cancelled_call_keeps_lock_acquired_by_earlier_call() {
+fn late_cleanup_of_cancelled_call_does_not_release_lock_acquired_by_earlier_call() {
     with_each_service(&async |queue| {
         let (holder, lease) = (queue.hold().await, lease(&queue.client).await);
         let first = queue.enqueue(HEALTHY, lease, 1).await;

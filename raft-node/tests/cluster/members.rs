@@ -367,7 +367,7 @@ fn restarted_member_forms_quorum_with_member_added_while_it_was_down() {
 }
 
 #[test]
-fn acknowledged_self_removal_survives_killing_the_removed_member() {
+fn cluster_keeps_serving_if_member_is_killed_right_after_removing_itself() {
     let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(CATCHES_UP_WITHIN);
     let (follower, last) = ((leader + 1) % 3, (leader + 2) % 3);

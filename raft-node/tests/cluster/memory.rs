@@ -32,14 +32,14 @@ const PATIENCE: Duration = Duration::from_mins(2);
 
 #[test]
 #[ignore = "make test-faults: asserts resident memory"]
-fn txn_response_is_not_built_on_other_members_or_during_log_replay() {
+fn large_txn_uses_little_memory_on_other_members_and_during_log_replay() {
     let growths = growth_of_others(Kind::Dipper);
     assert!(growths.iter().all(|growth| *growth < GROWTH_MAX), "{growths:?}");
 }
 
 #[test]
 #[ignore = "make test-faults: runs a build with an injected bug"]
-fn memory_check_detects_injected_bug_that_builds_responses_on_every_member() {
+fn memory_test_detects_injected_bug_where_every_member_builds_the_txn_response() {
     let growths = growth_of_others(Kind::Mutant("every-member-builds-responses"));
     assert!(growths.iter().all(|growth| *growth > GROWTH_MAX), "{growths:?}");
 }

@@ -181,7 +181,7 @@ fn events(rpc: &Rpc) -> String {
 }
 
 #[test]
-fn every_format_version_opens_with_the_same_contents() {
+fn data_dir_of_every_format_version_opens_and_returns_the_recorded_responses() {
     for version in 1..=FORMAT_VERSION {
         let fixture = fixture(version);
         let bytes = |file: &PathBuf| fs::metadata(fixture.join(file)).map_or(0, |meta| meta.len());
@@ -322,12 +322,12 @@ fn member_that_followed() -> Cluster {
 }
 
 /// Writes the fixture for the current format. Run it manually, once per format, with
-/// `scripts/cargo test --workspace --test cluster -- --ignored make_fixture`.
+/// `scripts/cargo test --workspace --test cluster -- --ignored generate_data_dir_fixture_for_current_format_version`.
 ///
 /// Use a `TMPDIR` with less than 1 GiB free. With more free space, the Raft log preallocates megabytes of WAL.
 #[test]
 #[ignore = "writes the fixture that the other tests read"]
-fn make_fixture() {
+fn generate_data_dir_fixture_for_current_format_version() {
     let fixture = fixture(FORMAT_VERSION);
     assert!(!fixture.exists(), "a fixture is never written again");
     let mut cluster = member_that_followed();

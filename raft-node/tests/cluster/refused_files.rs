@@ -89,7 +89,7 @@ fn table(directory: &Path) -> PathBuf {
 }
 
 #[test]
-fn missing_sst_is_reported_as_corruption_but_is_a_directory_error_is_not() {
+fn missing_sst_is_reported_as_corruption_but_eisdir_error_is_not() {
     let directory = tempfile::tempdir().unwrap();
     build(directory.path());
     let places = ["raft", "state"].map(|part| directory.path().join(part));
@@ -123,7 +123,7 @@ fn missing_sst_is_reported_as_corruption_but_is_a_directory_error_is_not() {
 /// descriptors or no root privileges.
 #[test]
 #[ignore = "subprocess of another test"]
-fn child_that_is_refused() {
+fn child_process_for_open_file_limit_and_permission_error_tests() {
     let Ok(refused) = std::env::var(REFUSED) else { return };
     let directory = PathBuf::from(std::env::var(DIRECTORY).unwrap());
     if refused == "files" {
@@ -155,7 +155,7 @@ fn assert_child_is_refused(what: &str, directory: &Path) {
         .args([
             "--ignored",
             "--exact",
-            "refused_files::child_that_is_refused",
+            "refused_files::child_process_for_open_file_limit_and_permission_error_tests",
             "--nocapture",
         ])
         .env(REFUSED, what)

@@ -106,7 +106,7 @@ fn every_member_serves_over_links_with_300_ms_delay() {
 }
 
 #[test]
-fn idle_cluster_with_slow_heartbeats_accepts_a_learner() {
+fn idle_cluster_with_long_heartbeat_interval_accepts_a_new_learner() {
     let cluster = Cluster::start(
         Kind::Dipper,
         3,

@@ -198,7 +198,7 @@ fn systemd_start_timeout_is_extended_only_while_receiving_a_snapshot() {
 
 /// The member must send `READY=1` first, because systemd treats an earlier exit as a failure and restarts the service.
 #[test]
-fn removed_member_notifies_ready_before_exiting() {
+fn removed_member_sends_ready_to_systemd_before_exiting() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let systemd = NotifySocket(UnixDatagram::bind(&path).unwrap());

@@ -55,7 +55,7 @@ fn etcdctl_output_is_the_same_for_dipper_and_etcd() {
 /// Compares two etcd clusters, to check that the masks cover everything that differs between any two clusters.
 #[test]
 #[ignore = "make test-compat: needs Debian's etcd and etcdctl"]
-fn masked_etcdctl_output_is_the_same_for_two_etcd_clusters() {
+fn etcdctl_output_is_the_same_for_two_etcd_clusters_after_normalization() {
     let (etcd, etcdctl) = (programs::etcd(), programs::etcdctl());
     assert_same(
         &etcdctl,

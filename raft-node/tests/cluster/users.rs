@@ -132,7 +132,7 @@ fn login(url: &str, name: &str) -> Duration {
 
 #[test]
 #[ignore = "make test-faults: saturates the machine and asserts latency"]
-fn users_log_in_while_every_core_is_busy() {
+fn login_takes_under_2_s_while_every_cpu_core_is_busy() {
     const LOGINS: usize = 10;
     let cluster = Cluster::start(Kind::Dipper, 1, &[]);
     let urls = urls(&cluster);

@@ -121,7 +121,7 @@ fn environment_variables_set_flags_and_are_logged() {
 }
 
 #[test]
-fn advertised_client_port_0_is_accepted_and_logged() {
+fn advertised_client_url_with_port_0_is_accepted_and_logged() {
     let url = "http://127.0.0.1:0";
     let (config, notes) = parse(&["--listen-client-urls", url, "--advertise-client-urls", url], &[]);
     assert_eq!(config.advertise_client_urls[0].as_str(), url);
@@ -187,7 +187,7 @@ fn experimental_flag_name_is_an_alias_for_the_stable_name() {
 }
 
 #[test]
-fn revision_retention_compacts_every_five_minutes_by_default() {
+fn auto_compaction_in_revision_mode_defaults_to_a_five_minute_interval() {
     let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=1000"];
     let (count, interval) = (1000, Duration::from_mins(5));
     let retention = parse(&flags, &[]).0.auto_compaction;
@@ -257,7 +257,7 @@ fn flags_from_common_etcd_manifests_are_accepted() {
 }
 
 #[test]
-fn explicit_flag_overrides_a_derived_default() {
+fn explicit_flag_overrides_the_default_derived_from_another_flag() {
     let entries = |args: &[&str]| parse(args, &[]).0.snapshot_catchup_entries;
     assert_eq!(entries(&["--snapshot-count=300"]), 150);
     assert_eq!(entries(&["--snapshot-count=300", "--snapshot-catchup-entries=7"]), 7);
@@ -323,7 +323,7 @@ fn unix_sockets_can_be_advertised_to_clients() {
 }
 
 #[test]
-fn http_endpoints_can_have_separate_listeners() {
+fn metrics_and_client_http_listen_urls_are_configured_separately() {
     let (config, _) = parse(
         &[
             "--listen-metrics-urls=http://127.0.0.1:1",
@@ -350,7 +350,7 @@ fn listen_urls_accept_port_0() {
 }
 
 #[test]
-fn advertised_localhost_matches_loopback_ip_without_dns_lookup() {
+fn advertised_localhost_matches_loopback_ip_in_initial_cluster_without_dns_lookup() {
     let (config, _) = parse(&["--initial-cluster=default=http://127.0.0.1:2380"], &[]);
     config
         .check_advertised_urls(|host| panic!("{host} is resolved"))
@@ -360,7 +360,7 @@ fn advertised_localhost_matches_loopback_ip_without_dns_lookup() {
 }
 
 #[test]
-fn initial_cluster_host_name_is_resolved_for_matching_but_not_for_member_id() {
+fn initial_cluster_host_is_resolved_for_url_check_but_member_id_uses_the_unresolved_url() {
     let (config, _) = parse(&["--initial-cluster=default=http://node-a:2380"], &[]);
     let resolve = |host: &str| match host {
         "node-a" => Ok(vec!["127.0.0.1".parse().unwrap()]),
@@ -389,7 +389,7 @@ fn member_with_multiple_peer_urls_gets_the_expected_ids() {
 }
 
 #[test]
-fn help_and_version_are_returned_as_text() {
+fn help_and_version_flags_return_the_text_to_print() {
     let parse_arg = |arg: &str| Config::parse(std::iter::once(arg.into()), std::iter::empty()).unwrap();
     for arg in ["-h", "--help", "-help"] {
         let Parsed::Help(text) = parse_arg(arg) else {
@@ -412,7 +412,7 @@ fn help_and_version_are_returned_as_text() {
 }
 
 #[test]
-fn existing_member_need_not_be_listed_in_initial_cluster() {
+fn member_with_initialized_data_dir_need_not_be_listed_in_initial_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", dir.path().display());
     let arguments = ["--name=m4", "--initial-cluster=m1=http://127.0.0.1:1", &data_dir];

@@ -42,7 +42,7 @@ fn reopened_data_dir_keeps_its_identity_and_files() {
 
 /// Storage systems and users often add files to a volume or change its mode, so neither may prevent a start.
 #[test]
-fn volume_with_extra_files_or_loose_mode_is_accepted_with_a_warning() {
+fn data_dir_with_unrelated_files_or_loose_permissions_is_accepted_with_a_warning() {
     for mode in [0o700, 0o750, 0o2775, 0o777] {
         for strange in [&["lost+found"][..], &[".profile", ".snapshot", "member_id", "tls"]] {
             let dir = tempfile::tempdir().unwrap();
@@ -93,7 +93,7 @@ fn directory_with_another_programs_data_is_rejected() {
 }
 
 #[test]
-fn log_can_use_a_separate_wal_dir() {
+fn raft_log_is_stored_in_the_wal_dir_if_one_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let (data, wal) = (dir.path().join("d"), dir.path().join("w"));
     let (mut made, lock) = open(&data, Some(&wal));
@@ -130,7 +130,7 @@ fn data_dir_is_reinitialized_after_an_interrupted_first_start() {
 /// If `holds_member` were true for an incomplete directory, the next start would skip `--discovery-srv` and form a
 /// single-member cluster.
 #[test]
-fn holds_member_is_false_until_first_start_completes() {
+fn data_dir_does_not_count_as_initialized_until_first_start_completes() {
     let dir = tempfile::tempdir().unwrap();
     let (mut made, _lock) = open(dir.path(), None);
     assert!(!holds_member(dir.path()));
@@ -173,7 +173,7 @@ fn leave_after_step(step: usize, made: &DataDir, data: &Path, wal_dir: Option<&P
 }
 
 #[test]
-fn changed_peer_incarnation_is_detected_across_restarts() {
+fn peer_with_a_new_incarnation_id_is_detected_even_after_data_dir_is_reopened() {
     let dir = tempfile::tempdir().unwrap();
     let (peer, first, second) = (MemberId(7), Incarnation::random(), Incarnation::random());
     let (mut made, lock) = open(dir.path().join("d").as_path(), None);
@@ -192,7 +192,7 @@ fn changed_peer_incarnation_is_detected_across_restarts() {
 }
 
 #[test]
-fn incarnations_are_random_and_round_trip_as_hex() {
+fn incarnation_ids_are_random_and_round_trip_as_hex() {
     let one = Incarnation::random();
     assert_ne!(one, Incarnation::random());
     assert_eq!(Incarnation::from_hex(&one.to_string()), Some(one));

@@ -110,7 +110,7 @@ fn resolve(host: &str) -> std::io::Result<Vec<IpAddr>> {
 }
 
 #[test]
-fn srv_records_yield_the_same_ids_as_initial_cluster() {
+fn srv_discovery_yields_the_same_member_and_cluster_ids_as_initial_cluster_flag() {
     let own = "--initial-advertise-peer-urls=http://127.0.0.2:2380";
     let members = "--initial-cluster=a=http://127.0.0.1:2380,default=http://127.0.0.2:2380,c=http://127.0.0.3:2380";
     let named = config(&[own, members]);

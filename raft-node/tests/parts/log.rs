@@ -287,7 +287,7 @@ broken_promises! {
 }
 
 #[test]
-fn crash_keeps_synced_writes_and_prefix_of_unsynced_writes() {
+fn memory_log_keeps_synced_writes_and_a_prefix_of_unsynced_writes_after_a_crash() {
     let mut log = MemoryLog::new();
     log.write(&[entries(1, 2, 1)]);
     let write = |log: &mut MemoryLog| {
@@ -354,7 +354,7 @@ fn mark_of(directory: &Path) -> Mark {
 }
 
 #[test]
-fn durable_index_file_is_updated_on_vote_and_lowered_on_overwrite() {
+fn durable_index_file_is_updated_on_vote_and_index_is_lowered_when_entries_are_overwritten() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = RocksLog::open(directory.path()).unwrap();
     let mark = || mark_of(directory.path());

@@ -166,7 +166,7 @@ fn open_and_check(directory: &Path, what: &str) -> Outcome {
 }
 
 #[test]
-fn corrupt_log_file_fails_open_or_loses_no_durable_entry() {
+fn log_with_a_corrupt_file_either_fails_to_open_or_keeps_every_durable_entry() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     assert!(matches!(
@@ -302,7 +302,7 @@ fn wal_tail_is_reported_as_torn_from_the_first_corrupt_record() {
 }
 
 #[test]
-fn wal_truncated_below_durable_index_is_rejected() {
+fn log_fails_to_open_if_wal_is_truncated_below_the_durable_index() {
     let whole = tempfile::tempdir().unwrap();
     build(whole.path());
     let directory = copy(whole.path());
@@ -477,7 +477,7 @@ const CHILD_WRITES: u64 = 50;
 /// Helper that `every_log_write_fsyncs_the_wal` runs as a child process under strace.
 #[test]
 #[ignore = "subprocess of another test"]
-fn child_that_writes() {
+fn child_process_that_writes_log_entries_for_the_fsync_test() {
     let Ok(directory) = std::env::var(CHILD) else { return };
     let mut log = RocksLog::open(Path::new(&directory)).unwrap();
     write(&mut log, 1, 1, 2);
@@ -498,7 +498,11 @@ fn every_log_write_fsyncs_the_wal() {
     let status = std::process::Command::new("strace")
         .args(["-f", "-y", "-e", "trace=fsync,fdatasync", "-o", trace.to_str().unwrap()])
         .arg(std::env::current_exe().unwrap())
-        .args(["--ignored", "--exact", "log_damage::child_that_writes"])
+        .args([
+            "--ignored",
+            "--exact",
+            "log_damage::child_process_that_writes_log_entries_for_the_fsync_test",
+        ])
         .env(CHILD, directory.path().join("raft"))
         .stdout(std::process::Stdio::null())
         .status()

@@ -395,7 +395,7 @@ fn refused_connections_are_retried_with_a_delay() {
 }
 
 #[test]
-fn peer_that_refuses_connections_is_not_reported_gone_while_it_sends_frames() {
+fn peer_that_refuses_connections_is_not_reported_down_while_it_still_sends_frames() {
     let closed = Port::reserve();
     let (mut a, mut b) = (MemberState::new(1), MemberState::new(2));
     let first = a.start(&[(2, vec![closed.url()])]);
@@ -486,7 +486,7 @@ fn invalid_handshakes_are_rejected_with_a_reason() {
 }
 
 #[test]
-fn member_with_a_lost_directory_is_rejected_and_notified() {
+fn peer_that_lost_its_data_dir_is_rejected_and_told_why() {
     let (a, b, first, second) = pair();
     second.net.stop();
     let mut reborn = MemberState {
@@ -514,7 +514,7 @@ fn member_with_a_lost_directory_is_rejected_and_notified() {
 }
 
 #[test]
-fn garbage_on_the_peer_port_is_counted_and_disconnected() {
+fn connection_that_sends_garbage_is_closed_and_counted_in_stats() {
     let (a, _b, first, second) = pair();
     let mut oversized = b"DIPP".to_vec();
     oversized.extend([0xff; 8]);
@@ -613,7 +613,7 @@ fn nowhere(id: u64) -> (u64, Vec<String>) {
 }
 
 #[test]
-fn unknown_peer_with_newer_member_table_is_accepted_until_removed() {
+fn unknown_peer_with_a_newer_member_list_is_accepted_until_it_is_removed() {
     let (mut returning, mut later) = (MemberState::new(1), MemberState::new(4));
     let old = [(1, returning.url()), nowhere(2), nowhere(3)];
     let new = [(1, returning.url()), nowhere(3), (4, later.url())];
@@ -632,7 +632,7 @@ fn unknown_peer_with_newer_member_table_is_accepted_until_removed() {
 }
 
 #[test]
-fn peer_with_unrelated_member_table_is_rejected() {
+fn unknown_peer_with_a_conflicting_member_list_is_rejected() {
     let (mut own, mut stranger) = (MemberState::new(1), MemberState::new(4));
     let ours = [(1, own.url()), nowhere(2), nowhere(3)];
     let theirs = [(1, own.url()), nowhere(2), (4, stranger.url())];
@@ -840,7 +840,7 @@ fn fully_received_snapshot_is_not_transferred_again() {
 }
 
 #[test]
-fn snapshot_to_unknown_peer_or_from_invalid_directory_fails() {
+fn sending_snapshot_fails_if_peer_is_unknown_or_source_directory_is_invalid() {
     let (_a, _b, first, second) = pair();
     let (directory, source) = checkpoint();
     first.net.send_snapshot(9, source.clone());

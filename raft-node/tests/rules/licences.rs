@@ -7,7 +7,7 @@ fn read(file: &str) -> String {
 }
 
 #[test]
-fn ignored_advisories_refer_to_current_dependencies() {
+fn every_advisory_ignored_in_deny_toml_names_a_current_dependency_and_a_reason() {
     let (deny, lock) = (read("deny.toml"), read("Cargo.lock"));
     for row in deny.lines().filter(|row| row.contains("id = \"RUSTSEC-")) {
         let (_, reason) = row.split_once("reason = \"").expect("an advisory has a reason");

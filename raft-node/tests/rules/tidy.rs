@@ -103,13 +103,13 @@ fn assert_none(broken: &[String]) {
 }
 
 #[test]
-fn rust_files_have_no_tidy_violations() {
+fn every_rust_file_passes_the_source_lints() {
     let broken: Vec<_> = rust_files().iter().flat_map(rules::broken_by).collect();
     assert_none(&broken);
 }
 
 #[test]
-fn files_have_no_machine_specific_paths_or_protobuf_maps() {
+fn repository_has_no_hardcoded_paths_or_hosts_and_no_proto_map_fields() {
     let mut broken = Vec::new();
     for (path, text) in tree() {
         broken.extend(rules::machine_facts(&path, &text));
@@ -121,7 +121,7 @@ fn files_have_no_machine_specific_paths_or_protobuf_maps() {
 }
 
 #[test]
-fn every_error_is_tested_or_listed_as_pending() {
+fn every_api_error_is_triggered_by_a_test_or_listed_as_not_yet_tested() {
     let tests: String = tree()
         .iter()
         // Exclude files that name errors without triggering them: `PENDING`, the error table itself, and the HTTP

@@ -125,7 +125,7 @@ fn signed(claims: &Value, directory: &Path) -> String {
 
 #[test]
 #[ignore = "make test-compat: needs openssl and etcd 3.7"]
-fn third_party_jwt_validation_matches_etcd() {
+fn dipper_and_etcd_accept_and_reject_the_same_externally_signed_jwts() {
     let etcd = programs::etcd_37();
     let directory = tempfile::tempdir().unwrap();
     let (private, _) = key(directory.path(), "RS256", "genrsa 2048");

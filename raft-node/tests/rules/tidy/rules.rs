@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_that_uses_code_under_test_is_reported() {
+    fn lint_reports_jepsen_checker_that_imports_the_code_under_test() {
         let judges = [
             "jepsen/src/checkers/canonical.rs",
             "jepsen/src/model/execute.rs",
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_summary_long_code_and_vague_names_are_reported() {
+    fn lint_reports_missing_module_docs_and_overlong_code_and_vague_names() {
         assert!(
             !broken_by(&Source::new("kv/src/x.rs", "use a;\n")).is_empty(),
             "a missing summary is not reported"
@@ -328,12 +328,12 @@ mod tests {
     }
 
     #[test]
-    fn generated_code_is_reported() {
+    fn lint_reports_checked_in_generated_code() {
         fails("client/src/x.rs", concat!("// @gene", "rated by prost"), "OUT_DIR");
     }
 
     #[test]
-    fn protobuf_maps_machine_paths_and_unknown_hosts_are_reported() {
+    fn lint_reports_proto_map_fields_and_hardcoded_paths_and_hosts() {
         assert_eq!(
             proto_maps("a.proto", "// map<a, b>\n  map <string, bytes> x = 1;\n").len(),
             1
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn only_exact_error_matches_count_as_tested() {
+    fn error_counts_as_tested_only_if_a_test_contains_its_exact_name_or_message() {
         let text = "etcdserver: request timed out";
         assert!(is_provoked("Timeout", text, "== Err(Error::Timeout)"));
         assert!(is_provoked("Timeout", text, "\"etcdserver: request timed out\""));

@@ -269,7 +269,7 @@ fn body_lines(rest: &str) -> Option<usize> {
 }
 
 #[test]
-fn comments_and_literals_are_blanked() {
+fn comments_and_literals_are_replaced_with_spaces() {
     let cases = [
         ("a // b\nc", "a     \nc"),
         ("a /* b /* c */ d */ e", "a                   e"),
@@ -301,7 +301,7 @@ fn cfg_test_items_are_excluded_from_production_code() {
 }
 
 #[test]
-fn function_length_counts_signature_and_body_and_skips_declarations() {
+fn function_length_includes_the_signature_and_functions_without_a_body_are_skipped() {
     let code = "trait T { fn a(&self) -> [u8; 3]; }\nfn b(x: [u8; 2]) -> u8\nwhere T: Sized\n{\n  if x {}\n}\nlet f: fn(u8) = g;\n";
     assert_eq!(functions(code), [("b", 2, 5)]);
 }
