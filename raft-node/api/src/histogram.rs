@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_histogram_matches_plain_histogram() {
+    fn atomic_histogram_records_the_same_counts_as_non_atomic_histogram() {
         let (shared, mut own) = (SharedHistogram::<1000, 3>::default(), Small::new());
         for duration in [us(0), us(1001), us(4000), us(4001)] {
             shared.observe(duration);

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn full_usage_list_keeps_rows_with_most_operations() {
+    fn usage_statistics_keep_the_busiest_entry_when_the_row_limit_is_reached() {
         let mut list = List::default();
         let one = &request("", b"").asked;
         for number in 0..10 * USAGE_ROWS_MAX as u64 {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_subscriber_counts_each_request_matching_its_filter_once() {
+    fn each_subscriber_counts_a_request_once_if_it_matches_the_subscribed_key_prefix() {
         let usage = Arc::new(Usage::default());
         assert!(!usage.has_subscribers());
         let all = Subscription::new(Arc::clone(&usage), TopRequest::default());

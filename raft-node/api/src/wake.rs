@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_wakes_each_queue_once() {
+    fn batch_of_items_wakes_the_consumer_of_each_queue_once() {
         let (first, second) = (Arc::new(WakeQueue::default()), Arc::new(WakeQueue::default()));
         let count = Arc::new(WakeCount::default());
         let waker = Waker::from(Arc::clone(&count));

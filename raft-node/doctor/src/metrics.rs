@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn p99_prefers_recent_observations_if_there_are_enough() {
+    fn p99_is_computed_since_the_previous_scrape_unless_there_are_too_few_new_samples() {
         let p99 = |now, before| histogram(now).p99(&histogram(before), "sync", "to=\"b\",");
         let (fast, slow) = ((0.0, 0.5), (0.5, 16.0));
         let expect = |(lower, upper)| Some(P99Bounds { lower, upper });

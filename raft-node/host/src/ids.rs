@@ -97,7 +97,7 @@ mod tests {
 
     /// etcd's own e2e test TestCtlV3GetFormat hard-codes this cluster id.
     #[test]
-    fn cluster_id_matches_etcd_e2e_test() {
+    fn cluster_id_equals_the_one_hardcoded_in_etcd_e2e_tests() {
         assert_eq!(ids(&[&["https://localhost:20001"]], "new").1, "34c21a2d427db393");
     }
 

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn usable_memory_exceeds_16_mib() {
+    fn memory_detected_on_the_current_machine_exceeds_16_mib() {
         assert!(usable_bytes() > 16 << 20);
     }
 }

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_spelling_is_preserved_and_lists_are_sorted() {
+    fn advertised_urls_are_sorted_and_keep_their_host_and_port_as_written() {
         let urls = parse_advertised("http://b:2, HTTP://a:1,http://[::1]:3", "--x").unwrap();
         assert_eq!(
             urls.iter().map(Url::as_str).collect::<Vec<_>>(),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn splits_off_unix_sockets_only_if_allowed() {
+    fn unix_socket_urls_are_extracted_from_a_url_list_only_if_sockets_are_allowed() {
         let text = "unix:///run/a.sock, http://a:1,unix://m0:1,unix://,UNIXS:/run/b.sock";
         let (sockets, urls) = split_sockets(text, true);
         let read = |socket: &ListenSocket| (socket.url.to_string(), socket.path.clone(), socket.url.is_tls());

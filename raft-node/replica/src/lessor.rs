@@ -154,7 +154,7 @@ mod tests {
     const S: Duration = Duration::from_secs(1);
 
     #[test]
-    fn lease_expires_once_and_failover_restarts_its_ttl() {
+    fn lease_expiry_is_proposed_only_once_and_a_new_leader_restarts_the_ttl() {
         let mut lessor = Lessor::default();
         lessor.change(&LeaseChange::Granted { id: 7, ttl: 5 }, S);
         assert_eq!(lessor.remaining(7, 2 * S), 4);

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_is_not_delayed_after_small_batches() {
+    fn write_is_proposed_without_batching_delay_if_recent_batches_were_small() {
         let mut batch_delay = after(&[LARGE - 1]);
         batch_delay.record_arrival(NOW, 1);
         assert!(batch_delay.until() <= NOW);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn arriving_writes_keep_batch_open_until_expected_size() {
+    fn each_new_write_extends_the_batching_delay_until_the_batch_reaches_its_expected_size() {
         let mut batch_delay = after(&[LARGE, 1, 1]);
         batch_delay.record_arrival(NOW, 1);
         assert_eq!(batch_delay.until(), NOW + limits::BATCH_IDLE_GAP);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn full_or_overdue_batch_closes() {
+    fn batch_is_closed_when_it_is_full_or_reaches_the_maximum_delay() {
         let mut batch_delay = after(&[10 * limits::BATCH_TARGET_WRITES]);
         batch_delay.record_arrival(NOW, limits::BATCH_TARGET_WRITES);
         assert!(batch_delay.until() <= NOW);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_index_is_piggybacked_only_on_frequent_batches_of_local_writes() {
+    fn commit_notice_waits_for_next_batch_only_if_batches_are_frequent_and_no_follower_needs_it() {
         let soon = limits::COMMIT_ANNOUNCE_DELAY_MAX / 2;
         let announce_by = |interval: Time, is_awaited| {
             let mut batch_delay = after(&[1]);

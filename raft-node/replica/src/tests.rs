@@ -407,7 +407,7 @@ impl Raw {
 /// has the same bug when a read context is repeated. The second half shows that `Replica` avoids the bug, because it
 /// sends its own read requests instead of `MsgReadIndex`.
 #[test]
-fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
+fn reusing_a_read_index_context_causes_a_stale_read_in_raft_rs_but_not_in_dipper() {
     let mut raw = Raw::new();
     raw.node(1).campaign().unwrap();
     raw.work(1);
@@ -521,7 +521,7 @@ fn reused_read_index_context_is_stale_in_raft_rs_but_not_in_replica() {
 }
 
 #[test]
-fn late_rejection_cannot_set_next_below_matched() {
+fn delayed_append_rejection_leaves_next_index_above_match_index() {
     let mut trio = Trio::led();
     let matched = trio.peer(1).replica.raw.raft.prs().get(2).unwrap().matched;
     assert!(matched > 0);
@@ -736,7 +736,7 @@ fn leader_keeps_leadership_when_all_disks_hang() {
 }
 
 #[test]
-fn former_leader_with_hung_disk_fails_pending_writes_but_not_later_writes() {
+fn hung_leader_disk_times_out_pending_writes_but_later_writes_wait_for_it_to_recover() {
     let mut trio = Trio::led();
     trio.peer(1).hangs = true;
     trio.propose(1, put("committed"), 32);
@@ -779,7 +779,7 @@ fn unsent_writes_fail_with_no_leader_error_when_leader_disk_hangs() {
 }
 
 #[test]
-fn leader_with_slow_disk_transfers_leadership_when_no_follower_is_marked_active() {
+fn leader_with_slow_disk_transfers_leadership_even_right_after_check_quorum_reset() {
     let mut trio = Trio::led();
     // Move to a point between two of check-quorum's periodic resets.
     let now = trio.now;
@@ -799,7 +799,7 @@ fn leader_with_slow_disk_transfers_leadership_when_no_follower_is_marked_active(
 }
 
 #[test]
-fn is_heartbeat_response_frame_matches_only_heartbeat_responses() {
+fn heartbeat_responses_are_distinguished_from_other_peer_messages() {
     let frame = |kind: MessageType| {
         let mut message = Message::default();
         message.set_msg_type(kind);
@@ -871,7 +871,7 @@ fn follower_never_sleeps_past_its_election_timeout() {
 }
 
 #[test]
-fn long_pause_counts_as_a_single_tick() {
+fn follower_does_not_campaign_right_after_a_long_process_pause() {
     let mut trio = Trio::led();
     // A pause of 60 s counts as one tick, so the follower does not campaign.
     trio.now += 60 * S;
@@ -1083,7 +1083,7 @@ fn write_forwarded_to_former_leader_does_not_block_later_writes() {
 }
 
 #[test]
-fn write_is_resent_only_after_its_entry_is_overwritten() {
+fn deposed_leader_retries_a_write_only_after_its_log_entry_is_overwritten() {
     let mut trio = Trio::led();
     trio.propose(1, put("lonely"), 70);
     trio.wire.clear();
@@ -1189,7 +1189,7 @@ fn reconnecting_to_same_leader_is_not_a_leader_change() {
 }
 
 #[test]
-fn renewal_waits_for_outcome_of_proposed_expiry() {
+fn lease_renewal_waits_until_a_pending_expiry_of_that_lease_is_decided() {
     let mut trio = Trio::led();
     let grant = LeaseGrantRequest { id: 7, ttl: 2 };
     trio.propose(1, Command::from(Op::LeaseGrant(grant)), 80);
@@ -1276,7 +1276,7 @@ fn snapshot_at(index: u64, term: u64, to: u64) -> Bytes {
 
 /// Regression test from the simulator: ignoring the first copy of a snapshot removed the files of the second copy.
 #[test]
-fn files_of_snapshot_from_stale_term_are_kept_until_it_is_resent() {
+fn snapshot_ignored_for_its_stale_term_keeps_its_files_so_a_resent_copy_can_be_installed() {
     let mut trio = Trio::led();
     let term = trio.status(2).term;
     let arrives = |sent_in: u64| {

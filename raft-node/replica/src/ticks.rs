@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elapsed_ticks_are_capped_at_the_planned_number() {
+    fn process_pause_yields_no_more_raft_ticks_than_the_planned_sleep_would_have() {
         let tick = limits::TICK;
         let mut ticks = Ticks::new();
         assert_eq!(ticks.take(tick / 2), 0);

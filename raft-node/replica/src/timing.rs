@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_match_constants_by_default_and_grow_with_timing_flags() {
+    fn timeouts_grow_above_their_defaults_with_longer_heartbeat_interval_and_election_timeout() {
         let ms = Duration::from_millis;
         for (heartbeat_ticks, election_ticks, slow_sync, silence, spacing) in [
             (1, 10, 300, 500, 30),

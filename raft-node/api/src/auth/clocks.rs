@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_of_exited_process_is_shared_with_peers_and_keeps_advancing() {
+    fn peers_share_and_keep_advancing_the_token_clock_of_an_exited_process() {
         let (first, second) = (TokenClocks::start(), TokenClocks::start());
         first.merge(&format!("a.{}.{}", 5 * HOUR_MS, 2 * HOUR_MS));
         second.merge(&first.encode_all());
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_with_oldest_reading_is_evicted_at_limit() {
+    fn least_recently_updated_clock_is_evicted_when_too_many_clocks_are_tracked() {
         let clocks = TokenClocks::start();
         for id in 0..=CLOCKS_MAX as u64 {
             clocks.merge(&format!("{id:x}.0.{}", id * HOUR_MS));

@@ -176,7 +176,7 @@ mod tests {
     use crate::limits::PASSWORDS_WAITING_MAX;
 
     #[tokio::test]
-    async fn verifies_passwords_and_rejects_when_queue_is_full() {
+    async fn only_correct_password_is_accepted_and_full_login_queue_rejects_only_its_own_user() {
         let passwords = Passwords::start(4).unwrap();
         let hash = Bytes::from(passwords.hash("secret".to_owned()).await.unwrap());
         let verify = |password: &str, hash: &Bytes| passwords.verify(password.to_owned(), Some(hash.clone()));

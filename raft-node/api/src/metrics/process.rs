@@ -127,7 +127,7 @@ mod tests {
     const STAT: &str = "7 (a (b) c) S 1 7 7 0 -1 4194560 2170 0 0 0 150 50 0 0 20 0 9 0 1000 9 9 9";
 
     #[test]
-    fn stat_parsing_handles_parentheses_in_the_name() {
+    fn proc_stat_is_parsed_even_if_the_process_name_contains_parentheses() {
         assert_eq!(cpu_ticks(STAT), Some(200));
         assert_eq!(start_seconds(STAT, "cpu 1 2\nbtime 500\n", 100.0), Some(510.0));
         assert_eq!(cpu_ticks("nonsense"), None);

@@ -318,7 +318,7 @@ fn alerts_on_space(series: &BTreeMap<String, f64>) -> (bool, bool) {
 }
 
 #[test]
-fn etcd_quota_and_fragmentation_alerts_use_live_bytes() {
+fn live_data_near_the_quota_fires_etcd_quota_alert_but_not_fragmentation_alert() {
     let mut snapshot = busy_member();
     assert_eq!(alerts_on_space(&parse(&page(&snapshot)).series), (false, false));
     snapshot.store.live_bytes = (2 << 30) / 100 * 96;
@@ -326,7 +326,7 @@ fn etcd_quota_and_fragmentation_alerts_use_live_bytes() {
 }
 
 #[test]
-fn only_queues_with_their_own_limit_report_capacity() {
+fn queue_capacity_metric_is_exported_only_for_queues_with_their_own_limit() {
     let series = parse(&page(&busy_member())).series;
     let queues = |name: &str| series.keys().filter(|series| series.starts_with(name)).count();
     assert_eq!((queues("dipper_queue_depth"), queues("dipper_queue_capacity")), (2, 1));

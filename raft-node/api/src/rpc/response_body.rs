@@ -227,7 +227,7 @@ mod tests {
     use proto::etcdserverpb::PutRequest;
 
     #[test]
-    fn body_pieces_concatenate_to_one_length_prefixed_message() {
+    fn response_sent_in_pieces_decodes_as_one_length_prefixed_grpc_message() {
         let part = PutRequest {
             key: "k".into(),
             ..PutRequest::default()

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarm_text_matches_go_format() {
+    fn alarm_is_formatted_as_the_same_text_as_in_etcd() {
         let alarm = AlarmMember {
             member_id: 7,
             alarm: AlarmType::Nospace as i32,

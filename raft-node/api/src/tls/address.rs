@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn address_checks_without_dns_need_no_lookup_permit() {
+    async fn peer_ip_address_is_checked_without_waiting_when_dns_lookup_limit_is_reached() {
         let all_taken = Lookups(Arc::new(Semaphore::new(0)));
         let at = |addresses: &[IpAddr], hosts: &[&str]| Certificate {
             addresses: addresses.to_vec(),

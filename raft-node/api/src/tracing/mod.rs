@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn phases_are_reported_in_order() {
+    fn traced_write_reports_its_phases_in_order_and_omits_those_without_timestamps() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut times = PhaseTimes {

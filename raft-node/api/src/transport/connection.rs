@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn first_bytes_timeout_closes_only_silent_connections() {
+    fn connection_times_out_only_if_the_client_has_never_sent_a_byte() {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let silence = Duration::from_millis(50);

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn event_is_encoded_once_with_and_once_without_prev_kv() {
+    fn event_encodings_with_and_without_prev_kv_are_cached_separately_and_reused() {
         let encodings = Encodings::default();
         let one = |event: &Event, prev_kv| Arc::clone(&encodings.of([event].into_iter(), prev_kv)[0]);
         let (first, again) = (event(5, 10, true), event(5, 10, true));
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn bounded_cache_still_finds_encodings_that_streams_hold() {
+    fn encoded_event_held_by_a_stream_is_reused_even_after_the_cache_overflows() {
         let encodings = Encodings::default();
         let held = encodings.of([&event(1, 100_000, false)].into_iter(), PrevKv::Without);
         for revision in 2..4_000 {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn chunk_size_shrinks_when_unsent_bytes_reach_limit() {
+    fn watch_responses_use_smaller_chunks_while_unsent_bytes_are_at_the_memory_limit() {
         let encodings = Arc::new(Encodings::default());
         assert_eq!(encodings.chunk_bytes(), WATCH_CHUNK_BYTES);
         let unsent = encodings.copied(BytesMut::zeroed(WATCH_COPIED_BYTES));

@@ -599,7 +599,7 @@ async fn watch_continues_while_its_user_has_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn enabling_auth_closes_anonymous_streams_gradually() {
+async fn unauthenticated_streams_are_closed_gradually_after_auth_is_enabled() {
     let (_, last) = close_anonymous_streams().await;
     let whole = api::limits::LOGIN_SPACING * ANONYMOUS_STREAMS;
     assert!(last > whole * 8 / 10, "all ended within {last:?}");
@@ -607,7 +607,7 @@ async fn enabling_auth_closes_anonymous_streams_gradually() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-faults: asserts that the first stream closes promptly"]
-async fn anonymous_stream_closures_are_spread_out_by_login_spacing() {
+async fn unauthenticated_streams_are_closed_one_login_interval_apart_on_average() {
     let (first, last) = close_anonymous_streams().await;
     let between = last.saturating_sub(first);
     let whole = api::limits::LOGIN_SPACING * ANONYMOUS_STREAMS;
@@ -645,7 +645,7 @@ async fn close_anonymous_streams() -> (Duration, Duration) {
 
 /// etcd's Go client permanently closes a watch if its login fails with an error text that the client recognizes.
 #[tokio::test(flavor = "multi_thread")]
-async fn retryable_login_errors_avoid_etcd_error_texts() {
+async fn retryable_login_errors_use_messages_that_etcd_clients_do_not_treat_as_fatal() {
     let served = with_users().await;
     served.fake.leader.send_replace(0);
     let (code, text) = refusal(token(&served, "app", "app").await);

@@ -126,7 +126,7 @@ async fn rejected_membership_changes_return_etcd_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_replace_is_idempotent_and_may_reuse_the_peer_url() {
+async fn replacing_a_member_is_idempotent_and_keeps_its_peer_url_by_default() {
     let served = Served::start();
     let mut operator = Operator::of(&served);
     let new = operator.replace(OTHER, &[]).await.unwrap();

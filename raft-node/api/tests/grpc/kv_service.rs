@@ -260,7 +260,7 @@ async fn compressed_requests_are_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_requests_fail_at_request_limit_or_grpc_limit() {
+async fn oversized_request_gets_etcd_error_or_grpc_error_depending_on_its_size() {
     let served = Served::start();
     let mut kv = client(&served).max_encoding_message_size(usize::MAX);
     let of = |bytes: usize| PutRequest {
@@ -364,7 +364,7 @@ async fn request_split_across_frames_is_served_unless_malformed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_response_has_bounded_read_ahead() {
+async fn large_range_response_is_read_from_the_store_only_slightly_ahead_of_the_client() {
     let served = Served::start();
     let mut kv = client(&served);
     for i in 0..16 {
@@ -469,7 +469,7 @@ async fn range_stream_chunks_equal_the_unary_range() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn request_metadata_is_enforced_and_errors_carry_the_leader_url() {
+async fn grpc_request_headers_are_checked_and_not_leader_error_includes_the_leader_url() {
     let served = Served::start();
     let mut kv = client(&served);
     let with = |key: &'static str, value: &[u8]| {

@@ -279,7 +279,7 @@ async fn canceled_operations_get_no_outcome() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_member_sets_closing_and_keeps_serving_operations() {
+async fn member_notifies_the_client_of_its_shutdown_and_keeps_serving_the_open_stream() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream.send(vec![operation(1, Op::Put(put("a", "1")))]).await;

@@ -113,7 +113,7 @@ async fn maintenance_rpcs_return_expected_results() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_reports_no_quota_as_minus_one() {
+async fn status_reports_quota_of_minus_one_when_the_quota_is_disabled() {
     let unlimited = Limits {
         quota_bytes: None,
         ..limits()
@@ -259,7 +259,7 @@ async fn http_1_is_served_on_the_same_port() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn closing_connection_lingers_while_the_client_writes() {
+async fn server_accepts_client_bytes_briefly_after_closing_its_side_of_the_connection() {
     let served = Served::start();
     let mut stream = tokio::net::TcpStream::connect(served.address).await.unwrap();
     let request = "GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
@@ -365,7 +365,7 @@ async fn shutdown_drops_open_streams_at_the_deadline() {
 /// replaces that invalid header.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-compat: needs etcdctl 3.4"]
-async fn url_as_authority_is_accepted() {
+async fn request_with_a_full_url_in_its_http2_authority_header_is_served() {
     let served = Served::start();
     for (command, answer) in [
         ("endpoint status", "3.7.1"),

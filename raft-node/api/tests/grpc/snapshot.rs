@@ -25,7 +25,7 @@ async fn fill(served: &Served) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshot_remaining_bytes_decrease_and_exclude_the_checksum() {
+async fn remaining_bytes_field_counts_down_to_zero_and_excludes_the_trailing_checksum() {
     let served = Served::start();
     fill(&served).await;
     // Learners serve snapshots too.

@@ -208,7 +208,7 @@ async fn events_of_one_revision_arrive_in_one_response_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn filtered_events_send_no_response() {
+async fn watch_gets_no_response_for_events_that_its_filter_excludes() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     stream
@@ -346,7 +346,7 @@ async fn compacted_start_revision_cancels_the_watch_but_not_the_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn future_start_revision_gets_no_earlier_events() {
+async fn watch_starting_at_a_future_revision_gets_no_earlier_events() {
     let served = Served::start();
     let mut stream = Stream::open(&served).await;
     let created = stream
@@ -399,7 +399,7 @@ async fn progress_response_follows_all_earlier_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_watches_get_requested_progress_notifications() {
+async fn idle_watch_gets_periodic_progress_notifications_only_if_it_requested_them() {
     let served = Served::with(
         Limits {
             progress_interval: Duration::from_millis(100),
@@ -467,7 +467,7 @@ async fn large_revisions_are_fragmented_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_and_open_require_leader_watches_fail_without_a_leader() {
+async fn leader_loss_fails_both_new_and_existing_watch_streams_that_require_a_leader() {
     let served = Served::start();
     let mut stream = Stream::try_open(&served, true).await.unwrap();
     let mut tolerant = Stream::open(&served).await;
@@ -533,7 +533,7 @@ async fn watch_retries_history_read_when_blocking_pool_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn catching_up_watch_reports_the_store_revision() {
+async fn watch_replaying_history_reports_the_current_store_revision_in_response_headers() {
     // Run once with the history in the event cache, and once with the history on disk.
     for served in [Served::start(), Served::with(limits(), 4096)] {
         let value = "v".repeat(20_000);
@@ -563,7 +563,7 @@ async fn catching_up_watch_reports_the_store_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn caught_up_watch_keeps_header_revision_below_unsent_events() {
+async fn header_revision_is_that_of_the_last_sent_event_when_a_synced_watch_falls_behind() {
     let served = Served::start();
     let first = put(&served, "k", "v");
     let mut stream = Stream::open(&served).await;

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_space_stays_within_limit_for_each_disk_size() {
+    fn space_kept_free_is_close_to_the_expected_amount_on_small_and_large_disks() {
         for (room, kept_max) in [(200 << 20, 40 << 20), (1200 << 20, 96 << 20), (1 << 40, 1280 << 20)] {
             let Shares {
                 free_bytes_min,
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_compactions_scale_with_cores_and_space() {
+    fn number_of_concurrent_compactions_grows_with_cpu_cores_and_disk_size() {
         let of = |gibibytes: u64, cores| {
             let shares = Shares::of(gibibytes << 30, cores, DiskContents::State);
             (shares.compactions, shares.free_bytes_min >> 20)

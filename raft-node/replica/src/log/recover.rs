@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_record_is_corruption_up_to_durable_index_and_torn_tail_after() {
+    fn bad_record_is_treated_as_corruption_if_it_was_fsynced_and_as_a_torn_write_otherwise() {
         for (mark_at, broken_at) in (0..=10).flat_map(|mark| (1..=10).map(move |broken| (mark, broken))) {
             let breaks: [fn(&mut Rows, usize); 4] = [
                 |rows, at| drop(rows.remove(at)),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn log_truncated_past_its_durable_index_is_valid() {
+    fn log_is_valid_even_if_compaction_removed_the_last_entry_recorded_as_fsynced() {
         let (mut rows, links) = rows(10);
         let metadata = LogMetadata {
             truncated: links[6],

@@ -115,7 +115,7 @@ fn dead_member_can_be_removed_right_after_another_member_reconnects() {
 }
 
 #[test]
-fn removing_live_member_requires_quorum_reachable_for_5_seconds() {
+fn live_member_can_be_removed_only_after_remaining_quorum_has_been_reachable_for_5_seconds() {
     let mut trio = Trio::led();
     run_without(&mut trio, 2);
     go_on(&mut trio, 10);
@@ -263,7 +263,7 @@ fn joining_member_rejects_entries_and_requests_snapshot() {
 }
 
 #[test]
-fn member_with_outdated_disk_detects_lost_entries() {
+fn member_restarted_with_an_empty_disk_detects_that_it_lost_acknowledged_entries() {
     let mut trio = Trio::led();
     for waiter in 0..5 {
         trio.propose(1, put("x"), waiter);
@@ -280,7 +280,7 @@ fn member_with_outdated_disk_detects_lost_entries() {
 }
 
 #[test]
-fn command_unsupported_by_a_member_is_never_appended() {
+fn command_requiring_a_newer_cluster_version_is_rejected_before_it_reaches_the_log() {
     let mut trio = Trio::led();
     let mut old = founders();
     old.version = proto::AUTH_FROM - 1;

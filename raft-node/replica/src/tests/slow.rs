@@ -51,7 +51,7 @@ impl Trio {
 }
 
 #[test]
-fn renewals_are_answered_while_apply_stalls() {
+fn lease_renewals_succeed_while_the_apply_thread_is_stalled() {
     for member in [1, 2] {
         let mut trio = Trio::led();
         trio.grant(LEASE);
@@ -72,7 +72,7 @@ fn renewals_are_answered_while_apply_stalls() {
 }
 
 #[test]
-fn unapplied_revoke_blocks_renewal_of_only_that_lease() {
+fn lease_with_unapplied_revoke_is_not_renewed_while_other_leases_are() {
     for member in [1, 2] {
         let mut trio = Trio::led();
         trio.grant(LEASE);
@@ -99,7 +99,7 @@ fn lease_with_unapplied_grant_is_not_reported_missing() {
 }
 
 #[test]
-fn renewal_extends_its_lease_before_a_quorum_confirms_it() {
+fn lease_does_not_expire_while_its_renewal_waits_for_quorum_confirmation() {
     let mut trio = Trio::led();
     trio.grant(LEASE);
     trio.run_all(1_950 * MS);
@@ -111,7 +111,7 @@ fn renewal_extends_its_lease_before_a_quorum_confirms_it() {
 }
 
 #[test]
-fn waiting_reads_leave_capacity_for_renewals() {
+fn lease_renewal_succeeds_even_if_the_queue_of_pending_reads_is_full() {
     let mut trio = Trio::led();
     trio.grant(LEASE);
     trio.stall_apply_at(put("slow"));
@@ -125,7 +125,7 @@ fn waiting_reads_leave_capacity_for_renewals() {
 }
 
 #[test]
-fn leader_accepts_queued_renewals_before_expiring_leases_after_stall() {
+fn leader_resuming_from_a_stall_waits_for_renewals_before_it_expires_overdue_leases() {
     let mut trio = Trio::led();
     trio.grant(LEASE);
     trio.now += 3 * S;
@@ -139,7 +139,7 @@ fn leader_accepts_queued_renewals_before_expiring_leases_after_stall() {
 }
 
 #[test]
-fn late_response_completes_a_resent_read() {
+fn retried_read_is_completed_by_a_late_response_to_its_first_attempt() {
     let mut trio = Trio::led();
     trio.grant(LEASE);
     trio.read(2, 1);
@@ -163,7 +163,7 @@ fn late_response_completes_a_resent_read() {
 }
 
 #[test]
-fn batched_renewals_time_out_separately() {
+fn timeout_of_one_lease_renewal_does_not_fail_another_in_the_same_batch() {
     let mut trio = Trio::led();
     trio.grant(LEASE);
     let (ids, deadline) = (vec![98, 99], trio.now + 50 * MS);

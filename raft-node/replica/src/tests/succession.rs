@@ -58,7 +58,7 @@ fn exited_leader_is_replaced_immediately() {
 }
 
 #[test]
-fn pre_vote_ignored_while_leader_was_known_is_granted_after_leader_exits() {
+fn new_leader_is_elected_immediately_whichever_follower_notices_the_leader_exit_first() {
     for order in [[2, 3], [3, 2]] {
         let mut trio = Trio::led();
         for id in order {

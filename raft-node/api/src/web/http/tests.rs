@@ -147,7 +147,7 @@ fn unhealthy(reason: &str) -> String {
 }
 
 #[test]
-fn health_endpoint_checks_alarms_then_leader_then_read() {
+fn health_endpoint_reports_alarms_before_missing_leader_before_failed_read() {
     let server = Server::start();
     server.assert("/health", 200, HEALTHY);
     server.set(|fields| fields.linearizable = ReadResult::Now(Err(proto::Error::LeaderChanged)));
@@ -264,7 +264,7 @@ fn unsupported_methods_and_paths_are_rejected() {
 }
 
 #[test]
-fn metrics_count_health_checks() {
+fn health_check_results_are_counted_in_metrics() {
     let server = Server::start();
     let before = server.get("/metrics").1;
     assert!(!before.contains("etcd_server_healthcheck{"), "there is no result yet");
