@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn unrecognized_errors_are_indeterminate_unless_request_was_rejected() {
+    fn unrecognized_error_leaves_write_outcome_unknown_unless_the_request_was_rejected() {
         assert_eq!(
             classify_write(&Status::unavailable("error reading a body")),
             Disposition::Indeterminate

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn release_returns_memory_that_another_thread_freed_earlier() {
+    fn memory_freed_by_another_thread_stays_resident_until_explicitly_released() {
         if env::var_os(IS_ALONE).is_none() {
             let name = thread::current().name().unwrap().to_owned();
             let mut alone = Command::new(env::current_exe().unwrap());

@@ -306,7 +306,7 @@ mod tests {
     };
 
     #[test]
-    fn full_queue_rejects_bounded_push_but_accepts_unbounded_push() {
+    fn full_queue_rejects_a_push_unless_it_is_exempt_from_the_capacity_limit() {
         let inbox = Inbox::new(2);
         assert_eq!(inbox.push(1, Bounded, Wake::Inline(Urgent)), Ok(()));
         assert_eq!(inbox.push(2, Bounded, Wake::Inline(Urgent)), Ok(()));
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn wake_policy_defers_quiet_and_low_weight_items_but_not_urgent_items() {
+    fn consumer_is_woken_only_by_an_urgent_item_or_once_batch_weight_reaches_the_minimum() {
         let policy = WakePolicy {
             weight_min: 3,
             ignores_quiet: true,
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn inline_push_processes_items_without_waking_consumer() {
+    fn inline_push_processes_items_on_producer_thread_without_waking_consumer_thread() {
         let (inbox, runner, sleeper) = sleeping_consumer(true);
         inbox
             .push(1, Bounded, Wake::Inline(Urgent))
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn consumer_wakes_if_inline_runner_is_unavailable() {
+    fn consumer_thread_wakes_if_items_cannot_be_processed_on_producer_thread() {
         let (inbox, runner, sleeper) = sleeping_consumer(false);
         inbox
             .push(1, Bounded, Wake::Inline(Urgent))
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn batched_push_does_not_run_inline() {
+    fn batched_push_does_not_run_consumer_on_producer_thread() {
         let (inbox, runner, sleeper) = sleeping_consumer(true);
         inbox.push(1, Unbounded, Wake::Batched(Urgent));
         assert!(runner.taken.lock().unwrap().is_empty());
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_deadline_shortens_current_sleep() {
+    fn setting_an_earlier_deadline_wakes_the_sleeping_consumer_sooner() {
         let (inbox, _runner, sleeper) = sleeping_consumer(true);
         inbox.plan_sleep(Instant::now() + Duration::from_millis(20), WakePolicy::NONE);
         assert_eq!(sleeper.join().expect("the consumer does not panic"), [0; 0]);

@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn client_stays_with_member_that_knows_the_new_leader() {
+    fn member_is_assumed_to_know_new_leader_only_if_its_leader_failure_error_has_a_leader_hint() {
         let mut status = Status::unavailable(proto::Error::TimeoutDueToLeaderFail.text());
         assert!(
             !knows_new_leader(&status),

@@ -64,7 +64,7 @@ async fn lock_admits_one_holder_at_a_time() {
 }
 
 #[tokio::test]
-async fn lock_waits_for_queue_api_holder_and_uses_etcd_key_format() {
+async fn lock_waits_for_a_lock_taken_with_client_queue_and_uses_etcd_key_format() {
     let (_server, client) = start().await;
     let mut place = client.queue("job", "", LONG_TTL_SECONDS).await.unwrap();
     finish(place.wait()).await.unwrap();

@@ -372,7 +372,7 @@ fn connection_stays_open_despite_backlog_of_small_events() {
 /// The client sends the progress request on the first stream, which closes when the buffer fills. The client must
 /// therefore repeat the request on the next stream.
 #[tokio::test]
-async fn revisions_larger_than_buffer_arrive_whole_before_progress_notification() {
+async fn revisions_larger_than_the_watch_buffer_arrive_unsplit_before_the_progress_notification() {
     let shape = Shape {
         value_bytes: 64 << 10,
         events: 200,

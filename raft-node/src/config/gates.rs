@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn gate_without_effect_is_logged() {
+    fn setting_a_feature_gate_that_has_no_effect_is_logged() {
         let gates = read("LeaseCheckpoint=true,InitialCorruptCheck=true").unwrap();
         let notes: Vec<_> = gates.notes().collect();
         let wanted = LogNote::NoEffect {

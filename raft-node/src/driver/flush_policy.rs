@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn flush_or_poll_starts_when_its_threshold_is_reached() {
+    fn flush_or_flush_progress_check_starts_when_its_threshold_is_reached() {
         let cases = cases! {
             { since_flush: PAUSE, since_apply: SETTLE_AFTER, since_poll: FLUSHED_POLL_EVERY } => None,
 

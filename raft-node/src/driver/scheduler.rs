@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn log_thread_does_next_write_after_a_slow_write() {
+    fn slow_log_write_moves_the_next_write_to_the_log_thread() {
         let harness = Harness::new();
         harness.run_once(vec![write(1)]);
         harness.written();
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn inline_iteration_leaves_writes_to_raft_thread() {
+    fn event_loop_iteration_on_caller_thread_defers_log_writes_to_raft_thread() {
         let (queue, wakes) = (Arc::new(LogQueue::default()), Arc::new(WakeCount::default()));
         let (written, writes) = channel();
         let writer = Gated {

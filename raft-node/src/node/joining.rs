@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_member_matches_replacement_learner_without_dns_lookups() {
+    fn joining_member_takes_the_learner_id_without_dns_lookups_if_a_voter_has_the_same_url() {
         let body = r#"[{"id":1,"peerURLs":["http://a:1"],"clientURLs":["http://a:2"]},
             {"id":2,"peerURLs":["http://b:1"],"clientURLs":[]},
             {"id":3,"peerURLs":["http://b:1"],"clientURLs":[],"isLearner":true}]"#;

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn short_queue_runs_in_order_on_one_thread() {
+    fn reads_in_a_short_queue_run_in_order_on_one_thread() {
         let (_runtime, lookups) = lookups();
         let (answer, answered) = channel();
         let gate = Arc::new(Barrier::new(2));

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_grow_with_election_timeout_from_their_minimums() {
+    fn request_timeouts_scale_with_election_timeout_but_have_a_minimum() {
         let ms = Duration::from_millis;
         assert_eq!(request_timeouts(ms(50)), (ms(1_500), ms(2_000)));
         assert_eq!(request_timeouts(ms(1_000)), (ms(1_500), ms(2_000)));

@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_queue_accepts_any_frame_within_frame_limit() {
+    fn empty_queue_accepts_a_frame_above_queue_capacity_but_not_above_max_frame_size() {
         let link = Link::new((2, Vec::new()), 100, 100, 2000);
         link.queue(Lane::Bulk).unwrap().lock().gate = Gate::Open;
         assert_eq!(link.push(Lane::Bulk, append(3000)), Sent::Dropped);

@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn start_timeout_is_extended_only_during_progress() {
+    fn systemd_start_timeout_is_extended_only_while_startup_makes_progress() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_boolean_flags_have_their_values_stripped() {
+    fn explicit_value_is_stripped_only_from_boolean_flags() {
         let flag = Arg::new("prefix").long("prefix").action(ArgAction::SetTrue);
         let get = Command::new("get").arg(flag).arg(Arg::new("rev").long("rev"));
         let with_value = Arg::new("prefix").long("prefix").action(ArgAction::Set);

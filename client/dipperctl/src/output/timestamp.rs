@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn relative_times_count_back() {
+    fn relative_times_resolve_to_times_before_now() {
         for (text, minutes) in [
             ("now", 0),
             ("10m", 10),
@@ -356,14 +356,14 @@ mod tests {
         }
 
         #[test]
-        fn all_terms_of_a_duration_count_back(hours in 0..9_999_u64, minutes in 0..9_999_u64) {
+        fn both_hours_and_minutes_of_a_relative_time_are_subtracted_from_now(hours in 0..9_999_u64, minutes in 0..9_999_u64) {
             let expected = Ok(TEN - (hours * 60 + minutes) * 60_000);
             prop_assert_eq!(&parse_at_ten(&format!("{hours}h{minutes}m")), &expected);
             prop_assert_eq!(&parse_at_ten(&format!("{hours} hours {minutes} minutes ago")), &expected);
         }
 
         #[test]
-        fn no_text_panics_or_yields_the_future(
+        fn parsing_arbitrary_text_never_panics_or_returns_a_future_time(
             text in r#"([0-9]{1,14}|[-+@.:, "TZ=]|[a-z]|an? |ago|hours|months|now|Asia/Tokyo|2025-10-26|\PC){0,8}"#
         ) {
             prop_assert!(parse_at_ten(&text).unwrap_or(0) <= TEN);

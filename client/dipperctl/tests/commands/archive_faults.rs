@@ -106,7 +106,7 @@ impl Archived {
 }
 
 #[test]
-fn wiped_cluster_does_not_hide_its_predecessors_archive() {
+fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe() {
     let mut archived = Archived::start(1, |_| {});
     archived.put("first");
     let last = archived.put_archived("second");
@@ -135,7 +135,7 @@ fn wiped_cluster_does_not_hide_its_predecessors_archive() {
 }
 
 #[test]
-fn archive_continues_after_a_truncated_object_and_verify_reports_it() {
+fn truncated_archive_object_is_reported_by_verify_and_does_not_stop_archiving() {
     let mut archived = Archived::start(1, |_| {});
     let before = archived.put_archived("before");
     archived.put_archived("lost");
@@ -174,7 +174,7 @@ fn archive_continues_after_a_truncated_object_and_verify_reports_it() {
 }
 
 #[test]
-fn restore_falls_back_to_an_older_snapshot_and_verify_compares_states() {
+fn corrupt_snapshot_is_skipped_by_restore_and_reported_by_verify() {
     let archived = Archived::start(1, |_| {});
     archived.put_archived("first");
     let endpoint = archived.cluster.endpoints();
@@ -211,7 +211,7 @@ fn restore_falls_back_to_an_older_snapshot_and_verify_compares_states() {
 }
 
 #[test]
-fn health_shows_a_leader_without_the_flag_and_an_emptied_archive() {
+fn doctor_reports_a_member_without_the_backup_flag_and_a_missing_archive() {
     let archived = Archived::start(3, |cluster| {
         cluster
             .member_mut(2)
@@ -263,7 +263,7 @@ fn health_shows_a_leader_without_the_flag_and_an_emptied_archive() {
 }
 
 #[test]
-fn relative_time_prints_commands_that_restore_the_same_state() {
+fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_state() {
     let archived = Archived::start(1, |_| {});
     archived.put_archived("early");
     let cluster = "a=http://127.0.0.1:1,b=http://127.0.0.1:2";
@@ -296,7 +296,7 @@ fn relative_time_prints_commands_that_restore_the_same_state() {
 
 #[test]
 #[ignore = "make test-compat: needs the last release"]
-fn archive_of_the_last_release_restores_and_is_continued() {
+fn archive_written_by_the_previous_release_can_be_restored_and_appended_to() {
     let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = programs::last_release());
     await_revision(&archived.archive, 1);
     let old = archived.put("old");

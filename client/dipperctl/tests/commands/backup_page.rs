@@ -157,7 +157,7 @@ fn every_second() -> String {
 
 #[test]
 #[ignore = "make test-faults: needs a network namespace and etcd 3.7"]
-fn backup_page_commands_work() {
+fn documented_backup_and_restore_commands_work() {
     let restore = on_all(&commands("Restore a cluster"));
     let by_itself = with_test_paths(&variables(BACKUP, "Scheduled backups")).replace("6h", "10s");
     let script = [
@@ -194,7 +194,7 @@ fn backup_page_commands_work() {
 
 #[test]
 #[ignore = "make test-faults: needs a network namespace and etcd 3.7"]
-fn move_page_commands_work() {
+fn documented_move_and_follow_commands_work() {
     let lines = |heading| {
         commands_in(MOVE, heading)
             .join("\n")

@@ -244,7 +244,7 @@ async fn encrypted_scheduled_backup_restores_directly_and_after_decryption() {
 }
 
 #[tokio::test]
-async fn failed_decryption_leaves_no_file_and_overwrites_none() {
+async fn failed_decryption_leaves_no_partial_output_and_overwrites_no_existing_file() {
     let scratch = Scratch::new();
     let [key, other] = ["key", "other"].map(|name| scratch.keygen(name, &[]));
     let (backup, _) = scheduled_backup(&scratch, &key.public).await;

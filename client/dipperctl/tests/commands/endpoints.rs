@@ -77,7 +77,7 @@ fn dipperctl_connects_over_unix_sockets() {
 }
 
 #[test]
-fn protobuf_output_is_printed_and_size_limits_are_enforced() {
+fn dipperctl_prints_protobuf_output_and_enforces_message_size_limits() {
     let member = Member::start("unix://DIR/s", &[]);
     member.run("unix://DIR/s", &["put", "key", "value"]);
     for args in [&["get", "key"][..], &["get", "key", "--stream"]] {

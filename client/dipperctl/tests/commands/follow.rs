@@ -109,7 +109,7 @@ pub fn follower_of(source: &[&str]) -> Members {
 
 /// Needs a multi-threaded runtime, so that the lease is renewed while the test thread blocks on `dipperctl`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn follower_rejects_writes_and_keeps_leases_until_opened() {
+async fn standby_cluster_rejects_writes_and_keeps_leases_until_promoted() {
     let source = Members::start();
     let lease = source.client().lease_grant(3).await.unwrap().id;
     let renewals = source.client().lease_keep_alive(lease);
@@ -150,7 +150,7 @@ async fn follower_rejects_writes_and_keeps_leases_until_opened() {
 }
 
 #[tokio::test]
-async fn following_an_archive_copies_users_and_authors() {
+async fn standby_cluster_copies_users_and_change_authors_from_an_archive() {
     let directory = tempfile::tempdir().unwrap();
     let archive = directory.path().display().to_string();
     let flag: &'static str = format!("--backup-to={archive}").leak();

@@ -8,7 +8,7 @@ use super::{
 };
 
 #[tokio::test]
-async fn compaction_at_the_latest_revision_leaves_no_gap() {
+async fn compaction_at_the_latest_revision_leaves_no_gap_in_the_archive() {
     let directory = tempfile::tempdir().unwrap();
     let archive = directory.path().join("archive").display().to_string();
     let flag: &'static str = format!("--backup-to={archive}").leak();

@@ -125,20 +125,20 @@ async fn assert_moves_irregular_revisions(from: Kind, to: &Kind) {
 }
 
 #[tokio::test]
-async fn revisions_beyond_one_request_move_to_dipper() {
+async fn move_to_dipper_copies_revisions_that_exceed_request_limits() {
     assert_moves_irregular_revisions(Kind::Dipper, &Kind::Dipper).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-async fn revisions_beyond_one_request_move_from_and_to_etcd() {
+async fn move_from_or_to_etcd_copies_revisions_that_exceed_request_limits() {
     assert_moves_irregular_revisions(etcd_37(), &Kind::Dipper).await;
     assert_moves_irregular_revisions(Kind::Dipper, &etcd_37()).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-async fn lower_limit_of_the_destination_is_named() {
+async fn move_fails_and_names_the_flag_to_raise_if_the_destination_request_limit_is_too_low() {
     let source = Single::start(Kind::Dipper);
     source.client.put("a", "1").await.unwrap();
     let destination = source.destination(&etcd_37(), &["--max-request-bytes=10000"]);
@@ -161,13 +161,13 @@ async fn assert_nospace_stays_behind(to: &Kind) {
 }
 
 #[tokio::test]
-async fn nospace_alarm_of_the_source_does_not_block_dipper() {
+async fn dipper_destination_accepts_writes_after_move_from_a_source_with_a_nospace_alarm() {
     assert_nospace_stays_behind(&Kind::Dipper).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-async fn nospace_alarm_of_the_source_does_not_block_etcd() {
+async fn etcd_destination_accepts_writes_after_move_from_a_source_with_a_nospace_alarm() {
     assert_nospace_stays_behind(&etcd_37()).await;
 }
 
@@ -184,7 +184,7 @@ async fn move_to_a_full_destination_is_refused() {
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.4"]
-async fn password_changed_on_etcd_34_stops_the_move() {
+async fn move_from_etcd_3_4_fails_if_a_password_changed_after_the_snapshot() {
     let source = Single::start(Kind::etcd());
     source.client.user_add("app", "leaked").await.unwrap();
     let destination = source.destination(&Kind::Dipper, &[]);
@@ -218,19 +218,19 @@ async fn assert_compactions_are_followed(to: &Kind) {
 }
 
 #[tokio::test]
-async fn following_dipper_is_compacted_like_the_source() {
+async fn source_compactions_are_replicated_to_a_dipper_destination() {
     assert_compactions_are_followed(&Kind::Dipper).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-async fn following_etcd_is_compacted_like_the_source() {
+async fn source_compactions_are_replicated_to_an_etcd_destination() {
     assert_compactions_are_followed(&etcd_37()).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-compat: needs etcd 3.7"]
-async fn history_beyond_its_quota_does_not_fill_etcd() {
+async fn move_succeeds_even_if_source_history_exceeds_the_etcd_destination_quota() {
     let source = Single::start(Kind::Dipper);
     source.client.put("a", "1").await.unwrap();
     let destination = source.destination(&etcd_37(), &["--quota-backend-bytes=150000000"]);

@@ -188,7 +188,7 @@ fn assert_says(output: &str, words: &str) {
 }
 
 #[test]
-fn every_section_with_commands_has_a_test() {
+fn every_section_of_the_move_guide_that_has_commands_is_tested() {
     let in_backup_page = [
         "Make a following cluster",
         "Follow",
@@ -205,7 +205,7 @@ fn every_section_with_commands_has_a_test() {
 }
 
 #[tokio::test]
-async fn destination_lost_in_the_last_step_ends_the_move_and_it_resumes() {
+async fn move_fails_but_can_be_resumed_if_the_destination_is_unreachable_during_promotion() {
     let pair = Pair::start().await;
     let relay = Trigger::at(OPEN_DESTINATION).relay(&pair.destination, Link::Breaks);
     let output = Moving::start(&pair.source.url, &relay).failure().await;
@@ -222,7 +222,7 @@ async fn destination_lost_in_the_last_step_ends_the_move_and_it_resumes() {
 }
 
 #[tokio::test]
-async fn interrupt_or_kill_in_the_last_step_leaves_the_source_closed() {
+async fn source_stays_read_only_if_move_gets_sigint_or_sigkill_while_promoting_the_destination() {
     for (signal, words) in [(Signal::INT, "move --resume"), (Signal::KILL, "run it again")] {
         let (pair, trigger) = (Pair::start().await, Trigger::at(OPEN_DESTINATION));
         let mut moving = Moving::start(&pair.source.url, &trigger.relay(&pair.destination, Link::Breaks));
@@ -235,7 +235,7 @@ async fn interrupt_or_kill_in_the_last_step_leaves_the_source_closed() {
 }
 
 #[tokio::test]
-async fn interrupt_during_the_pause_reopens_the_source_after_a_hangup() {
+async fn source_becomes_writable_again_if_move_gets_sighup_then_sigterm_while_writes_are_paused() {
     let (pair, trigger) = (Pair::start().await, Trigger::at(CLOSE_SOURCE));
     let source = trigger.relay(&pair.source, Link::Works);
     let mut moving = Moving::start(&source, &trigger.relay(&pair.destination, Link::Breaks));
@@ -247,7 +247,7 @@ async fn interrupt_during_the_pause_reopens_the_source_after_a_hangup() {
 }
 
 #[tokio::test]
-async fn source_stays_closed_if_another_command_opened_the_destination() {
+async fn source_stays_read_only_if_another_command_promoted_the_destination() {
     let (pair, trigger) = (Pair::start().await, Trigger::at(CLOSE_SOURCE));
     let mut moving = Moving::start(&trigger.relay(&pair.source, Link::Stalls), &pair.destination.url);
     wait_until(async || trigger.is_reached()).await;
@@ -259,7 +259,7 @@ async fn source_stays_closed_if_another_command_opened_the_destination() {
 }
 
 #[tokio::test]
-async fn resume_copies_the_leases_that_the_killed_move_missed() {
+async fn resumed_move_copies_leases_that_the_destination_lacks() {
     let pair = Pair::start().await;
     assert_says(&pair.run("Finish the move", false), "no move to resume");
     let destination = pair.source.destination(&Kind::Dipper, &[]);
@@ -271,7 +271,7 @@ async fn resume_copies_the_leases_that_the_killed_move_missed() {
 }
 
 #[tokio::test]
-async fn destination_that_lacks_revisions_is_not_resumed() {
+async fn move_refuses_to_resume_if_the_destination_lacks_revisions() {
     let pair = Pair::start().await;
     pair.source.raise(AlarmType::Corrupt, 0).await;
     for heading in ["If the move stops", "Finish the move"] {
@@ -291,7 +291,7 @@ async fn destination_that_lacks_revisions_is_not_resumed() {
 
 #[tokio::test]
 #[ignore = "make test-faults: waits 30 s for the source"]
-async fn source_lost_while_it_is_closed_leaves_the_destination_following() {
+async fn destination_is_not_promoted_if_the_source_disconnects_while_being_made_read_only() {
     let pair = Pair::start().await;
     let source = Trigger::at(CLOSE_SOURCE).relay(&pair.source, Link::Breaks);
     let output = refusal(&["--endpoints", &source, "move", &pair.destination.url]);

@@ -163,7 +163,7 @@ async fn check_offline_snapshot(kind: &Kind, tool: &str) {
 }
 
 #[tokio::test]
-async fn an_offline_snapshot_reads_every_released_format() {
+async fn offline_snapshot_can_be_saved_from_every_released_data_directory_format() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-node/tests/fixtures");
     for version in 1..=host::data_dir::FORMAT_VERSION {
         let directory = tempfile::tempdir().unwrap();

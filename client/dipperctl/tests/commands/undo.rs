@@ -159,7 +159,7 @@ fn json_lines(text: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn shows_the_plan_and_writes_only_when_told() {
+async fn undo_prints_its_plan_and_writes_only_after_confirmation() {
     let member = Fixture::start(Kind::Dipper, &[]);
     let revision = member.write("a/changed=1 a/deleted=1 a/same=1 b=1").await;
     let time = now();
@@ -209,7 +209,7 @@ async fn shows_the_plan_and_writes_only_when_told() {
 }
 
 #[tokio::test]
-async fn keeps_changes_made_after_the_plan() {
+async fn undo_does_not_overwrite_keys_changed_after_it_printed_its_plan() {
     let member = Fixture::start(Kind::Dipper, &[]);
     let revision = member.write("a=1 b=1 c=1 d=1 e=1").await;
     member.write("a=2 b=2 c d e f=2").await;
@@ -222,7 +222,7 @@ async fn keeps_changes_made_after_the_plan() {
 }
 
 #[tokio::test]
-async fn restores_leased_keys_only_while_their_lease_lives() {
+async fn undo_skips_keys_whose_lease_is_gone_unless_told_to_restore_them_without_a_lease() {
     let member = Fixture::start(Kind::Dipper, &[]);
     let mut leases = Vec::new();
     for key in ["alive", "expiring", "gone"] {
@@ -249,7 +249,7 @@ async fn restores_leased_keys_only_while_their_lease_lives() {
 }
 
 #[tokio::test]
-async fn fits_binary_keys_into_the_limits_of_dipper_and_etcd() {
+async fn undo_restores_many_binary_keys_within_the_request_limits_of_dipper_and_etcd() {
     for kind in [Kind::Dipper, Kind::etcd()] {
         let member = Fixture::start(kind, &["--max-txn-ops=20", "--max-request-bytes=20000"]);
         for chunk in 0..15_u8 {
@@ -270,7 +270,7 @@ async fn fits_binary_keys_into_the_limits_of_dipper_and_etcd() {
 }
 
 #[tokio::test]
-async fn resumes_without_overwriting_later_changes() {
+async fn interrupted_undo_resumes_without_overwriting_later_changes() {
     let member = Fixture::start(Kind::Dipper, &[]);
     let revision = member.write("p=1 q=1 r=1 s=1").await;
     // The first transaction only deletes, which a full cluster allows.
@@ -301,7 +301,7 @@ async fn resumes_without_overwriting_later_changes() {
 }
 
 #[tokio::test]
-async fn compacted_history_is_reported_or_read_from_the_archive() {
+async fn undo_get_and_history_commands_need_the_archive_to_read_compacted_revisions() {
     let mut member = Fixture::with_archive();
     let start = now();
     let revision = member.write("a/1=old a/2=old").await;
@@ -385,7 +385,7 @@ async fn refuses_the_archive_of_another_cluster() {
 }
 
 #[tokio::test]
-async fn page_commands_work() {
+async fn documented_undo_commands_work() {
     const GOOD: &str = "/app/config=1 /app/owner=1 /registry/namespaces/shop=1";
     let member = Fixture::with_archive();
     member.write(GOOD).await;

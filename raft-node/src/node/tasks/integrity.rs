@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quorum_hash_identifies_corrupt_members() {
+    fn member_is_considered_corrupt_if_its_hash_differs_from_the_quorums() {
         let compare_hashes = |reports: &[(u64, &[IndexedHash])], voters: &[u64]| {
             let reports = reports.iter().map(|(member, hashes)| (*member, hashes.to_vec()));
             compare_hashes(&reports.collect(), &voters.iter().copied().collect())
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_of_another_version_are_ignored() {
+    fn peer_hashes_with_a_different_format_version_are_ignored() {
         assert_eq!(read_page(r#"{"of":1,"hashes":[[256,"ff"]]}"#), Some(vec![(256, 255)]));
         assert_eq!(read_page(r#"{"of":2,"hashes":[[256,"ff"]]}"#), None);
         assert_eq!(read_page("404"), None);

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_puts_fits_the_default_operation_limit() {
+    fn revision_with_up_to_20000_puts_is_rebuilt_within_etcds_default_operation_limit() {
         for count in [1, 128, 129, 1024, 1025, 20_000] {
             let events: Vec<_> = (0..count).map(|number| format!("+{number}")).collect();
             assert_eq!(flattened(&validated(&events)), events);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn key_may_be_put_and_deleted_in_one_revision() {
+    fn revision_that_puts_and_deletes_the_same_key_is_rebuilt_as_a_valid_transaction() {
         for (events, expected) in [
             ("+a -a", "+a -a"),
             ("+a +b -a +c -b -c", "+a +b -a +c -b -c"),

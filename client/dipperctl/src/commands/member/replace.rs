@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn client_ports_avoid_conflicts_on_the_same_host() {
+    fn new_member_on_the_same_host_gets_a_client_port_that_does_not_conflict() {
         for (client, to, wanted) in [
             // The peer URL is unchanged, as when replacing a lost disk, so the client URL is unchanged too.
             (

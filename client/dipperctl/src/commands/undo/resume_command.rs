@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_connection_flags_but_no_password() {
+    fn resume_command_keeps_connection_flags_but_omits_passwords() {
         let line = "ctl --user root:secret undo --cacert=ca.crt --password secret --insecure-transport=false a --to 1m";
         let args = line.split(' ').map(OsString::from);
         assert_eq!(

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn time_in_a_name_can_be_read_back() {
+    fn timestamp_in_backup_file_name_round_trips() {
         let time = UNIX_EPOCH + Duration::from_millis(1_797_732_184_567);
         assert_eq!(format_time(time), "20261220T020304Z");
         for number in 0..50_000 {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn latest_written_backups_are_kept_whatever_the_clock_does() {
+    fn pruning_keeps_the_most_recently_written_backups_even_if_the_clock_jumps() {
         const KEEP: usize = 3;
         for days in [
             [500, 501, 502, 503, 504, 505, 506, 507, 508],
