@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest};
+use proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, MoveLeaderRequest, StatusRequest,
+};
 use testkit::{
     Cluster, Kind,
     rpc::{Rpc, block_on},
@@ -44,30 +46,48 @@ async fn keep_alive(rpc: &Rpc, until: Instant) {
     }
 }
 
+/// Moves leadership to a member other than the first. Looks up the leader, because a slow disk may have moved it already.
+async fn move_leader(members: &[Rpc]) {
+    let (mut leader, mut target_id) = (None, 0);
+    for member in members {
+        let status = member
+            .maintenance
+            .clone()
+            .status(StatusRequest {})
+            .await
+            .unwrap()
+            .into_inner();
+        match status.header.unwrap().member_id {
+            id if id == status.leader => leader = Some(member.maintenance.clone()),
+            id => target_id = id,
+        }
+    }
+    leader
+        .unwrap()
+        .move_leader(MoveLeaderRequest { target_id })
+        .await
+        .unwrap();
+}
+
 #[test]
 #[ignore = "make test-faults: needs to grant and renew 20,000 leases within their 5 s TTL"]
 fn many_leases_on_one_stream_survive_a_leader_change() {
     let cluster = Cluster::start(Kind::Dipper, 3, &[]);
     let leader = cluster.await_leader(Duration::from_secs(20));
     // Open the stream on a follower. It must survive the leader change.
-    let others: Vec<_> = (0..cluster.len()).filter(|i| *i != leader).collect();
-    let rpc = Rpc::connect(cluster.client_url(others[0]));
-    let target_id = Rpc::connect(cluster.client_url(others[1]))
-        .status()
-        .unwrap()
-        .header
-        .unwrap()
-        .member_id;
-    let mut maintenance = Rpc::connect(cluster.client_url(leader)).maintenance;
+    let members: Vec<_> = (1..=3)
+        .map(|offset| Rpc::connect(cluster.client_url((leader + offset) % 3)))
+        .collect();
+    let rpc = &members[0];
     let granted_at = Instant::now();
-    block_on(grant(&rpc));
+    block_on(grant(rpc));
     println!("granted {LEASES} leases in {:?}", granted_at.elapsed());
     block_on(async {
         let moved = async {
             tokio::time::sleep(KEPT_FOR / 2).await;
-            maintenance.move_leader(MoveLeaderRequest { target_id }).await.unwrap();
+            move_leader(&members).await;
         };
-        tokio::join!(keep_alive(&rpc, Instant::now() + KEPT_FOR), moved);
+        tokio::join!(keep_alive(rpc, Instant::now() + KEPT_FOR), moved);
         let leases = rpc.lease.clone().lease_leases(LeaseLeasesRequest {}).await.unwrap();
         assert_eq!(leases.into_inner().leases.len() as i64, LEASES);
     });
