@@ -37,6 +37,7 @@ const PROBE: &str = "dipper-probe";
 pub struct Archive {
     pub(crate) store: Arc<dyn ObjectStore>,
     name: String,
+    warnings: Vec<String>,
 }
 
 impl Archive {
@@ -52,16 +53,25 @@ impl Archive {
         location: &str,
         variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
     ) -> Result<Self, Error> {
+        let mut warnings = Vec::new();
+        if location.starts_with("file://") && !location.starts_with("file:///") {
+            warnings.push(format!(
+                "{location} is relative to the working directory; an absolute path needs file:///"
+            ));
+        }
         let store: Arc<dyn ObjectStore> = match Location::parse(location).map_err(Error::Storage)? {
             Location::Directory(root) => Arc::new(Directory::new(root)),
             Location::Bucket(bucket) => {
                 let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
                 let variables = variables.collect();
-                let opened = isolated::run_blocking(|| bucket::open(&bucket, &variables));
+                let opened = isolated::run_blocking(|| bucket::open(&bucket, &variables, &mut warnings));
                 opened.flatten().map_err(Error::Storage)?
             }
         };
-        Ok(Self::with_store(Arc::new(Isolated::new(store)), location))
+        Ok(Self {
+            warnings,
+            ..Self::with_store(Arc::new(Isolated::new(store)), location)
+        })
     }
 
     /// Wraps a store that is already open, such as a simulated one. Its operations run on the caller's task, and the
@@ -70,12 +80,18 @@ impl Archive {
         Self {
             store,
             name: name.to_owned(),
+            warnings: Vec::new(),
         }
     }
 
     /// Returns the location as it was given.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns a message for each accepted setting that is probably a mistake.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Checks that the storage can be written, read and listed, and that it refuses to create an object twice.

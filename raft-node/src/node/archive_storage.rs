@@ -14,6 +14,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Refuses a storage that can never work. Any other failure is only logged, because the cluster must not depend on its
 /// backup storage to start.
 pub fn probe_at_startup(archive: &Archive, logger: &Logger) -> Result<(), StartError> {
+    for problem in archive.warnings() {
+        warn!(logger, "check the settings of the backup storage"; "problem" => %problem);
+    }
     match probe(archive, STARTUP_TIMEOUT) {
         Ok(()) => {}
         Err(error @ Error::Unsupported(_)) => return Err(unusable(&error)),

@@ -40,21 +40,44 @@ const UNSUPPORTED: [&str; 6] = [
     "sso_start_url",
 ];
 
+/// Variables that supply credentials, so that a missing profile does not select another identity.
+const IDENTITIES: [&str; 4] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+];
+
 /// Adds the selected profile to `settings`, which take precedence. Reads no file unless a variable names a profile or
 /// one of the files.
-pub fn apply(settings: &mut Settings, variables: &Variables) -> Result<(), String> {
+pub fn apply(settings: &mut Settings, variables: &Variables, warnings: &mut Vec<String>) -> Result<(), String> {
     let selectors = ["AWS_PROFILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"];
     if !selectors.iter().any(|name| settings.contains_key(*name)) {
         return Ok(());
     }
     let name = settings.get("AWS_PROFILE").map_or("default", |name| &name.value);
     let name = name.to_owned();
-    let profile = load(&name, settings, variables)?;
+    let profile = match load(&name, settings, variables) {
+        Err(problem) if IDENTITIES.iter().any(|variable| settings.contains_key(*variable)) => {
+            warnings.push(format!("the AWS profile is ignored: {problem}"));
+            return Ok(());
+        }
+        result => result?,
+    };
     let mut entries = OPTIONS.to_vec();
     if settings.contains_key("AWS_DEFAULT_REGION") {
         entries.retain(|(entry, _)| *entry != "region");
     }
-    if !settings.contains_key("AWS_ACCESS_KEY_ID") && !settings.contains_key("AWS_SECRET_ACCESS_KEY") {
+    let has_key = settings.contains_key("AWS_ACCESS_KEY_ID") || settings.contains_key("AWS_SECRET_ACCESS_KEY");
+    // The client uses these sources by default.
+    let source = profile.get("credential_source").map(String::as_str);
+    let uses_host_identity = matches!(source, Some("Ec2InstanceMetadata" | "EcsContainer"));
+    if !has_key && uses_host_identity && profile.contains_key("role_arn") {
+        warnings.push(format!(
+            "role_arn of AWS profile {name:?} is ignored; the host's own role is used"
+        ));
+    }
+    if !has_key && !uses_host_identity {
         if let Some(entry) = UNSUPPORTED.iter().find(|entry| profile.contains_key(**entry)) {
             return Err(format!(
                 "AWS_PROFILE: profile {name:?} uses {entry}, which is not supported; use a profile with access keys, \

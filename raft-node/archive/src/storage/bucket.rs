@@ -26,18 +26,24 @@ const RETRY: RetryConfig = RetryConfig {
 };
 
 /// Validates the bucket's settings and returns its client. Sends no request.
-pub fn open(bucket: &Bucket, variables: &Variables) -> Result<Arc<dyn ObjectStore>, String> {
+pub fn open(
+    bucket: &Bucket,
+    variables: &Variables,
+    warnings: &mut Vec<String>,
+) -> Result<Arc<dyn ObjectStore>, String> {
     let mut settings = settings::read(bucket.provider, variables)?;
     if bucket.provider == Provider::Aws {
-        aws_profile::apply(&mut settings, variables)?;
+        aws_profile::apply(&mut settings, variables, warnings)?;
     }
-    settings::validate(bucket.provider, &settings)?;
+    settings::validate(bucket.provider, &settings, warnings)?;
     let store = build(bucket, &settings).map_err(|cause| explain(bucket, &settings, &cause))?;
     Ok(Arc::new(PrefixStore::new(store, bucket.prefix.clone())))
 }
 
 fn build(bucket: &Bucket, settings: &Settings) -> Result<Box<dyn ObjectStore>, String> {
     let mut options = ClientOptions::new()
+        // The default of Google's builder, whose options these replace.
+        .with_allow_http(bucket.provider == Provider::Google)
         .with_timeout_disabled()
         .with_read_timeout(IDLE_TIMEOUT);
     if let Some(file) = settings.get("AWS_CA_BUNDLE") {

@@ -7,6 +7,11 @@ use url::Url;
 
 const EXPECTED: &str = "expected a directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix";
 
+/// URL schemes. A path that starts with one of them and `//` lacks the colon.
+const SCHEMES: [&str; 11] = [
+    "s3", "s3a", "gs", "az", "adl", "azure", "abfs", "abfss", "http", "https", "file",
+];
+
 /// The place where an archive is stored.
 pub enum Location {
     Directory(PathBuf),
@@ -39,8 +44,8 @@ impl Location {
         }
         match text.split_once("://") {
             None => directory(text).map(Self::Directory),
-            Some(("file", path)) if path.starts_with('/') => Ok(Self::Directory(path.into())),
-            Some(("file", _)) => Err("a file URL needs an absolute path, as in file:///mnt/backups".to_owned()),
+            Some(("file", "")) => Err("a file URL needs a path, as in file:///mnt/backups".to_owned()),
+            Some(("file", path)) => Ok(Self::Directory(path.into())),
             Some(_) => bucket(text).map(Self::Bucket),
         }
     }
@@ -48,8 +53,8 @@ impl Location {
 
 fn directory(text: &str) -> Result<PathBuf, String> {
     let (first, rest) = text.split_once('/').unwrap_or((text, ""));
-    let is_plain_name = !matches!(first, "" | "." | "..");
-    if first.contains(':') || (is_plain_name && rest.starts_with('/')) {
+    let is_scheme = SCHEMES.contains(&first.to_ascii_lowercase().as_str());
+    if first.contains(':') || (is_scheme && rest.starts_with('/')) {
         return Err(format!(
             "the location looks like a mistyped URL; {EXPECTED}. For a directory of this name, start it with ./"
         ));

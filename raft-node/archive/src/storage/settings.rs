@@ -25,11 +25,10 @@ const OWN: [&str; 4] = [
 ];
 
 /// Pairs of settings of which the first is incomplete, or silently ignored, without the second.
-const REQUIRES: [(&str, &str); 5] = [
+const REQUIRES: [(&str, &str); 4] = [
     ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
     ("AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID"),
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
-    ("AWS_SSE_KMS_KEY_ID", "AWS_SERVER_SIDE_ENCRYPTION"),
     ("AWS_SSE_CUSTOMER_KEY_BASE64", "AWS_SERVER_SIDE_ENCRYPTION"),
 ];
 
@@ -91,6 +90,12 @@ pub fn read(provider: Provider, variables: &Variables) -> Result<Settings, Strin
             continue;
         };
         let value = value.to_str().ok_or_else(|| format!("{origin} is not valid UTF-8"))?;
+        // The client ignores whitespace around a SAS token.
+        let value = if name == "AZURE_STORAGE_SAS_KEY" {
+            value.trim()
+        } else {
+            value
+        };
         if value.is_empty() {
             // Treating these as unset would select another server or identity.
             if matches!(Kind::of(&name), Kind::Endpoint | Kind::Key) {
@@ -112,10 +117,12 @@ pub fn read(provider: Provider, variables: &Variables) -> Result<Settings, Strin
     Ok(settings)
 }
 
-/// Checks each value, and that the settings are complete.
-pub fn validate(provider: Provider, settings: &Settings) -> Result<(), String> {
+/// Checks each value, and that the settings are complete. Adds a warning for a setting that has no effect.
+pub fn validate(provider: Provider, settings: &Settings, warnings: &mut Vec<String>) -> Result<(), String> {
     let allow_http = format!("{}ALLOW_HTTP", prefix(provider));
-    let allows_http = is_true(settings, &allow_http) || is_true(settings, "AZURE_STORAGE_USE_EMULATOR");
+    let is_http_default = provider == Provider::Google && !settings.contains_key(&allow_http);
+    let allows_http =
+        is_http_default || is_true(settings, &allow_http) || is_true(settings, "AZURE_STORAGE_USE_EMULATOR");
     for (name, Setting { value, origin }) in settings {
         let kind = Kind::of(name);
         check_value(kind, value).map_err(|problem| format!("{origin} {problem}"))?;
@@ -127,7 +134,14 @@ pub fn validate(provider: Provider, settings: &Settings) -> Result<(), String> {
             ));
         }
     }
+    if settings.contains_key("AWS_SSE_KMS_KEY_ID") && !settings.contains_key("AWS_SERVER_SIDE_ENCRYPTION") {
+        warnings.push("AWS_SSE_KMS_KEY_ID is ignored; set AWS_SERVER_SIDE_ENCRYPTION=aws:kms to use it".to_owned());
+    }
     for (name, required) in REQUIRES {
+        // An access key takes precedence over the token.
+        if name == "AWS_WEB_IDENTITY_TOKEN_FILE" && settings.contains_key("AWS_ACCESS_KEY_ID") {
+            continue;
+        }
         if let (Some(setting), None) = (settings.get(name), settings.get(required)) {
             return Err(format!("{} is set, so {required} is required", setting.origin));
         }

@@ -20,7 +20,7 @@ fn mistyped_locations_are_refused() {
         ("s4://bucket", "unknown scheme"),
         ("memory://", "nothing durably"),
         ("memory:///a", "nothing durably"),
-        ("file://backups", "absolute path"),
+        ("file://", "needs a path"),
         ("http://127.0.0.1:1/bucket", "AWS_ENDPOINT"),
         ("s3://127.0.0.1:1/bucket", "AWS_ENDPOINT"),
         ("s3://key:hunter2@bucket", "credentials"),
@@ -42,6 +42,8 @@ fn mistyped_locations_are_refused() {
         "../a",
         "/a//b:c",
         "file:///a",
+        "file://backups",
+        "data//backups",
     ] {
         Archive::open_with(location, s3.variables()).unwrap();
     }
@@ -72,13 +74,12 @@ fn error_for_an_invalid_environment_variable_names_it_but_omits_its_value() {
         ("AWS_SESSION_TOKEN", "hunter2\u{7f}x", "control character"),
         ("AWS_REGION", "us-east-1\n", "newline"),
         ("AWS_REGION", "US East", "only letters"),
-        ("AWS_SSE_KMS_KEY_ID", "hunter2", "AWS_SERVER_SIDE_ENCRYPTION"),
+        ("AWS_SSE_CUSTOMER_KEY_BASE64", "hunter2", "AWS_SERVER_SIDE_ENCRYPTION"),
         ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "maybe", "boolean"),
         ("AWS_READ_TIMEOUT", "soon", "Duration"),
         ("AWS_CA_BUNDLE", "/dev/null/ca.pem", "cannot read"),
         ("AWS_CA_BUNDLE", "/dev/null", "no PEM certificate"),
         ("GOOGLE_BASE_URL", "localhost:1", "must start with https://"),
-        ("GOOGLE_BASE_URL", "http://localhost:1", "GOOGLE_ALLOW_HTTP"),
         ("GOOGLE_BEARER_TOKEN", "hunter2\n", "newline"),
         ("GOOGLE_SERVICE_ACCOUNT", json, "not its content"),
         ("GOOGLE_SERVICE_ACCOUNT_KEY", "hunter2", "JSON"),
@@ -101,6 +102,36 @@ fn error_for_an_invalid_environment_variable_names_it_but_omits_its_value() {
         let text = assert_fails(Archive::open_with(location, variables), problem);
         assert!(text.contains(name) && !text.contains("hunter2"), "{text}");
     }
+}
+
+#[test]
+fn unused_aws_settings_are_accepted() {
+    let s3 = S3::start();
+    for (name, value, warnings) in [
+        ("AWS_PROFILE", "no-such-profile", 1),
+        ("AWS_CONFIG_FILE", "/dev/null/config", 1),
+        ("AWS_SSE_KMS_KEY_ID", "key", 1),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", "/dev/null/token", 0),
+    ] {
+        let archive = open(&s3, &[("HOME", "/dev/null"), (name, value)]);
+        assert_eq!(archive.warnings().len(), warnings, "{name}");
+    }
+}
+
+#[test]
+fn sas_token_may_end_with_a_newline_and_google_allows_http_by_default() {
+    // Opening sends no request.
+    let endpoint = "http://127.0.0.1:1";
+    let variables = [
+        ("AZURE_STORAGE_ACCOUNT_NAME", "account"),
+        ("AZURE_STORAGE_SAS_TOKEN", "sv=1&sig=a\n"),
+        ("AZURE_ENDPOINT", "https://127.0.0.1:1"),
+    ];
+    Archive::open_with("az://container", variables).unwrap();
+    let mut variables = vec![("GOOGLE_BASE_URL", endpoint), ("GOOGLE_BEARER_TOKEN", "token")];
+    Archive::open_with("gs://bucket", variables.clone()).unwrap();
+    variables.push(("GOOGLE_ALLOW_HTTP", "false"));
+    assert_fails(Archive::open_with("gs://bucket", variables), "http:// URL");
 }
 
 #[test]
