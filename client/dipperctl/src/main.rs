@@ -161,7 +161,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.message.is_empty() {
-                eprintln!("Error: {}", failure.message);
+                output::print_note(&format!("Error: {}", failure.message));
             }
             ExitCode::from(failure.exit as u8)
         }

@@ -299,6 +299,11 @@ pub fn print_line(line: &str) -> Result<(), Failure> {
     print(format!("{line}\n").as_bytes())
 }
 
+/// Prints a line on standard error. Unlike `eprintln!`, it does not panic if the terminal or pipe is gone.
+pub fn print_note(line: &str) {
+    writeln!(io::stderr(), "{line}").ok();
+}
+
 fn print(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes)?;

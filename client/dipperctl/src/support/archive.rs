@@ -22,6 +22,7 @@ use proto::{
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+use super::interrupts::remove_on_interrupt;
 use crate::{
     failure::{Exit, Failure},
     output::{progress::bar, timestamp},
@@ -239,7 +240,7 @@ impl Reader {
     }
 }
 
-/// Creates a temporary directory that only this user can read.
+/// Creates a temporary directory that only this user can read. SIGINT and SIGTERM remove it too.
 pub fn scratch_directory(parent: Option<&Path>) -> Result<TempDir, Failure> {
     use std::os::unix::fs::PermissionsExt as _;
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
@@ -253,7 +254,7 @@ pub fn scratch_directory(parent: Option<&Path>) -> Result<TempDir, Failure> {
             format!("cannot create a directory in {}: {error}", parent.display()),
         )
     };
-    builder.tempdir_in(&parent).map_err(failed)
+    remove_on_interrupt(|| builder.tempdir_in(&parent).map_err(failed))
 }
 
 /// Imports a downloaded snapshot into `directory`.

@@ -33,12 +33,16 @@ pub struct Past {
 }
 
 /// Locates `moment` and prints it as understood. `key` is any key that the user may read.
+///
+/// `allow_unreachable` permits reading the archive without checking that it belongs to the cluster, if that does not
+/// respond. A command that writes must not set it.
 pub async fn find(
     client: &Client,
     key: &Bytes,
     moment: Moment,
     location: &Location,
     scratch: Option<PathBuf>,
+    allow_unreachable: bool,
 ) -> Result<Past, Failure> {
     let live = match in_cluster(client, key, moment).await {
         Ok(Ok(revision)) => {
@@ -53,7 +57,7 @@ pub async fn find(
         }
         Ok(Err(_)) => Some(Live::probe(client, key).await?),
         Err(error) if location.from.is_some() && is_unsupported(&error) => Some(Live::probe(client, key).await?),
-        Err(error) if location.from.is_some() && warn_if_unreachable(&error) => None,
+        Err(error) if allow_unreachable && location.from.is_some() && warn_if_unreachable(&error) => None,
         Err(error) => return Err(explain_unsupported(error)),
     };
     with_archive(location, live, move |reader| {

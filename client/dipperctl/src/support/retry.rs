@@ -4,7 +4,7 @@ use std::{mem, time::Duration};
 
 use dipper_client::{Client, Code, Error, ServerError};
 
-use crate::failure::explain;
+use crate::{failure::explain, output::print_note};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -17,7 +17,7 @@ pub async fn retry<T>(client: &Client, mut call: impl AsyncFnMut(&Client) -> Res
             Err(error) if is_transient(&error) => {
                 if !mem::replace(&mut has_warned, true) {
                     let endpoints = client.endpoints().collect::<Vec<_>>().join(",");
-                    eprintln!("{endpoints} is unavailable, retrying: {}", explain(&error));
+                    print_note(&format!("{endpoints} is unavailable, retrying: {}", explain(&error)));
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }

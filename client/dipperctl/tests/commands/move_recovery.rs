@@ -271,6 +271,32 @@ async fn resumed_move_copies_leases_that_the_destination_lacks() {
 }
 
 #[tokio::test]
+async fn move_refuses_to_resume_with_an_open_destination_that_has_other_data() {
+    let pair = Pair::start().await;
+    pair.run("When the source is lost", true);
+    pair.destination.client.put("b", "1").await.unwrap();
+    pair.source.raise(AlarmType::Corrupt, 0).await;
+    assert_says(&pair.run("Finish the move", false), "the clusters differ");
+}
+
+#[tokio::test]
+async fn move_finishes_if_its_output_is_closed() {
+    let pair = Pair::start().await;
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = Command::new(DIPPERCTL);
+    command.args(["--endpoints", &pair.source.url, "move", &pair.destination.url]);
+    command
+        .arg("--max-pause=2m")
+        .stdout(writer.try_clone().unwrap())
+        .stderr(writer);
+    let mut moving = Moving(command.spawn().unwrap());
+    wait_until(async || moving.0.try_wait().unwrap().is_some()).await;
+    assert!(moving.0.wait().unwrap().success());
+    assert_eq!(pair.open().await, ["destination"]);
+}
+
+#[tokio::test]
 async fn move_refuses_to_resume_if_the_destination_lacks_revisions() {
     let pair = Pair::start().await;
     pair.source.raise(AlarmType::Corrupt, 0).await;

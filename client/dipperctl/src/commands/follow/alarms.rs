@@ -11,6 +11,7 @@ use dipper_client::{
 use super::endpoints;
 use crate::{
     failure::{Exit, Failure},
+    output::print_note,
     support::retry::retry,
 };
 
@@ -47,7 +48,7 @@ pub async fn clear_inherited(destination: &Client) -> Result<(), Error> {
     alarms.retain(|alarm| members.iter().all(|member| member.id != alarm.member_id));
     for alarm in alarms {
         set(destination, alarm, AlarmAction::Deactivate).await?;
-        eprintln!("cleared a NOSPACE alarm that the destination inherited from the source's snapshot");
+        print_note("cleared a NOSPACE alarm that the destination inherited from the source's snapshot");
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 use dipper_client::{Client, Error, ServerError, etcdserverpb::CompactionRequest};
 
 use super::{etcd::ignore_error, target::Target};
-use crate::support::retry::retry;
+use crate::{output::print_note, support::retry::retry};
 
 /// Quota assumed for etcd before 3.6, which does not report it: the default.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
@@ -33,7 +33,7 @@ impl Compactor {
         }
         if target.is_etcd() && self.needs_space(&target.client, replayed_bytes).await? {
             if self.forced_at_bytes.replace(replayed_bytes).is_none() {
-                eprintln!("the destination uses over 2/3 of its quota, so it keeps less history than the source");
+                print_note("the destination uses over 2/3 of its quota, so it keeps less history than the source");
             }
             // Wait until the space is free, so that replay cannot outrun the compaction.
             let request = CompactionRequest {

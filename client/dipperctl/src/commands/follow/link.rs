@@ -218,7 +218,8 @@ fn change(event: &Event) -> ArchivedEvent {
     }
 }
 
-async fn watch(client: &Client, from: i64) -> Result<Watcher, Error> {
+/// Watches all keys from revision `from` on.
+pub async fn watch(client: &Client, from: i64) -> Result<Watcher, Error> {
     retry(client, async |client| {
         client.watch("").from_key().start_revision(from).await
     })

@@ -37,7 +37,7 @@ use crate::{
         parse::duration,
     },
     failure::{Exit, Failure},
-    output::print_line,
+    output::{print_line, print_note},
     support::archive::Location,
 };
 
@@ -138,7 +138,7 @@ impl Progress {
 
     fn report(&mut self, text: String) {
         if self.bar.is_hidden() && self.last_logged.is_none_or(|time| time.elapsed() >= LOG_INTERVAL) {
-            eprintln!("{text}");
+            print_note(&text);
             self.last_logged = Some(Instant::now());
         }
         self.bar.set_message(text);

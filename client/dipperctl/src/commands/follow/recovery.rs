@@ -2,7 +2,7 @@
 //!
 //! | destination | meaning | safe next step |
 //! |---|---|---|
-//! | open | the move finished | redirect the clients |
+//! | open, with the source's last change | the move finished | redirect the clients |
 //! | following, behind the source | no request to open it was sent | reopen the source |
 //! | following, caught up | a request to open it may still arrive | `move --resume` |
 //! | unreachable | it may be open | wait, or stop it for good and reopen the source |
@@ -10,12 +10,13 @@
 
 use std::time::Duration;
 
-use dipper_client::{Client, etcdserverpb::AlarmType};
+use dipper_client::{Client, etcdserverpb::AlarmType, mvccpb::Event};
 use tokio::time::{Instant, timeout};
 
 use super::{
     alarms::{self, CLOSED},
     endpoints, leases,
+    link::watch,
     revision::{linearizable_header, revision_of},
     switchover::{check_still_closed, until},
     target::{Mode, Target},
@@ -23,7 +24,7 @@ use super::{
 };
 use crate::{
     failure::{Exit, Failure},
-    output::print_line,
+    output::{print_line, print_note},
     support::{interrupts::Interrupts, retry::retry},
 };
 
@@ -74,7 +75,10 @@ pub async fn resume(source: Client, destination: Client) -> Result<(), Failure> 
         return Err(Failure::new(Exit::Error, text));
     }
     let last = match inspect(&source, &destination).await? {
-        Stage::Finished(last) => return print_moved(last, "the destination was already open"),
+        Stage::Finished(last) => {
+            print_moved(last, "the destination was already open");
+            return Ok(());
+        }
         Stage::CaughtUp(last) => last,
     };
     let opening = Box::pin(check_and_open(&source, &destination, last));
@@ -82,7 +86,8 @@ pub async fn resume(source: Client, destination: Client) -> Result<(), Failure> 
     opened
         .unwrap_or_else(|| Err(no_response("a cluster", RESUME_TIMEOUT)))
         .map_err(|failure| unknown_outcome(failure, &source, &destination))?;
-    print_moved(last, "the destination is now open")
+    print_moved(last, "the destination is now open");
+    Ok(())
 }
 
 /// Repeats the steps that follow the last revision, because the earlier run may have ended before them.
@@ -107,7 +112,13 @@ async fn inspect(source: &Client, destination: &Client) -> Result<Stage, Failure
         .map_err(|failure| unknown_outcome(failure, source, destination))?;
     let disarm = disarm_command(source);
     let text = match mode {
-        Mode::Open if reached >= last => return Ok(Stage::Finished(last)),
+        Mode::Open if reached >= last => match Box::pin(verify_last_change(source, destination, last)).await {
+            Ok(()) => return Ok(Stage::Finished(last)),
+            Err(why) => format!(
+                "{SOURCE_IS_CLOSED} at revision {last} and the destination is open, but the move could not be \
+                 verified: {why}. Check the endpoints, and do not reopen the source until you know where it was moved"
+            ),
+        },
         Mode::Following(_) if reached == last => return Ok(Stage::CaughtUp(last)),
         Mode::Following(_) if reached < last => format!(
             "{SOURCE_IS_CLOSED} at revision {last}, and the destination is still following at revision {reached}: \
@@ -125,6 +136,36 @@ async fn inspect(source: &Client, destination: &Client) -> Result<Stage, Failure
         ),
     };
     Err(Failure::new(Exit::Error, text))
+}
+
+/// Checks that both clusters made the same change at revision `last`, and otherwise returns the reason. It uses
+/// watches, because a closed Dipper serves no reads and the hashes of etcd and Dipper are not comparable.
+async fn verify_last_change(source: &Client, destination: &Client, last: i64) -> Result<(), String> {
+    // The source was never written to.
+    if last <= 1 {
+        return Ok(());
+    }
+    let read = async { tokio::try_join!(events_at(source, last), events_at(destination, last)) };
+    match timeout(INSPECT_TIMEOUT, read).await {
+        Ok(Ok((ours, theirs))) if !ours.is_empty() && ours == theirs => Ok(()),
+        Ok(Ok(_)) => Err("the clusters differ at that revision".to_owned()),
+        Ok(Err(failure)) => Err(format!("cannot read that revision ({})", failure.message)),
+        Err(_) => Err(format!(
+            "a cluster did not send that revision within {INSPECT_TIMEOUT:?}"
+        )),
+    }
+}
+
+async fn events_at(client: &Client, revision: i64) -> Result<Vec<Event>, Failure> {
+    let mut watcher = watch(client, revision).await?;
+    while let Some(batch) = watcher.next().await {
+        let mut events = batch?.events;
+        if !events.is_empty() {
+            events.retain(|event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision == revision));
+            return Ok(events);
+        }
+    }
+    Ok(Vec::new())
 }
 
 /// Adds the advice for a closed source and a destination that may have been opened.
@@ -149,11 +190,14 @@ fn unreachable_source(error: dipper_client::Error) -> Failure {
     with_advice(failure, "This command changed nothing; check --endpoints and --user")
 }
 
-/// Prints the result of a finished move.
-pub fn print_moved(revision: i64, detail: &str) -> Result<(), Failure> {
+/// Prints the result of a finished move. An output error is not a failure, because scripts redirect the clients only
+/// after exit code 0.
+pub fn print_moved(revision: i64, detail: &str) {
     let text =
         format!("moved at revision {revision}; {detail}\nStop the source and point its clients at the destination.");
-    print_line(&text).map_err(|failure| with_advice(failure, "The move finished; only the destination is open"))
+    if print_line(&text).is_err() {
+        print_note(&text);
+    }
 }
 
 pub fn disarm_command(source: &Client) -> String {

@@ -10,7 +10,10 @@
 //! ```
 //! Every step with a closed source has a timeout. See `recovery` for a source that an earlier run left closed.
 
-use std::{pin::pin, time::Duration};
+use std::{
+    pin::pin,
+    time::{Duration, SystemTime},
+};
 
 use dipper_client::{Client, etcdserverpb::alarm_request::AlarmAction};
 use tokio::{
@@ -32,7 +35,7 @@ use super::{
 };
 use crate::{
     failure::{Exit, Failure, explain},
-    output::print_line,
+    output::{print_line, print_note},
     support::{interrupts::Interrupts, retry::retry},
 };
 
@@ -45,6 +48,22 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an aborted move waits to learn whether another command has opened the destination. Writes are paused
 /// meanwhile.
 const MODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time past `--max-pause` after which an operator may have finished the move with another command.
+const OVERDUE_AFTER: Duration = Duration::from_secs(5);
+
+/// The write pause by the wall clock, which unlike `Instant` advances while the host is suspended.
+#[derive(Clone, Copy)]
+struct Pause {
+    began: SystemTime,
+    max: Duration,
+}
+
+impl Pause {
+    fn is_overdue(self) -> bool {
+        let limit = self.max.saturating_add(OVERDUE_AFTER);
+        !self.began.elapsed().is_ok_and(|elapsed| elapsed <= limit)
+    }
+}
 
 pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Result<(), Failure> {
     recovery::check_source_is_open(&source, &destination).await?;
@@ -59,16 +78,20 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
     recovery::check_source_is_open(&link.source, &link.target.client).await?;
     // Survive the loss of the terminal, such as a dropped SSH connection.
     let _hangups = signal(SignalKind::hangup())?;
-    eprintln!("closing the source; if this command is killed, run it again to see which cluster is open");
+    print_note("closing the source; if this command is killed, run it again to see which cluster is open");
     let closed = Instant::now();
-    close(&link).await?;
+    let pause = Pause {
+        began: SystemTime::now(),
+        max: pause_max,
+    };
+    close(&link, pause).await?;
     let finished = until(closed + pause_max, &mut interrupts, finish(&mut link, &users)).await;
     let too_long = || {
         let text = format!("the switchover took longer than --max-pause ({pause_max:?})");
         Err(Failure::new(Exit::Error, text))
     };
     if let Err(failure) = finished.unwrap_or_else(too_long) {
-        return Err(reopen(&link, failure).await);
+        return Err(reopen(&link, pause, failure).await);
     }
     let opened = until(
         Instant::now() + OPEN_TIMEOUT,
@@ -79,8 +102,9 @@ pub async fn run(source: Client, destination: Client, pause_max: Duration) -> Re
     opened
         .unwrap_or_else(|| Err(recovery::no_response("the destination", OPEN_TIMEOUT)))
         .map_err(|failure| recovery::unknown_outcome(failure, &link.source, &link.target.client))?;
-    let pause = format!("writes paused for {} ms", closed.elapsed().as_millis());
-    recovery::print_moved(link.target.revision(), &pause)
+    let detail = format!("writes paused for {} ms", closed.elapsed().as_millis());
+    recovery::print_moved(link.target.revision(), &detail);
+    Ok(())
 }
 
 /// Runs `work` until it completes or is interrupted. Returns `None` at the deadline.
@@ -116,7 +140,7 @@ async fn prepare(source: Client, destination: Client, pause_max: Duration) -> Re
     link.sync_leases().await?;
     alarms::check_destination(&link.target.client).await?;
     while catch_up(&mut link, &keys, &mut progress).await? > CATCH_UP_THRESHOLD {}
-    print_line(&format!("{} keys are the same in both clusters", keys.compared))?;
+    print_line(&format!("{} keys are the same in both clusters", keys.compared)).ok();
     Ok((link, users))
 }
 
@@ -134,7 +158,7 @@ async fn catch_up(link: &mut Link, keys: &KeyComparison, progress: &mut Progress
 }
 
 /// Closes the source, or reopens it if that may have failed.
-async fn close(link: &Link) -> Result<(), Failure> {
+async fn close(link: &Link, pause: Pause) -> Result<(), Failure> {
     let source = &link.source;
     // Never cancel this request: it could then arrive after the request that clears the alarm.
     let Err(error) = alarms::set(source, CLOSED, AlarmAction::Activate).await else {
@@ -149,7 +173,7 @@ async fn close(link: &Link) -> Result<(), Failure> {
         );
         failure = with_advice(failure, &advice);
     }
-    Err(reopen(link, failure).await)
+    Err(reopen(link, pause, failure).await)
 }
 
 /// Replays the last changes of the closed source and checks that the destination matches it.
@@ -181,9 +205,14 @@ pub async fn check_still_closed(source: &Client, last: i64) -> Result<(), Failur
 }
 
 /// Tries to re-enable writes on the source after `failure`, and adds the result to its message.
-async fn reopen(link: &Link, failure: Failure) -> Failure {
+async fn reopen(link: &Link, pause: Pause, failure: Failure) -> Failure {
     let source = &link.source;
-    if let Ok(Ok(Mode::Open)) = timeout(MODE_TIMEOUT, Mode::of(&link.target.client)).await {
+    let mode = destination_mode(link, pause).await;
+    if mode.is_none() && pause.is_overdue() {
+        let text = "the switchover ran far past --max-pause, so another command may have finished the move";
+        return recovery::unknown_outcome(Failure::new(failure.exit, text), source, &link.target.client);
+    }
+    if matches!(mode, Some(Mode::Open)) {
         // The advice in `failure` assumes a destination without data of its own.
         let text = "another command has opened the destination, so the source stays closed. Stop the source and \
                     point its clients at the destination";
@@ -192,7 +221,12 @@ async fn reopen(link: &Link, failure: Failure) -> Failure {
     let reopening = retry(source, async |source| {
         alarms::set(source, CLOSED, AlarmAction::Deactivate).await
     });
-    let why = match timeout(REOPEN_TIMEOUT, reopening).await {
+    let reopened = timeout(REOPEN_TIMEOUT, reopening).await;
+    // Also after an error, because the request may have been applied.
+    if matches!(destination_mode(link, pause).await, Some(Mode::Open)) {
+        return Failure::new(failure.exit, close_again(source).await);
+    }
+    let why = match reopened {
         Ok(Ok(())) => return with_advice(failure, "The move was aborted; the source accepts writes"),
         Ok(Err(error)) => explain(&error),
         Err(_) => "it is unreachable".to_owned(),
@@ -203,4 +237,44 @@ async fn reopen(link: &Link, failure: Failure) -> Failure {
         disarm_command(source)
     );
     with_advice(failure, &advice)
+}
+
+/// Returns the destination's mode, or `None` if it is unknown.
+async fn destination_mode(link: &Link, pause: Pause) -> Option<Mode> {
+    let read = |limit| timeout(limit, Box::pin(Mode::of(&link.target.client)));
+    match read(MODE_TIMEOUT).await {
+        // Connections take a while to recover after a suspend.
+        Err(_) if pause.is_overdue() => read(OPEN_TIMEOUT).await.ok()?.ok(),
+        result => result.ok()?.ok(),
+    }
+}
+
+/// Closes a source that was reopened although the destination is open, and returns the message for the operator.
+async fn close_again(source: &Client) -> String {
+    let closing = retry(source, async |source| {
+        alarms::set(source, CLOSED, AlarmAction::Activate).await
+    });
+    let state = if matches!(timeout(REOPEN_TIMEOUT, closing).await, Ok(Ok(()))) {
+        "The source was closed again"
+    } else {
+        "The source could not be closed again, so both clusters may accept writes"
+    };
+    format!(
+        "another command opened the destination while this one reopened the source. {state}. Stop the source now and \
+         point its clients at the destination, which lacks any write that the source accepted meanwhile"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_is_overdue_after_a_suspend_or_a_backward_clock_step() {
+        let (now, max) = (SystemTime::now(), Duration::from_secs(100));
+        assert!(!Pause { began: now, max }.is_overdue());
+        for began in [now - 2 * max, now + max] {
+            assert!(Pause { began, max }.is_overdue());
+        }
+    }
 }

@@ -19,7 +19,7 @@ use tempfile::NamedTempFile;
 use super::{endpoints, revision::linearizable_header};
 use crate::{
     failure::{Exit, Failure},
-    output::progress::bar,
+    output::{print_note, progress::bar},
     support::retry::retry,
 };
 
@@ -77,9 +77,9 @@ pub async fn compare(source: &Client, destination: &Client, pause_max: Duration)
     if status.is_some() || is_quick {
         return Ok(Baseline::State(state));
     }
-    eprintln!(
+    print_note(
         "Warning: the snapshot of this etcd 3.4 takes too long to read again while writes are paused. A password that \
-         is changed from now on is not detected; change it at the destination too."
+         is changed from now on is not detected; change it at the destination too.",
     );
     Ok(Baseline::Definitions(definitions))
 }

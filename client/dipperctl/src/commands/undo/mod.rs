@@ -117,7 +117,7 @@ impl Undo {
         };
         let mut draft = Draft::create(self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir))?;
         let header = past::header(client, &key).await?;
-        let past = past::find(client, &key, moment, &self.location, self.scratch_dir).await?;
+        let past = past::find(client, &key, moment, &self.location, self.scratch_dir, false).await?;
         let scope = Scope {
             cluster_id: header.cluster_id,
             start_revision: header.revision,
@@ -134,7 +134,7 @@ impl Undo {
         };
         diff.run(&mut draft, report).await?;
         report.planned(past.revision)?;
-        // Remove the restored data now: Ctrl-C at the prompt would leave it behind.
+        // Remove the restored data now, because the prompt can wait indefinitely.
         drop(past);
         if self.dry_run || draft.is_empty() {
             return Ok(None);
