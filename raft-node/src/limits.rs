@@ -182,7 +182,7 @@ pub const STATUS_SAMPLES_MAX: usize = 6;
 pub const STATUS_SAMPLE_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time between the first two status samples, when no earlier sample is available as a baseline.
 pub const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of subscribers on other members to this member's request statistics. Each subscriber costs up to a
+/// Maximum number of remote subscriptions to this member's request statistics. Each subscriber costs up to a
 /// few megabytes.
 pub const USAGE_SUBSCRIBERS_MAX: usize = 16;
 /// Time without a request after which a remote usage subscription expires.

@@ -27,6 +27,7 @@ const STORED_PRECISION_MS: u64 = 1_000;
 
 /// When an object was written, by both clocks.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 struct Written {
     /// By the writer's clock; 0 if unknown.
     writer_ms: u64,

@@ -170,7 +170,8 @@ impl Reader {
             // Collecting the components drops a trailing slash, which would put the file inside the directory.
             let mut path = beside.components().collect::<PathBuf>().into_os_string();
             path.push(suffix);
-            let created = NewFile::create(Path::new(&path));
+            let parent = Path::new(&path).parent().unwrap_or(Path::new("."));
+            let created = std::fs::create_dir_all(parent).and_then(|()| NewFile::create(Path::new(&path)));
             created.map_err(|error| Error::Storage(format!("cannot create {}: {error}", path.display())))
         };
         let mut file = create(if snapshot.is_encrypted() {
