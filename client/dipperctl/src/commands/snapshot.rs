@@ -370,9 +370,9 @@ impl Restore {
         }
         if let Until::Time(time_ms) = until {
             eprintln!(
-                "Restoring to {}: revision {}",
-                timestamp::format(time_ms),
-                target.revision
+                "Restoring revision {} as of {}",
+                target.revision,
+                timestamp::format(time_ms)
             );
         }
         if is_relative {

@@ -31,7 +31,7 @@ const OPEN_DESTINATION: &[u8] = b"\0\0\0\0\x02\x10\x01";
 /// Maximum number of connections that a relay accepts.
 const CONNECTIONS_MAX: usize = 10_000;
 
-/// A point in the move, recognized by its request.
+/// A fault trigger, which fires when a TCP relay sees `request` during `dipperctl move`.
 #[derive(Clone)]
 struct Trigger {
     request: &'static [u8],

@@ -146,7 +146,7 @@ fn transaction(client: &Client, steps: &[&Step]) -> TxnRequest {
         client.txn().when(guard).then(write).into_request()
     };
     if let [step] = steps {
-        // Without nesting, the request fits the tightest limits.
+        // A single step is sent without nesting, which would count against the limits on operations and bytes.
         return guarded(step);
     }
     let nested = steps.iter().map(|step| Request::RequestTxn(guarded(step)));
