@@ -31,8 +31,8 @@ pub struct Head {
     pub snapshot_index: u64,
     last: Option<Listed>,
     last_checksum: Bytes,
-    /// The highest number that a snapshot has.
-    snapshot_number: u64,
+    /// The oldest of the snapshots that have the highest number.
+    last_snapshot: Option<SnapshotName>,
 }
 
 impl Head {
@@ -42,7 +42,11 @@ impl Head {
         let mut objects = timeline.list_last(&snapshots).await?;
         let mut head = Self {
             next: 1,
-            snapshot_number: snapshots.last().map_or(0, |snapshot| snapshot.name.number),
+            last_snapshot: snapshots
+                .iter()
+                .map(|snapshot| snapshot.name)
+                .rev()
+                .max_by_key(|name| name.number),
             snapshot_index: snapshots.last().map_or(0, |snapshot| snapshot.position().index),
             listed: objects.len(),
             ..Self::default()
@@ -157,14 +161,34 @@ impl Head {
 
     /// Returns the number at which a new span starts. It skips one number to mark the gap.
     pub fn span_number(&self) -> u64 {
-        (self.next + u64::from(!self.is_empty())).max(self.snapshot_number)
+        (self.next + u64::from(!self.is_empty())).max(self.last_snapshot.map_or(0, |name| name.number))
+    }
+
+    /// Returns a snapshot with which an earlier leader began the new span, but which no object continues yet.
+    pub fn abandoned_snapshot(&self) -> Option<SnapshotName> {
+        self.last_snapshot.filter(|name| name.number == self.span_number())
+    }
+
+    /// Lets a new span start at its base snapshot instead of an abandoned one. Returns false if it already does.
+    pub fn skip_to_base(&mut self) -> bool {
+        let is_later = |base: &SnapshotName| self.last_checksum.is_empty() && base.position.index > self.to().index;
+        let Some(base) = self.base().filter(is_later) else {
+            return false;
+        };
+        (self.state.to, self.state.last_change_ms) = (Some(base.position), base.time_ms);
+        true
     }
 
     /// Continues after `snapshot`, which was written with [`Self::span_number`], instead of after the last object.
     pub fn start_span(&mut self, snapshot: &Snapshot, recipients: u64) {
+        // An abandoned snapshot may not have been read back, so it cannot be the base. The changes since are still useful.
+        let abandoned = self.abandoned_snapshot();
+        let start = abandoned
+            .filter(|name| name.position.index < snapshot.position().index)
+            .unwrap_or(snapshot.name);
         self.state = ArchiverState {
-            to: Some(snapshot.position()),
-            last_change_ms: snapshot.time_ms(),
+            to: Some(start.position),
+            last_change_ms: start.time_ms,
             elapsed_ms: self.state.elapsed_ms,
             bytes_before: self.state.bytes_before,
             base: Some(snapshot.as_base(self.state.bytes_before, recipients)),

@@ -249,24 +249,32 @@ async fn undo_skips_keys_whose_lease_is_gone_unless_told_to_restore_them_without
 }
 
 #[tokio::test]
-async fn undo_restores_many_binary_keys_within_the_request_limits_of_dipper_and_etcd() {
-    for kind in [Kind::Dipper, Kind::etcd()] {
-        let member = Fixture::start(kind, &["--max-txn-ops=20", "--max-request-bytes=20000"]);
-        for chunk in 0..15_u8 {
-            let puts = (0..20).fold(member.client.txn(), |txn, index| {
-                let value = vec![0xff - index; if index == 0 { 15_000 } else { 100 }];
-                txn.then_put(vec![0xfe, chunk, index], value)
-            });
-            puts.await.unwrap();
-        }
-        let (before, revision) = (member.state().await, member.write("").await);
-        member.client.delete("").from_key().await.unwrap();
-        let line = format!("dipperctl undo --prefix \"$(printf '\\376')\" --revision {revision} --yes");
-        let (output, _) = member.run(0, &line);
-        assert_contains(&output, "--dry-run lists every key");
-        assert_contains(&output, "Restored 300 of 300 keys");
-        assert!(member.state().await == before);
+async fn undo_restores_many_binary_keys_within_dippers_request_limits() {
+    assert_undo_respects_request_limits(Kind::Dipper).await;
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs etcd"]
+async fn undo_restores_many_binary_keys_within_etcds_request_limits() {
+    assert_undo_respects_request_limits(Kind::etcd()).await;
+}
+
+async fn assert_undo_respects_request_limits(kind: Kind) {
+    let member = Fixture::start(kind, &["--max-txn-ops=20", "--max-request-bytes=20000"]);
+    for chunk in 0..15_u8 {
+        let puts = (0..20).fold(member.client.txn(), |txn, index| {
+            let value = vec![0xff - index; if index == 0 { 15_000 } else { 100 }];
+            txn.then_put(vec![0xfe, chunk, index], value)
+        });
+        puts.await.unwrap();
     }
+    let (before, revision) = (member.state().await, member.write("").await);
+    member.client.delete("").from_key().await.unwrap();
+    let line = format!("dipperctl undo --prefix \"$(printf '\\376')\" --revision {revision} --yes");
+    let (output, _) = member.run(0, &line);
+    assert_contains(&output, "--dry-run lists every key");
+    assert_contains(&output, "Restored 300 of 300 keys");
+    assert!(member.state().await == before);
 }
 
 #[tokio::test]

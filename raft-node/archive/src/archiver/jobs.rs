@@ -91,7 +91,8 @@ impl Jobs {
         if self.snapshot.is_empty() && now_ms >= self.snapshot_after_ms && is_snapshot_due(open, settings, now_ms) {
             let (head, is_new_span) = (&open.head, open.needs_new_span());
             if is_new_span {
-                source.release_through(source.position().revision);
+                let abandoned = head.abandoned_snapshot().map(|name| name.position);
+                source.release_through(abandoned.unwrap_or_else(|| source.position()).revision);
             }
             let base = head.state.base.as_ref().filter(|_| !is_new_span);
             let start = Start {

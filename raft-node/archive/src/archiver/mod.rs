@@ -228,8 +228,10 @@ impl<S: Source> Archiver<S> {
         };
         let (to, bytes_max) = (open.head.to(), self.settings.object_bytes);
         let Ok(entries) = self.source.changes_after(to, bytes_max).await else {
-            open.is_compacted = true;
-            self.source.report(Event::HistoryCompacted { revision: to.revision });
+            if !open.head.skip_to_base() {
+                open.is_compacted = true;
+                self.source.report(Event::HistoryCompacted { revision: to.revision });
+            }
             return Ok(false);
         };
         let is_whole = entries.iter().map(Message::encoded_len).sum::<usize>() < bytes_max;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    CLUSTER_ID, DAY_MS, World,
+    CLUSTER_ID, DAY_MS, START_MS, World,
     cluster::{self, SECRET},
     storage::Request,
 };
@@ -412,4 +412,21 @@ async fn listing_and_restoring_read_only_a_part_of_a_long_archive() {
         let cost = std::mem::take(&mut frozen.state().cost);
         assert!(cost < objects / 10, "{until:?}: {cost} for {objects} objects");
     }
+}
+
+#[tokio::test]
+async fn election_right_after_the_first_snapshot_leaves_no_gap() {
+    let mut world = World::new(1, |_| {});
+    while world.paths("/snapshots/").is_empty() {
+        assert!(world.now_ms() < START_MS + 10_000, "no snapshot was written");
+        world.tick(true).await;
+    }
+    assert!(world.paths("/changes/").is_empty());
+    world.running[0] = None;
+    world.cluster.state().leader = Some(1);
+    world.cluster.state().write(1, 0);
+    let revision = world.revision();
+    world.cluster.state().write(1, 0);
+    world.run(20, true).await;
+    assert_eq!(world.restore(Until::Revision(revision)).await, Ok(revision));
 }
