@@ -39,7 +39,13 @@ pub fn await_revision(archive: &str, revision: i64) {
         let listed = dipperctl(&["-w", "json", "snapshot", "list", "--from", archive]);
         let spans: Vec<Value> = serde_json::from_str(&listed).unwrap_or_default();
         assert!(spans.len() <= 1, "the archive has a gap: {listed}");
-        if spans.iter().any(|span| span["to_revision"].as_i64() >= Some(revision)) {
+        // The first snapshot alone does not count: the leader has yet to record it in a change object.
+        let has_started = |span: &&Value| revision > 1 || span["to"] != span["from"];
+        if spans
+            .iter()
+            .filter(has_started)
+            .any(|span| span["to_revision"].as_i64() >= Some(revision))
+        {
             return;
         }
         assert!(

@@ -298,7 +298,9 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
 #[ignore = "make test-compat: needs the last release"]
 fn archive_written_by_the_previous_release_can_be_restored_and_appended_to() {
     let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = programs::last_release());
-    await_revision(&archived.archive, 1);
+    wait_until("there is a snapshot", || {
+        Path::new(&archived.archive).is_dir() && !archived.spans().is_empty()
+    });
     let old = archived.put("old");
     await_revision(&archived.archive, old);
     archived.cluster.kill(0);
