@@ -87,7 +87,7 @@ impl SnapshotName {
     }
 }
 
-/// Parses the number of a change object.
+/// Parses the sequence number in the path of a change object.
 pub fn number(path: &Path) -> Option<u64> {
     path.filename()?.parse().ok()
 }

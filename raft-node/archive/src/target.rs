@@ -7,7 +7,7 @@ use crate::{
     timeline::{if_intact, partition_point},
 };
 
-/// What a user wants to restore.
+/// The point in time to restore to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
     /// The end of the archive.

@@ -5,7 +5,7 @@ use std::{
     io::BufReader,
     ops::{ControlFlow, Range},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     thread::sleep,
     time::Duration,
 };
@@ -43,15 +43,26 @@ pub struct Location {
     /// File with the private key of an encrypted backup or archive; may be repeated
     #[arg(long, value_name = "FILE")]
     pub identity: Vec<PathBuf>,
+    /// The keys in `identity`. They are read only once, because a file may be a pipe.
+    #[arg(skip)]
+    identities: Arc<OnceLock<Identities>>,
 }
 
 impl Location {
+    fn identities(&self) -> Result<Identities, Failure> {
+        if let Some(identities) = self.identities.get() {
+            return Ok(identities.clone());
+        }
+        let loaded = Identities::load(&self.identity)?;
+        Ok(self.identities.get_or_init(|| loaded).clone())
+    }
+
     /// Opens the selected timeline. `--cluster` is optional if the archive contains only one.
     pub async fn timeline(&self) -> Result<Timeline, Failure> {
         let Some(location) = &self.from else {
             return Err(Failure::arguments("--from is required"));
         };
-        let (archive, identities) = (open(location)?, Identities::load(&self.identity)?);
+        let (archive, identities) = (open(location)?, self.identities()?);
         if let Some(text) = &self.cluster {
             let id = u64::from_str_radix(text.trim(), 16).map_err(|_| {
                 Failure::arguments(format!("--cluster {text}: expected an ID of 16 hexadecimal digits"))
@@ -107,7 +118,7 @@ impl Reader {
         let runtime = runtime()?;
         Ok(Self {
             timeline: runtime.block_on(location.timeline())?,
-            identities: Identities::load(&location.identity)?,
+            identities: location.identities()?,
             runtime,
         })
     }

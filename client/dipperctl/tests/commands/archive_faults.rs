@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use serde_json::Value;
@@ -14,18 +14,8 @@ use testkit::{Cluster, Kind, programs};
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, dipperctl, refusal, run},
+    members::{DIPPERCTL, dipperctl, refusal, run, wait_for},
 };
-
-const TIMEOUT: Duration = Duration::from_mins(1);
-
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        sleep(Duration::from_millis(200));
-    }
-}
 
 struct Archived {
     cluster: Cluster,
@@ -58,7 +48,7 @@ impl Archived {
     /// Writes a key and waits until the first member reports it as restorable.
     fn put_archived(&self, key: &str) -> i64 {
         let revision = self.put(key);
-        wait_until("the write is archived", || {
+        wait_for("the write to be archived", || {
             self.metric(0, "restorable_revision") >= revision
         });
         revision
@@ -187,7 +177,7 @@ fn corrupt_snapshot_is_skipped_by_restore_and_reported_by_verify() {
                 .success()
         );
     }
-    wait_until("there is a second snapshot", || archived.spans()[0]["snapshots"] == 2);
+    wait_for("a second snapshot", || archived.spans()[0]["snapshots"] == 2);
     let last = archived.put_archived("last");
     archived.cluster.pause(0);
     let location = archived.archive.clone();
@@ -237,7 +227,7 @@ fn doctor_reports_a_member_without_the_backup_flag_and_a_missing_archive() {
     };
     lead(0);
     let revision = archived.put_archived("a");
-    wait_until("a follower sees it", || {
+    wait_for("a follower to see it", || {
         archived.metric(1, "restorable_revision") == revision
     });
     let report = archived.doctor();
@@ -249,11 +239,11 @@ fn doctor_reports_a_member_without_the_backup_flag_and_a_missing_archive() {
     lead(2);
     sleep(Duration::from_secs(3));
     archived.put("b");
-    wait_until("the age grows", || {
+    wait_for("the age to grow", || {
         archived.metric(0, "age_seconds") > 0 && archived.metric(1, "age_seconds") > 0
     });
     fs::rename(&archived.archive, archived.directory.path().join("moved")).unwrap();
-    wait_until("doctor notices", || {
+    wait_for("doctor to notice", || {
         archived.doctor().contains("recent changes cannot be restored")
     });
 
@@ -298,7 +288,7 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
 #[ignore = "make test-compat: needs the last release"]
 fn archive_written_by_the_previous_release_can_be_restored_and_appended_to() {
     let mut archived = Archived::start(1, |cluster| cluster.member_mut(0).binary = programs::last_release());
-    wait_until("there is a snapshot", || {
+    wait_for("a snapshot", || {
         Path::new(&archived.archive).is_dir() && !archived.spans().is_empty()
     });
     let old = archived.put("old");

@@ -7,8 +7,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dipper_client::Client;
@@ -22,7 +21,7 @@ use testkit::{
 
 use super::{
     archive::{State, await_revision, restored_state},
-    members::{DIPPERCTL, Members, dipperctl, refusal},
+    members::{DIPPERCTL, Members, dipperctl, refusal, run, wait_for},
 };
 
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -108,14 +107,6 @@ fn restart_with(cluster: &mut Cluster, flags: &[&str]) {
     cluster.start_all_and_probe("/readyz");
 }
 
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        sleep(Duration::from_millis(100));
-    }
-}
-
 fn has_plaintext(file: &Path) -> bool {
     let bytes = fs::read(file).unwrap();
     bytes.windows(SECRET.len()).any(|window| window == SECRET.as_bytes())
@@ -148,7 +139,7 @@ async fn scheduled_backup(scratch: &Scratch, recipients: &str) -> (String, State
     );
     restart_with(&mut cluster, &["--backup-interval=1h", "--backup-keep=1", &to, &keys]);
     let mut files = Vec::new();
-    wait_until("an encrypted backup as the only file", || {
+    wait_for("an encrypted backup as the only file", || {
         files = files_below(Path::new(&directory));
         matches!(&files[..], [only] if only.to_string_lossy().ends_with("Z.db.age"))
     });
@@ -179,6 +170,11 @@ async fn encrypted_archive_survives_failover_and_each_recipient_restores_it() {
     let revision = before.0.to_string();
     let older = ["--from", &archive, "--identity", &second.file, "--revision", &revision];
     assert!(scratch.restore("older", &older).await == before);
+    let (data_dir, key) = (scratch.path("piped"), fs::read_to_string(&first.file).unwrap());
+    let piped = ["--from", &archive, "--identity=/dev/stdin", "--data-dir", &data_dir];
+    let output = run(DIPPERCTL, "", &[&["snapshot", "restore"][..], &piped].concat(), &key);
+    assert!(output.status.success(), "{output:?}");
+    assert!(restored_state(Path::new(&data_dir)).await == after);
     scratch.assert_restore_needs_key(&["--from", &archive]);
     scratch.assert_restore_needs_key(&["--from", &archive, "--identity", &other.file]);
 }
@@ -200,7 +196,7 @@ async fn after_key_rotation_the_new_key_alone_restores_the_newest_state() {
     let newest = write(&connect(&cluster, 0), "rotated").await;
     await_revision(&archive, newest.0);
     let with_new = ["--from", &archive, "--identity", &new.file];
-    wait_until("a snapshot for the new key", || {
+    wait_for("a snapshot for the new key", || {
         let attempt = tempfile::tempdir().unwrap();
         let mut restore = Command::new(DIPPERCTL);
         restore.args(["snapshot", "restore"]).args(with_new).arg("--data-dir");
@@ -278,9 +274,9 @@ async fn failed_decryption_leaves_no_partial_output_and_overwrites_no_existing_f
     let mut child = decrypt.stderr(Stdio::null()).spawn().unwrap();
     let mut writer = File::options().write(true).open(&pipe).unwrap();
     writer.write_all(&ciphertext[..ciphertext.len() - 1]).unwrap();
-    wait_until("the partial file", || scratch.files() != files);
+    wait_for("the partial file", || scratch.files() != files);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-    wait_until("the exit", || child.try_wait().unwrap().is_some());
+    wait_for("the exit", || child.try_wait().unwrap().is_some());
     assert_eq!(child.wait().unwrap().code(), Some(5));
     assert_eq!(scratch.files(), files);
 }

@@ -192,12 +192,16 @@ async fn standby_cluster_copies_users_and_change_authors_from_an_archive() {
     );
     let leases = root_at_destination.lease_list().await.unwrap().leases;
     assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [lease]);
-    for key in ["last", "large"] {
-        let history = |at: &str| dipperctl(&["--endpoints", at, "--user=root:secret", "-w=json", "history", key]);
-        assert!(
-            history(&to) == history(&source.endpoints()),
-            "the history of {key} differs"
-        );
+    for (key, count) in [("last", 2), ("large", 1)] {
+        // The destination may also warn that it lacks the history before its snapshot.
+        let changes = |at: &str| {
+            let output = dipperctl(&["--endpoints", at, "--user=root:secret", "-w=json", "history", key]);
+            let changes = output.lines().filter(|line| line.starts_with('{'));
+            changes.map(str::to_owned).collect::<Vec<_>>()
+        };
+        let expected = changes(&source.endpoints());
+        assert_eq!(expected.len(), count);
+        assert!(changes(&to) == expected, "the history of {key} differs");
     }
 }
 

@@ -4,7 +4,8 @@ use std::{
     io::Write as _,
     path::Path,
     process::{Command, Output, Stdio},
-    time::Duration,
+    thread::sleep,
+    time::{Duration, Instant},
 };
 
 use dipper_client::Client;
@@ -14,6 +15,15 @@ use testkit::{
 };
 
 pub const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
+
+/// Polls `is_done` until it returns true. Panics after 1 minute.
+pub fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_mins(1);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        sleep(Duration::from_millis(100));
+    }
+}
 
 /// Runs `dipperctl`, asserts that it succeeds, and returns its stdout followed by its stderr.
 pub fn dipperctl(args: &[&str]) -> String {

@@ -91,7 +91,7 @@ impl Trigger {
     }
 }
 
-/// What a relay does from the trigger's request on.
+/// The relay's behavior once it has seen the triggering request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Link {
     Breaks,

@@ -41,7 +41,9 @@ impl Jobs {
     /// Applies the results of finished jobs.
     pub fn finish(&mut self, open: &mut Open, source: &impl Source) {
         let now_ms = source.clock().monotonic_ms;
-        if let Some(Ok(Err(error))) = self.cleanup.try_join_next() {
+        let cleanup = self.cleanup.try_join_next();
+        let cleanup = cleanup.map(|joined| joined.unwrap_or_else(|panic| Err(Error::Storage(panic.to_string()))));
+        if let Some(Err(error)) = cleanup {
             self.cleanup_after_ms = now_ms + CLEANUP_INTERVAL_MS;
             source.report(Event::CleanupFailed(error));
         }

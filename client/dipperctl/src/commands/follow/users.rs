@@ -35,7 +35,7 @@ pub struct AuthState {
     revision: u64,
 }
 
-/// What the source had when it was compared, in a form that is quick to check again during the write pause.
+/// The source's auth state at the last comparison, in a form that is quick to check during the write pause.
 pub enum Baseline {
     /// Detects every change.
     State(AuthState),

@@ -13,7 +13,7 @@ const LISTED_KEYS_MAX: u64 = 50;
 /// Number of compared keys between progress updates.
 const PROGRESS_KEYS: u64 = 1024;
 
-/// What the plan does with a key.
+/// The planned action for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Create,
