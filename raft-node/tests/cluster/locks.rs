@@ -291,7 +291,8 @@ const HEALTHY: usize = 2;
 
 /// Runs `steps` for Lock and then for Campaign, each on a queue of its own.
 fn with_each_service(steps: &impl AsyncFn(&Queue<'_>)) {
-    let cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    // The steps pause members by role, so a pause that a loaded machine prolongs must not cause an election.
+    let cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=5000"]);
     for service in [Service::Lock, Service::Election] {
         println!("{service:?}");
         let leader = cluster.await_leader(WITHIN);

@@ -102,7 +102,10 @@ fn deeply_nested_transactions_crash_no_member() {
 #[test]
 fn large_request_replicates_to_members_with_a_lower_size_limit() {
     const LARGE: usize = 20 << 20;
-    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &[]);
+    // On a loaded machine, a 20 MiB entry can outlast the default election, slow-fsync and request timeouts. This flag
+    // raises all three.
+    let flags = ["--election-timeout=5000"];
+    let mut cluster = Cluster::prepare(&std::env::temp_dir(), &Kind::Dipper, 3, &flags);
     let flag = format!("--max-request-bytes={}", 2 * LARGE);
     cluster.member_mut(0).arguments.push(flag);
     cluster.start_all();
