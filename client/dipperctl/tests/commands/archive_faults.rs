@@ -89,6 +89,8 @@ impl Archived {
         let mut files: Vec<_> = fs::read_dir(timeline.join(kind))
             .unwrap()
             .map(|file| file.unwrap().path())
+            // A member that is killed during a write leaves a temporary file, which is not part of the archive.
+            .filter(|path| !path.to_string_lossy().contains('#'))
             .collect();
         files.sort();
         files
@@ -203,6 +205,11 @@ fn corrupt_snapshot_is_skipped_by_restore_and_reported_by_verify() {
 #[test]
 fn doctor_reports_a_member_without_the_backup_flag_and_a_missing_archive() {
     let archived = Archived::start(3, |cluster| {
+        // Leadership must stay where the test moves it, even if a member or its disk stalls.
+        for member in 0..3 {
+            let arguments = &mut cluster.member_mut(member).arguments;
+            arguments.push("--election-timeout=5000".to_owned());
+        }
         cluster
             .member_mut(2)
             .arguments

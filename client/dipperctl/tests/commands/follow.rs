@@ -14,6 +14,9 @@ use super::{
     members::{DIPPERCTL, Members, dipperctl, refusal},
 };
 
+/// Deadline of requests that may have to wait for a large revision or a password hash.
+const TIMEOUT: Duration = Duration::from_mins(1);
+
 /// A `dipperctl follow` process that is killed on drop.
 pub struct Following(Child);
 
@@ -54,7 +57,7 @@ async fn revision(client: &Client) -> i64 {
 }
 
 pub async fn assert_same_keys(one: &Client, other: &Client, revision: i64) {
-    let clients = [one, other].map(|client| client.with_deadline(Duration::from_mins(1)));
+    let clients = [one, other].map(|client| client.with_deadline(TIMEOUT));
     let [mut one, mut other] = clients
         .each_ref()
         .map(|client| client.get("").from_key().revision(revision).pages(2000));
@@ -155,7 +158,7 @@ async fn standby_cluster_copies_users_and_change_authors_from_an_archive() {
     let archive = directory.path().display().to_string();
     let flag: &'static str = format!("--backup-to={archive}").leak();
     let source = Members::start_with(|_| flag);
-    let client = source.client();
+    let client = source.client().with_deadline(TIMEOUT);
     client.put("first", "1").await.unwrap();
     await_revision(&archive, 2);
     let destination = Members::of(
@@ -167,7 +170,8 @@ async fn standby_cluster_copies_users_and_change_authors_from_an_archive() {
     let mut following = follow();
     client.user_add("root", "secret").await.unwrap();
     write_large_revisions(&client).await;
-    following.wait_for_catch_up(&client, &destination.client()).await;
+    let at_destination = destination.client().with_deadline(TIMEOUT);
+    following.wait_for_catch_up(&client, &at_destination).await;
 
     drop(following);
     client.user_grant_role("root", "root").await.unwrap();
@@ -178,6 +182,7 @@ async fn standby_cluster_copies_users_and_change_authors_from_an_archive() {
             .user("root", "secret")
             .lazy()
             .unwrap()
+            .with_deadline(TIMEOUT)
     });
     let lease = root.lease_grant(600).await.unwrap().id;
     root.put("last", "1").await.unwrap();
@@ -255,6 +260,12 @@ async fn source_and_destination_use_separate_credentials() {
         assert!(output.contains("authentication failed"), "{command}: {output}");
     }
     dipperctl(&[&["put", "a", "1"], &as_root[..]].concat());
-    let output = dipperctl(&[&["move", &to, "--dest-user=root:secret"], &as_root[..]].concat());
+    let output = dipperctl(
+        &[
+            &["move", &to, "--dest-user=root:secret", "--max-pause=1m"],
+            &as_root[..],
+        ]
+        .concat(),
+    );
     assert!(output.contains("moved at revision 2"), "{output}");
 }
