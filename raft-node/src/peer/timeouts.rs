@@ -42,3 +42,26 @@ impl Timeouts {
         minimum.max(2 * self.election)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connect_timeout_outlasts_the_first_syn_retransmission() {
+        let election = Duration::from_millis(500);
+        assert!(Timeouts { election }.connect() > Duration::from_secs(1));
+    }
+
+    #[test]
+    fn peer_timeouts_grow_with_the_election_timeout() {
+        let election = Duration::from_secs(50);
+        let timeouts = Timeouts { election };
+        assert!(timeouts.connect() >= election);
+        assert!(timeouts.handshake() >= 2 * election);
+        for lane in [Lane::Urgent, Lane::Bulk, Lane::Snapshot] {
+            assert!(timeouts.stall(lane) >= 2 * election, "{lane:?}");
+            assert!(timeouts.silence(lane) >= 2 * election, "{lane:?}");
+        }
+    }
+}

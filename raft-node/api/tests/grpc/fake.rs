@@ -51,6 +51,8 @@ pub struct Fake {
     lease_ids: AtomicI64,
     /// While set, watchers are not notified of new views, and the outcomes of submitted commands are held back.
     pub silent: AtomicBool,
+    /// While set, linearizable reads time out although a leader is known.
+    pub read_index_times_out: AtomicBool,
     is_learner: AtomicBool,
     /// Number of upcoming writes to reject as if the leader had not learned the cluster version yet.
     pub early_writes: AtomicU64,
@@ -163,6 +165,7 @@ impl Fake {
             members: watch::Sender::default(),
             lease_ids: AtomicI64::new(100),
             silent: AtomicBool::new(false),
+            read_index_times_out: AtomicBool::new(false),
             is_learner: AtomicBool::new(false),
             early_writes: AtomicU64::new(0),
             refused_reads: AtomicU64::new(0),
@@ -298,7 +301,7 @@ impl Member for Fake {
     }
 
     async fn read_index(&self, _: Instant) -> Result<Arc<View<MemoryEngine>>, Error> {
-        if *self.leader.borrow() == 0 {
+        if *self.leader.borrow() == 0 || self.read_index_times_out.load(Ordering::SeqCst) {
             Err(Error::Timeout)
         } else {
             Ok(self.view())

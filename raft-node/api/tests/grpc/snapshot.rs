@@ -1,15 +1,16 @@
 //! Tests Maintenance.Snapshot over the wire: message contents, learners, and clients that disconnect.
 
-use super::fake::{Served, put};
+use super::fake::{Served, put, refusal, row};
 use api::rpc::Rpc;
 use host::{
     backup::CHECKSUM_BYTES,
     limits::{BACKUP_CHUNK_BYTES, BACKUPS_MAX},
 };
-use proto::etcdserverpb::{
-    SnapshotRequest, SnapshotResponse, kv_client::KvClient, maintenance_client::MaintenanceClient,
+use proto::{
+    Error,
+    etcdserverpb::{SnapshotRequest, SnapshotResponse, kv_client::KvClient, maintenance_client::MaintenanceClient},
 };
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 use tonic::{Code, Streaming};
 
 async fn pieces(served: &Served) -> Streaming<SnapshotResponse> {
@@ -68,4 +69,13 @@ async fn snapshot_permit_is_released_when_client_disconnects() {
                 .is_some()
         );
     }
+}
+
+/// A snapshot from such a member could silently lack acknowledged writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_fails_if_member_cannot_catch_up_with_its_leader() {
+    let served = Served::start();
+    served.fake.read_index_times_out.store(true, Ordering::SeqCst);
+    let mut stream = pieces(&served).await;
+    assert_eq!(refusal(stream.message().await.map(drop)), row(&Error::Timeout));
 }
