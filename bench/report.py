@@ -133,7 +133,7 @@ def behind(lines):
 
 
 def markdown(results, rows, version, unsound):
-    """The tables of docs/performance.md. `unsound` names the rows whose figures are not to be compared."""
+    """The tables of bench/results.md. `unsound` names the rows whose figures are not to be compared."""
     all_lines = list(lines(results, rows))
     both = lambda line: f"{number(line.ours)} / {number(line.theirs)}"
     text = [f"Dipper / {version}:", "", *table(all_lines, SPEED, both), "", *table(all_lines, COST, both), ""]

@@ -210,7 +210,7 @@ groups:
           summary: "{{ $labels.job }}: the last good backup of {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
           description: >-
             What was written since is in no backup. The log of the member says `cannot write a backup`, with the reason
-            (docs/errors.md#a-member-runs). `dipperctl snapshot save` writes one at once (docs/backup.md).
+            (docs/errors.md#while-a-member-is-running). `dipperctl snapshot save` writes one at once (docs/backup.md).
 
       - alert: dipperArchiveBehind
         expr: dipper_archive_age_seconds > 60
