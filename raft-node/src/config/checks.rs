@@ -8,6 +8,9 @@ use replica::limits::TICK;
 use super::flags::Value;
 use crate::limits::ELECTION_TIMEOUT_MAX;
 
+/// Minimum number of heartbeat intervals in an election timeout, as in etcd.
+pub const ELECTION_HEARTBEATS_MIN: u64 = 5;
+
 /// Returns the error for an invalid flag value.
 pub fn bad_value(value: &Value, why: &str) -> StartError {
     StartError::bad_value(&value.text, &value.origin, why)
@@ -55,7 +58,7 @@ pub fn intervals(heartbeat_ms: u64, election_ms: u64) -> Result<(), StartError> 
         let text = format!("--heartbeat-interval[{heartbeat_ms}ms] is shorter than one tick ({tick_ms}ms)");
         return Err(StartError::new(Cause::HeartbeatTooShort, text));
     }
-    if election_ms / 5 < heartbeat_ms {
+    if election_ms / ELECTION_HEARTBEATS_MIN < heartbeat_ms {
         let text = format!(
             "--election-timeout[{election_ms}ms] should be at least as 5 times as \
              --heartbeat-interval[{heartbeat_ms}ms]"

@@ -226,8 +226,25 @@ fn scalar(flag: &Flag, text: &str, is_quoted: bool) -> String {
             _ => text.to_owned(),
         },
         Kind::Time if !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit()) => format!("{text}ns"),
+        Kind::Time => integer(text).map_or_else(|| text.to_owned(), |number| format!("{number}ns")),
+        Kind::Text if flag.is_integer() => integer(text).map_or_else(|| text.to_owned(), |number| number.to_string()),
         _ => text.to_owned(),
     }
+}
+
+/// Parses a YAML 1.1 number whose value is an integer: `1_000`, `0x10`, or `8.589934592e+09` as Helm writes it.
+fn integer(text: &str) -> Option<i128> {
+    let digits = text.replace('_', "");
+    for (prefix, radix) in [("", 10), ("0x", 16), ("0o", 8), ("0b", 2)] {
+        if let Some(Ok(number)) = digits
+            .strip_prefix(prefix)
+            .map(|rest| i128::from_str_radix(rest, radix))
+        {
+            return Some(number);
+        }
+    }
+    // Formatting never uses an exponent, and prints a decimal point only if there is a fraction.
+    digits.parse::<f64>().ok()?.to_string().parse().ok()
 }
 
 #[cfg(test)]
@@ -253,6 +270,15 @@ mod tests {
             ("auto-compaction-retention", "5", "5"),
             ("heartbeat-interval", "100", "100"),
             ("name", "no", "no"),
+            ("quota-backend-bytes", "8.589934592e+09", "8589934592"),
+            ("quota-backend-bytes", "-1.0", "-1"),
+            ("quota-backend-bytes", "0x200000000", "8589934592"),
+            ("snapshot-count", "100_000", "100000"),
+            ("snapshot-catchup-entries", "5e3", "5000"),
+            ("grpc-keepalive-interval", "1e+10", "10000000000ns"),
+            ("snapshot-count", "1.5", "1.5"),
+            ("snapshot-count", "inf", "inf"),
+            ("name", "1e3", "1e3"),
         ] {
             let flag = FLAGS.iter().find(|flag| flag.name == name).unwrap();
             assert_eq!(scalar(flag, text, false), wanted, "{name}: {text}");

@@ -5,11 +5,12 @@
 
 use super::{
     LogNote,
+    checks::ELECTION_HEARTBEATS_MIN,
     flags::{FlagMap, Value},
     table::FLAGS,
     values,
 };
-use crate::limits::WATCH_PROGRESS_INTERVAL_MIN;
+use crate::limits::{ELECTION_TIMEOUT_MAX, WATCH_PROGRESS_INTERVAL_MIN};
 
 const PROGRESS: &str = "watch-progress-notify-interval";
 
@@ -42,7 +43,25 @@ pub fn replace(values: &mut FlagMap) -> Vec<LogNote> {
         let used = if interval.is_zero() { default(PROGRESS) } else { &least };
         notes.push(put(value, used));
     }
+    raise_default_election_timeout(values);
     notes
+}
+
+/// Raises an unset election timeout to the minimum that the heartbeat interval needs. etcd's default timeout is longer
+/// than Dipper's, so a configuration written for etcd may set only the interval.
+fn raise_default_election_timeout(values: &mut FlagMap) {
+    let heartbeat = values.get("heartbeat-interval");
+    let Some(heartbeat_ms) = heartbeat.and_then(|value| values::whole(&value.text).ok()) else {
+        return;
+    };
+    let max_ms = ELECTION_TIMEOUT_MAX.as_millis() as u64;
+    let needed_ms = heartbeat_ms.saturating_mul(ELECTION_HEARTBEATS_MIN).min(max_ms);
+    if let Some(election) = values.get_mut("election-timeout")
+        && !election.given
+        && values::whole(&election.text).is_ok_and(|default_ms| default_ms < needed_ms)
+    {
+        election.text = needed_ms.to_string();
+    }
 }
 
 fn default(name: &str) -> &'static str {

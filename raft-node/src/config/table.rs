@@ -84,6 +84,11 @@ impl Flag {
         ["true", "false"].contains(&self.default)
     }
 
+    /// Returns whether the flag's value is an integer.
+    pub fn is_integer(&self) -> bool {
+        self.default.parse::<i128>().is_ok() || self.name == "snapshot-catchup-entries"
+    }
+
     /// Returns whether the values of a repeated flag are combined. For all other flags, even lists, etcd keeps only the
     /// last value.
     pub fn accumulates(&self) -> bool {
@@ -145,7 +150,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "force-new-cluster" "false"
         "Force a one-member cluster from this member's data after permanent quorum loss; see docs/failures";
     Read "heartbeat-interval" "30" "Interval between leader heartbeats, in milliseconds";
-    Read "election-timeout" "500" "Milliseconds without a leader before an election";
+    Read "election-timeout" "500" "Milliseconds without a leader before an election; if unset, at least 5 heartbeats";
     Read "snapshot-count" "10000" "Committed entries between flushes of the state to disk";
     Read "snapshot-catchup-entries" older "experimental-snapshot-catchup-entries" "${snapshot-count}/2"
         "Log entries retained for lagging followers";

@@ -102,6 +102,27 @@ fn tls_settings_are_read_from_client_and_peer_transport_security_sections() {
 }
 
 #[test]
+fn config_file_accepts_integers_with_an_exponent_as_helm_writes_them() {
+    let config = read("quota-backend-bytes: 8.589934592e+09\n");
+    assert_eq!(config.quota_backend_bytes, Some(8 << 30));
+    let (_, message) = refused("snapshot-count: 1.5\n");
+    assert!(message.contains("a whole number is needed"), "{message}");
+}
+
+#[test]
+fn unset_election_timeout_is_at_least_five_heartbeats() {
+    for (content, election_ms) in [
+        ("heartbeat-interval: 200\n", 1000),
+        ("heartbeat-interval: 50\n", 500),
+        ("heartbeat-interval: 200\nelection-timeout: 3000\n", 3000),
+    ] {
+        assert_eq!(read(content).election_timeout.as_millis(), election_ms, "{content}");
+    }
+    let (cause, _) = refused("heartbeat-interval: 200\nelection-timeout: 500\n");
+    assert_eq!(cause, Cause::ElectionTooShort);
+}
+
+#[test]
 fn flags_and_env_vars_are_ignored_and_logged_when_config_file_is_given() {
     let (config, notes) = parse(
         "data-dir: /d\nnmae: b\nlisten-client-urls: http://127.0.0.1:1\nclient-transport-security: {cert: x}\n",
