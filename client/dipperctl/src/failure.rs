@@ -4,6 +4,11 @@ use dipper_client::{Error, ServerError};
 use host::{StartError, backup::FileError};
 use prost::Message;
 
+/// Start of the message for a timeout or an unreachable member. etcdctl prints the same words for both.
+const DEADLINE_EXCEEDED: &str = "context deadline exceeded: ";
+/// Start of the message for a rejected certificate, which a longer timeout would not fix.
+const TLS_FAILED: &str = "TLS handshake failed: ";
+
 /// etcdctl's exit codes (`pkg/cobrautl`), which scripts depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
@@ -37,6 +42,15 @@ impl Failure {
 
     pub fn input(message: impl Into<String>) -> Self {
         Self::new(Exit::InvalidInput, message)
+    }
+
+    /// Adds `endpoints` to the message if it reports a connection error, because the client's errors name no endpoint.
+    pub fn with_endpoints(self, endpoints: &[String]) -> Self {
+        if !self.message.contains(DEADLINE_EXCEEDED) && !self.message.contains(TLS_FAILED) {
+            return self;
+        }
+        let noun = if endpoints.len() == 1 { "endpoint" } else { "endpoints" };
+        Self::new(self.exit, format!("{} ({noun} {})", self.message, endpoints.join(", ")))
     }
 }
 
@@ -75,13 +89,13 @@ impl From<FileError> for Failure {
     }
 }
 
-/// Returns the message that etcdctl prints for `error`. Timeouts and unreachable members are both reported as "context
-/// deadline exceeded".
+/// Returns the message that etcdctl prints for `error`, followed by the cause of a connection error.
 pub fn explain(error: &Error) -> String {
     match error {
-        // Show certificate errors, because waiting longer would not fix them.
-        Error::Timeout { cause } | Error::Unavailable { cause } if cause.contains("ertificate") => cause.clone(),
-        Error::Timeout { .. } | Error::Unavailable { .. } => "context deadline exceeded".to_owned(),
+        Error::Timeout { cause } | Error::Unavailable { cause } if cause.contains("ertificate") => {
+            format!("{TLS_FAILED}{cause}")
+        }
+        Error::Timeout { cause } | Error::Unavailable { cause } => format!("{DEADLINE_EXCEEDED}{cause}"),
         other => other.to_string(),
     }
 }

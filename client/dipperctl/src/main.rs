@@ -3,15 +3,20 @@
 //!
 //! This file parses the command line and dispatches to a command. Each module depends only on those listed after it:
 //!
+//! - `help`: examples and usage errors
 //! - `commands`: the commands and their arguments
 //! - `support`: member clients, archive access, retries and signal handling
 //! - `args`: global flags and shared argument parsing
 //! - `output`: printing in each `--write-out` format
 //! - `failure`: error messages and exit codes
 
+// These macros panic on a closed pipe. The functions in `output` do not.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 mod args;
 mod commands;
 mod failure;
+mod help;
 mod output;
 mod support;
 
@@ -22,10 +27,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 use std::{ffi::OsString, process::ExitCode};
 
-use clap::{
-    CommandFactory, FromArgMatches, Parser, Subcommand,
-    error::{ContextKind, ErrorKind},
-};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 
 use crate::{
     args::{
@@ -39,6 +41,7 @@ use crate::{
         mirror, offline, snapshot, top, txn, undo, watch,
     },
     failure::{Exit, Failure},
+    output::{print_line, print_note},
 };
 
 /// The etcdctl version whose command line this program is compatible with.
@@ -153,6 +156,11 @@ impl Command {
             _ => true,
         }
     }
+
+    /// Returns whether the command also contacts a second cluster.
+    fn has_destination(&self) -> bool {
+        matches!(self, Self::Follow(_) | Self::MakeMirror(_) | Self::Move(_))
+    }
 }
 
 fn main() -> ExitCode {
@@ -161,7 +169,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.message.is_empty() {
-                output::print_note(&format!("Error: {}", failure.message));
+                print_note(&format!("Error: {}", failure.message));
             }
             ExitCode::from(failure.exit as u8)
         }
@@ -185,36 +193,20 @@ fn warn_about_unknown_variables() {
     let command = Arguments::command();
     let known: Vec<_> = command.get_arguments().filter_map(clap::Arg::get_env).collect();
     for name in set.filter(|name| !known.contains(&name.as_os_str())) {
-        eprintln!("Warning: ignoring {}: it matches no dipperctl flag", name.display());
+        print_note(&format!(
+            "Warning: ignoring {}: it matches no dipperctl flag",
+            name.display()
+        ));
     }
 }
 
 /// Parses the command line. A usage error exits with code 1, as in etcdctl, instead of clap's default of 2.
 fn parse() -> Result<Arguments, Failure> {
-    let matches = bool_flags::parse(Arguments::command(), std::env::args_os());
+    let matches = bool_flags::parse(help::add_to(Arguments::command()), std::env::args_os());
     let arguments = matches.and_then(|matches| Arguments::from_arg_matches(&matches));
     arguments.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
-        kind => Failure::new(Exit::Error, parse_error_message(&error, kind)),
-    })
-}
-
-/// Formats a clap error. Unknown flags and commands use etcdctl's wording, because scripts may match it.
-fn parse_error_message(error: &clap::Error, kind: ErrorKind) -> String {
-    let unknown = |context| error.get(context).map(ToString::to_string);
-    match kind {
-        ErrorKind::UnknownArgument => unknown(ContextKind::InvalidArg).map(|flag| format!("unknown flag: {flag}")),
-        ErrorKind::InvalidSubcommand => unknown(ContextKind::InvalidSubcommand)
-            .map(|name| format!("unknown command {name:?} for \"dipperctl\"\nRun 'dipperctl --help' for usage.")),
-        _ => None,
-    }
-    .unwrap_or_else(|| {
-        error
-            .render()
-            .to_string()
-            .trim_start_matches("error: ")
-            .trim_end()
-            .to_owned()
+        _ => Failure::new(Exit::Error, help::usage_error(&error)),
     })
 }
 
@@ -224,53 +216,57 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
     } else {
         global
     };
+    if command.has_destination() {
+        return dispatch(command, &global);
+    }
+    dispatch(command, &global).map_err(|failure| failure.with_endpoints(&global.endpoints))
+}
+
+fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {
     let command = match command {
-        Command::Bench(bench) => return bench.run(&global),
+        Command::Bench(bench) => return bench.run(global),
         Command::Completion(completion) => return completion.run(Arguments::command()),
         Command::Man(man) => return man.run(Arguments::command()),
         Command::Migrate(migrate) => return migrate.run(),
         Command::Options => return global::show(&Arguments::command()),
-        Command::Snapshot(snapshot) if !snapshot.needs_cluster() => return snapshot.run_offline(&global),
+        Command::Snapshot(snapshot) if !snapshot.needs_cluster() => return snapshot.run_offline(global),
         Command::Version => {
-            println!(
-                "dipperctl version: {}\nAPI version: {API_VERSION}",
-                env!("CARGO_PKG_VERSION")
-            );
-            return Ok(());
+            let version = env!("CARGO_PKG_VERSION");
+            return print_line(&format!("dipperctl version: {version}\nAPI version: {API_VERSION}"));
         }
         other => other,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         match command {
-            Command::Put(put) => put.run(&global).await,
-            Command::Get(get) => get.run(&global).await,
-            Command::Del(del) => del.run(&global).await,
-            Command::Txn(txn) => txn.run(&global).await,
-            Command::Watch(watch) => watch.run(&global).await,
-            Command::History(history) => history.run(&global).await,
-            Command::Undo(undo) => undo.run(&global).await,
-            Command::Compaction(compaction) => compaction.run(&global).await,
-            Command::Lease(lease) => lease.run(&global).await,
-            Command::Lock(lock) => lock.run(&global).await,
-            Command::Elect(elect) => elect.run(&global).await,
-            Command::Member(member) => member.run(&global).await,
-            Command::Auth(auth) => auth.run(&global).await,
-            Command::User(user) => user.run(&global).await,
-            Command::Role(role) => role.run(&global).await,
-            Command::Endpoint(endpoint) => endpoint.run(&global).await,
-            Command::Alarm(alarm) => alarm.run(&global).await,
-            Command::Defrag(defrag) => defrag.run(&global).await,
-            Command::Hashkv(hash) => hash.run(&global),
-            Command::Downgrade(downgrade) => downgrade.run(&global).await,
-            Command::MoveLeader(move_leader) => move_leader.run(&global).await,
-            Command::Snapshot(snapshot) => snapshot.run(&global).await,
-            Command::MakeMirror(mirror) => mirror.run(&global).await,
-            Command::Follow(follow) => follow.run(&global).await,
-            Command::Move(moving) => moving.run(&global).await,
-            Command::Check(check) => check.run(&global).await,
-            Command::Doctor(doctor) => doctor.run(&global).await,
-            Command::Top(top) => top.run(&global).await,
+            Command::Put(put) => put.run(global).await,
+            Command::Get(get) => get.run(global).await,
+            Command::Del(del) => del.run(global).await,
+            Command::Txn(txn) => txn.run(global).await,
+            Command::Watch(watch) => watch.run(global).await,
+            Command::History(history) => history.run(global).await,
+            Command::Undo(undo) => undo.run(global).await,
+            Command::Compaction(compaction) => compaction.run(global).await,
+            Command::Lease(lease) => lease.run(global).await,
+            Command::Lock(lock) => lock.run(global).await,
+            Command::Elect(elect) => elect.run(global).await,
+            Command::Member(member) => member.run(global).await,
+            Command::Auth(auth) => auth.run(global).await,
+            Command::User(user) => user.run(global).await,
+            Command::Role(role) => role.run(global).await,
+            Command::Endpoint(endpoint) => endpoint.run(global).await,
+            Command::Alarm(alarm) => alarm.run(global).await,
+            Command::Defrag(defrag) => defrag.run(global).await,
+            Command::Hashkv(hash) => hash.run(global),
+            Command::Downgrade(downgrade) => downgrade.run(global).await,
+            Command::MoveLeader(move_leader) => move_leader.run(global).await,
+            Command::Snapshot(snapshot) => snapshot.run(global).await,
+            Command::MakeMirror(mirror) => mirror.run(global).await,
+            Command::Follow(follow) => follow.run(global).await,
+            Command::Move(moving) => moving.run(global).await,
+            Command::Check(check) => check.run(global).await,
+            Command::Doctor(doctor) => doctor.run(global).await,
+            Command::Top(top) => top.run(global).await,
             Command::Bench(_)
             | Command::Completion(_)
             | Command::Man(_)

@@ -10,7 +10,10 @@
 use clap::{ArgAction, Args};
 use host::{Url, dns::NameServers};
 
-use crate::failure::{Exit, Failure};
+use crate::{
+    failure::{Exit, Failure},
+    output::print_note,
+};
 
 // The flags for DNS discovery. The fields repeat the struct's name because clap derives the flag names from them.
 #[allow(clippy::struct_field_names)]
@@ -57,7 +60,7 @@ impl Discovery {
             if self.insecure_discovery {
                 endpoints.push(url.to_string());
             } else {
-                eprintln!("ignoring discovered insecure endpoint \"{url}\"");
+                print_note(&format!("ignoring discovered insecure endpoint \"{url}\""));
             }
         }
         if endpoints.is_empty() {

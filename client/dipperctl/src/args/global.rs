@@ -1,7 +1,7 @@
 //! Defines the global flags and builds a client from them. The flag names, defaults and `ETCDCTL_*` variables match
 //! etcdctl's.
 
-use std::{cell::OnceCell, fs, io::Write, time::Duration};
+use std::{cell::OnceCell, fs, time::Duration};
 
 use clap::{ArgAction, Args};
 use dipper_client::{Client, ClientBuilder, ConnectOptions, Tls, Writes};
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     failure::{Exit, Failure, check_message_size},
-    output::{Format, Output},
+    output::{Format, Output, print},
 };
 
 /// Default of `--command-timeout`, the same as in etcdctl.
@@ -38,7 +38,7 @@ pub struct Global {
     /// Output format (fields, json, protobuf, simple, table)
     #[arg(short, long, env = "ETCDCTL_WRITE_OUT", default_value = "simple", global = true)]
     write_out: String,
-    /// Print byte strings as hex encoded strings
+    /// Print keys and values (simple format) or IDs (fields format, and JSON of member commands) in hexadecimal
     #[arg(long, env = "ETCDCTL_HEX", global = true)]
     hex: bool,
     /// Timeout for each connection attempt
@@ -286,14 +286,8 @@ impl Global {
 
     /// Returns the printer configured by `--write-out` and `--hex`.
     pub fn output(&self) -> Result<Output, Failure> {
-        let format = match self.write_out.as_str() {
-            "simple" => Format::Simple,
-            "json" => Format::Json,
-            "protobuf" => Format::Protobuf,
-            "fields" => Format::Fields,
-            "table" => Format::Table,
-            _ => return Err(Failure::new(Exit::BadFeature, "unsupported output format")),
-        };
+        let format = Format::ALL.iter().find(|format| format.name() == self.write_out);
+        let format = *format.ok_or_else(|| Failure::new(Exit::BadFeature, "unsupported output format"))?;
         Ok(Output {
             format,
             hex: self.hex,
@@ -310,5 +304,5 @@ pub fn show(command: &clap::Command) -> Result<(), Failure> {
         .disable_help_flag(true)
         .help_template("The following options can be passed to any command:\n\n{options}\n")
         .args(flags);
-    Ok(std::io::stdout().write_all(help.render_help().to_string().as_bytes())?)
+    print(help.render_help().to_string().as_bytes())
 }

@@ -6,20 +6,20 @@ use dipper_client::etcdserverpb::{AlarmMember, AlarmResponse};
 use crate::{
     args::global::Global,
     failure::Failure,
-    output::{Output, json},
+    output::{Fields, Format, Output, json},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Alarm {
-    /// Lists active alarms
+    /// List active alarms
     List,
-    /// Disarms all alarms
+    /// Disarm all alarms
     Disarm,
 }
 
 impl Alarm {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (client, output) = (global.client()?, global.output()?);
+        let (client, output) = (global.client()?, global.output()?.require(Format::EXCEPT_TABLE)?);
         let alarms = match self {
             Self::List => client.alarms().await?,
             Self::Disarm => client.disarm_alarms().await?,
@@ -42,5 +42,15 @@ fn print(response: &AlarmResponse, output: Output) -> Result<(), Failure> {
         .header(response.header.as_ref())
         .list("alarms", &objects)
         .end();
-    output.reply(response, |output| output.lines(&lines, &json))
+    let record = |fields: Fields, alarm: &AlarmMember| {
+        fields
+            .id("MemberID", alarm.member_id)
+            .raw("AlarmType", alarm.alarm().as_str_name())
+            .end_record()
+    };
+    output.response(
+        response,
+        |fields| fields.header(response.header.as_ref()).each(&response.alarms, record),
+        |output| output.lines(&lines, &json),
+    )
 }

@@ -9,7 +9,7 @@ use kv::{RocksEngine, View};
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::{Format, json, print_line, timestamp},
+    output::{Format, json, print_line, print_note, timestamp},
     support::archive::{Location, Reader, Scratch, import, open, runtime, scratch_directory},
 };
 
@@ -87,7 +87,7 @@ impl Verify {
         }
         let (mut report, mut base) = (Report::default(), None);
         for (number, snapshot) in snapshots.iter().enumerate() {
-            eprintln!("Verifying snapshot {} of {}", number + 1, snapshots.len());
+            print_note(&format!("Verifying snapshot {} of {}", number + 1, snapshots.len()));
             let directory = scratch_directory(self.scratch_dir.as_deref())?;
             let state = match reader.download(snapshot, &directory.path().join("base")) {
                 Ok(file) => import(&file, directory)?,

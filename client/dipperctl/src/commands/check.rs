@@ -15,7 +15,7 @@ use super::{
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::print_line,
+    output::{print_line, print_note},
     support::endpoints::EndpointSelection,
 };
 
@@ -30,9 +30,9 @@ const CONNECTIONS_MAX: usize = 50;
 
 #[derive(Debug, Subcommand)]
 pub enum Check {
-    /// Checks the performance of the cluster
+    /// Check the performance of the cluster
     Perf(Perf),
-    /// Checks the memory usage of the first endpoint for a large number of keys
+    /// Check the memory usage of the first endpoint for a large number of keys
     Datascale(Datascale),
 }
 
@@ -90,6 +90,7 @@ fn load_index(load: &str) -> Result<usize, Failure> {
 impl Perf {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let (rate, clients) = [(150, 50), (1_000, 200), (8_000, 500), (15_000, 1_000)][load_index(&self.load)?];
+        ensure_unused(&self.prefix, global).await?;
         let settings = bench::Settings {
             clients,
             seconds: Some(PERF_DURATION),
@@ -110,6 +111,7 @@ impl Datascale {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let (keys, clients) =
             [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1_000)][load_index(&self.load)?];
+        ensure_unused(&self.prefix, global).await?;
         let first = global.client_of(&global.endpoints[..1])?;
         let memory = async || {
             let page = first.page("/metrics").await;
@@ -142,8 +144,18 @@ impl Datascale {
     }
 }
 
-/// Runs the put workload under `prefix`, calls `sample`, and then deletes the keys that were written. Fails if `prefix`
-/// already contains keys.
+/// Fails if `prefix` contains keys, because a check deletes all keys under its prefix.
+async fn ensure_unused(prefix: &str, global: &Global) -> Result<(), Failure> {
+    let found = global.client()?.get(prefix.to_owned()).prefix().limit(1).send().await?;
+    if !found.kvs.is_empty() {
+        let why = format!("prefix {prefix:?} has keys. Delete with 'dipperctl del --prefix {prefix}' first");
+        return Err(Failure::input(why));
+    }
+    Ok(())
+}
+
+/// Runs the put workload under `prefix`, calls `sample`, and then deletes the keys under `prefix`. Call
+/// [`ensure_unused`] first.
 async fn measure<T>(
     settings: bench::Settings,
     prefix: &str,
@@ -151,11 +163,6 @@ async fn measure<T>(
     global: &Global,
     sample: impl AsyncFn() -> T,
 ) -> Result<(Outcome, T), Failure> {
-    let found = global.client()?.get(prefix.to_owned()).prefix().limit(1).send().await?;
-    if !found.kvs.is_empty() {
-        let why = format!("prefix {prefix:?} has keys. Delete with 'dipperctl del --prefix {prefix}' first");
-        return Err(Failure::input(why));
-    }
     let settings = bench::Settings {
         conns: settings.clients.min(CONNECTIONS_MAX),
         threads: 1,
@@ -194,7 +201,7 @@ impl Cleanup {
             Ok::<_, Failure>(())
         };
         if let Err(failure) = cleaned.await {
-            eprintln!("FAIL: Cleanup failed: {}", failure.message);
+            print_note(&format!("FAIL: Cleanup failed: {}", failure.message));
         }
         if self.auto_defrag {
             drop(defrag::defragment(&EndpointSelection::default(), global).await);

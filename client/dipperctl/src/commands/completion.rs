@@ -1,11 +1,9 @@
 //! `completion`: generates a shell completion script from the clap definitions.
 
-use std::io::Write;
-
 use clap::Args;
 use clap_complete::Shell;
 
-use crate::failure::Failure;
+use crate::{failure::Failure, output::print};
 
 #[derive(Debug, Args)]
 pub struct Completion {
@@ -18,6 +16,6 @@ impl Completion {
         // Buffer the script, because clap_complete panics if the reader (such as `head`) closes the pipe.
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut command, "dipperctl", &mut script);
-        Ok(std::io::stdout().write_all(&script)?)
+        print(&script)
     }
 }

@@ -8,7 +8,7 @@ use super::offline;
 use crate::{
     args::global::Global,
     failure::{Exit, Failure, explain},
-    output::{go_format, print_line},
+    output::{go_format, print_line, print_note},
     support::endpoints::EndpointSelection,
 };
 
@@ -45,7 +45,10 @@ pub async fn defragment(selection: &EndpointSelection, global: &Global) -> Resul
                 print_line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?;
             }
             Err(error) => {
-                eprintln!("Failed to defragment etcd member[{endpoint}]. ({})", explain(&error));
+                print_note(&format!(
+                    "Failed to defragment etcd member[{endpoint}]. ({})",
+                    explain(&error)
+                ));
                 failed = true;
             }
         }

@@ -3,21 +3,25 @@
 use clap::Subcommand;
 use dipper_client::etcdserverpb::downgrade_request::DowngradeAction;
 
-use crate::{args::global::Global, failure::Failure, output::json};
+use crate::{
+    args::global::Global,
+    failure::Failure,
+    output::{Format, json},
+};
 
 #[derive(Debug, Subcommand)]
 pub enum Downgrade {
-    /// Checks whether the cluster can be downgraded to a version
+    /// Check whether the cluster can be downgraded to a version
     Validate {
         /// Target version, such as 3.6
         args: Vec<String>,
     },
-    /// Starts a downgrade, so that members can be replaced with the target version
+    /// Start a downgrade, so that members can be replaced with the target version
     Enable {
         /// Target version, such as 3.6
         args: Vec<String>,
     },
-    /// Cancels the ongoing downgrade
+    /// Cancel the ongoing downgrade
     Cancel,
 }
 
@@ -28,7 +32,7 @@ impl Downgrade {
             Self::Enable { args } => (DowngradeAction::Enable, "enable", target(args)?),
             Self::Cancel => (DowngradeAction::Cancel, "cancel", String::new()),
         };
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_FIELDS_AND_TABLE)?;
         let reply = global.client()?.downgrade(action, version).await?;
         let text = format!("Downgrade {name} success, cluster version {}", reply.version);
         let json = json::Object::new()

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 
 use crate::{
     failure::{Exit, Failure},
-    output::{print_line, progress::bar},
+    output::{print_line, print_note, progress::bar},
     support::interrupts::Interrupts,
 };
 
@@ -39,11 +39,11 @@ impl Keygen {
         let written = output.write_all(pair.identity_file().as_bytes());
         written.map_err(|error| io_failure(&self.file, &error))?;
         persist(output, &self.file)?;
-        eprintln!(
+        print_note(&format!(
             "Private key saved at {}. Keep a copy outside the cluster: encrypted backups cannot be restored without \
              it.\nPublic key, for --backup-recipients:",
             self.file.display()
-        );
+        ));
         print_line(pair.public_key())
     }
 }

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use dipper_client::{
     Client, Error,
-    etcdserverpb::{AlarmType, StatusResponse},
+    etcdserverpb::{AlarmType, HashKvResponse, StatusResponse},
 };
 
 use crate::{
     args::{global::Global, parse::parse_u64},
     failure::{Exit, Failure, explain},
-    output::{Format, Output, go_format, json, print_line},
+    output::{Fields, Format, Output, go_format, json, print_line, print_note},
     support::endpoints::EndpointSelection,
 };
 
@@ -25,11 +25,11 @@ pub struct Endpoint {
 
 #[derive(Debug, Subcommand)]
 enum Query {
-    /// Checks whether a proposal can be committed through each endpoint
+    /// Check that each endpoint serves a linearizable read and has no alarm
     Health,
-    /// Prints the status of each endpoint
+    /// Print the status of each endpoint
     Status,
-    /// Prints the hash of the key-value history of each endpoint
+    /// Print the hash of the key-value history of each endpoint
     Hashkv {
         /// Maximum revision to hash (0: all)
         #[arg(long, default_value_t = 0)]
@@ -39,7 +39,7 @@ enum Query {
 
 impl Endpoint {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_PROTOBUF)?;
         let names = self.selection.endpoints(global).await?;
         let mut clients = Vec::with_capacity(names.len());
         for name in names {
@@ -107,7 +107,7 @@ fn print_health(checks: &[Health], output: Output) -> Result<(), Failure> {
                     "{endpoint} is healthy: successfully committed proposal: took = {}",
                     go_format::duration(*took)
                 ))?,
-                Some(error) => eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}"),
+                Some(error) => print_note(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}")),
             }
         }
         return Ok(());
@@ -131,7 +131,18 @@ fn print_health(checks: &[Health], output: Output) -> Result<(), Failure> {
     };
     let rows: Vec<_> = checks.iter().map(row).collect();
     let objects: Vec<_> = checks.iter().map(object).collect();
-    output.rows(&["endpoint", "health", "took", "error"], &rows, &json::array(&objects))
+    let record = |fields: Fields, check: &Health| {
+        fields
+            .quoted("Endpoint", &check.endpoint)
+            .raw("Health", check.error.is_none())
+            .raw("Took", go_format::duration(check.took))
+            .raw("Error", check.error.as_deref().unwrap_or_default())
+            .end_record()
+    };
+    output.fields(
+        |fields| fields.each(checks, record),
+        |output| output.rows(&["endpoint", "health", "took", "error"], &rows, &json::array(&objects)),
+    )
 }
 
 /// Prints the status of each endpoint that responds. Errors from the other endpoints go to standard error.
@@ -150,11 +161,27 @@ async fn status(clients: &[(Client, String)], output: Output) -> Result<(), Fail
                         .end(),
                 );
             }
-            Err(error) => eprintln!("Failed to get the status of endpoint {endpoint} ({})", explain(error)),
+            Err(error) => print_note(&format!(
+                "Failed to get the status of endpoint {endpoint} ({})",
+                explain(error)
+            )),
         }
     }
-    output.rows(&STATUS_HEADERS, &rows, &json::array(&objects))?;
+    let record = |fields: Fields, (endpoint, status)| fields.status(endpoint, status);
+    output.fields(
+        |fields| fields.each(successes(clients, &responses), record),
+        |output| output.rows(&STATUS_HEADERS, &rows, &json::array(&objects)),
+    )?;
     fail_quietly_if(responses.iter().any(Result::is_err))
+}
+
+/// Returns each endpoint that responded, with its response.
+fn successes<'a, T>(
+    clients: &'a [(Client, String)],
+    responses: &'a [Result<T, Error>],
+) -> impl Iterator<Item = (&'a str, &'a T)> {
+    let pairs = clients.iter().zip(responses);
+    pairs.filter_map(|((_, endpoint), response)| Some((endpoint.as_str(), response.as_ref().ok()?)))
 }
 
 const STATUS_HEADERS: [&str; 16] = [
@@ -232,10 +259,24 @@ async fn hash_kv(clients: &[(Client, String)], revision: i64, output: Output) ->
                         .end(),
                 );
             }
-            Err(error) => eprintln!("Failed to get the hash of endpoint {endpoint} ({})", explain(error)),
+            Err(error) => print_note(&format!(
+                "Failed to get the hash of endpoint {endpoint} ({})",
+                explain(error)
+            )),
         }
     }
-    output.rows(&["endpoint", "hash", "hash_revision"], &rows, &json::array(&objects))?;
+    let record = |fields: Fields, (endpoint, hash): (&str, &HashKvResponse)| {
+        fields
+            .header(hash.header.as_ref())
+            .quoted("Endpoint", endpoint)
+            .raw("Hash", hash.hash)
+            .raw("HashRevision", hash.hash_revision)
+            .end_record()
+    };
+    output.fields(
+        |fields| fields.each(successes(clients, &responses), record),
+        |output| output.rows(&["endpoint", "hash", "hash revision"], &rows, &json::array(&objects)),
+    )?;
     fail_quietly_if(responses.iter().any(Result::is_err))
 }
 
@@ -253,7 +294,7 @@ impl MoveLeader {
             return Err(Failure::arguments("move-leader command needs 1 argument"));
         };
         let target = parse_u64(target, 16).map_err(Failure::arguments)?;
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_FIELDS_AND_TABLE)?;
         let (client, leader) = find_leader_endpoint(global).await?;
         let moved = client.move_leader(target).await?;
         let json = json::Object::new().header(moved.header.as_ref()).end();

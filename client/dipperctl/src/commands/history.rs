@@ -3,8 +3,9 @@
 //! Changes that the cluster has compacted come from the archive, if one is given. Missing history is always reported.
 
 mod archived;
+mod diff;
 
-use std::{collections::VecDeque, ffi::OsString, fmt::Write as _, time::Duration};
+use std::{collections::VecDeque, ffi::OsString};
 
 use bytes::Bytes;
 use clap::Args;
@@ -13,22 +14,16 @@ use dipper_client::{
     history::{Change, KeyHistoryRequest, RangeHistoryRequest},
     mvccpb::{KeyValue, event::EventType},
 };
-use similar::TextDiff;
 
 use crate::{
     args::{global::Global, key_range::KeyRange},
     failure::{Exit, Failure},
-    output::{Format, go_format::quoted, json, print_line, timestamp},
+    output::{Format, go_format::quoted, json, print_line, print_note, terminal::escape, timestamp},
     support::{
         archive::Location,
         past::{self, ARCHIVE_ADVICE, Live, Moment, explain_unsupported},
     },
 };
-
-/// Number of unchanged lines shown around each change.
-const DIFF_CONTEXT_LINES: usize = 2;
-/// Time limit for computing a diff, which is slow and of little use for completely different texts.
-const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 pub struct History {
@@ -49,10 +44,7 @@ pub struct History {
 
 impl History {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let format = global.output()?.format;
-        if ![Format::Simple, Format::Json].contains(&format) {
-            return Err(Failure::new(Exit::BadFeature, "unsupported output format"));
-        }
+        let format = global.output()?.require(Format::SIMPLE_AND_JSON)?.format;
         if self.args.len() != 1 {
             return Err(Failure::arguments(
                 "history command needs exactly one argument: a key or a prefix",
@@ -87,7 +79,7 @@ impl History {
         }
         let gaps = gaps.join("; ");
         let Some(since) = since else {
-            eprintln!("Warning: the history is incomplete: {gaps}");
+            print_note(&format!("Warning: the history is incomplete: {gaps}"));
             return Ok(());
         };
         let text = format!("the history since {} is incomplete: {gaps}", timestamp::format(since));
@@ -115,7 +107,7 @@ impl Retention {
                     past::print_understood(Moment::Time(since), revision, "the cluster's history");
                     return Ok(Some(revision));
                 }
-                eprintln!("{} is before the cluster's history", timestamp::format(since));
+                print_note(&format!("{} is before the cluster's history", timestamp::format(since)));
             }
             Ok::<_, Error>((!past::is_compacted(client, key, 1).await?).then_some(0))
         };
@@ -336,72 +328,20 @@ fn headline(change: &Change) -> String {
     };
     let by = match &change.user[..] {
         [] => String::new(),
-        user => format!(" by {}", escape_control(&String::from_utf8_lossy(user))),
+        user => format!(" by {}", escape(&String::from_utf8_lossy(user))),
     };
     let from = match change.client.as_str() {
         "" => String::new(),
-        client => format!(" from {}", escape_control(client)),
+        client => format!(" from {}", escape(client)),
     };
     format!("{time} revision {} {action}{by}{from}", current_kv(change).mod_revision)
 }
 
-/// Returns a line diff of the old and new values. JSON is pretty-printed first.
+/// Describes how `change` altered the value.
 fn diff(change: &Change) -> String {
-    if is_delete(change) && previous_kv(change).is_none() {
-        return "  the previous value is not in the history\n".to_owned();
-    }
     let current = current_kv(change);
-    let old = previous_kv(change).map_or(&[][..], |kv| &kv.value);
-    let (Some(old), Some(new)) = (diffable_text(old), diffable_text(&current.value)) else {
-        return format!("  binary value: {} -> {} bytes\n", old.len(), current.value.len());
-    };
-    let diff = TextDiff::configure()
-        .timeout(DIFF_TIMEOUT)
-        .diff_lines(old.as_str(), new.as_str());
-    let mut formatted = String::new();
-    for (number, hunk) in diff
-        .unified_diff()
-        .context_radius(DIFF_CONTEXT_LINES)
-        .iter_hunks()
-        .enumerate()
-    {
-        if number > 0 {
-            formatted.push_str("  ...\n");
-        }
-        for line in hunk.iter_changes() {
-            let text = escape_control(line.value().trim_end_matches('\n'));
-            writeln!(formatted, "{} {text}", line.tag()).expect("writing to a String cannot fail");
-        }
-    }
-    if formatted.is_empty() {
-        formatted.push_str("  value unchanged\n");
-    }
-    formatted
-}
-
-/// Returns the value as newline-terminated text, with JSON pretty-printed, or `None` if it is binary.
-fn diffable_text(value: &[u8]) -> Option<String> {
-    let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
-    let is_structure = |json: &serde_json::Value| json.is_object() || json.is_array();
-    let json = serde_json::from_str(text).ok().filter(is_structure);
-    let text = json.and_then(|json| serde_json::to_string_pretty(&json).ok());
-    let mut text = text.unwrap_or_else(|| String::from_utf8_lossy(value).into_owned());
-    if !text.is_empty() && !text.ends_with('\n') {
-        text.push('\n');
-    }
-    Some(text)
-}
-
-/// Escapes control characters, which a terminal would interpret.
-fn escape_control(text: &str) -> String {
-    let formatted = |char: char| {
-        if char.is_control() && char != '\t' {
-            char.escape_default().to_string()
-        } else {
-            char.to_string()
-        }
-    };
-    text.chars().map(formatted).collect()
+    let new = (!is_delete(change)).then_some(&current.value[..]);
+    diff::describe(previous_kv(change).map(|kv| &kv.value[..]), new)
 }
 
 fn as_json(change: &Change) -> String {

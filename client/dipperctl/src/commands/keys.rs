@@ -24,7 +24,7 @@ use crate::{
         parse::parse_i64,
     },
     failure::{Exit, Failure},
-    output::{Format, go_format::quoted, print_line, timestamp},
+    output::{Format, go_format::quoted, print_line, print_note, timestamp},
     support::{
         archive::Location,
         past::{
@@ -56,7 +56,7 @@ pub struct Put {
 
 impl Put {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_TABLE)?;
         let request = self.request()?;
         global.check_request(&request)?;
         let client = global.client()?;
@@ -185,6 +185,13 @@ impl Get {
             (None, _) => return Err(Failure::arguments("--from reads an archive, and needs --at or --rev")),
         };
         let mut request = self.request()?;
+        if count_only && output.format != Format::Fields {
+            return Err(Failure::arguments("--count-only is only for `--write-out=fields`"));
+        }
+        if output.value_only && output.format != Format::Simple {
+            return Err(Failure::arguments("print-value-only is only for `--write-out=simple`"));
+        }
+        output.require(Format::EXCEPT_TABLE)?;
         let client = global.client()?;
         let mut restored = None;
         if let Some(moment) = moment {
@@ -202,12 +209,6 @@ impl Get {
         } else {
             get_with(&client, request).send().await?
         };
-        if count_only && output.format != Format::Fields {
-            return Err(Failure::arguments("--count-only is only for `--write-out=fields`"));
-        }
-        if output.value_only && output.format != Format::Simple {
-            return Err(Failure::arguments("print-value-only is only for `--write-out=simple`"));
-        }
         output.range(&response)
     }
 
@@ -328,17 +329,17 @@ pub struct Del {
 
 impl Del {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_TABLE)?;
         let warn = self.args.len() == 2 && !self.range && !self.prefix && !self.from_key;
         let request = self.request()?;
         let client = global.client()?;
         if warn {
-            eprintln!(
+            print_note(&format!(
                 "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 \
                  seconds to cancel. You can provide `--range` flag to avoid the delay.",
                 quoted(&request.key),
                 quoted(&request.range_end)
-            );
+            ));
             tokio::time::sleep(RANGE_DELETE_DELAY).await;
         }
         let mut delete = client.delete(request.key).range_end(request.range_end);

@@ -10,20 +10,20 @@ use dipper_client::{
 use crate::{
     args::{global::Global, parse::parse_i64},
     failure::{Exit, Failure, explain},
-    output::{Format, Output, json, print_line},
+    output::{Fields, Format, Output, json, print_done, print_line},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Lease {
-    /// Creates leases
+    /// Create a lease
     Grant(Grant),
-    /// Revokes leases
+    /// Revoke a lease and delete its keys
     Revoke(Id),
-    /// Gets lease information
+    /// Show a lease's remaining TTL
     Timetolive(TimeToLive),
-    /// Lists all active leases
+    /// List all active leases
     List,
-    /// Keeps leases alive (renew)
+    /// Renew a lease until interrupted
     KeepAlive(KeepAlive),
 }
 
@@ -59,7 +59,7 @@ pub struct KeepAlive {
 
 impl Lease {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_TABLE)?;
         match self {
             Self::Grant(grant) => grant.run(global, output).await,
             Self::Revoke(id) => revoke(&id, global, output).await,
@@ -97,11 +97,17 @@ impl Grant {
             .raw("TTL", granted.ttl)
             .raw("Error", json::string(&granted.error))
             .end();
-        output.line(
-            &format!("lease {:016x} granted with TTL({}s)", granted.id, granted.ttl),
-            &json,
+        let text = format!("lease {:016x} granted with TTL({}s)", granted.id, granted.ttl);
+        output.response(
+            &granted,
+            |fields| lease_fields(fields.header(granted.header.as_ref()), granted.id, granted.ttl),
+            |output| output.line(&text, &json),
         )
     }
+}
+
+fn lease_fields(fields: Fields, id: i64, ttl: i64) -> Fields {
+    fields.lease("ID", id).raw("TTL", ttl)
 }
 
 fn failed(what: &str, error: &Error) -> Failure {
@@ -119,8 +125,12 @@ async fn revoke(id: &Id, global: &Global, output: Output) -> Result<(), Failure>
         .lease_revoke(id)
         .await
         .map_err(|error| failed("revoke", &error))?;
-    let json = json::Object::new().header(revoked.header.as_ref()).end();
-    output.line(&format!("lease {id:016x} revoked"), &json)
+    print_done(
+        output,
+        &format!("lease {id:016x} revoked"),
+        &revoked,
+        revoked.header.as_ref(),
+    )
 }
 
 impl TimeToLive {
@@ -132,7 +142,14 @@ impl TimeToLive {
             .lease_time_to_live(request)
             .await
             .map_err(|error| bad_connection(&error))?;
-        output.line(&self.line(&response), &time_to_live_json(&response))
+        let fields = |fields: Fields| {
+            lease_fields(fields.header(response.header.as_ref()), response.id, response.ttl)
+                .raw("GrantedTTL", response.granted_ttl)
+                .each(&response.keys, |fields, key| fields.quoted("Key", key))
+        };
+        output.response(&response, fields, |output| {
+            output.line(&self.line(&response), &time_to_live_json(&response))
+        })
     }
 
     fn line(&self, response: &LeaseTimeToLiveResponse) -> String {
@@ -184,7 +201,12 @@ async fn list(global: &Global, output: Output) -> Result<(), Failure> {
         .header_fields(list.header.as_ref())
         .raw("leases", json::array(&leases))
         .end();
-    output.line(&format!("found {count} leases{}", ids.concat()), &json)
+    let fields = |fields: Fields| {
+        let fields = fields.header(list.header.as_ref());
+        fields.each(&list.leases, |fields, lease| fields.lease("ID", lease.id))
+    };
+    let text = format!("found {count} leases{}", ids.concat());
+    output.response(&list, fields, |output| output.line(&text, &json))
 }
 
 impl KeepAlive {
@@ -220,8 +242,10 @@ fn print_renewal(response: &LeaseKeepAliveResponse, output: Output) -> Result<()
         .raw("ID", response.id)
         .raw("TTL", response.ttl)
         .end();
-    output.line(
-        &format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl),
-        &json,
+    let text = format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl);
+    output.response(
+        response,
+        |fields| lease_fields(fields.header(response.header.as_ref()), response.id, response.ttl),
+        |output| output.line(&text, &json),
     )
 }

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::Output,
+    output::{Format, Output, print_note},
     support::interrupts::Interrupts,
 };
 
@@ -42,6 +42,10 @@ pub struct Elect {
 impl Lock {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let output = global.output()?;
+        // With a command, the lock's key is not printed.
+        if self.args.len() == 1 {
+            output.require(Format::EXCEPT_TABLE)?;
+        }
         let mut args = self.args.into_iter();
         let name = args
             .next()
@@ -59,7 +63,7 @@ impl Lock {
 
 impl Elect {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_TABLE)?;
         let mut interrupts = Interrupts::new()?;
         let mut args = self.args.into_iter();
         match (args.next(), args.next(), args.next()) {
@@ -140,7 +144,7 @@ async fn run_with(mut handle: Place, program: &OsStr, args: impl Iterator<Item =
             if let Some(status) = ended {
                 status
             } else {
-                eprintln!("Error: session expired: another client may acquire the lock while the command runs");
+                print_note("Error: session expired: another client may acquire the lock while the command runs");
                 was_held = false;
                 running.wait().await
             }
@@ -153,7 +157,7 @@ async fn run_with(mut handle: Place, program: &OsStr, args: impl Iterator<Item =
         Failure::new(Exit::Error, format!("exec: {program:?}: {error}"))
     })?;
     if !status.success() {
-        eprintln!("Error: {}", format_exit_status(status));
+        print_note(&format!("Error: {}", format_exit_status(status)));
         std::process::exit(status.code().unwrap_or(255));
     }
     if was_held {

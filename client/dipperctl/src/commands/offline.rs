@@ -11,7 +11,7 @@ use crate::{
     API_VERSION,
     args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
-    output::{Format, json, print_line, progress::bar},
+    output::{Format, json, print_line, print_note, progress::bar},
 };
 
 #[derive(Debug, Args)]
@@ -26,7 +26,7 @@ pub struct HashKv {
 impl HashKv {
     pub fn run(self, global: &Global) -> Result<(), Failure> {
         let path = one_file(&self.args, "hashkv")?;
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_PROTOBUF)?;
         let file = SnapshotFile::find(&path)?;
         let bar = bar(2 * file.bytes(), "reading");
         let revision = (self.rev != 0).then_some(self.rev);
@@ -94,7 +94,9 @@ pub fn save_snapshot(data_dir: &Path, wal_dir: Option<&Path>, path: &Path) -> Re
         )?;
     }
     if is_corrupt {
-        eprintln!("Warning: member {member} has the CORRUPT alarm, so its data may be wrong. Prefer another member.");
+        print_note(&format!(
+            "Warning: member {member} has the CORRUPT alarm, so its data may be wrong. Prefer another member."
+        ));
     }
     print_line(&format!("Snapshot saved at {}", path.display()))
 }
@@ -114,7 +116,7 @@ fn step_bar(step: OfflineStep, total: u64) -> ProgressBar {
         bar.set_style(ProgressStyle::with_template(template).expect("the template is valid"));
     }
     if bar.is_hidden() {
-        eprintln!("{name}");
+        print_note(name);
     }
     bar
 }

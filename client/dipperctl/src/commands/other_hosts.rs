@@ -4,7 +4,7 @@
 use archive::Until;
 use host::{NewMember, Url};
 
-use crate::output::{shell::quote, timestamp};
+use crate::output::{print_note, shell::quote, timestamp};
 
 /// The flags that the printed commands replace.
 const REPLACED: [&str; 4] = ["--at", "--cluster", "--name", "--initial-advertise-peer-urls"];
@@ -20,7 +20,7 @@ pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until:
     };
     let others: Vec<_> = own.members.iter().filter(|member| member.name != own.name).collect();
     if !others.is_empty() {
-        eprintln!("All members must be restored to the same state. Run these commands on the other hosts:");
+        print_note("All members must be restored to the same state. Run these commands on the other hosts:");
     }
     let given = std::env::args_os()
         .skip(1)
@@ -35,7 +35,7 @@ pub fn print_commands_for_other_hosts(own: &NewMember<'_>, timeline: u64, until:
             format!("--initial-advertise-peer-urls={}", urls.join(",")),
         ];
         let words: Vec<String> = common.iter().chain(&flags).map(|word| quote(word)).collect();
-        eprintln!("  dipperctl {}", words.join(" "));
+        print_note(&format!("  dipperctl {}", words.join(" ")));
     }
 }
 

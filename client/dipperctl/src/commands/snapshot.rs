@@ -32,7 +32,7 @@ use super::{
 use crate::{
     args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
-    output::{Format, json, print_line, progress::bar, timestamp},
+    output::{Format, json, print_line, print_note, progress::bar, timestamp},
     support::{
         archive::{Location, Reader},
         member_clients::cause,
@@ -166,7 +166,10 @@ impl Save {
             None => save(global, &path).await,
             Some(limit) => match timeout(limit, save(global, &path)).await {
                 Ok(saved) => saved,
-                Err(_) => Err(Failure::new(Exit::Interrupted, "context deadline exceeded")),
+                Err(_) => {
+                    let text = format!("context deadline exceeded: no complete snapshot within {limit:?}");
+                    Err(Failure::new(Exit::Interrupted, text))
+                }
             },
         }?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
@@ -201,12 +204,12 @@ async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     }
     file.keep().map_err(failed)?;
     if let Some(why) = no_quorum {
-        eprintln!(
+        print_note(&format!(
             "Warning: no endpoint could confirm a quorum ({why}), so this snapshot may lack acknowledged writes.\n\
              If the quorum can be restored, save the snapshot again afterwards. Otherwise stop each surviving\n\
              member, run `dipperctl snapshot save --data-dir DIR FILE` on its host, which includes its whole Raft\n\
              log, and restore the snapshot with the highest log term and index."
-        );
+        ));
     }
     Ok(snapshot.version().to_owned())
 }
@@ -237,7 +240,7 @@ async fn choose_member(global: &Global) -> Result<(Client, Option<String>), Fail
 impl FileArgument {
     fn run(self, global: &Global) -> Result<(), Failure> {
         let path = one_file(&self.args, "snapshot status")?;
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_PROTOBUF)?;
         let plaintext = Plaintext::open(&path, &self.identity, &std::env::temp_dir())?;
         let file = &plaintext.snapshot;
         let bar = bar(file.bytes(), "reading");
@@ -369,11 +372,11 @@ impl Restore {
             target = reader.resolve(until)?;
         }
         if let Until::Time(time_ms) = until {
-            eprintln!(
+            print_note(&format!(
                 "Restoring revision {} as of {}",
                 target.revision,
                 timestamp::format(time_ms)
-            );
+            ));
         }
         if is_relative {
             print_commands_for_other_hosts(member, reader.id(), until);

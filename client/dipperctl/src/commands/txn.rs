@@ -11,7 +11,7 @@
 //! <empty line>
 //! ```
 
-use std::io::{BufRead, Write, stdin, stdout};
+use std::io::{BufRead, stdin};
 
 use clap::{Args, Parser, Subcommand};
 use dipper_client::{Compare, Comparison, etcdserverpb::request_op::Request};
@@ -23,7 +23,7 @@ use crate::{
         parse::{parse_i64, words},
     },
     failure::Failure,
-    output::go_format::unquoted,
+    output::{Format, go_format::unquoted, print_line},
 };
 
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ impl Txn {
         if !self.args.is_empty() {
             return Err(Failure::arguments("txn command does not accept argument"));
         }
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_TABLE)?;
         let client = global.client()?;
         let mut lines = Lines {
             input: stdin().lock(),
@@ -70,8 +70,7 @@ impl<I: BufRead> Lines<I> {
     /// Reads lines up to the next empty line. Fails if the input ends first.
     fn block(&mut self, prompt: &str) -> Result<Vec<String>, Failure> {
         if self.prompt {
-            println!("{prompt}");
-            stdout().flush()?;
+            print_line(prompt)?;
         }
         let mut block = Vec::new();
         loop {

@@ -17,7 +17,7 @@ use tokio::{
 use crate::{
     args::{global::Global, key_range::KeyRange, parse::words},
     failure::{Exit, Failure, explain},
-    output::{Output, go_format::quoted, print_line, type_name},
+    output::{Format, Output, go_format::quoted, print_line, print_note, type_name},
 };
 
 /// Maximum number of watches per interactive session, as a guard against runaway scripts.
@@ -64,7 +64,7 @@ struct Line {
 
 impl Watch {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let output = global.output()?;
+        let output = global.output()?.require(Format::EXCEPT_TABLE)?;
         let client = global.client()?;
         if self.interactive {
             return interactive(&client, output).await;
@@ -93,13 +93,16 @@ impl Options {
         if self.progress_notify {
             watch = watch.progress_notify();
         }
-        watch.open().await.map_err(|error| canceled(&error))
+        watch.open().await.map_err(|error| {
+            let endpoints: Vec<_> = client.endpoints().map(str::to_owned).collect();
+            canceled(&Failure::from(error).with_endpoints(&endpoints).message)
+        })
     }
 }
 
 /// Reports a watch canceled by the server, in etcdctl's wording.
-fn canceled(error: &Error) -> Failure {
-    eprintln!("watch was canceled ({})", explain(error));
+fn canceled(reason: &str) -> Failure {
+    print_note(&format!("watch was canceled ({reason})"));
     Failure::new(Exit::Interrupted, "watch is canceled by the server")
 }
 
@@ -128,7 +131,7 @@ async fn follow(
                 if let Error::Compacted { compact_revision } = error {
                     output.compacted(&watcher.last_header(), compact_revision)?;
                 }
-                return Err(canceled(&error));
+                return Err(canceled(&explain(&error)));
             }
             None => return Err(Failure::new(Exit::Interrupted, "watch is canceled by the server")),
         }
@@ -139,7 +142,7 @@ async fn show(batch: &Batch, output: Output, exec: &[OsString]) -> Result<(), Fa
     if batch.events.is_empty() {
         print_line(&format!("progress notify: {}", batch.header.revision))?;
     }
-    if !batch.events.is_empty() || output.format == crate::output::Format::Json {
+    if !batch.events.is_empty() || [Format::Json, Format::Fields].contains(&output.format) {
         output.batch(batch)?;
     }
     let Some((program, arguments)) = exec.split_first() else {
@@ -188,10 +191,10 @@ async fn interactive(client: &Client, output: Output) -> Result<(), Failure> {
                         let progress = progress.subscribe();
                         watches.spawn(async move { follow(watcher, output, &options.exec, progress).await });
                     }
-                    Err(error) => eprintln!("Invalid command {line} ({error})"),
+                    Err(error) => print_note(&format!("Invalid command {line} ({error})")),
                 }
             }
-            _ => eprintln!("Invalid command {line} (only support watch and progress)"),
+            _ => print_note(&format!("Invalid command {line} (only support watch and progress)")),
         }
     }
     match watches.join_next().await {

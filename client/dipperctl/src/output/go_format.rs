@@ -2,7 +2,10 @@
 
 use std::{fmt::Write, time::Duration};
 
-/// Formats bytes as a double-quoted Go string literal (`%q`). Invalid UTF-8 becomes `\xNN`.
+use super::terminal::is_printable;
+
+/// Formats bytes as a double-quoted Go string literal (`%q`). Invalid UTF-8 and unprintable characters are
+/// escaped.
 pub fn quoted(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -18,7 +21,9 @@ pub fn quoted(bytes: &[u8]) -> String {
                 '\t' => out.push_str("\\t"),
                 '\x0b' => out.push_str("\\v"),
                 low if low < ' ' || low == '\x7f' => push(&mut out, format_args!("\\x{:02x}", low as u32)),
-                char => out.push(char),
+                char if is_printable(char) => out.push(char),
+                '\0'..='\u{ffff}' => push(&mut out, format_args!("\\u{:04x}", char as u32)),
+                char => push(&mut out, format_args!("\\U{:08x}", char as u32)),
             }
         }
         for byte in chunk.invalid() {
@@ -38,7 +43,7 @@ pub fn hex(bytes: &[u8]) -> String {
     out
 }
 
-/// Parses a double-quoted literal like Go's `strconv.Unquote`, except for the rarely used octal and `\u` escapes.
+/// Parses a double-quoted literal like Go's `strconv.Unquote`, except for the rarely used octal escapes.
 pub fn unquoted(literal: &str) -> Option<Vec<u8>> {
     let inner = literal.strip_prefix('"')?.strip_suffix('"')?;
     let mut out = Vec::new();
@@ -57,6 +62,10 @@ pub fn unquoted(literal: &str) -> Option<Vec<u8>> {
                     let digits: String = rest.by_ref().take(2).collect();
                     out.push(u8::from_str_radix(&digits, 16).ok()?);
                     continue;
+                }
+                letter @ ('u' | 'U') => {
+                    let digits: String = rest.by_ref().take(if letter == 'u' { 4 } else { 8 }).collect();
+                    char::from_u32(u32::from_str_radix(&digits, 16).ok()?)?
                 }
                 same @ ('\\' | '"') => same,
                 _ => return None,
@@ -118,6 +127,9 @@ mod tests {
     #[test]
     fn go_string_literals_round_trip() {
         assert_eq!(unquoted(&quoted(b"a\xff\"\n\x01")).unwrap(), b"a\xff\"\n\x01");
+        let unprintable = "\u{9b}\u{202e}\u{e0001}日".as_bytes();
+        assert_eq!(quoted(unprintable), r#""\u009b\u202e\U000e0001日""#);
+        assert_eq!(unquoted(&quoted(unprintable)).unwrap(), unprintable);
         assert_eq!(unquoted("a"), None);
         assert_eq!(unquoted("\"\\q\""), None);
     }

@@ -46,6 +46,15 @@ impl Object {
         self.some(name, given)
     }
 
+    /// Adds a cluster or member ID unless it is zero. With `hex`, the ID is a hexadecimal string.
+    fn id(self, name: &str, id: u64, hex: bool) -> Self {
+        if hex && id != 0 {
+            self.text(name, &format!("{id:x}"))
+        } else {
+            self.number(name, id)
+        }
+    }
+
     /// Adds a string unless it is empty.
     pub fn text(self, name: &str, value: &str) -> Self {
         self.some(name, (!value.is_empty()).then(|| string(value)))
@@ -63,9 +72,12 @@ impl Object {
 
     /// Adds the header's fields inline, for responses in which Go embeds the header.
     pub fn header_fields(self, header: Option<&ResponseHeader>) -> Self {
-        let header = header.copied().unwrap_or_default();
-        self.number("cluster_id", header.cluster_id)
-            .number("member_id", header.member_id)
+        self.header_with_ids(&header.copied().unwrap_or_default(), false)
+    }
+
+    fn header_with_ids(self, header: &ResponseHeader, hex: bool) -> Self {
+        self.id("cluster_id", header.cluster_id, hex)
+            .id("member_id", header.member_id, hex)
             .number("revision", header.revision)
             .number("raft_term", header.raft_term)
     }
@@ -207,10 +219,10 @@ pub fn watch(header: &ResponseHeader, events: &[Event], compact_revision: i64, c
         .end()
 }
 
-fn member(member: &Member) -> String {
+fn member(member: &Member, hex: bool) -> String {
     let urls = |urls: &[String]| -> Vec<String> { urls.iter().map(|url| string(url)).collect() };
     Object::new()
-        .number("ID", member.id)
+        .id("ID", member.id, hex)
         .text("name", &member.name)
         .list("peerURLs", &urls(&member.peer_ur_ls))
         .list("clientURLs", &urls(&member.client_ur_ls))
@@ -219,11 +231,13 @@ fn member(member: &Member) -> String {
 }
 
 /// Encodes the response to a member list or a membership change. `added` is the new member, if any.
-pub fn members(header: Option<&ResponseHeader>, added: Option<&Member>, members: &[Member]) -> String {
-    let members: Vec<_> = members.iter().map(member).collect();
+/// These are the only responses whose JSON etcdctl changes for `--hex`.
+pub fn members(header: Option<&ResponseHeader>, added: Option<&Member>, members: &[Member], hex: bool) -> String {
+    let members: Vec<_> = members.iter().map(|listed| member(listed, hex)).collect();
+    let header = header.map(|header| Object::new().header_with_ids(header, hex).end());
     Object::new()
-        .header(header)
-        .some("member", added.map(member))
+        .some("header", header)
+        .some("member", added.map(|added| member(added, hex)))
         .list("members", &members)
         .end()
 }

@@ -1,16 +1,17 @@
-//! Prints responses in the format chosen by `--write-out`. The `simple` and `json` formats match etcdctl exactly. The
-//! `fields` format is supported for key-value commands, and `table` wherever etcdctl supports it.
+//! Prints responses in the format chosen by `--write-out`, as etcdctl does.
 //!
 //! Each response is rendered to a buffer and written once, so a closed pipe causes one error and no partial line.
 //!
-//! The submodules provide the encodings that commands build their output from: `json`, `table`, `go_format`,
-//! `timestamp` and `progress`.
+//! The submodules provide the encodings that commands build their output from: `json`, `fields`, `table`,
+//! `go_format`, `terminal`, `timestamp` and `progress`.
 
+mod fields;
 pub mod go_format;
 pub mod json;
 pub mod progress;
 pub mod shell;
 mod table;
+pub mod terminal;
 pub mod timestamp;
 
 use std::io::{self, Write};
@@ -25,7 +26,8 @@ use dipper_client::{
 };
 use prost::Message;
 
-use self::go_format::{hex, quoted};
+pub use self::fields::Fields;
+use self::go_format::hex;
 use crate::failure::{Exit, Failure, check_message_size};
 
 /// An output format, selected with `--write-out`.
@@ -37,6 +39,33 @@ pub enum Format {
     Protobuf,
     Fields,
     Table,
+}
+
+impl Format {
+    pub const ALL: &[Self] = &[Self::Fields, Self::Json, Self::Protobuf, Self::Simple, Self::Table];
+    /// The formats of most commands that print a single response.
+    pub const EXCEPT_TABLE: &[Self] = &[Self::Fields, Self::Json, Self::Protobuf, Self::Simple];
+    /// The formats of commands that print a row per endpoint or file.
+    pub const EXCEPT_PROTOBUF: &[Self] = &[Self::Fields, Self::Json, Self::Simple, Self::Table];
+    /// The formats of the responses that etcdctl cannot print as fields.
+    pub const EXCEPT_FIELDS_AND_TABLE: &[Self] = &[Self::Json, Self::Protobuf, Self::Simple];
+    pub const SIMPLE_AND_JSON: &[Self] = &[Self::Json, Self::Simple];
+
+    /// Returns the value of `--write-out` that selects this format.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Simple => "simple",
+            Self::Json => "json",
+            Self::Protobuf => "protobuf",
+            Self::Fields => "fields",
+            Self::Table => "table",
+        }
+    }
+
+    fn unsupported(self) -> Failure {
+        let text = format!("{} not supported as output format", self.name());
+        Failure::new(Exit::BadFeature, text)
+    }
 }
 
 /// A printer for responses.
@@ -65,81 +94,79 @@ impl Output {
         }
     }
 
-    pub fn range(self, response: &RangeResponse) -> Result<(), Failure> {
-        self.reply(response, |output| output.readable_range(response))
+    /// Fails unless the format is one of `formats`. A command calls this before its first request, so that it changes
+    /// nothing that it cannot report.
+    pub fn require(self, formats: &[Format]) -> Result<Self, Failure> {
+        if formats.contains(&self.format) {
+            Ok(self)
+        } else {
+            Err(self.format.unsupported())
+        }
     }
 
-    fn readable_range(self, response: &RangeResponse) -> Result<(), Failure> {
+    /// Prints the result of `build` if the output format is `fields`. For any other format, calls `otherwise`.
+    pub fn fields(
+        self,
+        build: impl FnOnce(Fields) -> Fields,
+        otherwise: impl FnOnce(Self) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         match self.format {
-            Format::Simple => print(&self.simple_kvs(&response.kvs)),
-            Format::Json => print_line(&json::range(response)),
-            Format::Fields => {
-                let kvs: String = response.kvs.iter().map(|kv| fields_kv("", kv)).collect();
-                let header = fields_header(response.header.as_ref());
-                let tail = format!("\"More\" : {}\n\"Count\" : {}\n", response.more, response.count);
-                print(format!("{header}{kvs}{tail}").as_bytes())
-            }
-            Format::Table | Format::Protobuf => Err(unsupported()),
+            Format::Fields => print(build(Fields::new(self.hex)).end().as_bytes()),
+            _ => otherwise(self),
         }
+    }
+
+    /// Prints `reply` in the protobuf or `fields` format. For any other format, calls `otherwise`.
+    pub fn response(
+        self,
+        reply: &impl Message,
+        fields: impl FnOnce(Fields) -> Fields,
+        otherwise: impl FnOnce(Self) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        self.reply(reply, |output| output.fields(fields, otherwise))
+    }
+
+    pub fn range(self, response: &RangeResponse) -> Result<(), Failure> {
+        let text = |output: Self| output.text(|| self.simple_kvs(&response.kvs), || json::range(response));
+        self.response(response, |fields| fields.range(response), text)
     }
 
     pub fn put(self, response: &PutResponse) -> Result<(), Failure> {
-        self.reply(response, |output| output.readable_put(response))
-    }
-
-    fn readable_put(self, response: &PutResponse) -> Result<(), Failure> {
-        match self.format {
-            Format::Simple => print(&self.simple_put(response)),
-            Format::Json => print_line(&json::put(response)),
-            Format::Fields => {
-                let prev = response
-                    .prev_kv
-                    .as_ref()
-                    .map(|kv| fields_kv("Prev", kv))
-                    .unwrap_or_default();
-                print(format!("{}{prev}", fields_header(response.header.as_ref())).as_bytes())
-            }
-            Format::Table | Format::Protobuf => Err(unsupported()),
-        }
+        let text = |output: Self| output.text(|| self.simple_put(response), || json::put(response));
+        self.response(response, |fields| fields.put(response), text)
     }
 
     pub fn delete(self, response: &DeleteRangeResponse) -> Result<(), Failure> {
-        self.reply(response, |output| output.readable_delete(response))
-    }
-
-    fn readable_delete(self, response: &DeleteRangeResponse) -> Result<(), Failure> {
-        match self.format {
-            Format::Simple => print(&self.simple_delete(response)),
-            Format::Json => print_line(&json::delete(response)),
-            Format::Fields => {
-                let prev: String = response.prev_kvs.iter().map(|kv| fields_kv("Prev", kv)).collect();
-                print(format!("{}{prev}", fields_header(response.header.as_ref())).as_bytes())
-            }
-            Format::Table | Format::Protobuf => Err(unsupported()),
-        }
+        let text = |output: Self| output.text(|| self.simple_delete(response), || json::delete(response));
+        self.response(response, |fields| fields.delete(response), text)
     }
 
     pub fn txn(self, response: &TxnResponse) -> Result<(), Failure> {
-        self.reply(response, |output| match output.format {
-            Format::Simple => print(&output.simple_txn(response)),
-            Format::Json => print_line(&json::txn(response)),
-            _ => Err(unsupported()),
-        })
+        let text = |output: Self| output.text(|| self.simple_txn(response), || json::txn(response));
+        self.response(response, |fields| fields.txn(response), text)
     }
 
-    pub fn batch(self, batch: &Batch) -> Result<(), Failure> {
+    pub fn batch(self, Batch { header, events, .. }: &Batch) -> Result<(), Failure> {
+        if self.format == Format::Protobuf {
+            let response = WatchResponse {
+                header: Some(*header),
+                events: events.clone(),
+                ..WatchResponse::default()
+            };
+            return print(&response.encode_to_vec());
+        }
+        self.fields(
+            |fields| fields.header(Some(header)).each(events, Fields::event),
+            |output| output.text(|| self.simple_events(events), || json::watch(header, events, 0, false)),
+        )
+    }
+
+    /// Prints the result of `simple` or of `json`. Fails for any other format.
+    fn text(self, simple: impl FnOnce() -> Vec<u8>, json: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
-            Format::Simple => print(&self.simple_events(&batch.events)),
-            Format::Json => print_line(&json::watch(&batch.header, &batch.events, 0, false)),
-            Format::Protobuf => {
-                let response = WatchResponse {
-                    header: Some(batch.header),
-                    events: batch.events.clone(),
-                    ..WatchResponse::default()
-                };
-                print(&response.encode_to_vec())
-            }
-            Format::Fields | Format::Table => Err(unsupported()),
+            Format::Simple => print(&simple()),
+            Format::Json => print_line(&json()),
+            other => Err(other.unsupported()),
         }
     }
 
@@ -156,7 +183,7 @@ impl Output {
         match self.format {
             Format::Simple => print_line(simple),
             Format::Json => print_line(json),
-            Format::Fields | Format::Table | Format::Protobuf => Err(unsupported()),
+            Format::Fields | Format::Table | Format::Protobuf => Err(self.format.unsupported()),
         }
     }
 
@@ -184,7 +211,7 @@ impl Output {
             }
             Format::Json => print_line(json),
             Format::Table => print(table::draw(headers, rows).as_bytes()),
-            Format::Fields | Format::Protobuf => Err(unsupported()),
+            Format::Fields | Format::Protobuf => Err(self.format.unsupported()),
         }
     }
 
@@ -259,31 +286,6 @@ pub fn type_name(event: &Event) -> &'static str {
     }
 }
 
-fn unsupported() -> Failure {
-    Failure::new(Exit::BadFeature, "unsupported output format")
-}
-
-fn fields_header(header: Option<&ResponseHeader>) -> String {
-    let header = header.copied().unwrap_or_default();
-    format!(
-        "\"ClusterID\" : {}\n\"MemberID\" : {}\n\"Revision\" : {}\n\"RaftTerm\" : {}\n",
-        header.cluster_id, header.member_id, header.revision, header.raft_term
-    )
-}
-
-fn fields_kv(prefix: &str, kv: &KeyValue) -> String {
-    format!(
-        "\"{prefix}Key\" : {}\n\"{prefix}CreateRevision\" : {}\n\"{prefix}ModRevision\" : {}\n\
-         \"{prefix}Version\" : {}\n\"{prefix}Value\" : {}\n\"{prefix}Lease\" : {}\n",
-        quoted(&kv.key),
-        kv.create_revision,
-        kv.mod_revision,
-        kv.version,
-        quoted(&kv.value),
-        kv.lease
-    )
-}
-
 /// Prints the result of a request whose response has only a header. The simple format prints the confirmation `text`.
 pub fn print_done(
     output: Output,
@@ -291,7 +293,11 @@ pub fn print_done(
     reply: &impl Message,
     header: Option<&ResponseHeader>,
 ) -> Result<(), Failure> {
-    output.reply(reply, |output| output.line(text, &json::header_only(header)))
+    output.response(
+        reply,
+        |fields| fields.header(header),
+        |output| output.line(text, &json::header_only(header)),
+    )
 }
 
 /// Prints a line with a single write.
@@ -301,12 +307,16 @@ pub fn print_line(line: &str) -> Result<(), Failure> {
 
 /// Prints a line on standard error. Unlike `eprintln!`, it does not panic if the terminal or pipe is gone.
 pub fn print_note(line: &str) {
-    writeln!(io::stderr(), "{line}").ok();
+    // Standard error is unbuffered, so `writeln!` would make one system call per fragment.
+    io::stderr().write_all(format!("{line}\n").as_bytes()).ok();
 }
 
-fn print(bytes: &[u8]) -> Result<(), Failure> {
+/// Writes to standard output. If the reader has closed the pipe, as `head` does, the failure has no message.
+pub fn print(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
-    stdout.write_all(bytes)?;
-    stdout.flush()?;
-    Ok(())
+    let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
+    written.map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::new(Exit::Io, ""),
+        _ => error.into(),
+    })
 }

@@ -1,11 +1,13 @@
 //! Draws tables in etcdctl's style: ASCII borders, centered uppercase headers and right-aligned cells.
 
+use console::{Alignment, measure_text_width, pad_str};
+
 /// Renders the table, including a trailing newline.
 pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = headers.iter().map(|header| header.chars().count()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.chars().count());
+            *width = (*width).max(measure_text_width(cell));
         }
     }
     let rule: Vec<_> = widths
@@ -23,7 +25,7 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
         let cells: Vec<_> = row
             .iter()
             .zip(&widths)
-            .map(|(cell, width)| format!("| {cell:>width$} "))
+            .map(|(cell, width)| format!("| {} ", pad_str(cell, *width, Alignment::Right, None)))
             .collect();
         out.push_str(&cells.concat());
         out.push_str("|\n");
@@ -36,6 +38,15 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_characters_are_aligned() {
+        let table = draw(&["name"], &[vec!["東京都".into()], vec!["東".into()]]);
+        assert_eq!(
+            table,
+            "+--------+\n|  NAME  |\n+--------+\n| 東京都 |\n|     東 |\n+--------+\n"
+        );
+    }
 
     #[test]
     fn columns_fit_the_widest_cell() {

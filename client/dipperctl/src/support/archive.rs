@@ -25,7 +25,7 @@ use tokio::runtime::Runtime;
 use super::interrupts::remove_on_interrupt;
 use crate::{
     failure::{Exit, Failure},
-    output::{progress::bar, timestamp},
+    output::{print_note, progress::bar, timestamp},
 };
 
 /// Interval at which the archive is read again while a very recent time is not in it yet.
@@ -140,7 +140,10 @@ impl Reader {
             match (self.runtime.block_on(self.timeline.resolve(until)), until) {
                 (Err(Error::Missing(_)), Until::Time(time_ms)) if age(time_ms) < 2 * HEARTBEAT_INTERVAL => {
                     if poll == 0 {
-                        eprintln!("Waiting for the archive to reach {}", timestamp::format(time_ms));
+                        print_note(&format!(
+                            "Waiting for the archive to reach {}",
+                            timestamp::format(time_ms)
+                        ));
                     }
                     sleep(POLL_INTERVAL);
                 }
@@ -169,7 +172,7 @@ impl Reader {
                 Err(error) => return Err(error.into()),
             }
             if bases.peek().is_some() {
-                eprintln!("Warning: {failure}. Trying the snapshot before it");
+                print_note(&format!("Warning: {failure}. Trying the snapshot before it"));
             }
         }
         Err(failure.into())

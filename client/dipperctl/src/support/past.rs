@@ -10,7 +10,7 @@ use dipper_client::{Client, Code, Error, ServerError, etcdserverpb::ResponseHead
 use super::archive::{Location, Reader, Scratch, open, runtime};
 use crate::{
     failure::{Exit, Failure, explain},
-    output::timestamp,
+    output::{print_note, timestamp},
 };
 
 /// The next step when the cluster lacks the history and no archive was given.
@@ -115,8 +115,8 @@ pub async fn header(client: &Client, key: &Bytes) -> Result<ResponseHeader, Erro
 /// Prints the time and revision that a command reads on standard error.
 pub fn print_understood(moment: Moment, revision: i64, source: &str) {
     match moment {
-        Moment::Time(ms) => eprintln!("{} is revision {revision} in {source}", timestamp::format(ms)),
-        Moment::Revision(_) => eprintln!("Reading revision {revision} from {source}"),
+        Moment::Time(ms) => print_note(&format!("{} is revision {revision} in {source}", timestamp::format(ms))),
+        Moment::Revision(_) => print_note(&format!("Reading revision {revision} from {source}")),
     }
 }
 
@@ -124,10 +124,10 @@ pub fn print_understood(moment: Moment, revision: i64, source: &str) {
 pub fn warn_if_unreachable(error: &Error) -> bool {
     let is_unreachable = matches!(error, Error::Unavailable { .. } | Error::Timeout { .. });
     if is_unreachable {
-        eprintln!(
+        print_note(&format!(
             "Warning: the cluster is unreachable ({}); reading only the archive",
             explain(error)
-        );
+        ));
     }
     is_unreachable
 }

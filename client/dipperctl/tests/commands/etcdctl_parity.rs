@@ -548,9 +548,11 @@ fn unreachable_endpoint_times_out() {
         "",
     );
     assert_eq!(output.status.code(), Some(1));
-    assert_eq!(
-        String::from_utf8_lossy(&output.stderr),
-        "Error: context deadline exceeded\n"
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.starts_with("Error: context deadline exceeded: "), "{stderr}");
+    assert!(
+        stderr.ends_with(&format!(" (endpoint {})\n", dead.address())),
+        "{stderr}"
     );
     let output = run(
         DIPPERCTL,

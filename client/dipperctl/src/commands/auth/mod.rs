@@ -11,16 +11,16 @@ use dipper_client::{Client, Error, ServerError};
 use crate::{
     args::global::Global,
     failure::Failure,
-    output::{json, print_line},
+    output::{Format, json, print_line},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Auth {
-    /// Enables authentication
+    /// Enable authentication
     Enable,
-    /// Disables authentication
+    /// Disable authentication
     Disable,
-    /// Returns authentication status
+    /// Show whether authentication is enabled
     Status,
 }
 
@@ -37,6 +37,7 @@ impl Auth {
                 print_line("Authentication Disabled")
             }
             Self::Status => {
+                output.require(Format::EXCEPT_FIELDS_AND_TABLE)?;
                 let status = client.auth_status().await?;
                 let (enabled, revision) = (status.enabled, status.auth_revision);
                 let text = format!("Authentication Status: {enabled}\nAuthRevision: {revision}");

@@ -13,27 +13,39 @@ use crate::{
         positional::{none, one},
     },
     failure::Failure,
-    output::{Output, json, print_done},
+    output::{Fields, Format, Output, json, print_done},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Role {
-    /// Adds a new role
-    Add { args: Vec<String> },
-    /// Deletes a role
-    Delete { args: Vec<String> },
-    /// Gets detailed information of a role
-    Get { args: Vec<String> },
-    /// Lists all roles
-    List { args: Vec<String> },
-    /// Grants a role permission on a key or a range of keys
+    /// Add a new role
+    Add {
+        /// Role name
+        args: Vec<String>,
+    },
+    /// Delete a role
+    Delete {
+        /// Role name
+        args: Vec<String>,
+    },
+    /// Show a role's permissions
+    Get {
+        /// Role name
+        args: Vec<String>,
+    },
+    /// List all roles
+    List {
+        #[arg(hide = true)]
+        args: Vec<String>,
+    },
+    /// Grant a role permission on a key or a range of keys
     GrantPermission {
         /// <role name> <read, write or readwrite> <key> [endkey]
         args: Vec<String>,
         #[command(flatten)]
         range: Range,
     },
-    /// Revokes a role's permission on a key or a range of keys
+    /// Revoke a role's permission on a key or a range of keys
     RevokePermission {
         /// <role name> <key> [endkey]
         args: Vec<String>,
@@ -92,7 +104,7 @@ fn type_of(name: &str) -> Result<Type, Failure> {
 
 impl Role {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let (output, client) = (global.output()?, global.client()?);
+        let (output, client) = (global.output()?.require(Format::EXCEPT_TABLE)?, global.client()?);
         match self {
             Self::Add { args } => {
                 let name = one(&args, "role add command requires role name as its argument")?;
@@ -114,7 +126,8 @@ impl Role {
                 none(&args, "role list command requires no arguments")?;
                 let list = client.role_list().await?;
                 let json = json::names(list.header.as_ref(), "roles", &list.roles);
-                output.reply(&list, |output| output.lines(&list.roles, &json))
+                let fields = |fields: Fields| fields.header(list.header.as_ref()).list("Roles", &list.roles);
+                output.response(&list, fields, |output| output.lines(&list.roles, &json))
             }
             Self::GrantPermission { args, range } => {
                 let [role, kind, keys @ ..] = &args[..] else {
@@ -181,9 +194,18 @@ pub fn print(output: Output, name: &str, role: &AuthRoleGetResponse) -> Result<(
         of(Type::Read),
         of(Type::Write)
     );
-    output.reply(role, |output| {
-        output.line(text.trim_end_matches('\n'), &json::role(role))
-    })
+    let record = |fields: Fields, permission: &Permission| {
+        // etcdctl prints a second space before the type.
+        fields
+            .raw("PermType", format!(" {}", permission.perm_type().as_str_name()))
+            .quoted("Key", &permission.key)
+            .quoted("RangeEnd", &permission.range_end)
+    };
+    output.response(
+        role,
+        |fields| fields.header(role.header.as_ref()).each(&role.perm, record),
+        |output| output.line(text.trim_end_matches('\n'), &json::role(role)),
+    )
 }
 
 fn line(permission: &Permission) -> String {

@@ -11,12 +11,12 @@ use crate::{
         secret::{self, Secret},
     },
     failure::Failure,
-    output::{Output, json, print_done, print_line},
+    output::{Format, Output, json, print_done, print_line},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum User {
-    /// Adds a new user
+    /// Add a new user
     Add {
         /// User name, or name:password
         args: Vec<Secret>,
@@ -29,27 +29,41 @@ pub enum User {
         #[arg(long)]
         no_password: bool,
     },
-    /// Deletes a user
-    Delete { args: Vec<String> },
-    /// Gets detailed information of a user
+    /// Delete a user
+    Delete {
+        /// User name
+        args: Vec<String>,
+    },
+    /// Show a user's roles
     Get {
+        /// User name
         args: Vec<String>,
         /// Show permissions of roles granted to the user
         #[arg(long)]
         detail: bool,
     },
-    /// Lists all users
-    List { args: Vec<String> },
-    /// Changes password of user
+    /// List all users
+    List {
+        #[arg(hide = true)]
+        args: Vec<String>,
+    },
+    /// Change a user's password
     Passwd {
+        /// User name
         args: Vec<String>,
         #[command(flatten)]
         input: PasswordInput,
     },
-    /// Grants a role to a user
-    GrantRole { args: Vec<String> },
-    /// Revokes a role from a user
-    RevokeRole { args: Vec<String> },
+    /// Grant a role to a user
+    GrantRole {
+        /// User name and role name
+        args: Vec<String>,
+    },
+    /// Revoke a role from a user
+    RevokeRole {
+        /// User name and role name
+        args: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -71,8 +85,15 @@ impl PasswordInput {
 }
 
 impl User {
+    fn formats(&self) -> &'static [Format] {
+        match self {
+            Self::Get { detail: false, .. } | Self::List { .. } => Format::EXCEPT_FIELDS_AND_TABLE,
+            _ => Format::EXCEPT_TABLE,
+        }
+    }
+
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let output = global.output()?;
+        let output = global.output()?.require(self.formats())?;
         match self {
             Self::Add {
                 args,

@@ -34,6 +34,7 @@ use super::{
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
+    output::print_note,
 };
 
 /// Maximum number of distinct error messages counted separately. The rest are counted as "others".
@@ -326,10 +327,7 @@ impl Worker {
             };
             if self.plan.settings.slow.is_some_and(|slow| due.elapsed() > slow) {
                 let [due, sent, answered] = [due, sent, Instant::now()].map(unix_ms);
-                // Format the line before printing it. Standard error is unbuffered, so `eprintln!` would make one
-                // system call per fragment and delay the other clients.
-                let line = format!("slow: due {due} sent {sent} answered {answered}\n");
-                eprint!("{line}");
+                print_note(&format!("slow: due {due} sent {sent} answered {answered}"));
             }
             let mut outcome = self.outcome.lock().expect("no holder of the lock panics");
             match done {

@@ -35,7 +35,7 @@ use super::{Measured, connect, load::Outcome, processes::Usage, seconds};
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::print_line,
+    output::{print_line, print_note},
 };
 
 /// Maximum wait for the next event. After this long, the run assumes that an event was lost and fails.
@@ -183,7 +183,7 @@ impl Run {
         let mut guard = OutcomeGuard(Outcome::new(), sender);
         if let Err(status) = self.follow(number, channel, &mut guard.0).await {
             guard.0.count_error(&status.to_string(), 1);
-            eprintln!("stream {number}: {status}");
+            print_note(&format!("stream {number}: {status}"));
         }
     }
 

@@ -16,18 +16,18 @@ use self::{initial_cluster::initial_cluster, replace::replace};
 use crate::{
     args::{global::Global, parse::parse_u64},
     failure::Failure,
-    output::{Output, json},
+    output::{Fields, Format, Output, json},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Member {
-    /// Lists all members in the cluster
+    /// List all members in the cluster
     List {
         /// Linearizable(l) or Serializable(s)
         #[arg(long, default_value = "l")]
         consistency: String,
     },
-    /// Adds a member into the cluster
+    /// Add a member to the cluster
     Add {
         /// Member name
         args: Vec<String>,
@@ -37,24 +37,24 @@ pub enum Member {
         #[arg(long)]
         learner: bool,
     },
-    /// Removes a member from the cluster
+    /// Remove a member from the cluster
     Remove {
         /// Member ID, in hexadecimal
         args: Vec<String>,
     },
-    /// Updates a member in the cluster
+    /// Change a member's peer URLs
     Update {
         /// Member ID, in hexadecimal
         args: Vec<String>,
         #[command(flatten)]
         peers: PeerUrls,
     },
-    /// Promotes a non-voting member in the cluster
+    /// Promote a learner to a voting member
     Promote {
         /// Member ID, in hexadecimal
         args: Vec<String>,
     },
-    /// Replaces a running or failed member with a new one
+    /// Replace a running or failed member with a new one
     Replace {
         /// Name or hexadecimal ID of the member to replace
         member: String,
@@ -85,6 +85,9 @@ impl PeerUrls {
 impl Member {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let (output, client) = (global.output()?, global.client()?);
+        if !matches!(self, Self::List { .. }) {
+            output.require(Format::EXCEPT_FIELDS_AND_TABLE)?;
+        }
         match self {
             Self::List { consistency } => list(&client, output, &consistency).await,
             Self::Add { args, peers, learner } => {
@@ -96,7 +99,7 @@ impl Member {
                 let urls = peers.required()?;
                 let added = client.member_add(urls, learner).await?;
                 let text = format!("{}\n\n{}", added_line(&added), startup_variables(name, urls, &added));
-                let json = json::members(added.header.as_ref(), added.member.as_ref(), &added.members);
+                let json = json::members(added.header.as_ref(), added.member.as_ref(), &added.members, output.hex);
                 output.reply(&added, |output| output.line(&text, &json))
             }
             Self::Remove { args } => {
@@ -132,8 +135,9 @@ async fn list(client: &Client, output: Output, consistency: &str) -> Result<(), 
     let list = client.member_list_with(request).await?;
     let headers = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
     let rows: Vec<_> = list.members.iter().map(row).collect();
-    let json = json::members(list.header.as_ref(), None, &list.members);
-    output.reply(&list, |output| output.rows(&headers, &rows, &json))
+    let json = json::members(list.header.as_ref(), None, &list.members, output.hex);
+    let fields = |fields: Fields| fields.header(list.header.as_ref()).each(&list.members, Fields::member);
+    output.response(&list, fields, |output| output.rows(&headers, &rows, &json))
 }
 
 fn row(member: &Listed) -> Vec<String> {
@@ -180,7 +184,7 @@ fn print_change(
 ) -> Result<(), Failure> {
     let text = format!("Member {id:16x} {how} cluster {:16x}", cluster(header));
     output.reply(reply, |output| {
-        output.line(&text, &json::members(header, None, members))
+        output.line(&text, &json::members(header, None, members, output.hex))
     })
 }
 

@@ -21,7 +21,7 @@ use super::initial_cluster::initial_cluster;
 use crate::{
     args::global::Global,
     failure::{Exit, Failure},
-    output::{json, print_line},
+    output::{json, print_line, print_note},
 };
 
 /// Interval between progress checks.
@@ -50,7 +50,7 @@ pub async fn replace(global: &Global, wanted: &str, peer_urls: &[String], no_wai
         let hint = format!("\nIt uses the same addresses as {name}. If {name} is still running, stop it first.\n");
         text.push_str(&hint);
     }
-    let json = json::members(added.header.as_ref(), added.member.as_ref(), &added.members);
+    let json = json::members(added.header.as_ref(), added.member.as_ref(), &added.members, output.hex);
     output.reply(&added, |output| output.line(&text, &json))?;
     if no_wait {
         Ok(())
@@ -225,15 +225,15 @@ async fn show_progress(global: &Global, mut client: Client, old: &Member, new: u
             _ => catch_up_status(global, &client, member).await,
         };
         if line != last_line {
-            eprintln!("{line}");
+            print_note(&line);
             (last_line, since, has_hinted) = (line, Instant::now(), false);
         } else if since.elapsed() > STALL_HINT_DELAY && !has_hinted {
             has_hinted = true;
-            eprintln!(
+            print_note(&format!(
                 "No progress for {} s. Check the new member's log to see what it is waiting for. Ctrl-C stops only \
                  this display; 'dipperctl member remove {new:x}' cancels the replacement.",
                 STALL_HINT_DELAY.as_secs()
-            );
+            ));
         }
         let others = members.iter().filter(|member| member.id != old.id && member.id != new);
         fallback_endpoints = others.flat_map(|member| member.client_ur_ls.clone()).collect();

@@ -1,5 +1,6 @@
 //! `top`: live request statistics. Each member counts its own requests, and this command aggregates the counts.
 
+mod keyboard;
 mod report;
 
 use std::{
@@ -16,10 +17,10 @@ use dipper_client::{
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use self::report::Report;
+use self::{keyboard::Keyboard, report::Report};
 use crate::{
     args::{global::Global, parse},
-    failure::{Exit, Failure},
+    failure::Failure,
     output::{Format, print_line},
     support::member_clients::{MemberClient, cause, member_clients},
 };
@@ -39,7 +40,7 @@ pub struct Top {
     /// Interval between reports
     #[arg(long, default_value = "1s", value_parser = parse::duration)]
     interval: Duration,
-    /// Exit after this many reports (0: run until interrupted)
+    /// Exit after this many reports (0: run until q or Ctrl-C is pressed)
     #[arg(long, default_value_t = 0)]
     reports: u64,
     /// Rows per list [default: as many as fit on the screen, or 5]
@@ -79,11 +80,20 @@ struct Source {
 
 impl Top {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let format = global.output()?.format;
-        if ![Format::Simple, Format::Json].contains(&format) {
-            return Err(Failure::new(Exit::BadFeature, "unsupported output format"));
-        }
+        let format = global.output()?.require(Format::SIMPLE_AND_JSON)?.format;
         let screen = (format == Format::Simple && stdout().is_terminal()).then(Term::stdout);
+        let keyboard = if screen.is_some() { Keyboard::open()? } else { None };
+        let reports = self.print_reports(global, format, screen.as_ref());
+        match keyboard {
+            Some(mut keyboard) => tokio::select! {
+                result = reports => result,
+                () = keyboard.quit() => Ok(()),
+            },
+            None => reports.await,
+        }
+    }
+
+    async fn print_reports(&self, global: &Global, format: Format, screen: Option<&Term>) -> Result<(), Failure> {
         let members = member_clients(global).await?;
         let source = |member| Source {
             member,
@@ -92,12 +102,12 @@ impl Top {
         };
         let mut sources: Vec<_> = members.into_iter().map(source).collect();
         for number in 1.. {
-            let rows = self.rows.unwrap_or_else(|| rows_of(screen.as_ref()));
+            let rows = self.rows.unwrap_or_else(|| rows_of(screen));
             let request = self.request(rows);
             let responses = join_all(sources.iter_mut().map(|source| source.next(&request, self.interval))).await;
             let failures = sources.iter().filter_map(|source| {
                 let (why, _) = source.failure.as_ref()?;
-                Some(format!("{} does not tell: {why}", source.member.name()))
+                Some(format!("no statistics from {}: {why}", source.member.name()))
             });
             let report = Report::of(
                 responses.into_iter().flatten(),
@@ -105,7 +115,7 @@ impl Top {
                 request.order(),
                 rows,
             );
-            match &screen {
+            match screen {
                 Some(screen) => redraw(screen, &report)?,
                 None if format == Format::Json => print_line(&report.json())?,
                 None => print_line(&(report.lines(usize::MAX).join("\n") + "\n"))?,
@@ -176,19 +186,19 @@ impl Source {
         let stream = if let Some(stream) = &mut self.stream {
             stream
         } else {
-            let client = self.member.client.as_ref().ok_or("no client reaches it")?;
+            let client = self.member.client.as_ref().ok_or("it advertises no client URL")?;
             self.stream.insert(client.top(request).await.map_err(describe_error)?)
         };
         let response = timeout(interval + RESPONSE_GRACE, stream.next()).await;
-        let response = response.map_err(|_| "its answer is late")?;
-        response.ok_or("it has stopped")?.map_err(describe_error)
+        let response = response.map_err(|_| "timed out")?;
+        response.ok_or("it closed the stream")?.map_err(describe_error)
     }
 }
 
 fn describe_error(error: Error) -> String {
     match &error {
         Error::Server { code, .. } if *code == dipper_client::Code::Unimplemented => {
-            "only Dipper counts, from version 0.2 on".to_owned()
+            "top needs Dipper 0.2 or later".to_owned()
         }
         _ => cause(error),
     }

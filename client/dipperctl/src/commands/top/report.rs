@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dipper_client::usage::{Asked, Behind, Order, TopResponse};
 
-use crate::output::{go_format, json};
+use crate::output::{go_format, json, terminal};
 
 /// Total width of the numeric columns.
 const NUMBERS_WIDTH: usize = 56;
@@ -43,7 +43,7 @@ impl Report {
         ]
     }
 
-    /// Formats the report as text lines of at most `width` characters.
+    /// Formats the report as text lines of at most `width` columns.
     pub fn lines(&self, width: usize) -> Vec<String> {
         let name_width = width
             .saturating_sub(NUMBERS_WIDTH)
@@ -72,15 +72,15 @@ impl Report {
              }| {
                 format!(
                     "{} {client}: {revisions} revisions",
-                    fit_to_width(&escape(key), name_width)
+                    terminal::fit(&escape(key), name_width)
                 )
             },
         );
         lines.extend(behind);
         lines.push(format!("{} leases", self.sum.leases));
         lines
-            .into_iter()
-            .map(|line| line.chars().take(width).collect())
+            .iter()
+            .map(|line| terminal::truncate(line, width).to_owned())
             .collect()
     }
 
@@ -89,7 +89,7 @@ impl Report {
         let mean = Duration::from_micros(stats.micros.checked_div(stats.operations).unwrap_or_default());
         format!(
             "{} {:>9.0} {:>9.0} {:>10} {:>10} {:>12}",
-            fit_to_width(name, name_width),
+            terminal::fit(name, name_width),
             per_second(stats.operations),
             per_second(stats.failures),
             doctor::bytes(per_second(stats.received_bytes) as u64),
@@ -149,11 +149,34 @@ fn escape(name: &[u8]) -> String {
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-/// Pads or truncates `name` to exactly `width` characters.
-fn fit_to_width(name: &str, width: usize) -> String {
-    if name.chars().count() <= width {
-        return format!("{name:<width$}");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_are_escaped_and_aligned() {
+        let key = |name: &str| Asked {
+            name: name.as_bytes().to_vec().into(),
+            operations: 1,
+            ..Asked::default()
+        };
+        let sum = TopResponse {
+            keys: vec![
+                key("plain"),
+                key("東京"),
+                key(&"東".repeat(40)),
+                key("\u{9b}2J\u{202e}"),
+            ],
+            ..TopResponse::default()
+        };
+        let lines = Report { sum, silent: vec![] }.lines(100);
+        let rows: Vec<_> = lines
+            .iter()
+            .skip_while(|line| !line.starts_with("KEY"))
+            .take(5)
+            .collect();
+        let widths: Vec<_> = rows.iter().map(|row| console::measure_text_width(row)).collect();
+        assert_eq!(widths, [99; 5], "{rows:#?}");
+        assert!(rows[4].starts_with(r"\u009b2J\u202e "), "{rows:#?}");
     }
-    let kept: String = name.chars().take(width - 1).collect();
-    kept + "…"
 }

@@ -16,7 +16,7 @@ mod resume_command;
 
 use std::{
     ffi::OsString,
-    io::{self, IsTerminal},
+    io::{self, IsTerminal, Write},
     path::PathBuf,
     time::Duration,
 };
@@ -32,7 +32,7 @@ use self::{
 use crate::{
     args::{global::Global, key_range::KeyRange},
     failure::{Exit, Failure},
-    output::timestamp,
+    output::{print_note, timestamp},
     support::{
         archive::Location,
         interrupts::Interrupts,
@@ -151,7 +151,7 @@ fn confirm(cluster_id: u64) -> Result<(), Failure> {
         let text = "nothing was written: standard input is not a terminal. Add --yes to write without confirmation";
         return Err(Failure::new(Exit::Error, text));
     }
-    eprint!("Write these changes to cluster {cluster_id:016x}? [y/N] ");
+    write!(io::stderr(), "Write these changes to cluster {cluster_id:016x}? [y/N] ")?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     if ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()) {
@@ -177,7 +177,7 @@ async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Repo
     let mut interrupts = Interrupts::new()?;
     // Printed first, because the process may be killed without a chance to print it.
     let resume = resume_command::build(&global.endpoints, std::env::args_os(), &plan.path);
-    eprintln!("If this is interrupted, continue with:\n  {resume}");
+    print_note(&format!("If this is interrupted, continue with:\n  {resume}"));
     let result = tokio::select! {
         result = apply::run(&mut plan, client, global, report) => result,
         () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),

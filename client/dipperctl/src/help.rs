@@ -1,0 +1,178 @@
+//! Lays out `--help`, with an example for each command, and words usage errors.
+
+use clap::{
+    Arg, Command,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
+
+/// The layout of a command's help. The example comes before the flags, which fill more than a screen.
+const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}{after-help}\n\n{all-args}";
+
+/// Each command, and the arguments of its example.
+const EXAMPLES: &[(&str, &str)] = &[
+    ("put", "app/size large"),
+    ("get", "--prefix app/"),
+    ("del", "--prefix app/"),
+    ("txn", "--interactive"),
+    ("watch", "--prefix app/"),
+    ("history", "app/size --since 1h"),
+    ("undo", "--prefix app/ --to 10m --dry-run"),
+    ("compaction", "1234"),
+    ("lease grant", "60"),
+    ("lease revoke", "694d77aa9e38260f"),
+    ("lease timetolive", "694d77aa9e38260f --keys"),
+    ("lease list", ""),
+    ("lease keep-alive", "694d77aa9e38260f"),
+    ("lock", "deploy -- ./deploy.sh"),
+    ("elect", "scheduler node-1"),
+    ("member list", "-w table"),
+    ("member add", "m4 --learner --peer-urls http://10.0.0.4:2380"),
+    ("member remove", "8e9e05c52164694d"),
+    ("member update", "8e9e05c52164694d --peer-urls http://10.0.0.4:2380"),
+    ("member promote", "8e9e05c52164694d"),
+    ("member replace", "m3 --peer-urls http://10.0.0.4:2380"),
+    ("auth enable", ""),
+    ("auth disable", "--user root"),
+    ("auth status", ""),
+    ("user add", "app"),
+    ("user delete", "app"),
+    ("user get", "app --detail"),
+    ("user list", ""),
+    ("user passwd", "app"),
+    ("user grant-role", "app reader"),
+    ("user revoke-role", "app reader"),
+    ("role add", "reader"),
+    ("role delete", "reader"),
+    ("role get", "reader"),
+    ("role list", ""),
+    ("role grant-permission", "reader read app/ --prefix"),
+    ("role revoke-permission", "reader app/ --prefix"),
+    ("endpoint health", "--cluster"),
+    ("endpoint status", "--cluster -w table"),
+    ("endpoint hashkv", "--cluster"),
+    ("alarm list", ""),
+    ("alarm disarm", ""),
+    ("defrag", "--cluster"),
+    ("migrate", "--data-dir /var/lib/dipper --target-version 3.7"),
+    ("hashkv", "backup.db"),
+    ("downgrade validate", "3.6"),
+    ("downgrade enable", "3.6"),
+    ("downgrade cancel", ""),
+    ("move-leader", "8e9e05c52164694d"),
+    ("snapshot save", "backup.db"),
+    ("snapshot status", "backup.db -w table"),
+    ("snapshot restore", "backup.db --data-dir /var/lib/dipper"),
+    ("snapshot list", "--from s3://backups/prod"),
+    ("snapshot verify", "--from s3://backups/prod --latest"),
+    ("snapshot keygen", "backup.key"),
+    ("snapshot decrypt", "backup.db.age backup.db --identity backup.key"),
+    ("make-mirror", "--prefix app/ 10.0.1.1:2379"),
+    ("follow", "10.0.1.1:2379"),
+    ("move", "10.0.1.1:2379"),
+    ("check perf", "--load m"),
+    ("check datascale", "--load m"),
+    ("doctor", "--watch 1m"),
+    ("top", "--prefix /registry/pods/ --sort bytes"),
+    ("bench put", "--key-prefix bench/ --clients 100 --seconds 5"),
+    ("bench range", "--key-prefix bench/ --seconds 5"),
+    ("bench mix", "--key-prefix bench/ --reads 90"),
+    ("bench txn", "--key-prefix bench/ --ops 4"),
+    ("bench renew", "--key-prefix bench/ --key-space-size 5000"),
+    ("bench pods", "--key-prefix bench/ --seconds 5"),
+    ("bench list", "bench/"),
+    ("bench lease", "--leases 1000 --ttl 10"),
+    ("bench keep-alive", "--clients 100"),
+    ("bench watch", "--watchers 1000 --rate 20"),
+    ("completion", "bash"),
+    ("man", "/usr/local/share/man/man1"),
+    ("options", ""),
+    ("version", ""),
+];
+
+/// Adds the examples to `program`, and moves the global flags below each command's own.
+pub fn add_to(program: Command) -> Command {
+    let under_heading = |flag: Arg| {
+        if flag.is_global_set() {
+            flag.help_heading("Global options")
+        } else {
+            flag
+        }
+    };
+    program
+        .mut_args(under_heading)
+        .mut_subcommands(|command| with_example(command, ""))
+}
+
+fn with_example(command: Command, parent: &str) -> Command {
+    let path = format!("{parent}{}", command.get_name());
+    let Some((_, arguments)) = EXAMPLES.iter().find(|(name, _)| *name == path) else {
+        return command.mut_subcommands(|command| with_example(command, &format!("{path} ")));
+    };
+    let example = format!("Example: dipperctl {path} {arguments}");
+    command
+        .help_template(TEMPLATE)
+        .after_help(example.trim_end().to_owned())
+}
+
+/// Formats a clap error. Unknown flags and commands use etcdctl's wording, because scripts may match it.
+pub fn usage_error(error: &clap::Error) -> String {
+    let suggestion = |context| {
+        let closest = match error.get(context) {
+            Some(ContextValue::String(name)) => Some(name),
+            // clap sorts the candidates by ascending similarity.
+            Some(ContextValue::Strings(names)) => names.last(),
+            _ => None,
+        };
+        closest.map_or_else(String::new, |name| format!("\nDid you mean {name}?"))
+    };
+    let (flag, name) = (
+        error.get(ContextKind::InvalidArg),
+        error.get(ContextKind::InvalidSubcommand),
+    );
+    match (error.kind(), flag, name) {
+        (ErrorKind::UnknownArgument, Some(flag), _) => {
+            format!("unknown flag: {flag}{}", suggestion(ContextKind::SuggestedArg))
+        }
+        (ErrorKind::InvalidSubcommand, _, Some(name)) => format!(
+            "unknown command {:?} for \"dipperctl\"{}\nRun 'dipperctl --help' for usage.",
+            name.to_string(),
+            suggestion(ContextKind::SuggestedSubcommand)
+        ),
+        _ => {
+            let text = error.render().to_string();
+            text.trim_start_matches("error: ").trim_end().to_owned()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+    use crate::Arguments;
+
+    fn paths(command: &Command, parent: &str) -> Vec<String> {
+        let of = |command: &Command| {
+            let path = format!("{parent}{}", command.get_name());
+            if command.has_subcommands() {
+                paths(command, &format!("{path} "))
+            } else {
+                vec![path]
+            }
+        };
+        command.get_subcommands().flat_map(of).collect()
+    }
+
+    #[test]
+    fn every_command_has_an_example_that_parses() {
+        let described: Vec<_> = EXAMPLES.iter().map(|(path, _)| *path).collect();
+        assert_eq!(paths(&Arguments::command(), ""), described);
+        for (path, arguments) in EXAMPLES {
+            let line = format!("dipperctl {path} {arguments}");
+            if let Err(error) = Arguments::try_parse_from(line.split_whitespace()) {
+                panic!("{line}: {error}");
+            }
+        }
+    }
+}

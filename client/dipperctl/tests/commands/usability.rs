@@ -1,0 +1,155 @@
+//! Help, error messages, closed pipes and terminal output.
+
+use std::{
+    io::{BufRead, BufReader, Read, Write},
+    net::Shutdown,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    process::{Command, Stdio},
+};
+
+use testkit::{Kind, ports::Port};
+
+use super::members::{DIPPERCTL, dipperctl, refusal, start};
+
+#[test]
+fn help_shows_an_example_and_the_commands_flags_before_the_global_ones() {
+    for (command, last_flag) in [("get", "--stream"), ("member add", "--learner")] {
+        let args: Vec<_> = command.split(' ').chain(["--help"]).collect();
+        let help = dipperctl(&args);
+        let example = format!("Example: dipperctl {command} ");
+        let parts = [&example, "\nOptions:", last_flag, "\nGlobal options:", "--endpoints"];
+        let positions = parts.map(|part| help.rfind(part));
+        assert!(positions[0].is_some() && positions.is_sorted(), "{help}");
+    }
+}
+
+#[test]
+fn typo_gets_a_suggestion() {
+    for (args, wanted) in [
+        (
+            &["membr"][..],
+            "unknown command \"membr\" for \"dipperctl\"\nDid you mean member?",
+        ),
+        (&["lease", "grnt"], "Did you mean grant?"),
+        (&["get", "--prefx"], "unknown flag: --prefx\nDid you mean --prefix?"),
+    ] {
+        let text = refusal(args);
+        assert!(text.contains(wanted), "{text}");
+    }
+}
+
+#[test]
+fn connection_error_names_the_endpoint_and_the_cause() {
+    let (cluster, port) = (start(&Kind::Dipper, 1), Port::reserve());
+    let (plain, closed) = (cluster.client_url(0), port.url());
+    let not_tls = plain.replace("http:", "https:");
+    let cases = [
+        (&closed, format!("--endpoints {closed} get k")),
+        (&closed, format!("--endpoints {closed} lease grant 60")),
+        (&closed, format!("--endpoints {closed} watch k")),
+        (&closed, format!("--endpoints {plain} make-mirror {closed}")),
+        (&closed, format!("--endpoints {closed} move {plain}")),
+        (
+            &not_tls,
+            format!("--endpoints {not_tls} --insecure-skip-tls-verify get k"),
+        ),
+    ];
+    // Each command waits for its timeout, so they run concurrently.
+    std::thread::scope(|scope| {
+        for (endpoint, line) in &cases {
+            let is_closed = *endpoint == &closed;
+            scope.spawn(move || {
+                let text = refusal(&line.split(' ').collect::<Vec<_>>());
+                assert!(text.contains(endpoint.trim_start_matches("http://")), "{line}: {text}");
+                assert_eq!(text.contains("Connection refused"), is_closed, "{line}: {text}");
+            });
+        }
+    });
+}
+
+#[test]
+fn closed_pipe_is_not_a_panic() {
+    // A socket that is shut down fails like a closed pipe, even while another test's child process holds a copy of it.
+    let closed = || {
+        let (socket, _) = UnixStream::pair().unwrap();
+        socket.shutdown(Shutdown::Write).unwrap();
+        OwnedFd::from(socket)
+    };
+    for args in [&["version"][..], &["options"], &["completion", "bash"], &["txn", "-i"]] {
+        let port = Port::reserve();
+        let mut command = Command::new(DIPPERCTL);
+        command.args(["--endpoints", &port.url()]).args(args).stdout(closed());
+        let output = command.output().unwrap();
+        assert_eq!(
+            (output.status.code(), &output.stderr[..]),
+            (Some(6), &[][..]),
+            "{args:?}"
+        );
+    }
+    let mut warns = Command::new(DIPPERCTL);
+    warns.arg("version").env("ETCDCTL_TYPO", "1").stderr(closed());
+    assert!(warns.output().unwrap().status.success());
+}
+
+#[test]
+fn fields_format_reports_results_and_a_refused_format_changes_nothing() {
+    let cluster = start(&Kind::Dipper, 1);
+    let args = |line: &'static str| -> Vec<&str> {
+        let flags = ["--endpoints", cluster.client_url(0), "--command-timeout=1m"];
+        flags.into_iter().chain(line.split(' ')).collect()
+    };
+    assert_eq!(
+        refusal(&args("lease grant 60 -w table")),
+        "Error: table not supported as output format\n"
+    );
+    assert_eq!(dipperctl(&args("lease list")), "found 0 leases\n");
+    assert!(dipperctl(&args("lease grant 60 -w fields")).ends_with("\"TTL\" : 60\n"));
+    dipperctl(&args("put a 1"));
+    assert!(dipperctl(&args("del a -w fields")).ends_with("\"Deleted\" : 1\n"));
+    assert!(dipperctl(&args("member list -w json --hex")).contains("\"ID\":\""));
+}
+
+#[test]
+fn history_escapes_terminal_controls_and_takes_short_durations() {
+    let cluster = start(&Kind::Dipper, 1);
+    let flags = ["--endpoints", cluster.client_url(0), "--command-timeout=1m"];
+    let run = |args: &[&str]| dipperctl(&[&flags, args].concat());
+    let key = "k\u{9b}2J\u{202e}";
+    run(&["put", key, "v\u{9b}2J\u{202e}"]);
+    for (args, escaped) in [
+        (&["history", key][..], r"+ v\u{9b}2J\u{202e}"),
+        (&["history", "--prefix", "k", "--since", "23h"], r#""k\u009b2J\u202e""#),
+    ] {
+        let text = run(args);
+        assert!(text.contains(escaped) && text.is_ascii(), "{text}");
+    }
+    // The change has to be older than the duration.
+    std::thread::sleep(std::time::Duration::from_millis(1100));
+    assert!(!run(&["history", key, "--since", "1s"]).contains(" put "));
+}
+
+#[test]
+fn q_quits_top_and_restores_the_terminal() {
+    let cluster = start(&Kind::Dipper, 1);
+    let endpoint = cluster.client_url(0);
+    let line = format!("stty -g; \"$CTL\" --endpoints {endpoint} --command-timeout=1m top; echo \"exit $?\"; stty -g");
+    // `script` runs the line on a pseudo-terminal.
+    let mut script = Command::new("timeout")
+        .args(["--kill-after=5", "120", "script", "-qec", &line, "/dev/null"])
+        .envs([("CTL", DIPPERCTL), ("SHELL", "/bin/sh")])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut keys, mut screen) = (
+        script.stdin.take().unwrap(),
+        BufReader::new(script.stdout.take().unwrap()),
+    );
+    let mut text = String::new();
+    while !text.contains("OPS/S") && screen.read_line(&mut text).unwrap() > 0 {}
+    keys.write_all(b"q").unwrap();
+    screen.read_to_string(&mut text).unwrap();
+    script.wait().unwrap();
+    let settings = text.lines().next().unwrap();
+    assert!(text.ends_with(&format!("exit 0\r\n{settings}\r\n")), "{text:?}");
+}
