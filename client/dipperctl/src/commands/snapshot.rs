@@ -164,13 +164,10 @@ impl Save {
         let path = one_file(&self.args, "snapshot save")?;
         let version = match global.command_timeout {
             None => save(global, &path).await,
-            Some(limit) => match timeout(limit, save(global, &path)).await {
-                Ok(saved) => saved,
-                Err(_) => {
-                    let text = format!("context deadline exceeded: no complete snapshot within {limit:?}");
-                    Err(Failure::new(Exit::Interrupted, text))
-                }
-            },
+            Some(limit) => timeout(limit, save(global, &path)).await.unwrap_or_else(|_| {
+                let text = format!("context deadline exceeded: no complete snapshot within {limit:?}");
+                Err(Failure::new(Exit::Interrupted, text))
+            }),
         }?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
         if version.is_empty() {
