@@ -1272,7 +1272,9 @@ fn uncommitted_write_on_deposed_leader_is_retried_and_applied_once() {
 
 /// Pauses the leader, sends a write that a follower forwards to it, and then applies `then` to the leader.
 fn forward_to_paused_leader(then: impl Fn(&mut Cluster, usize)) {
-    let mut cluster = Cluster::start(Kind::Dipper, 3, &[]);
+    // A member fails its pending writes after half an election timeout without a leader. The long timeout keeps a slow
+    // fsync during the election from causing that.
+    let mut cluster = Cluster::start(Kind::Dipper, 3, &["--election-timeout=5000"]);
     let leader = cluster.await_leader(LEADER_WITHIN);
     let rpc = Rpc::connect(cluster.client_url((leader + 1) % 3));
     assert_serves(&rpc);
