@@ -155,6 +155,8 @@ commands! {
     DismissMember  3      Root        Cluster  Nothing  Other        "member";
     ChangeAuth     3      Root        Cluster  Nothing  Other        "auth";
     Follow         5      Root        Keys     Puts     Other        "follow";
+    LabelMember    6      Members     Cluster  Nothing  Other        "member";
+    ChangeZones    6      Root        Cluster  Nothing  Other        "member";
 }
 
 /// Returns the lowest batch version that covers all of `commands`.

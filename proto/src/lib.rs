@@ -26,6 +26,7 @@ pub use range::KeyRange;
 pub use txn::{ReplicatedTxn, TXN_DEPTH_MAX, decode_txn};
 pub use version::{
     AUTH_FROM, CLUSTER_VERSION, COMMAND_VERSION, FOLLOWS_FROM, INTEGRITY_FROM, MEMBERS_CHANGE_FROM, NEWEST_VERSION,
+    ZONES_FROM,
 };
 
 /// Code generated from `proto/etcd`, `proto/node` and `proto/dipper` into OUT_DIR.
@@ -78,7 +79,7 @@ impl From<node::peer_frame::Body> for node::PeerFrame {
     fn from(body: node::peer_frame::Body) -> Self {
         Self {
             body: Some(body),
-            receiver_watermark: None,
+            ..Self::default()
         }
     }
 }

@@ -12,6 +12,21 @@ impl Membership {
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)
     }
+
+    /// Returns whether the member with this ID is in a drained zone.
+    pub fn is_drained(&self, id: u64) -> bool {
+        self.member(id)
+            .is_some_and(|member| self.drained_zones.contains(&member.zone))
+    }
+
+    /// Returns how suitable the zone of member `id` is for the leader; lower is better. The preferred zones come first,
+    /// in their order, then all other zones, and last the drained zones in the same order.
+    pub fn leader_rank(&self, id: u64) -> usize {
+        let unlisted = self.preferred_zones.len();
+        let position = |member: &Member| self.preferred_zones.iter().position(|zone| *zone == member.zone);
+        let rank = self.member(id).and_then(position).unwrap_or(unlisted);
+        if self.is_drained(id) { unlisted + 1 + rank } else { rank }
+    }
 }
 
 impl Member {

@@ -9,15 +9,16 @@
 //! | 3 | membership changes; users and roles |
 //! | 4 | state comparison between members, isolating one that diverges; out-of-line values |
 //! | 5 | `Follow`; used only by clusters created to follow another, so that all others can still roll back |
+//! | 6 | zones; used only once a member is started with `--zone`, for the same reason |
 
 /// The version that a cluster is raised to once all members support it.
 pub const CLUSTER_VERSION: u32 = 4;
 
 /// The newest cluster version that this build supports.
-pub const NEWEST_VERSION: u32 = FOLLOWS_FROM;
+pub const NEWEST_VERSION: u32 = ZONES_FROM;
 
 /// The newest version of a [`CommandBatch`](crate::node::CommandBatch) that this build can apply.
-pub const COMMAND_VERSION: u32 = 5;
+pub const COMMAND_VERSION: u32 = 6;
 
 /// First cluster version with membership changes.
 pub const MEMBERS_CHANGE_FROM: u32 = 3;
@@ -30,3 +31,6 @@ pub const INTEGRITY_FROM: u32 = 4;
 
 /// The version of a cluster that follows, or once followed, another cluster.
 pub const FOLLOWS_FROM: u32 = 5;
+
+/// First cluster version with zone labels, preferred leader zones and drained zones.
+pub const ZONES_FROM: u32 = 6;

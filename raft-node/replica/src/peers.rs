@@ -426,6 +426,7 @@ impl<W, R: LogReader> Replica<W, R> {
             let frame = PeerFrame {
                 body: Some(Body::Raft(encode(&message))),
                 receiver_watermark: self.rollback.watermark_of(message.to),
+                is_unfit_to_lead: false,
             };
             self.frames.push(Outgoing {
                 to: message.to,

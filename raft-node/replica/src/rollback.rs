@@ -130,8 +130,8 @@ impl<W, R: LogReader> Replica<W, R> {
                 to: peer.id,
                 lane: Lane::Bulk,
                 frame: PeerFrame {
-                    body: Some(Body::Watermark(own)),
                     receiver_watermark: self.rollback.watermark_of(peer.id),
+                    ..Body::Watermark(own).into()
                 },
             });
         }

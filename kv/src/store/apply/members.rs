@@ -13,9 +13,16 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{
     Error,
-    node::{AddMember, Member, Membership, PublishMember, Reconfigure, UpdateMember, reconfigure::Change},
+    node::{
+        AddMember, ChangeZones, LabelMember, Member, Membership, PublishMember, Reconfigure, UpdateMember,
+        change_zones, reconfigure::Change,
+    },
 };
 use std::sync::Arc;
+
+const ZONE_NOT_FOUND: Error = Error::FailedPrecondition("dipper: no member is in this zone");
+const DRAIN_LEAVES_NO_QUORUM: Error =
+    Error::FailedPrecondition("dipper: the voters outside the drained zones would not be a quorum");
 
 pub(crate) fn publish<E: Engine>(writer: &mut Writer<'_, E>, request: &PublishMember) {
     change(writer, |membership| {
@@ -87,6 +94,56 @@ pub(crate) fn dismiss<E: Engine>(writer: &mut Writer<'_, E>, id: u64) -> Result<
     Ok(Response::ChangeMembers)
 }
 
+pub(crate) fn label<E: Engine>(writer: &mut Writer<'_, E>, request: &LabelMember) -> Result<Response, Error> {
+    member(&writer.registry.membership, request.id)?;
+    change(writer, |membership| {
+        if let Some(member) = member_mut(membership, request.id) {
+            member.zone.clone_from(&request.zone);
+        }
+    });
+    Ok(Response::ChangeMembers)
+}
+
+/// Changes the preferred or the drained zones. The check that a drain leaves a quorum is done here, so that two
+/// concurrent drains cannot both pass it.
+pub(crate) fn change_zones<E: Engine>(writer: &mut Writer<'_, E>, request: &ChangeZones) -> Result<Response, Error> {
+    let current = &writer.registry.membership;
+    let (mut preferred, mut drained) = (current.preferred_zones.clone(), current.drained_zones.clone());
+    let check_known = |zone: &String| {
+        let is_known = !zone.is_empty() && current.members.iter().any(|member| member.zone == *zone);
+        if is_known { Ok(()) } else { Err(ZONE_NOT_FOUND) }
+    };
+    match request.change.as_ref() {
+        Some(change_zones::Change::Prefer(names)) => {
+            preferred.clear();
+            for zone in &names.zones {
+                check_known(zone)?;
+                if !preferred.contains(zone) {
+                    preferred.push(zone.clone());
+                }
+            }
+        }
+        Some(change_zones::Change::Drain(zone)) => {
+            check_known(zone)?;
+            if let Err(position) = drained.binary_search(zone) {
+                drained.insert(position, zone.clone());
+                let remaining = current.voters().filter(|voter| !drained.contains(&voter.zone));
+                if remaining.count() <= current.voters().count() / 2 {
+                    return Err(DRAIN_LEAVES_NO_QUORUM);
+                }
+            }
+        }
+        // A drained zone may have lost all its members in the meantime.
+        Some(change_zones::Change::Undrain(zone)) if drained.contains(zone) => drained.retain(|other| other != zone),
+        Some(change_zones::Change::Undrain(zone)) => check_known(zone)?,
+        None => panic!("a change of zones was written by a newer dipper: this build does not know its kind"),
+    }
+    change(writer, |membership| {
+        (membership.preferred_zones, membership.drained_zones) = (preferred, drained);
+    });
+    Ok(Response::ChangeMembers)
+}
+
 /// Stops following another cluster, which lets clients write.
 pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
     change(writer, |membership| membership.follows = false);
@@ -105,6 +162,8 @@ pub(crate) fn only(current: &Membership, id: u64) -> Membership {
         .map(|member| member.id)
         .filter(|other| *other != id);
     alone.removed.extend(others);
+    // The clients have no other member to go to.
+    alone.drained_zones.clear();
     alone.conf_state = Bytes::new();
     alone
 }

@@ -147,6 +147,8 @@ pub(crate) fn command<E: Engine>(
         Op::Reconfigure(request) => members::reconfigure(writer, request),
         Op::UpdateMember(request) => members::update(writer, request),
         Op::DismissMember(request) => members::dismiss(writer, request.id),
+        Op::LabelMember(request) => members::label(writer, request),
+        Op::ChangeZones(request) => members::change_zones(writer, request),
         Op::ChangeAuth(request) => auth::change(writer, request),
         Op::Follow(request) => follow::apply(writer, request, changes),
     };

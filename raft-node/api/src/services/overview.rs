@@ -30,6 +30,8 @@ pub async fn look<M: Member>(member: &M, _: LookRequest, _: &Caller) -> Result<L
             .map(|one| member_overview(&cluster, one))
             .collect(),
         asked: member.identity().member_id,
+        preferred_zones: member.view().membership().preferred_zones.clone(),
+        drained_zones: member.view().membership().drained_zones.clone(),
     })
 }
 

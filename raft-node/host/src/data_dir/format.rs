@@ -20,6 +20,7 @@
 //! | 4 | the member table may change and is Raft's configuration; users and roles | version 3 of the cluster |
 //! | 5 | a corrupt member stops alone; large values may be stored out of line | version 4 of the cluster |
 //! | 6 | the cluster follows another one, or did | version 5 of the cluster |
+//! | 7 | the member table has zones | version 6 of the cluster |
 //!
 //! A directory in an older format is read without conversion. The version in FORMAT is raised just before the first
 //! record that needs the newer format is written. Until then, the previous release can still open the directory.
@@ -34,7 +35,7 @@ use super::small_file;
 use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// The newest format version that this build reads.
-pub const FORMAT_VERSION: u64 = 6;
+pub const FORMAT_VERSION: u64 = 7;
 /// The oldest format version that this build writes.
 pub const FIRST_FORMAT: u64 = 2;
 
@@ -45,7 +46,8 @@ fn needed(cluster_version: u32) -> u64 {
         2 => 3,
         3 => 4,
         4 => 5,
-        _ => 6,
+        5 => 6,
+        _ => 7,
     }
 }
 
