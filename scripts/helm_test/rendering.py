@@ -28,7 +28,18 @@ REFUSED = [
     ("tls.certManager.enabled=true", "needs tls.certManager.issuerRef.name"),
     ("extraArgs={--initial-cluster-state=new}", "must not contain --initial-cluster-state"),
     ("extraArgs={--force-new-cluster}", "must not contain --force-new-cluster"),
+    ("zoneFromNode=a", "want boolean"),
+    ("zoneFromNode=true,extraArgs={--zone=a}", "must not contain --zone"),
+    (r"zoneFromNode=true,podLabels.topology\.kubernetes\.io/zone=a", "must come from the node"),
     ("fullnameOverride=a.b", "cannot be the name of a Service"),
+]
+# The argument of `--set`, the disruption budget's maxUnavailable, and whether the zone comes from the pod's label.
+ZONES = [
+    ("replicaCount=5", 1, False),
+    ("replicaCount=3,zoneFromNode=true", 1, True),
+    ("replicaCount=5,zoneFromNode=true", 2, True),
+    ("replicaCount=7,zoneFromNode=true", 3, True),
+    ("replicaCount=5,extraArgs={--zone=dipper-0=a}", 2, False),
 ]
 CUSTOM_KINDS = {
     "Certificate": "cert-manager.io",
@@ -41,6 +52,7 @@ def test() -> None:
     run("helm", "lint", "--strict", CHART)
     for setting, reason in REFUSED:
         check_refused(partial(run, "helm", "template", NAME, CHART, f"--set={setting}"), reason)
+    check_zones()
 
     define_custom_kinds()
     release = Release("rendering")
@@ -48,6 +60,7 @@ def test() -> None:
         # No node matches, so the pods are admitted but never start.
         "nodeSelector": {"node": "none"},
         "replicaCount": 5,
+        "zoneFromNode": True,
         "tls.client.enabled": True,
         "tls.certManager.enabled": True,
         "tls.certManager.issuerRef.name": "ca",
@@ -65,6 +78,15 @@ def test() -> None:
     check_refused(lambda: release.apply({"replicaCount": 3}), "while pod dipper-0 is not ready")
     release.apply({"replicaCount": 3, "upgradeChecks": False})
     release.uninstall()
+
+
+def check_zones() -> None:
+    for setting, budget, is_from_node in ZONES:
+        rendered = run("helm", "template", NAME, CHART, f"--set={setting}")
+        check(f"maxUnavailable: {budget}\n" in rendered, f"with {setting}, the disruption budget is not {budget}")
+        reads_label = "fieldPath: metadata.labels['topology.kubernetes.io/zone']" in rendered
+        check(reads_label == is_from_node, f"with {setting}, the zone has the wrong source")
+        check("publishNotReadyAddresses: true" in rendered, "peers cannot resolve a drained member")
 
 
 def define_custom_kinds() -> None:

@@ -89,6 +89,10 @@ spread:
   # DoNotSchedule needs the label topology.kubernetes.io/zone on the nodes.
   zones: ScheduleAnyway
 
+# Label each member with the topology.kubernetes.io/zone of its node. Needs Kubernetes 1.35, which copies that label to pods.
+zoneFromNode: false
+
+# Allows 1 eviction at a time. With zones, it allows all evictions that leave a quorum, so that a whole zone can be emptied.
 podDisruptionBudget:
   enabled: true
 

@@ -41,6 +41,12 @@
 {{- end -}}
 {{- end -}}
 {{- $reserved := list "--initial-cluster" "--config-file" "--force-new-cluster" "--discovery-srv" -}}
+{{- if .Values.zoneFromNode -}}
+{{- if hasKey .Values.podLabels "topology.kubernetes.io/zone" -}}
+{{- fail "podLabels must not set topology.kubernetes.io/zone: with zoneFromNode, this label must come from the node" -}}
+{{- end -}}
+{{- $reserved = append $reserved "--zone" -}}
+{{- end -}}
 {{- range include "dipper.args" . | fromYamlArray -}}
 {{- $reserved = append $reserved (splitList "=" . | first) -}}
 {{- end -}}

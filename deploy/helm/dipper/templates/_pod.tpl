@@ -168,6 +168,13 @@ spec:
   valueFrom:
     fieldRef:
       fieldPath: metadata.name
+{{- if .Values.zoneFromNode }}
+# Empty if the pod has no such label. The member then has no zone.
+- name: DIPPER_ZONE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['topology.kubernetes.io/zone']
+{{- end }}
 - name: ETCDCTL_ENDPOINTS
   value: {{ include "dipper.clientScheme" . }}://$(POD_NAME).{{ include "dipper.podDomain" . }}:2379
 {{- if .Values.auth.enabled }}

@@ -1,10 +1,17 @@
 {{- if and .Values.podDisruptionBudget.enabled (gt (int .Values.replicaCount) 1) }}
+{{- $hasZones := .Values.zoneFromNode }}
+{{- range .Values.extraArgs }}
+{{- $hasZones = or $hasZones (hasPrefix "--zone=" .) }}
+{{- end }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   {{- include "dipper.metadata" (list . "") | nindent 2 }}
 spec:
-  maxUnavailable: 1
+  # The members of a drained zone are not ready, but still vote. Kubernetes evicts such pods only while the budget is met,
+  # so with zones the budget is a quorum. `unhealthyPodEvictionPolicy: AlwaysAllow` would evict them even if the quorum
+  # needs their votes.
+  maxUnavailable: {{ if $hasZones }}{{ div (int .Values.replicaCount) 2 }}{{ else }}1{{ end }}
   selector:
     matchLabels:
       {{- include "dipper.selectorLabels" . | nindent 6 }}

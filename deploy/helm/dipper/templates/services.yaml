@@ -21,7 +21,7 @@ metadata:
     app.kubernetes.io/component: members
 spec:
   clusterIP: None
-  # Members must find each other before they can become ready.
+  # Members must find each other before they can become ready, and while their zone is drained.
   publishNotReadyAddresses: true
   selector:
     {{- include "dipper.selectorLabels" . | nindent 4 }}
