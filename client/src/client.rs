@@ -13,16 +13,19 @@ use crate::{
     transport::{
         auto_sync::AutoSync,
         login::Login,
+        probe::Probes,
         route::{Credentials, Route},
     },
 };
 
-/// The routing policy for writes.
+/// The routing policy for writes, and whether reads go to the nearest member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Writes {
     /// Send writes directly to the leader, which saves one network hop. While the leader is unknown, use any endpoint.
     /// The client may connect to a leader that is not among the configured endpoints, but never without TLS if any of
-    /// them uses TLS.
+    /// them uses TLS, and only after checking that it belongs to the same cluster.
+    ///
+    /// Reads go to the nearest healthy endpoint, or to the leader if that is faster for a linearizable read.
     #[default]
     ToLeader,
     /// Use only the configured endpoints, in order, as etcdctl does, and any that [`ClientBuilder::auto_sync`] adds.
@@ -34,9 +37,12 @@ pub enum Writes {
 pub struct ConnectOptions {
     /// Total time limit for one call, including retries and backoff. Default 5 s.
     pub call_deadline: Duration,
-    /// Timeout for one connection attempt to one endpoint. Default 500 ms.
+    /// Time that a call waits for a connection to one endpoint before it also tries the next. Default 500 ms.
+    ///
+    /// The connection attempt itself gets at least 3 s, which allows for TLS at a round-trip time of 1 s.
     pub connect_timeout: Duration,
-    /// Delay after which a pending read is also sent to the next endpoint. The first response wins. Default 150 ms.
+    /// Delay, beyond the endpoint's usual latency, after which a pending read is also sent to the next endpoint. The
+    /// first response wins. Default 150 ms.
     pub hedge_after: Duration,
     /// Interval between HTTP/2 pings on a connection with open calls or streams. Default 6 s, because etcd disconnects
     /// clients that ping more often than every 5 s (`--grpc-keepalive-min-time`). Dipper has no such limit.
@@ -71,6 +77,7 @@ impl ConnectOptions {
     /// Shortens the keepalive settings to detect an unresponsive member within 400 ms.
     ///
     /// Do not use this with etcd, which rejects such frequent pings with `too_many_pings` and closes the connection.
+    /// Do not use it at round-trip times near 200 ms or above.
     #[must_use]
     pub fn for_dipper_only(mut self) -> Self {
         self.keepalive_interval = Duration::from_millis(200);
@@ -171,7 +178,7 @@ impl ClientBuilder {
     /// endpoint responds within the call deadline.
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.lazy()?;
-        client.any_status().await?;
+        client.status().await?;
         client.learn_leader().await;
         Ok(client)
     }
@@ -187,6 +194,7 @@ impl ClientBuilder {
             options,
             namespace: None,
             auto_sync,
+            probes: Arc::default(),
         })
     }
 }
@@ -201,6 +209,7 @@ pub struct Client {
     pub(crate) options: Arc<ConnectOptions>,
     pub(crate) namespace: Option<Namespace>,
     pub(crate) auto_sync: Option<Arc<AutoSync>>,
+    pub(crate) probes: Arc<Probes>,
 }
 
 impl Client {

@@ -12,7 +12,10 @@ use tonic::Code;
 use crate::{
     Client, Error,
     client::request_under,
-    transport::{route::Endpoint, wire::Wire},
+    transport::{
+        route::{Endpoint, Read},
+        wire::Wire,
+    },
 };
 
 /// Returns the exclusive range end that selects all keys starting with `prefix`.
@@ -98,8 +101,16 @@ impl Client {
 
     pub(crate) fn record_header(&self, header: Option<&ResponseHeader>) {
         if let Some(header) = header {
-            self.route.record_term(header.raft_term);
+            self.route.record_term(header.cluster_id, header.raft_term);
         }
+    }
+}
+
+fn read_kind(request: &RangeRequest) -> Read {
+    if request.serializable {
+        Read::Serializable
+    } else {
+        Read::Linearizable
     }
 }
 
@@ -249,7 +260,7 @@ impl<'a> Get<'a> {
         let Self { client, mut request } = self;
         client.add_prefix(&mut request)?;
         client
-            .read(|endpoint, attempt| {
+            .read_as(read_kind(&request), |endpoint, attempt| {
                 let request = request.clone();
                 async move { client.attempt(&endpoint, request, attempt).await }
             })
@@ -264,7 +275,7 @@ impl<'a> Get<'a> {
         let Self { client, mut request } = self;
         client.add_prefix(&mut request)?;
         client
-            .read(|endpoint, attempt| {
+            .read_as(read_kind(&request), |endpoint, attempt| {
                 let request = request.clone();
                 async move {
                     let mut stream = kv(&endpoint).range_stream(request_under(request, attempt)).await?;
@@ -320,7 +331,18 @@ impl Pages<'_> {
             return Some(Err(Error::from_text(Code::InvalidArgument, &text)));
         }
         let get = self.get.as_mut()?;
-        let page = match get.clone().send().await {
+        let mut page = get.clone().send().await;
+        // Reads may have moved to a member that lacks the first page's revision. A linearizable read waits for it.
+        if get.request.serializable
+            && page
+                .as_ref()
+                .is_err_and(|error| error.row() == Some(&proto::Error::FutureRev))
+        {
+            let mut linearizable = get.clone();
+            linearizable.request.serializable = false;
+            page = linearizable.send().await;
+        }
+        let page = match page {
             Ok(page) => page,
             Err(error) => return Some(Err(error)),
         };

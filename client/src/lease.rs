@@ -124,6 +124,7 @@ impl Client {
             .read(|endpoint, _| {
                 let response_timeout = RESPONSE_TIMEOUT * (attempts.fetch_add(1, Ordering::Relaxed) + 1);
                 async move {
+                    endpoint.wire.connect().await?;
                     let mut stream = KeepAliveStream::open(&endpoint, id, response_timeout).await?;
                     stream.receive().await.map(Response::new)
                 }
@@ -240,10 +241,23 @@ impl Renewal {
         let mut last_error = None;
         let mut response_timeout = RESPONSE_TIMEOUT;
         while Instant::now() < lost_at {
-            let endpoint = self.client.write_endpoint().await;
+            let mut endpoint = self.client.write_endpoint().await;
+            let connected = timeout_at(lost_at, self.client.connected(&endpoint)).await;
             let (began, was_lost_at) = (Instant::now(), lost_at);
             let mut failure = Failure::Unresponsive;
-            match self.renew_on(&endpoint, &mut lost_at, response_timeout).await {
+            let end = match connected {
+                Ok(Ok(connected)) => {
+                    endpoint = connected;
+                    let mut evictions = endpoint.health().evictions();
+                    tokio::select! {
+                        end = self.renew_on(&endpoint, &mut lost_at, response_timeout) => end,
+                        () = self.client.evicted(&endpoint, &mut evictions) => continue,
+                    }
+                }
+                Ok(Err(status)) => StreamEnd::Failed(status),
+                Err(_) => StreamEnd::TtlElapsed,
+            };
+            match end {
                 StreamEnd::LeaseGone => {
                     last_error = Some(lease_not_found());
                     break;
@@ -273,13 +287,14 @@ impl Renewal {
     /// successful renewal moves `lost_at` forward.
     async fn renew_on(&self, endpoint: &Arc<Endpoint>, lost_at: &mut Instant, response_timeout: Duration) -> StreamEnd {
         let mut sent_at = Instant::now();
-        let mut stream = match timeout_at(*lost_at, KeepAliveStream::open(endpoint, self.id, response_timeout)).await {
+        let open = KeepAliveStream::open(endpoint, self.id, response_timeout);
+        let mut stream = match timeout_at(*lost_at, self.client.supervised(endpoint, open)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(status)) => return StreamEnd::Failed(status),
             Err(_) => return StreamEnd::TtlElapsed,
         };
         loop {
-            let response = match timeout_at(*lost_at, stream.receive()).await {
+            let response = match timeout_at(*lost_at, self.client.supervised(endpoint, stream.receive())).await {
                 Ok(Ok(response)) if response.ttl <= 0 => return StreamEnd::LeaseGone,
                 Ok(Ok(response)) => response,
                 Ok(Err(status)) => return StreamEnd::Failed(status),

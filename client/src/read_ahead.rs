@@ -6,6 +6,7 @@
 //! events ... 7, 8, 9      next = 10                       a revision split across fragments is held until complete
 //! progress at 12          next = 13                       all events up to 12 have been received
 //! stream lost             reopen on another member with start_revision = next
+//! member evicted          the same, when the member is drained or silent and another is not
 //! buffer full             close the stream, wait until half the buffer is free, reopen with start_revision = next
 //! ```
 //!
@@ -26,7 +27,7 @@ use proto::{
     mvccpb::Event,
 };
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch},
     task::AbortHandle,
     time::{Instant, sleep, timeout, timeout_at},
 };
@@ -115,6 +116,7 @@ struct WatchStream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
     unfinished: Vec<Event>,
+    evictions: watch::Receiver<()>,
 }
 
 /// The reason a stream ended, and whether to resume the watch.
@@ -204,7 +206,11 @@ impl Reader {
                 open.request_progress();
                 Ok(None)
             }
-            response = open.receive() => self.on_response(response?),
+            () = self.client.evicted(&open.endpoint, &mut open.evictions) => {
+                self.open = None;
+                Ok(None)
+            }
+            response = receive(&mut open.responses) => self.on_response(response?),
         }
     }
 
@@ -236,13 +242,24 @@ impl Reader {
     }
 
     /// Opens a stream at the next revision and waits for its confirmation.
-    async fn connect(&mut self, endpoint: &Arc<Endpoint>) -> Result<(), Stop> {
+    async fn connect(&mut self, preferred: &Arc<Endpoint>) -> Result<(), Stop> {
         let began = Instant::now();
-        let result = match WatchStream::new(endpoint, self.request.clone()).await {
-            Ok(mut open) => match open.receive().await {
-                Ok(response) => self.confirm(&response).map(|()| open),
-                Err(stop) => Err(stop),
-            },
+        let mut endpoint = Arc::clone(preferred);
+        let result = match self.client.connected(preferred).await {
+            Ok(connected) => {
+                endpoint = connected;
+                let mut evictions = endpoint.health().evictions();
+                let opening = WatchStream::open(&endpoint, self.request.clone());
+                let opened = tokio::select! {
+                    biased;
+                    opened = self.client.supervised(&endpoint, opening) => opened,
+                    () = self.client.evicted(&endpoint, &mut evictions) => {
+                        let cause = "the member is drained or does not respond".to_owned();
+                        return Err(Stop::Resume(Error::Unavailable { cause }));
+                    }
+                };
+                opened.and_then(|(open, response)| self.confirm(&response).map(|()| open))
+            }
             Err(status) => Err(stop_of(&status)),
         };
         match result {
@@ -250,6 +267,7 @@ impl Reader {
                 if self.awaits_progress {
                     open.request_progress();
                 }
+                self.client.survey_if_due(&endpoint, began);
                 self.open = Some(open);
                 self.has_renewed_token = false;
                 Ok(())
@@ -260,7 +278,7 @@ impl Reader {
             }
             Err(stop) => {
                 if let Stop::Resume(error) = &stop {
-                    self.client.route.failed(endpoint, failure_of(error));
+                    self.client.route.failed(&endpoint, failure_of(error));
                 }
                 Err(stop)
             }
@@ -317,7 +335,9 @@ impl Reader {
 }
 
 impl WatchStream {
-    async fn new(endpoint: &Arc<Endpoint>, create: WatchCreateRequest) -> Result<Self, Status> {
+    /// Opens a stream, and returns it with its first response.
+    async fn open(endpoint: &Arc<Endpoint>, create: WatchCreateRequest) -> Result<(Self, WatchResponse), Stop> {
+        let evictions = endpoint.health().evictions();
         let (requests, receiver) = mpsc::channel(REQUEST_CHANNEL_CAPACITY);
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
@@ -328,23 +348,17 @@ impl WatchStream {
             .metadata_mut()
             .insert("hasleader", MetadataValue::from_static("true"));
         let mut client = WatchClient::new(endpoint.wire.clone()).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(request).await?.into_inner();
-        Ok(Self {
+        let responses = client.watch(request).await;
+        let mut responses = responses.map_err(|status| stop_of(&status))?.into_inner();
+        let first = receive(&mut responses).await?;
+        let stream = Self {
             endpoint: Arc::clone(endpoint),
             requests,
             responses,
             unfinished: Vec::new(),
-        })
-    }
-
-    async fn receive(&mut self) -> Result<WatchResponse, Stop> {
-        match self.responses.message().await {
-            Ok(Some(response)) => Ok(response),
-            Ok(None) => Err(Stop::Resume(Error::Unavailable {
-                cause: "the stream ended".to_owned(),
-            })),
-            Err(status) => Err(stop_of(&status)),
-        }
+            evictions,
+        };
+        Ok((stream, first))
     }
 
     fn request_progress(&self) {
@@ -354,6 +368,16 @@ impl WatchStream {
         let _ = self.requests.try_send(WatchRequest {
             request_union: Some(progress),
         });
+    }
+}
+
+async fn receive(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse, Stop> {
+    match responses.message().await {
+        Ok(Some(response)) => Ok(response),
+        Ok(None) => Err(Stop::Resume(Error::Unavailable {
+            cause: "the stream ended".to_owned(),
+        })),
+        Err(status) => Err(stop_of(&status)),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
     Client, Error,
     client::Attempt,
     kv::{first_key, prefix_pair},
-    transport::route::Endpoint,
+    transport::route::{Endpoint, Read},
 };
 
 /// A condition of a transaction, for [`Txn::when`].
@@ -239,11 +239,22 @@ impl Client {
             async move { self.attempt(&endpoint, request, attempt).await }
         };
         if is_read_only(&request) {
-            return self.read(call).await.map(|response| self.strip_prefix(response));
+            let response = self.read_as(read_kind(&request), call).await;
+            return response.map(|response| self.strip_prefix(response));
         }
         let response = self.write(call).await?;
         self.record_header(response.header.as_ref());
         Ok(self.strip_prefix(response))
+    }
+}
+
+/// Returns the kind of a read-only transaction, which is serializable if all its ranges are.
+fn read_kind(txn: &TxnRequest) -> Read {
+    let mut ops = txn.success.iter().chain(&txn.failure);
+    if ops.all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.serializable)) {
+        Read::Serializable
+    } else {
+        Read::Linearizable
     }
 }
 

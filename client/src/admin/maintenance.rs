@@ -4,8 +4,8 @@
 
 use proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeRequest, DowngradeResponse,
-    HashKvRequest, HashKvResponse, MoveLeaderRequest, MoveLeaderResponse, StatusResponse, alarm_request::AlarmAction,
-    downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
+    HashKvRequest, HashKvResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
+    alarm_request::AlarmAction, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
 };
 
 use crate::{
@@ -23,7 +23,12 @@ impl Client {
     ///
     /// To query a specific member, create a client with only that endpoint.
     pub async fn status(&self) -> Result<StatusResponse, Error> {
-        self.any_status().await
+        self.read(|endpoint, attempt| async move {
+            maintenance(&endpoint)
+                .status(request_under(StatusRequest {}, attempt))
+                .await
+        })
+        .await
     }
 
     /// Returns one member's hash of all keys and their history up to `revision`. Pass 0 for the latest revision.

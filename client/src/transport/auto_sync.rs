@@ -26,7 +26,7 @@ use crate::{
     error::{Disposition, classify_read, from_status},
     transport::{
         retry::failure_of,
-        route::{Endpoint, Failure, Route},
+        route::{Endpoint, Failure, Read, Route},
     },
 };
 
@@ -85,7 +85,7 @@ impl Syncer {
 
     /// Asks each endpoint in turn, and returns the first list that is current and belongs to this cluster.
     async fn read_list(&mut self) -> Option<MemberListResponse> {
-        for endpoint in self.route.order() {
+        for endpoint in self.route.order(Read::Other) {
             let began = Instant::now();
             let read = || self.member_list(&endpoint, MemberListRequest { linearizable: true });
             let result = match read().await {

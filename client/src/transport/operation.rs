@@ -72,7 +72,11 @@ impl Client {
         operation: O,
         attempt: Attempt,
     ) -> CallResult<O::Reply> {
-        if self.options.streams && !endpoint.streams_unsupported.load(Ordering::Relaxed) {
+        // A drained member gets unary calls, because each of their responses says whether it is still drained.
+        if self.options.streams
+            && !endpoint.streams_unsupported.load(Ordering::Relaxed)
+            && !endpoint.health().is_drained()
+        {
             let op = operation.clone().into_op();
             match endpoint.operations.operate(&endpoint.wire, op, attempt).await {
                 Ok(result) => {

@@ -32,7 +32,7 @@ use tonic::{Code, Status, Streaming, metadata::MetadataValue};
 use crate::{
     client::Attempt,
     error::{NotSent, with_sources},
-    transport::{route::LEADER_HINT, wire::Wire},
+    transport::{leader::LEADER_HINT, wire::Wire},
 };
 
 /// Maximum total size of the operations in one message. A single larger operation is still sent.

@@ -4,6 +4,7 @@
 //! endpoints:     a  b  c                    calls start at `current`, which advances when it fails
 //! leader:        none or (endpoint, term)   cleared when it fails or a response carries a newer term
 //! unresponsive:  b until 12:00:05           tried last, even if it is the leader
+//! drained:       c                          tried after the other responsive endpoints, even if it is the leader
 //! fallback:      x  y                       configured endpoints that `auto_sync` has superseded; tried after the rest
 //! ```
 //!
@@ -16,30 +17,17 @@ use std::{
     time::Duration,
 };
 
-use proto::etcdserverpb::{
-    MemberListRequest, StatusRequest, StatusResponse, cluster_client::ClusterClient,
-    maintenance_client::MaintenanceClient,
-};
-use tokio::{
-    sync::Notify,
-    time::{Instant, timeout},
-};
-use tonic::Status;
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    Client, ConnectOptions, Error, Writes,
-    client::request_under,
-    transport::{address::Address, login::Login, operation_stream::OperationStream, tls::Tls, wire::Wire},
+    ConnectOptions, Error,
+    transport::{
+        address::Address, health::Health, login::Login, operation_stream::OperationStream, tls::Tls, wire::Wire,
+    },
 };
-
-/// Metadata key under which a Dipper member attaches the leader's client URL to an error.
-pub(crate) const LEADER_HINT: &str = "dipper-leader";
 
 /// Minimum interval between leader lookups. An election takes about this long.
 const LEADER_LOOKUP_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Timeout for a leader lookup (two RPCs to one member). It bounds how long a hung member can delay a write.
-const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Duration for which an unresponsive endpoint moves to the end of the endpoint order. A paused or partitioned member
 /// does not refuse connections, so every attempt on it would cost a full timeout.
@@ -86,15 +74,39 @@ impl Endpoint {
         })
     }
 
-    /// Returns true if no connection was ever established, so no request can have been sent.
-    pub fn never_connected(&self) -> bool {
-        self.wire.never_connected()
+    pub fn health(&self) -> &Health {
+        self.wire.health()
     }
+}
+
+/// A Raft term, and the cluster that it belongs to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Term {
+    pub cluster_id: u64,
+    pub number: u64,
+}
+
+/// The reason for a leader lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lookup {
+    /// The leader is unknown.
+    First,
+    /// The last lookup found a leader that the client could not use.
+    Repeated,
+}
+
+/// The kind of a read, which determines the best member for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Read {
+    Linearizable,
+    Serializable,
+    /// Any other call that is safe to repeat.
+    Other,
 }
 
 #[derive(Debug)]
 struct Leader {
-    /// `None` if this client must not use the leader's URL. Writes then go through another member.
+    /// `None` if this client cannot use the leader's URL. Writes then go through another member.
     endpoint: Option<Arc<Endpoint>>,
     term: u64,
 }
@@ -108,8 +120,21 @@ struct RouteState {
     current: usize,
     leader: Option<Leader>,
     last_lookup: Option<Instant>,
+    /// The endpoint for linearizable reads, if it is not the preferred one. See the `nearest` module.
+    read_leader: Option<Arc<Endpoint>>,
+    last_survey: Option<Instant>,
+    /// The term of the last write or probe.
+    term: Option<Term>,
     /// Addresses of unresponsive endpoints, and the time until which each is avoided.
     unresponsive: BTreeMap<String, Instant>,
+}
+
+/// An endpoint's fitness for calls, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    Good,
+    Drained,
+    Unresponsive,
 }
 
 impl RouteState {
@@ -119,9 +144,26 @@ impl RouteState {
     }
 
     /// Returns the key by which endpoints are ordered. Lower ranks are tried first.
-    fn rank(&self, at: usize) -> (bool, bool) {
+    fn rank(&self, at: usize) -> (Standing, bool) {
         let is_fallback = at >= self.fallback_start && at != self.current;
-        (self.avoids(&self.endpoints[at]), is_fallback)
+        (self.standing(&self.endpoints[at]), is_fallback)
+    }
+
+    fn standing(&self, endpoint: &Endpoint) -> Standing {
+        if self.avoids(endpoint) {
+            Standing::Unresponsive
+        } else if endpoint.health().is_drained() {
+            Standing::Drained
+        } else {
+            Standing::Good
+        }
+    }
+
+    fn order(&self) -> Vec<usize> {
+        let mut order: Vec<usize> = self.rotation().collect();
+        // The sort is stable, so endpoints of equal rank keep their relative order.
+        order.sort_by_key(|at| self.rank(*at));
+        order
     }
 
     fn first(&self) -> usize {
@@ -150,15 +192,6 @@ pub(crate) struct Route {
     state: Mutex<RouteState>,
     /// Notified when an endpoint fails.
     pub failure: Notify,
-}
-
-/// The source of the endpoint that a client uses for the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LeaderUrl {
-    /// Any URL that the leader advertises.
-    Advertised,
-    /// Only an endpoint that is already in use.
-    Known,
 }
 
 /// Authentication and TLS settings, shared by all endpoints.
@@ -229,17 +262,29 @@ impl Route {
         state.endpoints.extend(fallback);
         state.current = state.position(&old[state.current]).unwrap_or(0);
         if !old.iter().map(Arc::as_ptr).eq(state.endpoints.iter().map(Arc::as_ptr)) {
-            state.leader = None;
+            (state.leader, state.read_leader) = (None, None);
         }
     }
 
     /// Returns the endpoints in the order to try them, for a call that any member can serve.
-    pub fn order(&self) -> Vec<Arc<Endpoint>> {
+    pub fn order(&self, read: Read) -> Vec<Arc<Endpoint>> {
         let state = self.state();
-        let mut order: Vec<usize> = state.rotation().collect();
-        // The sort is stable, so endpoints of equal rank keep their relative order.
-        order.sort_by_key(|at| state.rank(*at));
+        let mut order = state.order();
+        if let (Some(leader), Read::Linearizable) = (&state.read_leader, read)
+            && state.standing(leader) == Standing::Good
+        {
+            order.sort_by_key(|at| !Arc::ptr_eq(&state.endpoints[*at], leader));
+        }
         order.into_iter().map(|at| Arc::clone(&state.endpoints[at])).collect()
+    }
+
+    /// Returns the first endpoint of [`Self::order`], followed by the others that are not fallbacks.
+    pub fn survey_order(&self) -> Vec<Arc<Endpoint>> {
+        let state = self.state();
+        let first = state.first();
+        let order = state.order().into_iter();
+        let order = order.filter(|at| *at == first || *at < state.fallback_start);
+        order.map(|at| Arc::clone(&state.endpoints[at])).collect()
     }
 
     /// Returns the first endpoint of [`Self::order`].
@@ -248,11 +293,27 @@ impl Route {
         Arc::clone(&state.endpoints[state.first()])
     }
 
-    /// Returns the leader, if it is known and responsive.
+    /// Returns the leader, if it is known, responsive and not drained.
     pub fn leader(&self) -> Option<Arc<Endpoint>> {
+        let mut state = self.state();
+        let endpoint = Arc::clone(state.leader.as_ref()?.endpoint.as_ref()?);
+        // An advertised URL was verified for one connection. The next one may reach another server.
+        if state.position(&endpoint).is_none() && !endpoint.wire.is_open() {
+            state.leader = None;
+            return None;
+        }
+        (state.standing(&endpoint) == Standing::Good).then_some(endpoint)
+    }
+
+    /// Returns whether `endpoint` has recently been unresponsive.
+    pub fn avoids(&self, endpoint: &Endpoint) -> bool {
+        self.state().avoids(endpoint)
+    }
+
+    /// Returns whether `endpoint` is unresponsive or drained, and some other endpoint is in a better state.
+    pub fn has_better_than(&self, endpoint: &Endpoint) -> bool {
         let state = self.state();
-        let endpoint = state.leader.as_ref()?.endpoint.as_ref()?;
-        (!state.avoids(endpoint)).then(|| Arc::clone(endpoint))
+        state.rank(state.first()).0 < state.standing(endpoint)
     }
 
     /// Records that `endpoint` failed, so that the next call starts at another one.
@@ -269,6 +330,7 @@ impl Route {
         if leader.is_some_and(|leader| Arc::ptr_eq(endpoint, leader)) {
             state.leader = None;
         }
+        state.read_leader.take_if(|leader| Arc::ptr_eq(endpoint, leader));
         if failure == Failure::Unresponsive {
             let now = Instant::now();
             // Prune expired entries. A leader's URL may change on every restart, so the map could otherwise grow.
@@ -282,26 +344,55 @@ impl Route {
 
     /// Records that `endpoint` succeeded on a retry or hedge, and makes it the preferred endpoint.
     pub fn succeeded(&self, endpoint: &Arc<Endpoint>) {
+        self.responded(endpoint);
+        self.prefer(endpoint);
+    }
+
+    /// Stops avoiding `endpoint`.
+    pub fn responded(&self, endpoint: &Endpoint) {
+        self.state().unresponsive.remove(&endpoint.address_key);
+    }
+
+    /// Makes `endpoint` the preferred endpoint.
+    pub fn prefer(&self, endpoint: &Arc<Endpoint>) {
         let mut state = self.state();
-        state.unresponsive.remove(&endpoint.address_key);
         if let Some(at) = state.position(endpoint) {
             state.current = at;
         }
     }
 
+    pub fn term(&self) -> Option<Term> {
+        self.state().term
+    }
+
     /// Records a response's term. A newer term invalidates the cached leader.
-    pub fn record_term(&self, term: u64) {
+    pub fn record_term(&self, cluster_id: u64, number: u64) {
         let mut state = self.state();
-        if state.leader.as_ref().is_some_and(|leader| leader.term < term) {
-            state.leader = None;
+        state.leader.take_if(|leader| leader.term < number);
+        let last = state.term.replace(Term { cluster_id, number });
+        if last.is_some_and(|last| last.number < number) {
+            state.read_leader = None;
         }
     }
 
-    fn set_leader(&self, url: &str, term: u64, options: &ConnectOptions, allowed: LeaderUrl) {
-        let endpoint = self.endpoint_of(url, options);
+    /// Records the leader of `term`, unless that of a later term is known. `None` means that it cannot be used.
+    pub fn set_leader(&self, endpoint: Option<Arc<Endpoint>>, term: u64) {
         let mut state = self.state();
-        let endpoint = endpoint.filter(|found| allowed == LeaderUrl::Advertised || state.position(found).is_some());
-        state.leader = Some(Leader { endpoint, term });
+        if state.leader.as_ref().is_none_or(|leader| leader.term <= term) {
+            state.leader = Some(Leader { endpoint, term });
+        }
+    }
+
+    pub fn forget_leader(&self) {
+        self.state().leader = None;
+    }
+
+    pub fn read_leader(&self) -> Option<Arc<Endpoint>> {
+        self.state().read_leader.clone()
+    }
+
+    pub fn set_read_leader(&self, endpoint: Option<Arc<Endpoint>>) {
+        self.state().read_leader = endpoint;
     }
 
     /// Returns the endpoint in use that matches the advertised `url`, or a new endpoint if there is no match. Returns
@@ -320,18 +411,20 @@ impl Route {
         Endpoint::new(name, options, &self.credentials).ok().map(Arc::new)
     }
 
-    /// Returns true if the leader is unknown and `LEADER_LOOKUP_INTERVAL` has passed since the last lookup. In that
-    /// case, records the current time as the start of a new lookup.
-    fn begin_lookup(&self) -> bool {
+    /// Returns the lookup that is due while there is no usable leader, if any, and records its start.
+    pub fn begin_lookup(&self) -> Option<Lookup> {
         let mut state = self.state();
-        let due = state.leader.is_none()
-            && state
-                .last_lookup
-                .is_none_or(|at| at.elapsed() >= LEADER_LOOKUP_INTERVAL);
-        if due {
-            state.last_lookup = Some(Instant::now());
-        }
-        due
+        let (lookup, interval) = match state.leader {
+            None => (Lookup::First, LEADER_LOOKUP_INTERVAL),
+            Some(_) => (Lookup::Repeated, AVOIDED_FOR),
+        };
+        begin_if_due(&mut state.last_lookup, Instant::now(), interval).then_some(lookup)
+    }
+
+    /// Returns whether there is a choice of endpoints and a survey is due. If so, records its start.
+    pub fn begin_survey(&self, now: Instant, interval: Duration) -> bool {
+        let mut state = self.state();
+        state.endpoints.len() > 1 && begin_if_due(&mut state.last_survey, now, interval)
     }
 
     fn state(&self) -> MutexGuard<'_, RouteState> {
@@ -339,80 +432,12 @@ impl Route {
     }
 }
 
-impl Client {
-    /// Returns the endpoint for the next attempt of a write.
-    pub(crate) async fn write_endpoint(&self) -> Arc<Endpoint> {
-        if self.options.writes == Writes::ToEndpoints {
-            return self.route.first();
-        }
-        self.learn_leader().await;
-        self.route.leader().unwrap_or_else(|| self.route.first())
+fn begin_if_due(last: &mut Option<Instant>, now: Instant, interval: Duration) -> bool {
+    let is_due = last.is_none_or(|last| now >= last + interval);
+    if is_due {
+        *last = Some(now);
     }
-
-    /// Looks up the leader through one member. Failures are ignored, because any member accepts writes.
-    pub(crate) async fn learn_leader(&self) {
-        if self.options.writes == Writes::ToLeader && self.route.begin_lookup() {
-            let endpoint = self.route.first();
-            if let Ok(Ok(Some((url, term)))) =
-                timeout(LEADER_LOOKUP_TIMEOUT, Box::pin(leader_url(&endpoint.wire))).await
-            {
-                self.set_leader(&url, term);
-            }
-        }
-    }
-
-    /// Updates the cached leader from the hint that a Dipper member attaches to an error.
-    pub(crate) fn follow_hint(&self, status: &Status) {
-        let hint = status.metadata().get(LEADER_HINT).and_then(|value| value.to_str().ok());
-        if let (Some(url), Writes::ToLeader) = (hint, self.options.writes) {
-            self.set_leader(url, 0);
-        }
-    }
-
-    fn set_leader(&self, url: &str, term: u64) {
-        // With auto-sync, a URL is used only after it has been verified.
-        let allowed = match self.auto_sync {
-            Some(_) => LeaderUrl::Known,
-            None => LeaderUrl::Advertised,
-        };
-        self.route.set_leader(url, term, &self.options, allowed);
-    }
-
-    /// Returns any member's status, which proves that the cluster is reachable.
-    pub(crate) async fn any_status(&self) -> Result<StatusResponse, Error> {
-        self.read(|endpoint, attempt| async move {
-            MaintenanceClient::new(endpoint.wire.clone())
-                .status(request_under(StatusRequest {}, attempt))
-                .await
-        })
-        .await
-    }
-}
-
-/// Returns whether `status` reports a leader failure and also names the new leader. The client keeps using a member
-/// that sends such an error, because that member is healthy and the next endpoint could be the failed leader.
-pub(crate) fn knows_new_leader(status: &Status) -> bool {
-    status.message() == proto::Error::TimeoutDueToLeaderFail.text() && status.metadata().contains_key(LEADER_HINT)
-}
-
-async fn leader_url(wire: &Wire) -> Result<Option<(String, u64)>, Status> {
-    let status = MaintenanceClient::new(wire.clone())
-        .status(StatusRequest {})
-        .await?
-        .into_inner();
-    if status.leader == 0 {
-        return Ok(None);
-    }
-    // The member list may be stale. That is acceptable, because connecting to a stale URL fails and triggers another
-    // lookup.
-    let request = MemberListRequest { linearizable: false };
-    let list = ClusterClient::new(wire.clone())
-        .member_list(request)
-        .await?
-        .into_inner();
-    let leader = list.members.into_iter().find(|member| member.id == status.leader);
-    let url = leader.and_then(|member| member.client_ur_ls.into_iter().next());
-    Ok(url.map(|url| (url, status.raft_term)))
+    is_due
 }
 
 #[cfg(test)]
@@ -424,14 +449,18 @@ mod tests {
     }
 
     fn names(route: &Route) -> Vec<String> {
-        route.order().iter().map(|endpoint| endpoint.name.clone()).collect()
+        route
+            .order(Read::Other)
+            .iter()
+            .map(|endpoint| endpoint.name.clone())
+            .collect()
     }
 
     #[tokio::test]
     async fn leader_failure_clears_cached_leader_and_selects_next_endpoint() {
         let route = route(&["127.0.0.1:1", "http://127.0.0.1:2"]);
         let options = ConnectOptions::default();
-        route.set_leader("http://127.0.0.1:1", 3, &options, LeaderUrl::Advertised);
+        route.set_leader(route.endpoint_of("http://127.0.0.1:1", &options), 3);
         let first = route.first();
         assert!(
             Arc::ptr_eq(&route.leader().unwrap(), &first),
@@ -453,7 +482,7 @@ mod tests {
         route.failed(&b, Failure::Refused);
         route.failed(&c, Failure::Refused);
         assert_eq!(names(&route), ["b:2", "c:3", "a:1"]);
-        route.set_leader("a:1", 3, &options, LeaderUrl::Advertised);
+        route.set_leader(route.endpoint_of("a:1", &options), 3);
         assert!(route.leader().is_none(), "an unresponsive leader must be skipped");
         route.failed(&b, Failure::Unresponsive);
         route.failed(&c, Failure::Unresponsive);
@@ -476,39 +505,22 @@ mod tests {
     #[tokio::test]
     async fn newer_term_clears_cached_leader() {
         let route = route(&["127.0.0.1:1"]);
-        route.set_leader(
-            "http://127.0.0.1:9",
-            3,
-            &ConnectOptions::default(),
-            LeaderUrl::Advertised,
-        );
-        route.record_term(3);
-        assert_eq!(route.leader().unwrap().name, "http://127.0.0.1:9");
-        route.record_term(4);
+        route.set_leader(Some(route.first()), 3);
+        route.record_term(1, 3);
+        assert_eq!(route.leader().unwrap().name, "127.0.0.1:1");
+        route.record_term(1, 4);
         assert!(route.leader().is_none());
     }
 
     #[tokio::test]
-    async fn leader_url_is_not_used_if_it_drops_tls_or_must_be_verified_first() {
-        let credentials = Credentials {
-            login: None,
-            tls: Some(Tls::trusting_anyone().unwrap()),
-        };
-        let options = ConnectOptions::default();
-        let route = Route::new(["a:1"], &options, credentials).unwrap();
-        for (url, allowed, expected) in [
-            ("https://b:1", LeaderUrl::Advertised, Some("https://b:1")),
-            ("http://b:1", LeaderUrl::Advertised, None),
-            ("unix:///b", LeaderUrl::Advertised, None),
-            ("http://a:1", LeaderUrl::Advertised, Some("a:1")),
-            ("https://b:1", LeaderUrl::Known, None),
-            ("https://a:1", LeaderUrl::Known, Some("a:1")),
-        ] {
-            route.set_leader(url, 3, &options, allowed);
-            let leader = route.leader();
-            assert_eq!(leader.as_ref().map(|leader| leader.name.as_str()), expected, "{url}");
-            assert!(!route.begin_lookup(), "another lookup would find the same URL");
-        }
+    async fn unusable_leader_is_looked_up_less_often() {
+        let route = route(&["a:1"]);
+        assert_eq!(route.begin_lookup(), Some(Lookup::First));
+        route.set_leader(None, 3);
+        route.state().last_lookup = Some(Instant::now() - LEADER_LOOKUP_INTERVAL);
+        assert_eq!(route.begin_lookup(), None, "another lookup would find the same URL");
+        route.state().last_lookup = Some(Instant::now() - AVOIDED_FOR);
+        assert_eq!(route.begin_lookup(), Some(Lookup::Repeated));
     }
 
     #[tokio::test]
@@ -548,19 +560,5 @@ mod tests {
                 "{error}"
             );
         }
-    }
-
-    #[test]
-    fn member_is_assumed_to_know_new_leader_only_if_its_leader_failure_error_has_a_leader_hint() {
-        let mut status = Status::unavailable(proto::Error::TimeoutDueToLeaderFail.text());
-        assert!(
-            !knows_new_leader(&status),
-            "without a hint the member may be partitioned"
-        );
-        status.metadata_mut().insert(LEADER_HINT, "http://b:1".parse().unwrap());
-        assert!(knows_new_leader(&status));
-        let mut other = Status::unavailable(proto::Error::Timeout.text());
-        other.metadata_mut().insert(LEADER_HINT, "http://b:1".parse().unwrap());
-        assert!(!knows_new_leader(&other));
     }
 }

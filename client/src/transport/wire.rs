@@ -12,8 +12,8 @@ use std::{
     io,
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
     time::{Duration, Instant},
@@ -21,12 +21,12 @@ use std::{
 
 use bytes::Bytes;
 use h2::{
-    Ping, PingPong, Reason, RecvStream, SendStream,
+    Ping, Reason, RecvStream, SendStream,
     client::{Builder, SendRequest},
 };
 use http_body::{Body as _, Frame};
 use proto::{socket::Socket, stream::Stream};
-use tokio::time::timeout;
+use tokio::{task::AbortHandle, time::timeout};
 use tonic::{
     Status,
     body::Body,
@@ -38,6 +38,8 @@ use crate::{
     error::NotSent,
     transport::{
         address::Address,
+        health::{Health, Observed},
+        keepalive::{CallGuard, CloseGuard, State, keep_alive},
         login::{AUTHENTICATE, Login},
         tls::Tls,
     },
@@ -54,6 +56,9 @@ const FRAME_BYTES_MAX: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
+/// Shortest timeout of a connection attempt. It allows for the TCP and TLS handshakes at a round-trip time of 1 s.
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+
 type Response = http::Response<Incoming>;
 
 /// A connection to one member that reconnects on demand. Clones share it.
@@ -68,8 +73,7 @@ struct Shared {
     keepalive_interval: Duration,
     keepalive_timeout: Duration,
     open: Mutex<Option<Connection>>,
-    /// Whether a connection was ever established.
-    has_connected: AtomicBool,
+    health: Arc<Health>,
     /// Lock held while connecting. Holds the error of the last connection attempt, if that attempt failed.
     dial: tokio::sync::Mutex<Option<String>>,
     /// Number of finished connection attempts, including failed attempts.
@@ -85,63 +89,12 @@ struct Shared {
 struct Connection {
     sender: SendRequest<Bytes>,
     state: Arc<State>,
+    task: Arc<AbortHandle>,
 }
 
-#[derive(Debug)]
-struct State {
-    is_closed: AtomicBool,
-    /// Number of responses that are not yet complete.
-    calls: AtomicUsize,
-    began: Instant,
-    /// When response data last arrived, in milliseconds since `began`.
-    last_activity_ms: AtomicU64,
-}
-
-impl State {
-    fn new() -> Self {
-        Self {
-            is_closed: AtomicBool::new(false),
-            calls: AtomicUsize::new(0),
-            began: Instant::now(),
-            last_activity_ms: AtomicU64::new(0),
-        }
-    }
-
-    fn record_activity(&self) {
-        self.last_activity_ms
-            .store(self.began.elapsed().as_millis() as u64, Ordering::Relaxed);
-    }
-
-    /// Returns the time since response data last arrived.
-    fn idle_time(&self) -> Duration {
-        let last_activity = Duration::from_millis(self.last_activity_ms.load(Ordering::Relaxed));
-        self.began.elapsed().saturating_sub(last_activity)
-    }
-}
-
-/// A guard that counts one call in [`State::calls`].
-#[derive(Debug)]
-struct CallGuard(Arc<State>);
-
-impl CallGuard {
-    fn begin(state: &Arc<State>) -> Self {
-        state.calls.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(state))
-    }
-}
-
-impl Drop for CallGuard {
-    fn drop(&mut self) {
-        self.0.calls.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A guard that marks the connection as closed when its task finishes or is aborted.
-struct CloseGuard(Arc<State>);
-
-impl Drop for CloseGuard {
-    fn drop(&mut self) {
-        self.0.is_closed.store(true, Ordering::Release);
+impl Connection {
+    fn is_open(&self) -> bool {
+        !self.state.is_closed.load(Ordering::Acquire)
     }
 }
 
@@ -151,11 +104,11 @@ impl Wire {
         Self(Arc::new(Shared {
             address,
             tls,
-            connect_timeout: options.connect_timeout,
+            connect_timeout: options.connect_timeout.max(CONNECT_TIMEOUT_MIN),
             keepalive_interval: options.keepalive_interval,
             keepalive_timeout: options.keepalive_timeout,
             open: Mutex::default(),
-            has_connected: AtomicBool::new(false),
+            health: Arc::new(Health::new()),
             dial: tokio::sync::Mutex::default(),
             dials: AtomicU64::new(0),
             login,
@@ -172,6 +125,7 @@ impl Wire {
         let _ = messages.send_data(message, true);
         drop(messages);
         let response = response.await.map_err(no_response)?;
+        self.0.health.record_headers(response.headers());
         Ok(response.map(|stream| Incoming { stream, call }))
     }
 
@@ -183,6 +137,7 @@ impl Wire {
         // The task exits when either side closes the stream.
         tokio::spawn(forward_body(body, messages));
         let response = response.await.map_err(no_response)?;
+        self.0.health.record_headers(response.headers());
         Ok(response.map(|stream| Incoming { stream, call }))
     }
 
@@ -211,22 +166,53 @@ impl Wire {
         mut request: http::Request<()>,
     ) -> Result<(h2::client::ResponseFuture, SendStream<Bytes>, CallGuard), NotSent> {
         self.0.set_origin(&mut request);
-        let Connection { sender, state } = match self.0.open() {
+        let Connection { sender, state, .. } = match self.0.open() {
             Some(open) => open,
             None => self.0.connect().await?,
         };
-        let mut sender = sender.ready().await.map_err(NotSent::new)?;
-        let (response, messages) = sender.send_request(request, false).map_err(NotSent::new)?;
+        let sent = sender.ready().await;
+        let sent = sent.and_then(|mut sender| sender.send_request(request, false));
+        let (response, messages) = sent.map_err(|error| {
+            // After a GOAWAY, open streams can keep the connection alive for long. The next request needs a new one.
+            if error.is_go_away() {
+                drop(self.0.slot().take_if(|open| Arc::ptr_eq(&open.state, &state)));
+            }
+            NotSent::new(error)
+        })?;
         Ok((response, messages, CallGuard::begin(&state)))
+    }
+
+    /// Connects, unless the connection is open.
+    pub async fn connect(&self) -> Result<(), Status> {
+        if !self.is_open() {
+            Box::pin(self.0.connect()).await.map_err(not_sent)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the member's host accepts or refuses an additional connection, which carries no requests.
+    pub async fn is_host_alive(&self) -> bool {
+        let error = Box::pin(self.0.dial()).await.err();
+        error.is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    }
+
+    /// Closes the connection. Its calls fail as they do when a connection is lost.
+    pub fn close(&self) {
+        if let Some(open) = self.0.slot().take() {
+            open.task.abort();
+        }
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.0.slot().as_ref().is_some_and(Connection::is_open)
     }
 
     pub fn is_tls(&self) -> bool {
         self.0.tls.is_some()
     }
 
-    /// Returns true if no connection was ever established, so no request can have been sent.
-    pub fn never_connected(&self) -> bool {
-        !self.0.has_connected.load(Ordering::Acquire)
+    pub fn health(&self) -> &Health {
+        &self.0.health
     }
 }
 
@@ -319,10 +305,12 @@ impl http_body::Body for Incoming {
 }
 
 impl Shared {
+    fn slot(&self) -> MutexGuard<'_, Option<Connection>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn open(&self) -> Option<Connection> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_open = |open: &&Connection| !open.state.is_closed.load(Ordering::Acquire);
-        open.as_ref().filter(is_open).cloned()
+        self.slot().as_ref().filter(|open| open.is_open()).cloned()
     }
 
     /// Returns the open connection, or connects if needed. Concurrent callers share one connection attempt.
@@ -342,12 +330,14 @@ impl Shared {
         let dialled = self.dial().await;
         *failure = dialled.as_ref().err().map(ToString::to_string);
         self.dials.fetch_add(1, Ordering::Release);
-        let open = dialled.map_err(NotSent::new)?;
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(open.clone());
+        let (open, round_trip) = dialled.map_err(NotSent::new)?;
+        self.health.record_connection(round_trip);
+        *self.slot() = Some(open.clone());
         Ok(open)
     }
 
-    async fn dial(&self) -> io::Result<Connection> {
+    /// Returns a new connection and its round-trip time.
+    async fn dial(&self) -> io::Result<(Connection, Duration)> {
         let connecting = timeout(self.connect_timeout, async {
             let stream = self.address.connect().await?;
             let stream = match &self.tls {
@@ -366,7 +356,10 @@ impl Shared {
                 // that number while the application is busy. Lift the limit, because the flow-control windows already
                 // bound unread data.
                 .data_frame_budget(usize::MAX)
-                .handshake(socket.clone());
+                .handshake(Observed {
+                    socket: socket.clone(),
+                    health: Arc::clone(&self.health),
+                });
             let (sender, connection) = connection.await.map_err(io::Error::other)?;
             io::Result::Ok((sender, connection, socket))
         });
@@ -383,8 +376,9 @@ impl Shared {
                 pong = pings.ping(Ping::opaque()) => pong.map(drop).map_err(io::Error::other),
             }
         };
+        let pinged_at = Instant::now();
         timeout(self.connect_timeout, first_ping).await.map_err(timed_out)??;
-        self.has_connected.store(true, Ordering::Release);
+        let round_trip = pinged_at.elapsed();
         let state = Arc::new(State::new());
         let guard = CloseGuard(Arc::clone(&state));
         // The task exits when the last stream and sender are dropped. Pending calls receive any connection error.
@@ -392,13 +386,14 @@ impl Shared {
             let _guard = guard;
             drop(connection.await);
         });
-        let watched = Arc::clone(&state);
+        let (watched, abort) = (Arc::clone(&state), Arc::new(task.abort_handle()));
         let (interval, ping_timeout) = (self.keepalive_interval, self.keepalive_timeout);
         tokio::spawn(async move {
             keep_alive(pings, &watched, interval, ping_timeout).await;
             task.abort();
         });
-        Ok(Connection { sender, state })
+        let task = abort;
+        Ok((Connection { sender, state, task }, round_trip))
     }
 
     fn set_origin(&self, request: &mut http::Request<()>) {
@@ -415,25 +410,6 @@ impl Shared {
 
 fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionReset, "the member closed the connection")
-}
-
-/// Pings the member after each `interval` without data. Returns when a ping fails or the connection closes.
-async fn keep_alive(mut pings: PingPong, state: &State, interval: Duration, ping_timeout: Duration) {
-    let mut wait = interval;
-    while !state.is_closed.load(Ordering::Acquire) {
-        tokio::time::sleep(wait).await;
-        // Do not ping while data is arriving, because the pong would be queued behind it.
-        let rest = interval.saturating_sub(state.idle_time());
-        let is_quiet = rest.is_zero();
-        wait = if is_quiet { interval } else { rest };
-        // Ping only during a call: etcd penalizes every ping on a connection without calls, however infrequent.
-        if is_quiet
-            && state.calls.load(Ordering::Relaxed) > 0
-            && !matches!(timeout(ping_timeout, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
-        {
-            return;
-        }
-    }
 }
 
 /// Lets tonic's generated clients use this connection as their transport.
@@ -495,7 +471,7 @@ mod tests {
             stream.flush().await.expect("a flush");
             tokio::time::sleep(Duration::from_millis(50)).await;
         });
-        // The default of 500 ms is too short for a loaded machine.
+        // The default may be too short for a loaded machine.
         let options = ConnectOptions {
             connect_timeout: Duration::from_secs(30),
             ..ConnectOptions::default()

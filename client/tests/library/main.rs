@@ -4,11 +4,14 @@
 mod auto_sync;
 mod calls;
 mod elections;
+mod link;
 mod local_server;
 mod locks;
 mod member_replacement;
 mod namespaces;
 mod package;
 mod public_api;
+mod routing;
+mod silent_members;
 mod slow_renewals;
 mod unread_watch;

@@ -1,0 +1,217 @@
+//! Tests which member gets a request when the members are at different distances.
+
+use std::time::Duration;
+
+use dipper_client::{Client, ConnectOptions, Tls, Writes};
+use testkit::{Cluster, Kind, ca::Authority, ports::Port};
+
+use crate::{
+    auto_sync::{options, wait_for},
+    link::{Link, Sites},
+};
+
+/// Keeps a loaded machine from causing an election.
+pub const STABLE: &[&str] = &["--election-timeout=5000"];
+
+/// Returns options without hedging, so that only the routing decides where a read goes.
+pub fn unhedged() -> ConnectOptions {
+    ConnectOptions {
+        hedge_after: Duration::from_mins(1),
+        ..options()
+    }
+}
+
+pub async fn serializable_reader(client: &Client) -> u64 {
+    client.get("k").serializable().await.unwrap().header.unwrap().member_id
+}
+
+pub async fn reader(client: &Client) -> u64 {
+    client.get("k").await.unwrap().header.unwrap().member_id
+}
+
+pub async fn writer(client: &Client) -> u64 {
+    client.put("k", "v").await.unwrap().header.unwrap().member_id
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_go_to_the_nearest_member_unless_the_leader_is_faster() {
+    let sites = Sites::start(3, STABLE);
+    let [leader, near, far] = sites.leader_first();
+    let (leader_id, near_id) = (sites.id(leader).await, sites.id(near).await);
+    sites.links[leader].set_round_trip_ms(300);
+    sites.links[far].set_round_trip_ms(200);
+    let urls = sites.urls(&[far, leader, near]);
+    let client = Client::connect(&urls, unhedged()).await.unwrap();
+    wait_for("reads to move", async || reader(&client).await == near_id).await;
+    wait_for("writes to move", async || writer(&client).await == leader_id).await;
+    for _ in 0..5 {
+        let written = client.put("k", "v").await.unwrap().header.unwrap();
+        let read = client.get("k").await.unwrap();
+        assert_eq!(
+            (written.member_id, read.header.unwrap().member_id),
+            (leader_id, near_id)
+        );
+        assert_eq!(read.kvs[0].mod_revision, written.revision);
+        assert_eq!(serializable_reader(&client).await, near_id);
+    }
+
+    // The detour through the nearest member is no longer negligible.
+    sites.links[near].set_round_trip_ms(100);
+    let client = Client::connect(&urls, unhedged()).await.unwrap();
+    wait_for("reads to move", async || reader(&client).await == leader_id).await;
+    assert_eq!(serializable_reader(&client).await, near_id);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_stay_at_the_first_endpoint_if_all_are_equally_near_or_their_order_is_binding() {
+    let sites = Sites::start(3, STABLE);
+    let [leader, first, other] = sites.leader_first();
+    let first_id = sites.id(first).await;
+    let urls = sites.urls(&[first, other, leader]);
+    for (writes, others_ms) in [(Writes::ToLeader, 190), (Writes::ToEndpoints, 0)] {
+        sites.links.iter().for_each(|link| link.set_round_trip_ms(others_ms));
+        sites.links[first].set_round_trip_ms(200);
+        let client = Client::lazy(&urls, ConnectOptions { writes, ..unhedged() }).unwrap();
+        for _ in 0..10 {
+            assert_eq!(reader(&client).await, first_id, "{writes:?}");
+            assert_eq!(serializable_reader(&client).await, first_id, "{writes:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-faults: needs an idle machine, where a round trip takes less than 1 ms"]
+async fn client_of_a_local_member_reads_without_contacting_the_others() {
+    let sites = Sites::start(3, STABLE);
+    let client = Client::lazy(sites.urls(&[0, 1, 2]), unhedged()).unwrap();
+    for _ in 0..60 {
+        reader(&client).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(sites.links.iter().map(Link::accepted).collect::<Vec<_>>(), [1, 0, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serializable_reads_leave_a_member_without_a_leader_only_for_a_healthy_one() {
+    let mut peer_links = Vec::new();
+    let mut sites = Sites::start_with(3, &[], |cluster| {
+        for i in 0..3 {
+            let url = cluster.member(i).peer_url.clone();
+            let link = Link::to(url.trim_start_matches("http://"));
+            for member in 0..3 {
+                let flags = cluster.member_mut(member).arguments.iter_mut();
+                for flag in flags.filter(|flag| flag.starts_with("--initial-")) {
+                    *flag = flag.replace(&url, &link.port.url());
+                }
+            }
+            peer_links.push(link);
+        }
+    });
+    let [leader, near, far] = sites.leader_first();
+    let near_id = sites.id(near).await;
+    sites.links[leader].set_round_trip_ms(100);
+    sites.links[far].set_round_trip_ms(100);
+    let client = Client::connect(sites.urls(&[near, far, leader]), unhedged());
+    let client = client.await.unwrap();
+    let is_at_near = async || serializable_reader(&client).await == near_id;
+    assert!(is_at_near().await);
+    peer_links[near].set_cut(true);
+    wait_for("reads to leave", async || !is_at_near().await).await;
+    peer_links[near].set_cut(false);
+    wait_for("reads to return", is_at_near).await;
+
+    sites.cluster.kill(leader);
+    sites.cluster.kill(far);
+    wait_for("the loss of the leader", async || {
+        sites.direct(near).status().await.unwrap().leader == 0
+    })
+    .await;
+    assert!(is_at_near().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_reach_a_distant_leader_that_is_not_an_endpoint() {
+    let sites = Sites::start(3, STABLE);
+    let [leader, follower, _] = sites.leader_first();
+    let leader_id = sites.id(leader).await;
+    for round_trip_ms in [200, 400] {
+        sites
+            .links
+            .iter()
+            .for_each(|link| link.set_round_trip_ms(round_trip_ms));
+        let client = Client::lazy(sites.urls(&[follower]), ConnectOptions::default()).unwrap();
+        wait_for("writes to move", async || writer(&client).await == leader_id).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn default_timeouts_allow_tls_at_a_round_trip_of_one_second() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::new(directory.path(), "ca");
+    let (files, secure) = (authority.certify("member", 1), Port::reserve());
+    let _sites = Sites::start_with(1, &[], |cluster| {
+        let member = cluster.member_mut(0);
+        member
+            .arguments
+            .retain(|flag| !flag.starts_with("--listen-client-urls="));
+        member.arguments.extend([
+            format!(
+                "--listen-client-urls={},https://{}",
+                member.client_url,
+                secure.address()
+            ),
+            format!("--cert-file={}", files.certificate.display()),
+            format!("--key-file={}", files.key.display()),
+        ]);
+    });
+    let link = Link::to(&secure.address());
+    link.set_round_trip_ms(1000);
+    let tls = Tls::signed_by(authority.pem().as_bytes()).unwrap();
+    let client = Client::builder().endpoints([link.port.address()]).tls(tls);
+    let client = client.connect().await.unwrap();
+    let lease = client.lease_grant(60).await.unwrap().id;
+    let mut watcher = client.watch("k").await.unwrap();
+    client.put("k", "v").lease(lease).await.unwrap();
+    client.lease_keep_alive_once(lease).await.unwrap();
+    assert_eq!(watcher.next().await.unwrap().unwrap().events.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn call_does_not_wait_for_the_connect_timeout_of_an_unreachable_endpoint() {
+    let sites = Sites::start(1, &[]);
+    let unreachable = Link::to(sites.cluster.address(0));
+    unreachable.set_cut(true);
+    // The attempt to connect to the first endpoint outlasts this deadline.
+    let options = ConnectOptions {
+        call_deadline: Duration::from_millis(2900),
+        ..ConnectOptions::default()
+    };
+    let client = || Client::lazy([unreachable.port.url(), sites.links[0].port.url()], options.clone()).unwrap();
+    client().put("k", "v").await.unwrap();
+    client().watch("k").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_url_that_leads_to_another_cluster_gets_no_writes() {
+    let other = Cluster::start(Kind::Dipper, 1, &[]);
+    let misleading = Link::to(other.address(0));
+    let sites = Sites::start_with(3, STABLE, |cluster| {
+        for i in 0..3 {
+            let arguments = &mut cluster.member_mut(i).arguments;
+            arguments.retain(|flag| !flag.starts_with("--advertise-client-urls="));
+            arguments.push(format!("--advertise-client-urls={}", misleading.port.url()));
+        }
+    });
+    let [_, follower, _] = sites.leader_first();
+    let follower_id = sites.id(follower).await;
+    let client = Client::connect(sites.urls(&[follower]), options()).await.unwrap();
+    wait_for("the client to try the URL", async || {
+        assert_eq!(writer(&client).await, follower_id);
+        misleading.accepted() > 0
+    })
+    .await;
+    for _ in 0..20 {
+        assert_eq!(writer(&client).await, follower_id);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
